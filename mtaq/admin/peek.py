@@ -26,6 +26,7 @@ _DELAY_REASONS: Mapping[DelayReason, str] = {
     "pause": "paused",
     "warm-up": "daily warm-up limit reached",
     "storage": "message store unavailable",
+    "source-ip": "the host with its source IP is down",
     "database": "database unavailable",
     "retry": "retry after a temporary failure",
     "scheduled": "scheduled by the sender",

@@ -216,9 +216,9 @@ def check_queues(draft: DraftSettings, problems: ConfigProblems) -> None:
                 problems, "also receives accepted mail; expected a dedicated queue for rejected mail", key
             )
         elif is_outbox_subqueue(name, queues.rabbitmq_outbox):
-            reserved = f"{urgent_queue(queues.rabbitmq_outbox)} and {queues.rabbitmq_outbox}.delay.*"
+            reserved = f"{urgent_queue(queues.rabbitmq_outbox)}, {queues.rabbitmq_outbox}.host.* and .delay.*"
             draft.report_error(
-                problems, f"{reserved} are the outbox's urgent and delay queues; expected another name", key
+                problems, f"{reserved} are the outbox's urgent, host and delay queues; expected another name", key
             )
 
 

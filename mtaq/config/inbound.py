@@ -281,7 +281,8 @@ class ReceiveOptions:
         example="192.0.2.0/24;2001:db8::/64",
         doc="Mail received on a local IP in these networks is sent from the same IP, which is recorded in the "
             "message's `ips`. `non-loopback` means every address except 127.0.0.0/8 and ::1; empty disables "
-            "mapping. A process that cannot bind the IP logs this and uses `smtp-default-ips`.")
+            "mapping. A process that cannot bind the IP logs this and uses `smtp-default-ips`, unless another host "
+            "of the cluster has had that IP.")
     smtp_unmappable_ips: IpRanges = option(
         ranges, "", unit="networks, `;`", reload=True, example="192.0.2.28",
         doc="Networks excluded from `smtp-mappable-ips`.")

@@ -105,7 +105,7 @@ class QueueOptions:
     rabbitmq_qos: int = option(
         integer(1, 2000), "1000",
         doc="Maximum number of unacknowledged messages (prefetch count). At most 2000, the value that quorum "
-            "queues use for an unlimited prefetch.")
+            "queues use for an unlimited prefetch. In a cluster, it also applies to the host's own queue.")
     rabbitmq_throttle: int = option(
         integer(1, 65535), "100", doc="Maximum unconfirmed publishes per channel.")
     rabbitmq_maxsize: int = option(

@@ -5,7 +5,7 @@ A route's fallback is tried if the route fails before MAIL or mtaq has paused it
 
 A source IP is skipped if it is unusable, blocked by the site, paused, or at its daily warm-up cap. The result is
 ``bind``/``error`` only if no source IP can be bound. A message that has to wait raises ``Postponed`` before anything is
-sent.
+sent. In a cluster, so does a message whose source IP is on another host; see ``mtaq.deliver.routing.reroute``.
 """
 
 from __future__ import annotations
@@ -28,9 +28,11 @@ from mtaq.deliver.delays.parking import ParkingState, Postponed
 from mtaq.deliver.intake import build_transaction, parse_envelope
 from mtaq.deliver.routing.accounts import SmarthostAccounts
 from mtaq.deliver.routing.egress import SourceIps, choose_sources
+from mtaq.deliver.routing.hosts import ClusterHosts
 from mtaq.deliver.routing.ip_backoff import SourceIpBackoff
 from mtaq.deliver.routing.limits import route_limits
 from mtaq.deliver.routing.lookups import SlowLookupLimiter
+from mtaq.deliver.routing.reroute import SourceSearch
 from mtaq.deliver.routing.router import Route, Router
 from mtaq.deliver.routing.sender import replace_sender
 from mtaq.deliver.rules import DeliveryRules
@@ -123,8 +125,10 @@ class AttemptRunner:
         rng: random.Random,
         tls: TlsPolicies,
         lookups: SlowLookupLimiter,
+        hosts: ClusterHosts | None = None,
     ) -> None:
         self.options = options
+        self._hosts = hosts
         self._tls = tls
         self._lookups = lookups
         self._router = router
@@ -241,7 +245,7 @@ class AttemptRunner:
             if sources.fallback and is_source_unusable(result):
                 self._log_fallback(message, sources, result)
                 result = await self._send(message, transaction, route, tls_requirement, sources.fallback, context)
-            if result.state == "bind" and not sources.is_mandatory:
+            if result.state == "bind" and not (sources.is_mandatory and self._knows_all_owners()):
                 # A misconfigured or temporarily missing source IP must not bounce all mail.
                 result = replace(result, final=False, status="4.3.5")
             return replace(result, site=site)
@@ -265,6 +269,7 @@ class AttemptRunner:
         )
         failures: list[AttemptResult] = []
         postponements: list[Postponed] = []
+        search = None if self._hosts is None else self._start_search(self._hosts, route, context)
         for source in sources:
             path, now = (
                 DeliveryPath(domain, route.site, source, (), context.route_name, route.is_smarthost),
@@ -276,6 +281,8 @@ class AttemptRunner:
                     postponements.append(pause)
                     continue
                 daily = daily_cap(rules, path, today=now.astimezone(UTC).date())
+            if search is not None and source is not None and not await search.should_try_here(source):
+                continue
             result = self.ip_backoff.cached_rejection(source, route, now)
             if result is None:
                 try:
@@ -302,6 +309,8 @@ class AttemptRunner:
                     self._tls.report_sessions(domain, result.peer.sessions)
                 if result.result == "accepted":
                     return result
+                if result.state == "bind" and search is not None and search.wait_if_owned(source or ""):
+                    continue  # the IP has only just left this host
                 if result.final and route.is_smarthost and is_account_problem(result):
                     result = replace(result, final=False)
                 if route.name:
@@ -315,7 +324,16 @@ class AttemptRunner:
                 if not result.try_next_source:
                     return result
             failures.append(result)
+        if search is not None:
+            search.finish(failures, postponements)
         return _select_failure(failures, postponements)
+
+    def _start_search(self, hosts: ClusterHosts, route: Route, context: _AttemptContext) -> SourceSearch:
+        retry_s = self.options.retry_interval[0]
+        return SourceSearch(hosts, context.parked, site=route.site, retry_s=retry_s, now=self._clock(), rng=self._rng)
+
+    def _knows_all_owners(self) -> bool:
+        return self._hosts is None or self._hosts.is_current
 
     def _select_sources(self, message: OutboxMessage, parked: ParkingState | None) -> SourceIps:
         pool = None
@@ -329,7 +347,11 @@ class AttemptRunner:
         sources = choose_sources(message, self.options.smtp_default_ips, self._rng, pool=pool)
         if message.attempts:
             sources = sources.prefer(last_greylisted_ip(message.properties["results"]))
-        return sources if parked is None else sources.prefer(parked.source)
+        if parked is None:
+            return sources
+        if parked.visited_hosts and parked.source in sources.fallback and parked.source not in sources.preferred:
+            sources = SourceIps(sources.fallback)  # another host has found the mapped IP unusable
+        return sources.prefer(parked.source)
 
     def _log_fallback(self, message: OutboxMessage, sources: SourceIps, result: AttemptResult) -> None:
         self._events.write(

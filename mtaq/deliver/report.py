@@ -10,7 +10,7 @@ from typing import Final, Literal
 
 from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.category import failure_scope
-from mtaq.deliver.delays.parking import PARKING_REASONS, UNTIL_HEADER, Postponed
+from mtaq.deliver.delays.parking import PARKING_REASONS, UNRECORDED_HEADER, UNTIL_HEADER, Postponed
 from mtaq.deliver.intake import REDELIVERED_HEADER
 from mtaq.deliver.results import ClaimedMessage
 from mtaq.mime.headers import unfold
@@ -25,6 +25,7 @@ from mtaq.telemetry.event_types import (
     DELIVERY_DUPLICATE,
     DELIVERY_FAILED,
     DELIVERY_PARKED,
+    DELIVERY_REROUTED,
     DELIVERY_THROTTLED,
     DELIVERY_UNCERTAIN,
     MESSAGE_RETURNED,
@@ -51,6 +52,8 @@ _DSNS: Final = {kind: DSNS.labels(kind) for kind in ("failure", "delay", "succes
 
 PARKED: Final = counter("mtaq_delivery_parked", "Messages parked without a delivery attempt.", ("reason",))
 _PARKED: Final = {reason: PARKED.labels(reason) for reason in PARKING_REASONS}
+
+REROUTED: Final = counter("mtaq_delivery_rerouted", "Messages passed to the host that has their source IP.")
 
 _SUBJECT: Final = re.compile(rb"\n(?i:subject)[ \t]*:([^\n]*+(?:\n[ \t][^\n]*+)*+)")
 
@@ -93,6 +96,17 @@ class DeliveryLogger:
             self._events.write(
                 DELIVERY_THROTTLED, site=postponed.site, egress_source=postponed.source, next_attempt_at=until
             )
+
+    def log_rerouted(self, message: OutboxMessage, source: str | None, queue: str) -> None:
+        """Log and count a message that is passed to another host."""
+        REROUTED.inc()
+        self._events.write(
+            DELIVERY_REROUTED,
+            message_id=message.message_id,
+            forward_path=message.recipient,
+            egress_source=source,
+            queue=queue,
+        )
 
     def log_scheduled(self, claimed: ClaimedMessage, until: datetime) -> None:
         """Log a message that its sender scheduled for later.
@@ -212,14 +226,20 @@ def _extract_subject(message: OutboxMessage, header_section: bytes) -> object:
     return text.strip()
 
 
+def is_in_history(claimed: ClaimedMessage) -> bool:
+    """Return whether the message itself was recorded when it was first consumed."""
+    message, headers = claimed.message, claimed.delivery.headers
+    if UNRECORDED_HEADER in headers:
+        return False
+    was_scheduled = message.due_at is not None and REDELIVERED_HEADER in headers
+    return message.attempts > 0 or UNTIL_HEADER in headers or was_scheduled
+
+
 def _build_history_detail(claimed: ClaimedMessage, transcript: Sequence[Chunk]) -> EventDetail:
     """Return the extra data for the message history: the outbox message and the SMTP transcript."""
     message, headers, header_section = claimed.message, claimed.delivery.headers, header_prefix(claimed.message.content)
     subject = _extract_subject(message, header_section)
-    was_scheduled = message.due_at is not None and REDELIVERED_HEADER in headers
-    if (
-        message.attempts or UNTIL_HEADER in headers or was_scheduled
-    ):  # the message itself was recorded on first delivery
+    if is_in_history(claimed):
         return EventDetail(headers, transcript=transcript, subject=subject)
     content = message.content
     size_bytes = len(content) if message.key is None else message.size_bytes if content else 0

@@ -27,6 +27,7 @@ class Outcome(TypedDict):
         key: The message store key, if the content was offloaded for the retry.
         notice: The fields of the DSN to send.
         headers: AMQP headers for a parked message.
+        queue: The host queue that a parked message goes to instead of the outbox.
         number: The ordinal among identical messages without an AMQP ``message_id``.
         identity: A hexadecimal ID that is unique among those messages.
     """
@@ -40,5 +41,6 @@ class Outcome(TypedDict):
     key: NotRequired[str]
     notice: NotRequired[dict[str, str]]
     headers: NotRequired[Mapping[str, str | int | bool]]
+    queue: NotRequired[str]
     number: NotRequired[int]
     identity: NotRequired[str]

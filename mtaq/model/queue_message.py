@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import enum
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final, Protocol
@@ -38,9 +39,20 @@ def urgent_queue(outbox: str) -> str:
     return f"{outbox}.urgent"
 
 
+def host_queue(outbox: str, number: int) -> str:
+    """Return the name of the queue for mail that needs an IP of host *number*. Hosts are numbered from 1."""
+    return f"{outbox}.host.{number}"
+
+
+def outbox_of_host_queue(name: str) -> str | None:
+    """Return the outbox that *name* belongs to if it is a host queue or its urgent queue, otherwise ``None``."""
+    match = re.fullmatch(r"(.+)\.host\.[0-9]+(?:\.urgent)?", name)
+    return None if match is None else match[1]
+
+
 def is_outbox_subqueue(name: str, outbox: str) -> bool:
-    """Return whether *name* is the urgent queue or a delay queue of *outbox*."""
-    return name == urgent_queue(outbox) or name.startswith(f"{outbox}.delay.")
+    """Return whether *name* is the urgent queue, a delay queue or a host queue of *outbox*."""
+    return name == urgent_queue(outbox) or name.startswith(f"{outbox}.delay.") or outbox_of_host_queue(name) == outbox
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -134,12 +146,14 @@ class QueueSpec:
         ladder: Whether to also declare its delay queues, ``<name>.delay.*``.
         dead_letter_to: Receives messages over the delivery limit; ``None`` for the dead-letter queue itself.
         discards_messages: Whether messages are confirmed and then dropped.
+        ttl_s: After this long, messages move to ``dead_letter_to``; 0 for never. RabbitMQ only.
     """
 
     name: str
     ladder: bool = False
     dead_letter_to: str | None = None
     discards_messages: bool = False
+    ttl_s: int = 0
 
 
 class ScannedMessage(Protocol):
@@ -220,7 +234,7 @@ class QueueDepth:
     """The message and consumer counts of a queue.
 
     Attributes:
-        ready: Messages available for consumption.
+        ready: Messages available for consumption. For an outbox, this includes its host queues.
         consumers: Consumers or consuming processes, depending on the broker.
         delayed: Messages per non-empty delay level, shortest first. The embedded queue emulates the levels.
     """

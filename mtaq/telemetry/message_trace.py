@@ -46,6 +46,7 @@ _HOLD_REASONS = {
     "pause": "delivery is paused",
     "warm-up": "today's warm-up cap was reached",
     "storage": "the message store is unavailable",
+    "source-ip": "the host that has its source IP is down",
     "database": "the database is unavailable",
     "scheduled": "the sender scheduled it for later",
 }

@@ -156,3 +156,37 @@ async def test_import_rejects_other_json_by_line_number(host: Host, line: str):
     imported = await host.command("import", "outbox", "--json", stdin=line)
     assert (imported.returncode, json.loads(imported.stdout)["imported"]) == (65, 0)
     assert "line 1" in imported.stderr
+
+
+async def declare_host_queues(host: Host, *queues: str, ttl_s: int) -> None:
+    outbox = f"{host.prefix}outbox"
+    await host.broker.declare(
+        [QueueSpec(name=host.prefix + name, dead_letter_to=outbox, ttl_s=ttl_s) for name in queues]
+    )
+
+
+@pytest.mark.parametrize("host", [RABBITMQ], indirect=True)
+async def test_the_sweep_and_the_queue_commands_see_the_host_queues(host: Host) -> None:
+    await declare_host_queues(host, "outbox.host.1", "outbox.host.2", "outbox.host.2.urgent", ttl_s=900)
+    queues = ["outbox", "outbox.host.2", "outbox.host.2.urgent"]
+    for queue in queues:
+        await host.publish(queue, key=await host.key(), recipient=f"{queue}@example.com")
+    assert await host.sweep(40, 80) == 0
+
+    rows = json.loads((await asyncio.to_thread(run_verb, "queue", "list", "--json", *host.options)).stdout)
+    assert sum(row["ready"] for row in rows) == 3
+    exported = (await host.command("export", "outbox")).stdout
+    assert all(f"{queue}@example.com" in exported for queue in queues)
+
+    assert (await host.command("purge", "outbox", "--yes")).returncode == 0
+    assert await host.sweep(120, 160) == 3
+
+
+@pytest.mark.parametrize("host", [RABBITMQ], indirect=True)
+async def test_mail_returns_to_the_outbox_if_nobody_consumes_a_host_queue(host: Host) -> None:
+    await declare_host_queues(host, "outbox.host.1", ttl_s=1)
+    await host.publish("outbox.host.1", recipient="ann@example.com")
+    inbox = Inbox(ack=True)
+    host.broker.consume(f"{host.prefix}outbox", prefetch=1, on_message=inbox)
+    [returned] = await inbox.wait(1)
+    assert json.loads(returned.body) == {"recipient": "ann@example.com"}

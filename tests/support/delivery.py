@@ -446,6 +446,7 @@ class World:
     resolver: Any = None
     tls: Any = None
     keys: Any = None
+    hosts: Any = None
     peer_may_have_sent: Callable[[], bool] = lambda: False
     queues: Any = None
     clock: Any = None
@@ -485,6 +486,7 @@ class World:
             events=events,
             declare=self.queues.declare if self.declare else None,
             peer_may_have_sent=lambda: self.peer_may_have_sent(),
+            hosts=self.hosts,
             clock=self.clock,
             rng=random.Random(1),
             sleep=self.sleep or self._sleep,

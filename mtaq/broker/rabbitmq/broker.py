@@ -25,7 +25,15 @@ from mtaq.broker.rabbitmq.publish import Publisher
 from mtaq.broker.rabbitmq.scan import QueueScanner, ScanRequest
 from mtaq.broker.rabbitmq.topology import Topology
 from mtaq.broker.rabbitmq.urgent import UrgentFirstConsumer, UrgentQueues
-from mtaq.model.queue_message import BrokerState, QueueDelivery, QueueDepth, QueueSpec, ScanCounts, urgent_queue
+from mtaq.model.queue_message import (
+    BrokerState,
+    QueueDelivery,
+    QueueDepth,
+    QueueSpec,
+    ScanCounts,
+    outbox_of_host_queue,
+    urgent_queue,
+)
 
 
 class RabbitMQBroker:
@@ -141,11 +149,19 @@ class RabbitMQBroker:
         return await (self._scanner.scan_ladder(request) if delayed else self._scanner.scan_queue(request))
 
     async def depths(self, queues: Sequence[str]) -> Mapping[str, QueueDepth | None]:
-        """Return the depth of each queue, and of the urgent queue of each outbox."""
+        """Return the depth of each queue, and of the urgent queue of each outbox.
+
+        The ready messages of an outbox include those in its host queues.
+        """
         depths: dict[str, QueueDepth | None] = {}
         for queue in queues:
-            depths[queue] = await self._depth(queue)
-            if depths[queue] is not None and await self._topology.has_exchange(rung_name(queue, 0)):
+            if outbox_of_host_queue(queue) is not None:  # polled often, and has no queues of its own to look for
+                depths[queue] = await self._topology.depth(queue)
+                continue
+            depth = depths[queue] = await self._depth(queue)
+            if depth is not None and await self._topology.has_exchange(rung_name(queue, 0)):
+                host_depths = await self._topology.host_queue_depths(queue)
+                depths[queue] = replace(depth, ready=depth.ready + sum(each.ready for each in host_depths.values()))
                 depths[urgent_queue(queue)] = await self._topology.depth(urgent_queue(queue))
         return depths
 

@@ -58,13 +58,13 @@ class ManagementApi:
         return parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
 
     async def list_queues(self, names: Sequence[str]) -> list[QueueInfo]:
-        """Describe the named queues, and their urgent and delay queues.
+        """Describe the named queues, and their urgent, delay and host queues.
 
         Raises:
             OSError: The request failed, or the response is not a list of queues.
         """
         address = self.address
-        pattern = rf"^({'|'.join(map(re.escape, names))})(\.urgent|\.delay\..*)?$"
+        pattern = rf"^({'|'.join(map(re.escape, names))})(\.urgent|\.(delay|host)\..*)?$"
         headers = {} if "@" in self.url else {"Authorization": basic_auth_header(address.user, address.password)}
         cafile = dict(address.parameters).get("cafile")
         verify: bool | ssl.SSLContext = self.verify

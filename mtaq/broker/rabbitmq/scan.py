@@ -132,17 +132,27 @@ class QueueScanner:
         self._publish = publish
 
     async def scan_queue(self, request: ScanRequest) -> ScanCounts:
-        """Scan the ready messages, starting with the urgent queue."""
+        """Scan the ready messages. For an outbox, the urgent queue comes first and the host queues last."""
         depth = await self._topology.depth(request.queue)
         if depth is None:
             raise UnconfirmedPublish(f"queue {request.queue} does not exist")
-        total = ScanCounts()
-        if await self._topology.has_exchange(rung_name(request.queue, 0)):
-            urgent = await self._topology.depth(urgent_queue(request.queue))
-            if urgent is not None and urgent.ready:
-                total = await self._scan(request, urgent_queue(request.queue), None, urgent, request.limit)
-        remaining = None if request.limit is None else request.limit - total.seen
-        return total if remaining == 0 else total + await self._scan(request, request.queue, None, depth, remaining)
+        if not await self._topology.has_exchange(rung_name(request.queue, 0)):
+            return await self._scan_each(request, {request.queue: depth}, ScanCounts())
+        urgent = urgent_queue(request.queue)
+        depths = {urgent: await self._topology.depth(urgent), request.queue: depth}
+        total = await self._scan_each(request, depths, ScanCounts())
+        # Counted only now, because mail moves on to these queues during the scan.
+        return await self._scan_each(request, await self._topology.host_queue_depths(request.queue), total)
+
+    async def _scan_each(
+        self, request: ScanRequest, depths: Mapping[str, QueueDepth | None], total: ScanCounts
+    ) -> ScanCounts:
+        """Scan the queues in *depths* until the limit is reached, and add their counts to *total*."""
+        for queue, depth in depths.items():
+            if depth is not None:
+                remaining = None if request.limit is None else request.limit - total.seen
+                total += await self._scan(request, queue, None, depth, remaining)
+        return total
 
     async def scan_ladder(self, request: ScanRequest) -> ScanCounts:
         """Scan the delay queues, longest delay first."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import re
 import time
@@ -29,7 +30,7 @@ from mtaq.broker.options import BrokerOptions
 from mtaq.broker.rabbitmq.ladder import build_rungs, rung_name, urgent_binding_key
 from mtaq.broker.rabbitmq.link import RPC_TIMEOUT_S, AmqpLink, translate_errors
 from mtaq.model.errors import AccessRefused, TopologyMismatch
-from mtaq.model.queue_message import QueueDepth, QueueSpec, urgent_queue
+from mtaq.model.queue_message import QueueDepth, QueueSpec, host_queue, urgent_queue
 
 _LOG = logging.getLogger(__name__)
 
@@ -127,8 +128,10 @@ def urgent_binding(outbox: str) -> BindingPlan:
 
 
 def _plan_queue(spec: QueueSpec, options: BrokerOptions) -> QueuePlan:
-    quorum = options.type == "quorum"
-    arguments: dict[str, str | int] = {"x-queue-type": options.type}
+    quorum = options.type == "quorum" or bool(spec.ttl_s)  # a classic queue can lose the messages that it dead-letters
+    arguments: dict[str, str | int] = {"x-queue-type": "quorum" if quorum else "classic"}
+    if spec.ttl_s:
+        arguments["x-message-ttl"] = spec.ttl_s * 1000
     if quorum:
         arguments["x-delivery-limit"] = DELIVERY_LIMIT
     if spec.discards_messages:
@@ -246,6 +249,22 @@ class Topology:
                     depth = QueueDepth(reply.message_count or 0, reply.consumer_count or 0)
                     if depth.ready or depth.consumers or time.monotonic() - started_at < _UNRELIABLE_DEPTH_AFTER_S:
                         return depth
+
+    async def host_queue_depths(self, outbox: str) -> dict[str, QueueDepth]:
+        """Return the depths of the host queues of *outbox*, including their urgent queues.
+
+        AMQP cannot list queues, but these are numbered without gaps, so no database is needed to find them.
+        """
+        depths: dict[str, QueueDepth] = {}
+        with contextlib.suppress(AccessRefused):  # this user cannot have declared or consumed them either
+            for number in itertools.count(1):
+                queue = host_queue(outbox, number)
+                if (depth := await self.depth(queue)) is None:
+                    break
+                if (urgent_depth := await self.depth(urgent_queue(queue))) is not None:
+                    depths[urgent_queue(queue)] = urgent_depth
+                depths[queue] = depth
+        return depths
 
     async def _create_queue(self, plan: TopologyPlan) -> bool:
         created = False

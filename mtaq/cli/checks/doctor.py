@@ -41,7 +41,7 @@ _HEALTH_TOPICS = {
     "stopped": "instance", "worker": "instance", "worker.died": "instance", "away broker": "broker", "queues": "broker",
     "inbox": "broker", "outbox": "broker", "dead": "broker", "unread": "broker", "stuck": "way out",
     "destination": "way out", "failed": "way out", "route": "way out", "token": "way out", "backoff": "way out",
-    "disk": "disk",
+    "disk": "disk", "source-ip": "way out",
 }  # fmt: skip
 
 

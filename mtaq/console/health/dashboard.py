@@ -24,6 +24,7 @@ CAUSES: Mapping[str, tuple[str, Tone]] = {
     "warm-up": ("Warm-up", "held"),
     "scheduled": ("Scheduled", "plain"),
     "storage": ("Message store", "later"),
+    "source-ip": ("Source IP", "held"),
     "database": ("Database", "later"),
     "other": ("Other", "plain"),
     "unknown": ("Unknown", "plain"),

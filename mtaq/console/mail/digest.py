@@ -10,7 +10,7 @@ from mtaq.console.mail.indexing import DELIVERED, WAITING
 #: The sample size and time window for latency percentiles.
 _MAX_LATENCY_SAMPLES, _LATENCY_WINDOW_S = 5000, 600
 
-HOLD_CAUSES = frozenset({"throttle", "full", "pause", "warm-up"})
+HOLD_CAUSES = frozenset({"throttle", "full", "pause", "warm-up", "source-ip"})
 """The causes of delay that mtaq imposes itself."""
 
 

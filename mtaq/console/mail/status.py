@@ -64,9 +64,10 @@ _HOLD_LABELS = {
     "full": "busy site",
     "warm-up": "warm-up cap",
     "storage": "message store unavailable",
+    "source-ip": "source IP unavailable",
     "database": "database unavailable",
 }
-_RETRYABLE_CAUSES = ("full", "storage", "database")
+_RETRYABLE_CAUSES = ("full", "storage", "database", "source-ip")
 _OUTCOMES: Any = STATES
 
 

@@ -40,7 +40,7 @@ class MessageRow(ResponseModel):
     """The group that `status` belongs to."""
     status: Status
     hold_reason: str | None
-    """Why a `held` message is waiting: `pause`, `throttle`, `full`, `warm-up`, `storage` or `database`."""
+    """Why a `held` message is waiting: `pause`, `throttle`, `full`, `warm-up`, `storage`, `database` or `source-ip`."""
     updated_at: datetime
     """When the status last changed."""
     next_attempt_at: datetime | None

@@ -38,6 +38,7 @@ _HOLD_LABELS = {
     "warm-up": "Warm-up",
     "scheduled": "Scheduled",
     "storage": "Message store",
+    "source-ip": "Source IP",
     "database": "Database",
 }
 _EMPTY_COUNTS = TimeSeriesCounters(SITE_COUNTERS, ((60, 60), (144, 600)))
@@ -188,6 +189,7 @@ def _build_headline(
             "pause": "Delivery is paused",
             "warm-up": "The warm-up cap has been reached",
             "full": "The site's ready queue is full",
+            "source-ip": "The host that has the source IP is down",
         }
         prefix = f"{name} is accepting mail. " if hour["delivered"] else ""
         reached = next((limit for limit in limits if limit.full), None)

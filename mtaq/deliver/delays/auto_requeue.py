@@ -130,6 +130,11 @@ class AutoRequeuer:
             self._sweep_needed |= self._release_policy.poll_changes()  # check now, before the rule can change again
             self._changed.set()
 
+    def request_sweep(self) -> None:
+        """Sweep soon, because mail may have been released by something other than a rule."""
+        self._noticed_at, self._sweep_needed = uptime_s(), True
+        self._changed.set()
+
     async def stop(self) -> None:
         """Cancel any running sweep, leaving the remaining messages in place."""
         if self._task is not None:

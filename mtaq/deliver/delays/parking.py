@@ -15,8 +15,8 @@ from mtaq.model.times import format_time, parse_time
 
 #: ``throttle``: rate-limited. ``full``: a slow site's ready queue is full, or file descriptors ran out. ``pause``:
 #: paused by an operator or flood pattern. ``warm-up``: the daily cap is reached. ``storage``: the message store is
-#: unavailable. ``database``: the cluster's database is unavailable.
-ParkingReason = Literal["throttle", "full", "pause", "warm-up", "storage", "database"]
+#: unavailable. ``database``: the cluster's database is unavailable. ``source-ip``: the source IP's host is down.
+ParkingReason = Literal["throttle", "full", "pause", "warm-up", "storage", "database", "source-ip"]
 PARKING_REASONS: tuple[ParkingReason, ...] = get_args(ParkingReason)
 
 UNTIL_HEADER = "parked-until"
@@ -39,6 +39,11 @@ PARKING_HEADERS = (
     PARK_COUNT_HEADER,
     SEEN_HEADER,
 )
+
+#: Set only on a message that is passed to another host; see ``mtaq.deliver.routing.reroute``.
+VISITED_HEADER = "rerouted-hosts"
+BLOCKED_HEADER = "rerouted-blocked"
+UNRECORDED_HEADER = "rerouted-unrecorded"
 
 #: The backoff reaches its maximum well before this count.
 _MAX_PARK_COUNT = 100
@@ -92,6 +97,8 @@ class ParkingState:
         reservation_key: See ``Postponed``.
         park_count: Consecutive times the message was parked because the site was slow.
         seen_at: When a delivery worker first consumed the message.
+        visited_hosts: The hosts that it was rerouted to, or that tried their IPs, since it last waited.
+        was_blocked: Whether the site rejected an IP of those hosts.
     """
 
     until: datetime
@@ -99,6 +106,8 @@ class ParkingState:
     reservation_key: bytes
     park_count: int
     seen_at: datetime
+    visited_hosts: frozenset[int] = frozenset()
+    was_blocked: bool = False
 
 
 def parse_parking_headers(headers: Headers) -> ParkingState | None:
@@ -113,6 +122,8 @@ def parse_parking_headers(headers: Headers) -> ParkingState | None:
             reservation_key=bytes.fromhex(str(headers.get(RESERVATION_HEADER, ""))),
             park_count=min(max(park_count, 0), _MAX_PARK_COUNT) if isinstance(park_count, int) else 0,
             seen_at=parse_time(str(headers[SEEN_HEADER])),
+            visited_hosts=frozenset(map(int, filter(None, str(headers.get(VISITED_HEADER, "")).split(",")))),
+            was_blocked=bool(headers.get(BLOCKED_HEADER)),
         )
     except (KeyError, ValueError):  # not written by mtaq
         return None

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from mtaq.diagnostics.certificates import EXPIRY_WARNING
 from mtaq.diagnostics.finding import ERROR, WARNING
-from mtaq.diagnostics.health import backlog, delivery, outages
+from mtaq.diagnostics.health import backlog, delivery, outages, source_ips
 from mtaq.diagnostics.health.observation import Disk, Observation
 from mtaq.diagnostics.health.problem import Problem
 
@@ -63,6 +63,7 @@ CHECKS: tuple[Callable[[Observation], Iterator[Problem]], ...] = (
     backlog.check_pauses,
     backlog.check_outbox,
     backlog.check_inbox,
+    source_ips.check_owners,
     delivery.check_stuck_mail,
     delivery.check_rejections,
     backlog.check_backoff,

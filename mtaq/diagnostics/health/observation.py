@@ -16,6 +16,8 @@ from mtaq.broker.address import EmbeddedAddress, parse_addresses
 from mtaq.broker.connect import connection
 from mtaq.broker.disk_space import DiskSpace, measure_disk_space
 from mtaq.broker.setup import required_queues
+from mtaq.cluster.database import SharedDatabase
+from mtaq.cluster.ip_owners import IpOwners, UnavailableIp, relay_name
 from mtaq.config import Settings
 from mtaq.diagnostics.certificates import CertificateInfo, read_certificates
 from mtaq.diagnostics.directories import nearest_existing_path
@@ -29,12 +31,13 @@ from mtaq.state.engine import sqlite_path
 from mtaq.state.rule import Rule
 from mtaq.store.content import open_message_store
 
-RULE_TYPES = ("pauses", "throttles", "routes", "dkim_keys")
+RULE_TYPES = ("pauses", "throttles", "routes", "dkim_keys", "pools", "sources")
 """The rule types that the assessment reads."""
 
 #: For this long after a logged store failure, the store is also tested by writing to it.
 _WRITE_PROBE_S = 3600.0
 _STORE_PROBE_INTERVAL_S = 5.0
+_OWNERS_INTERVAL_S = 5.0
 
 Rules = Mapping[str, Sequence[Rule]]
 
@@ -63,6 +66,7 @@ class Observation:
         rules: The unexpired rules, by type.
         database_error: Why the rules could not be read, if so.
         store_error: Why the message store is unusable, if so.
+        unavailable_ips: The source IPs that no host of the cluster can use, ordered by their last owner.
     """
 
     settings: Settings
@@ -73,6 +77,8 @@ class Observation:
     database_error: str = ""
     store_error: str = ""
     store_probed_at: float = 0.0
+    unavailable_ips: Sequence[UnavailableIp] = ()
+    owners_read_at: float = 0.0
     mail: RecentMail = field(default_factory=RecentMail)
     disks: Sequence[Disk] = ()
     certificates: Sequence[CertificateInfo] = ()
@@ -116,6 +122,13 @@ async def observe(
         except (MtaqError, OSError) as error:
             observation.database_error = _describe_error(error)
 
+    async def observe_owners() -> None:
+        if previous is not None and 0 <= observation.now - previous.owners_read_at < _OWNERS_INTERVAL_S:
+            observation.unavailable_ips, observation.owners_read_at = previous.unavailable_ips, previous.owners_read_at
+        else:
+            observation.unavailable_ips = await _read_unavailable_ips(settings)
+            observation.owners_read_at = observation.now
+
     def read_files() -> None:
         observation.disks = measure_disks(settings)
         observation.certificates = list(read_certificates(settings))
@@ -125,7 +138,9 @@ async def observe(
         with contextlib.suppress(OSError):  # a hung disk also shows as an outage of the workers or the store
             await run_in_thread(read_files, timeout_s=TIMEOUT_S)
 
-    await asyncio.gather(observe_processes_and_store(), observe_queues(), observe_rules(), observe_files())
+    await asyncio.gather(
+        observe_processes_and_store(), observe_queues(), observe_rules(), observe_owners(), observe_files()
+    )
     return observation
 
 
@@ -158,6 +173,18 @@ def _read_rules(settings: Settings) -> dict[str, list[Any]]:
         database.open()
         rules, now = database.read(RULE_TYPES)[1], datetime.now(UTC)
     return {name: [rule for rule in rules_of_type if not rule.is_expired(now)] for name, rules_of_type in rules.items()}
+
+
+async def _read_unavailable_ips(settings: Settings) -> list[UnavailableIp]:
+    if (relay := relay_name(settings)) is None:
+        return []
+    try:
+        database = SharedDatabase(settings.database_address)
+        async with contextlib.AsyncExitStack() as stack, asyncio.timeout(TIMEOUT_S + 1):
+            stack.push_async_callback(database.close)
+            return await IpOwners(database, relay).list_unavailable(timeout_s=TIMEOUT_S)
+    except (MtaqError, OSError):  # reading the rules reports an outage; before the first start, there are no tables
+        return []
 
 
 async def _probe_store(settings: Settings, processes: ProcessHealth) -> str:

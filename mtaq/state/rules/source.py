@@ -46,4 +46,5 @@ RuleType(
     exclude=("reason", "expires_at"),
     used_inbound=True,
     is_bounded=False,
+    extra_commands_module="mtaq.cli.rules.source",
 )

@@ -1,0 +1,66 @@
+"""``mtaq source forget``: stop waiting for a source IP that no host of the cluster will have again."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import sys
+
+from mtaq.cli.helpers import add_command, argument_type, audit_operation, current_author, print_removed
+from mtaq.cli.parser import Subparsers
+from mtaq.cli.settings import load_or_exit
+from mtaq.config import Settings
+from mtaq.model.errors import ConfigError
+from mtaq.runtime import exits
+from mtaq.state.rule import RuleType
+from mtaq.state.values import parse_ip
+
+
+def add_commands(commands: Subparsers[argparse.ArgumentParser], _rule_type: RuleType) -> None:
+    """Register the ``source forget`` subcommand."""
+    summary = "stop holding mail for an IP whose host has left the cluster; exit status 1 if it is unknown or in use"
+    parser = add_command(commands, "forget", _run_forget, summary)
+    parser.add_argument("ips", nargs="+", metavar="IP", type=argument_type(parse_ip), help="as shown by mtaq doctor")
+
+
+def _run_forget(args: argparse.Namespace) -> int:
+    from mtaq.cluster.database import DatabaseUnavailable  # slow to import, and the other rule commands don't need it
+
+    settings, ips = load_or_exit(args), list(dict.fromkeys(args.ips))
+    try:
+        forgotten = asyncio.run(_forget(settings, ips))
+    except (ConfigError, DatabaseUnavailable, ValueError) as error:
+        print(f"mtaq: {error}", file=sys.stderr)
+        if isinstance(error, ConfigError):
+            return exits.CONFIG
+        return exits.UNAVAILABLE if isinstance(error, DatabaseUnavailable) else exits.FAILURE
+    if forgotten:
+        audit_operation(settings, current_author(), f"source forget {' '.join(forgotten)}")
+    missing = [f"known source IP {ip}" for ip in ips if ip not in forgotten]
+    return print_removed(forgotten, missing, action="removed", as_json=args.json)
+
+
+async def _forget(settings: Settings, ips: list[str]) -> list[str]:
+    """Forget *ips*, and return those that were known.
+
+    Raises:
+        ValueError: A running host has one of them. Nothing was changed.
+    """
+    from mtaq.cluster.database import SharedDatabase
+    from mtaq.cluster.ip_owners import IpOwners, relay_name
+
+    if (relay := relay_name(settings)) is None:
+        raise ConfigError("only a cluster on PostgreSQL and RabbitMQ remembers source IPs", key="database-address")
+    database = SharedDatabase(settings.database_address)
+    try:
+        owners = IpOwners(database, relay)
+        holders, known_ips = await owners.read()
+        for ip in ips:
+            if any(holder.is_alive and holder.ips.find(ip) for holder in holders):
+                raise ValueError(f"a running host has {ip}; remove the IP from it or stop its delivery service first")
+        entries = {ip: entry for ip in ips if (entry := known_ips.find(ip)) is not None}
+        for entry in entries.values():
+            await owners.forget(entry)
+        return list(entries)
+    finally:
+        await database.close()

@@ -1,0 +1,217 @@
+"""Which host has which source IPs, recorded in PostgreSQL.
+
+``mtaq_ip_holders`` has a row for each delivery worker, with its host's IPs and queue number. The row counts while the
+worker's lease is current. ``mtaq_source_ips`` remembers every IP after its host has gone, so that its mail waits
+instead of leaving from another IP. Relays that share a database are told apart by their vhost and outbox.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import itertools
+import os
+from collections.abc import Collection, Iterable, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from mtaq.broker.address import RabbitMQAddress, parse_addresses
+from mtaq.cluster.database import SharedDatabase, is_clustered
+from mtaq.config import Settings
+
+#: An IP is forgotten once no host has had it, and no mail has waited for it, for this long.
+RETENTION_DAYS = 90
+#: Waiting mail is checked again within this time, so an IP that nothing asked for since then has none.
+WAITING_WINDOW_S = 900
+
+_NUMBERING_LOCK = 0x6D746970
+
+_SCHEMA = (
+    """CREATE TABLE IF NOT EXISTS mtaq_ip_holders (
+    process_id bigint PRIMARY KEY, relay text NOT NULL, host_id text NOT NULL, number integer NOT NULL,
+    ips text[] NOT NULL, problem text NOT NULL, changed_at timestamptz NOT NULL)""",
+    """CREATE TABLE IF NOT EXISTS mtaq_source_ips (
+    relay text NOT NULL, ip text NOT NULL, owner text NOT NULL, held_at timestamptz NOT NULL, waited_at timestamptz,
+    PRIMARY KEY (relay, ip))""",
+)
+_IS_ALIVE = "EXISTS (SELECT FROM mtaq_processes WHERE id = process_id AND expires_at > now())"
+_READ = f"""
+SELECT (SELECT json_agg(json_build_array(
+            process_id, host_id, number, ips, problem, {_IS_ALIVE}, changed_at > now() - interval '3 seconds'))
+        FROM mtaq_ip_holders WHERE relay = %(relay)s),
+       (SELECT json_agg(ip) FROM mtaq_source_ips WHERE relay = %(relay)s)"""  # noqa: S608 - constants only
+_SAVE_HOLDER = """
+INSERT INTO mtaq_ip_holders
+VALUES (%(process_id)s, %(relay)s, %(host_id)s, %(number)s, %(ips)s::text[], %(problem)s, now())
+ON CONFLICT (process_id) DO UPDATE
+SET number = excluded.number, ips = excluded.ips, problem = excluded.problem, changed_at = excluded.changed_at"""
+_SAVE_IPS = """
+INSERT INTO mtaq_source_ips SELECT %(relay)s, unnest(%(ips)s::text[]), %(owner)s, now()
+ON CONFLICT (relay, ip) DO UPDATE SET owner = excluded.owner, held_at = excluded.held_at"""
+_DELETE_PREDECESSORS = f"""
+DELETE FROM mtaq_ip_holders
+WHERE relay = %(relay)s AND number = %(number)s AND process_id <> %(process_id)s AND NOT {_IS_ALIVE}"""  # noqa: S608
+_DELETE_OLD_IPS = """
+DELETE FROM mtaq_source_ips
+WHERE relay = %(relay)s AND greatest(held_at, waited_at) < now() - make_interval(days => %(retention_days)s)"""
+_MARK_WAITING = """
+UPDATE mtaq_source_ips SET waited_at = now() WHERE (relay, ip) IN (
+    SELECT relay, ip FROM mtaq_source_ips WHERE relay = %(relay)s AND ip = ANY(%(ips)s::text[]) FOR UPDATE SKIP LOCKED)
+"""
+_LIST_UNAVAILABLE = f"""
+WITH running AS (SELECT ips, problem FROM mtaq_ip_holders WHERE relay = %(relay)s AND {_IS_ALIVE})
+SELECT ip, owner, coalesce((SELECT max(problem) FROM running WHERE ip = ANY(ips)), ''),
+       coalesce(waited_at > now() - make_interval(secs => %(window_s)s), false)
+FROM mtaq_source_ips
+WHERE relay = %(relay)s AND EXISTS (SELECT FROM running)
+  AND NOT EXISTS (SELECT FROM running WHERE ip = ANY(ips) AND problem = '')
+ORDER BY owner, ip"""  # noqa: S608
+_FORGET = "DELETE FROM mtaq_source_ips WHERE relay = %(relay)s AND ip = %(ip)s"
+
+
+class IpSet:
+    """IP addresses and CIDR networks in canonical form."""
+
+    def __init__(self, entries: Iterable[str] = ()) -> None:
+        self.entries = frozenset(entries)
+        self._networks = [ipaddress.ip_network(entry) for entry in self.entries if "/" in entry]
+
+    def find(self, ip: str) -> str | None:
+        """Return the entry that covers *ip*, or ``None`` if there is none or *ip* is not an address."""
+        if ip in self.entries and "/" not in ip:
+            return ip
+        if not self._networks:
+            return None
+        try:
+            address = ipaddress.ip_address(ip)
+        except ValueError:
+            return None
+        return next((str(network) for network in self._networks if address in network), None)
+
+
+class IpHolder(NamedTuple):
+    """A delivery worker and the IPs of its host.
+
+    Attributes:
+        process_id: The ID of its lease.
+        host_id: See ``read_host_id``.
+        number: The number of its host's queue.
+        problem: Why it does not consume that queue, as a predicate such as “is starting”; empty if it does.
+        is_new: Whether the row has only just changed, so that the worker's consumer may not be attached yet.
+    """
+
+    process_id: int
+    host_id: str
+    number: int
+    ips: IpSet
+    problem: str
+    is_alive: bool = True
+    is_new: bool = False
+
+
+class Ownership(NamedTuple):
+    """A relay's delivery workers, including the last dead ones of each queue, and all IPs that have had an owner."""
+
+    holders: Sequence[IpHolder]
+    known_ips: IpSet
+
+
+class UnavailableIp(NamedTuple):
+    """An IP or network that no host can currently send from.
+
+    Attributes:
+        owner: The ``server-id`` of the host that had it last.
+        problem: See ``IpHolder``; empty if no running worker has the IP.
+    """
+
+    ip: str
+    owner: str
+    problem: str
+    has_waiting_mail: bool
+
+
+def relay_name(settings: Settings) -> str | None:
+    """Return the key of this relay's rows, or ``None`` if it cannot have other hosts."""
+    address = parse_addresses(",".join(settings.queues.rabbitmq_address))
+    if not is_clustered(settings) or not isinstance(address, RabbitMQAddress):
+        return None
+    return f"{address.vhost} {settings.queues.rabbitmq_outbox}"
+
+
+def read_host_id() -> str:
+    """Return an ID that processes share only if they have the same IPs: that of the network namespace."""
+    parts = [os.uname().nodename]
+    with contextlib.suppress(OSError):
+        parts.append(Path("/proc/sys/kernel/random/boot_id").read_text().strip())
+    with contextlib.suppress(OSError):
+        parts.append(str(Path("/proc/self/ns/net").stat().st_ino))
+    return " ".join(parts)
+
+
+def choose_number(holders: Iterable[IpHolder], process_id: int, host_id: str) -> int:
+    """Return the queue number for a worker: that of its host, or else the lowest free one.
+
+    A host that was presumed dead may find its number reassigned. The host with the lower ID then keeps it.
+    """
+    running = [holder for holder in holders if holder.is_alive or holder.process_id == process_id]
+    ours = {holder.number for holder in running if holder.host_id == host_id}
+    ours -= {holder.number for holder in running if holder.host_id < host_id}
+    taken = {holder.number for holder in running}
+    return min(ours) if ours else next(number for number in itertools.count(1) if number not in taken)
+
+
+class IpOwners:
+    """The rows of one relay. Every coroutine raises ``DatabaseUnavailable`` if it fails."""
+
+    def __init__(self, database: SharedDatabase, relay: str) -> None:
+        self._database = database
+        self._relay = relay
+
+    async def read(self) -> Ownership:
+        """Return the current owners."""
+        [row] = await self._database.query(_READ, {"relay": self._relay})
+        return _parse_ownership(*row)
+
+    async def save(self, process_id: int, host_id: str, owner: str, ips: Collection[str], problem: str) -> int:
+        """Record a worker and the IPs of its host, which is named *owner*; return its queue number."""
+        self._database.add_schema(*_SCHEMA)
+        values: dict[str, Any] = {
+            "relay": self._relay, "process_id": process_id, "host_id": host_id, "owner": owner, "ips": sorted(ips),
+            "problem": problem, "retention_days": RETENTION_DAYS,
+        }  # fmt: skip
+        async with self._database.transaction() as connection:
+            await connection.execute("SELECT pg_advisory_xact_lock(%s)", [_NUMBERING_LOCK])
+            [row] = await (await connection.execute(_READ.encode(), values)).fetchall()
+            holders = _parse_ownership(*row).holders
+            values["number"] = number = choose_number(holders, process_id, host_id)
+            statements = [_SAVE_HOLDER, _SAVE_IPS, _DELETE_OLD_IPS]
+            # Until the second save, the previous rows tell the host's other workers that the queue is not new.
+            if any(holder.process_id == process_id for holder in holders):
+                statements.append(_DELETE_PREDECESSORS)
+            for statement in statements:
+                await connection.execute(statement.encode(), values)
+        return number
+
+    async def mark_waiting(self, entries: Collection[str]) -> None:
+        """Record that mail is waiting for these entries of ``Ownership.known_ips``."""
+        await self._database.query(_MARK_WAITING, {"relay": self._relay, "ips": list(entries)})
+
+    async def list_unavailable(self, *, timeout_s: float) -> list[UnavailableIp]:
+        """Return the IPs that cannot be used, unless delivery is stopped on all hosts."""
+        values = {"relay": self._relay, "window_s": WAITING_WINDOW_S}
+        rows = await self._database.query(_LIST_UNAVAILABLE, values, timeout_s=timeout_s)
+        return [UnavailableIp(*row) for row in rows]
+
+    async def forget(self, entry: str) -> None:
+        """Forget an entry of ``Ownership.known_ips``. A running host that has it records it again."""
+        await self._database.query(_FORGET, {"relay": self._relay, "ip": entry})
+
+
+def _parse_ownership(holders: list[list[Any]] | None, known_ips: list[str] | None) -> Ownership:
+    return Ownership(
+        [
+            IpHolder(process_id, host_id, number, IpSet(ips), problem, is_alive, is_new)
+            for process_id, host_id, number, ips, problem, is_alive, is_new in holders or ()
+        ],
+        IpSet(known_ips or ()),
+    )

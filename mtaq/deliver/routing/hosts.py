@@ -1,0 +1,255 @@
+"""Announce this host's IPs to the cluster, find the owners of other IPs, and consume the host queues.
+
+Each host has a numbered queue beside the outbox, for mail that needs one of its IPs. Its messages are ordinary outbox
+messages, which any worker can process. The running hosts therefore drain the queue of a dead one, and a new host can
+reuse its number. While PostgreSQL is unavailable, the last known owners apply.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from collections.abc import Callable
+
+from mtaq.broker.port import Broker, Consumer
+from mtaq.broker.setup import POST_DECLARE_DELAY_S
+from mtaq.cluster.database import DatabaseUnavailable
+from mtaq.cluster.ip_owners import IpOwners, IpSet, Ownership, choose_number, read_host_id
+from mtaq.cluster.lease import Lease
+from mtaq.config import Settings
+from mtaq.model.errors import BrokerError, BrokerUnavailable, TopologyMismatch
+from mtaq.model.queue_message import BrokerState, QueueDelivery, QueueDepth, QueueSpec, host_queue, urgent_queue
+from mtaq.net.addresses import can_bind, local_networks
+from mtaq.telemetry.event_types import DELIVERY_NO_HOST_QUEUE
+from mtaq.telemetry.events import EventLog
+
+POLL_S = 1.0
+#: Before mail waits or fails for lack of an owner, information older than this is read again.
+MAX_AGE_S = 0.25
+#: How often to declare the queues again, in case they were deleted, or created by an administrator.
+DECLARE_INTERVAL_S = 60.0
+#: How often to record that this host still has its IPs.
+SAVE_INTERVAL_S = 3600.0
+#: Mail returns from a host's queue to the outbox after this long, even if no worker that knows the queue is left.
+HOST_QUEUE_TTL_S = 900
+
+_STARTING = "is starting"
+
+
+def read_local_ips() -> tuple[IpSet, frozenset[str]]:
+    """Return all usable IPs and networks of this host, and those that mean the same on other hosts."""
+    usable = {
+        str(network) if network.num_addresses > 1 else str(network[0]): network
+        for network in local_networks()
+        if network.num_addresses > 1 or can_bind(str(network[0]))  # an IPv6 address may still be tentative
+    }
+    shared = (entry for entry, network in usable.items() if not network.is_loopback and not network.is_link_local)
+    return IpSet(usable), frozenset(shared)
+
+
+class ClusterHosts:
+    """Keeps track of the hosts for one delivery worker.
+
+    Attributes:
+        number: The number of this host's queue.
+        on_available: Called when this host can send from IPs that it could not use before.
+    """
+
+    def __init__(self, settings: Settings, owners: IpOwners, lease: Lease, broker: Broker, events: EventLog) -> None:
+        self.number = 0
+        self.on_available: Callable[[], None] = lambda: None
+        self._outbox = settings.queues.rabbitmq_outbox
+        self._prefetch = settings.queues.rabbitmq_qos
+        self._name = settings.process.server_id
+        self._owners = owners
+        self._lease = lease
+        self._broker = broker
+        self._events = events
+        self._host_id = read_host_id()
+        self._local_ips, self._shared_ips = read_local_ips()
+        self._ownership = Ownership((), IpSet())
+        self._leases_are_settled = False
+        self._read_lock, self._depth_lock = asyncio.Lock(), asyncio.Lock()
+        self._read_at = self._saved_at = self._declared_at = -math.inf
+        self._depths: dict[int, tuple[QueueDepth | None, float]] = {}
+        self._declared_number = 0
+        self._queue_problem = _STARTING
+        self._logged_problem = ""
+        self._awaited: set[str] = set()
+        self._consumers: dict[tuple[int, bool], list[Consumer]] = {}  # by number, and whether the queue is ours
+        self._task: asyncio.Task[None] | None = None
+
+    @property
+    def is_current(self) -> bool:
+        """False while the database is unreachable, when an IP may have an owner that this worker does not know."""
+        return self._lease.is_current
+
+    def is_local(self, ip: str) -> bool:
+        """Return whether this host has *ip*."""
+        return self._local_ips.find(ip) is not None
+
+    def has_had_owner(self, ip: str) -> bool:
+        """Return whether any host has or had *ip*."""
+        return self._ownership.known_ips.find(ip) is not None
+
+    def mark_waiting(self, ip: str) -> None:
+        """Report to the health assessment that mail is waiting for *ip*."""
+        if (entry := self._ownership.known_ips.find(ip)) is not None:
+            self._awaited.add(entry)
+
+    async def find_owners(self, ip: str) -> set[int]:
+        """Return the numbers of the other hosts that can send from *ip* now."""
+        if numbers := await self._find_running_owners(ip):
+            return numbers
+        with contextlib.suppress(DatabaseUnavailable):
+            await self._read_owners(MAX_AGE_S)
+        return await self._find_running_owners(ip)
+
+    async def _find_running_owners(self, ip: str) -> set[int]:
+        numbers: set[int] = set()
+        for holder in self._ownership.holders:
+            if holder.problem or holder.number == self.number or holder.number in numbers:
+                continue
+            if (holder.is_alive or not self._leases_are_settled) and holder.ips.find(ip) is not None:
+                # The broker notices a crash long before the lease expires, and also while the database is unavailable.
+                depth = await self._read_depth(holder.number, MAX_AGE_S)
+                if depth is not None and (depth.consumers or holder.is_new):
+                    numbers.add(holder.number)
+        return numbers
+
+    async def _read_depth(self, number: int, max_age_s: float) -> QueueDepth | None:
+        """Return the last known depth of a host's queue, or ``None`` if it does not exist."""
+        async with self._depth_lock:
+            depth, read_at = self._depths.get(number, (None, -math.inf))
+            if time.monotonic() - read_at >= max_age_s:
+                queue = host_queue(self._outbox, number)
+                with contextlib.suppress(BrokerError):
+                    depth = (await self._broker.depths([queue]))[queue]
+                self._depths[number] = depth, time.monotonic()
+            return depth
+
+    async def _read_owners(self, max_age_s: float = 0.0) -> None:
+        async with self._read_lock:
+            if time.monotonic() - self._read_at >= max_age_s:
+                is_settled = self._lease.is_settled
+                self._ownership = await self._owners.read()
+                self._leases_are_settled, self._read_at = is_settled, time.monotonic()
+
+    async def join(self) -> None:
+        """Announce this host and learn about the others. No mail may be sent before, so this waits for the database."""
+        while True:
+            try:
+                await self._save()
+                await self._read_owners()
+                await self._declare_queues()
+                await self._save()
+                return
+            except DatabaseUnavailable:
+                await asyncio.sleep(POLL_S)
+
+    def start(self, on_message: Callable[[QueueDelivery], None]) -> None:
+        """Consume this host's queue and those of dead hosts, and follow changes."""
+        self._task = asyncio.create_task(self._run(on_message))
+
+    async def stop(self) -> None:
+        """Stop consuming. Delivered messages can still be acknowledged or passed to other hosts."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait([self._task])
+        await asyncio.gather(*(consumer.stop() for pair in self._consumers.values() for consumer in pair))
+
+    async def _run(self, on_message: Callable[[QueueDelivery], None]) -> None:
+        while True:
+            try:
+                await self._update_consumers(on_message)
+                await asyncio.sleep(POLL_S)
+                self._local_ips, self._shared_ips = await asyncio.to_thread(read_local_ips)
+                with contextlib.suppress(DatabaseUnavailable):
+                    await self._synchronize()
+                if self._declared_number != self.number or time.monotonic() - self._declared_at >= DECLARE_INTERVAL_S:
+                    await self._declare_queues()
+            except Exception as error:  # top-level handler: the last known owners still apply
+                self._events.bug(error)
+                await asyncio.sleep(DECLARE_INTERVAL_S)
+
+    @property
+    def _problem(self) -> str:
+        """See ``IpHolder.problem``."""
+        return "cannot reach RabbitMQ" if self._broker.state is BrokerState.DOWN else self._queue_problem
+
+    async def _synchronize(self) -> None:
+        """Read the owners, and correct this worker's row if it is outdated or missing."""
+        await self._read_owners()
+        holders, known_ips = self._ownership
+        row = next((holder for holder in holders if holder.process_id == self._lease.id), None)
+        if (
+            row is None
+            or (row.ips.entries, row.problem) != (self._shared_ips, self._problem)
+            or not row.number == self.number == choose_number(holders, self._lease.id, self._host_id)
+            or not self._shared_ips <= known_ips.entries
+            or time.monotonic() - self._saved_at >= SAVE_INTERVAL_S
+        ):
+            await self._save()
+            if not self._problem and (row is None or row.problem or self._shared_ips - row.ips.entries):
+                self.on_available()
+        if self._awaited:
+            awaited, self._awaited = self._awaited, set()
+            await self._owners.mark_waiting(awaited)
+
+    async def _save(self) -> None:
+        self.number = await self._owners.save(
+            self._lease.id, self._host_id, self._name, self._shared_ips, self._problem
+        )
+        self._saved_at = time.monotonic()
+
+    async def _declare_queues(self) -> None:
+        """Declare this host's queues and all lower ones, because scans stop at the first missing number."""
+        queues = [host_queue(self._outbox, number) for number in range(1, self.number + 1)]
+        specs = [
+            QueueSpec(name=name, dead_letter_to=self._outbox, ttl_s=HOST_QUEUE_TTL_S)
+            for queue in queues
+            for name in (queue, urgent_queue(queue))
+        ]
+        holders = self._ownership.holders
+        try:
+            is_new = await self._broker.declare(specs)
+        except BrokerUnavailable:
+            return
+        except TopologyMismatch as error:
+            self._queue_problem = f"cannot use its queue: {error}"
+            if self._queue_problem != self._logged_problem and any(holder.number != self.number for holder in holders):
+                self._logged_problem = self._queue_problem
+                self._events.write(DELIVERY_NO_HOST_QUEUE, queue=queues[-1], reason=str(error))
+        else:
+            # Another worker may have created the queues a moment ago.
+            if is_new or all(holder.problem for holder in holders if holder.number == self.number):
+                await asyncio.sleep(POST_DECLARE_DELAY_S)
+            self._queue_problem = self._logged_problem = ""
+        self._declared_number, self._declared_at = self.number, time.monotonic()
+
+    async def _update_consumers(self, on_message: Callable[[QueueDelivery], None]) -> None:
+        wanted = {(number, False) for number in await self._list_abandoned_queues()}
+        if not self._queue_problem and self._declared_number == self.number:
+            wanted.add((self.number, True))
+        for number, is_ours in wanted - self._consumers.keys():
+            # The scheduler parks a slow site's mail only once half of the prefetch is in use, so ours needs more.
+            prefetch = self._prefetch if is_ours else self._prefetch // 10
+            queue = host_queue(self._outbox, number)
+            self._consumers[number, is_ours] = [
+                self._broker.consume(name, prefetch=max(1, share), on_message=on_message)
+                for name, share in ((urgent_queue(queue), prefetch // 4), (queue, prefetch - prefetch // 4))
+            ]
+        for key in self._consumers.keys() - wanted:
+            await asyncio.gather(*(consumer.stop() for consumer in self._consumers[key]))
+            del self._consumers[key]
+
+    async def _list_abandoned_queues(self) -> list[int]:
+        """Return the numbers of the existing queues that no running host has."""
+        holders = self._ownership.holders
+        numbers = set(range(1, max((holder.number for holder in holders), default=0) + 1))
+        numbers -= {self.number, *(holder.number for holder in holders if holder.is_alive)}
+        if not self._leases_are_settled:
+            return [number for number in numbers if (number, False) in self._consumers]
+        return [number for number in numbers if await self._read_depth(number, DECLARE_INTERVAL_S) is not None]

@@ -1,0 +1,161 @@
+"""Pass a message to the host that has its source IP.
+
+Rerouting is parking without a delay and into another host's queue, so it is not a delivery attempt and is just as
+crash-safe. The first host follows the random draw, which keeps a pool's weights. From then on, a host tries all of its
+own IPs before it passes the message on, and never to a host that has had it. Mail therefore cannot loop.
+"""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+from datetime import datetime
+
+from mtaq.deliver.attempt_result import AttemptResult
+from mtaq.deliver.category import is_ip_blocked
+from mtaq.deliver.connector import is_source_unusable
+from mtaq.deliver.delays.parking import (
+    BLOCKED_HEADER,
+    SEEN_HEADER,
+    SOURCE_HEADER,
+    UNRECORDED_HEADER,
+    UNTIL_HEADER,
+    VISITED_HEADER,
+    Headers,
+    ParkingState,
+    Postponed,
+    copy_parking_headers,
+    parse_parking_headers,
+)
+from mtaq.deliver.delays.requeue import REQUEUE_HEADER
+from mtaq.deliver.routing.hosts import ClusterHosts
+from mtaq.model.queue_message import URGENT_PRIORITY, host_queue, urgent_queue
+from mtaq.model.times import format_time
+
+#: Mail without an owner waits for a quarter of its age, within these bounds. A returning owner releases it earlier.
+MIN_WAIT_S, MAX_WAIT_S = 15.0, 600.0
+
+
+class Rerouted(Postponed):
+    """No attempt was made, and the message should go to the queue of another host.
+
+    Attributes:
+        host: The number of that host.
+        visited: The hosts that must not get the message again, including that one.
+        was_blocked: Whether the site has rejected one of their IPs.
+    """
+
+    def __init__(self, source: str, host: int, visited: frozenset[int], *, was_blocked: bool = False) -> None:
+        super().__init__(0.0, "source-ip", source=source)
+        self.host = host
+        self.visited = visited | {host}
+        self.was_blocked = was_blocked
+
+    def choose_queue(self, outbox: str, priority: int) -> str:
+        """Return the queue for a message with *priority*."""
+        queue = host_queue(outbox, self.host)
+        return urgent_queue(queue) if priority >= URGENT_PRIORITY else queue
+
+    def build_headers(
+        self, headers: Headers, *, now: datetime, seen_at: datetime, is_recorded: bool
+    ) -> dict[str, str | int | bool]:
+        """Return the headers for the copy of a message that arrived with *headers*.
+
+        Args:
+            seen_at: When delivery first saw the message, which decides its expiry and which cancellations apply.
+            is_recorded: Whether the history already has the message.
+        """
+        result = copy_parking_headers(headers)
+        if parse_parking_headers(headers) is None:
+            result |= {UNTIL_HEADER: format_time(now), SEEN_HEADER: format_time(seen_at)}
+        result |= {SOURCE_HEADER: self.source or "", VISITED_HEADER: ",".join(map(str, sorted(self.visited)))}
+        flags = {
+            REQUEUE_HEADER: bool(headers.get(REQUEUE_HEADER)),
+            BLOCKED_HEADER: self.was_blocked,
+            UNRECORDED_HEADER: not is_recorded,
+        }
+        return result | {name: True for name, is_set in flags.items() if is_set}
+
+
+class SourceSearch:
+    """Decides where each of a message's source IPs is used, during one pass over them.
+
+    Args:
+        retry_s: The longest wait if the site has rejected an IP on another host, since a rejection may soon clear.
+    """
+
+    def __init__(
+        self,
+        hosts: ClusterHosts,
+        parked: ParkingState | None,
+        *,
+        site: str,
+        retry_s: float,
+        now: datetime,
+        rng: random.Random,
+    ) -> None:
+        self._hosts = hosts
+        self._visited = frozenset() if parked is None else parked.visited_hosts
+        self._was_blocked = parked is not None and parked.was_blocked
+        self._age_s = 0.0 if parked is None else (now - parked.seen_at).total_seconds()
+        self._site = site
+        self._retry_s = retry_s
+        self._rng = rng
+        self._has_tried_here = False
+        self._next_host: tuple[str, int] | None = None
+        self._unavailable: list[str] = []
+        self._tried_elsewhere: list[str] = []
+
+    async def should_try_here(self, source: str) -> bool:
+        """Return whether this host has *source*, or no host has ever had it.
+
+        Raises:
+            Rerouted: Another host has the first IP that was drawn for the message.
+        """
+        if not self._hosts.is_local(source):
+            owners = await self._hosts.find_owners(source)
+            if candidates := sorted(owners - self._visited):
+                host = self._rng.choice(candidates)
+                if not self._visited and not self._has_tried_here:
+                    raise Rerouted(source, host, self._visited)
+                self._next_host = self._next_host or (source, host)
+                return False
+            if owners:
+                self._tried_elsewhere.append(source)
+                return False
+            if self.wait_if_owned(source):
+                return False
+        self._has_tried_here = True
+        return True
+
+    def wait_if_owned(self, source: str) -> bool:
+        """Note that no host can use *source* now; return whether it has had an owner, so that mail waits for it."""
+        is_owned = self._hosts.has_had_owner(source)
+        if is_owned:
+            self._unavailable.append(source)
+        return is_owned
+
+    def finish(self, failures: list[AttemptResult], postponements: list[Postponed]) -> None:
+        """Amend the results of this host's IPs, none of which worked, to account for those of other hosts.
+
+        Raises:
+            Rerouted: Another host has an IP that has not been tried.
+        """
+        if self._next_host is not None:
+            was_blocked = self._was_blocked or any(map(is_ip_blocked, failures))
+            raise Rerouted(*self._next_host, self._visited | {self._hosts.number}, was_blocked=was_blocked)
+        if self._was_blocked:
+            for postponed in postponements:
+                postponed.wait_s = min(postponed.wait_s, self._retry_s)
+        if self._unavailable and all(map(is_source_unusable, failures)):
+            postponements.append(self._postpone(self._unavailable[0]))
+            for source in self._unavailable:
+                self._hosts.mark_waiting(source)
+        elif self._unavailable:  # the site was contacted, which is an attempt, but another IP may yet succeed
+            failures[:] = [replace(failure, final=False) for failure in failures]
+        elif self._tried_elsewhere and not postponements and all(failure.state == "bind" for failure in failures):
+            postponements.append(self._postpone(self._tried_elsewhere[0]))  # parking clears the visited hosts
+
+    def _postpone(self, source: str) -> Postponed:
+        wait_s = min(max(self._age_s / 4, MIN_WAIT_S), MAX_WAIT_S) * self._rng.uniform(1.0, 1.2)
+        return Postponed(wait_s, "source-ip", site=self._site, source=source)

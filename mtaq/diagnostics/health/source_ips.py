@@ -1,0 +1,47 @@
+"""Check for source IPs whose host is down."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import groupby
+
+from mtaq.cluster.ip_owners import IpSet
+from mtaq.diagnostics.finding import ERROR, WARNING
+from mtaq.diagnostics.health.observation import Observation
+from mtaq.diagnostics.health.problem import Problem
+from mtaq.state.rules.pool import Pool
+from mtaq.state.rules.source import Source
+
+MAX_LISTED_IPS = 5
+
+
+def check_owners(observation: Observation) -> Iterator[Problem]:
+    """Report unavailable IPs that are configured or have mail waiting, by host. Containers leave many others behind."""
+    unavailable = IpSet(entry.ip for entry in observation.unavailable_ips)
+    configured = set(map(unavailable.find, _list_configured_ips(observation))) if unavailable.entries else set()
+    relevant = [entry for entry in observation.unavailable_ips if entry.has_waiting_mail or entry.ip in configured]
+    for owner, group in groupby(relevant, key=lambda entry: entry.owner):
+        entries = sorted(group, key=lambda entry: not entry.has_waiting_mail)
+        first, ips = entries[0], ", ".join(entry.ip for entry in entries[:MAX_LISTED_IPS])
+        if len(entries) > MAX_LISTED_IPS:
+            ips += f" and {len(entries) - MAX_LISTED_IPS} more"
+        cause = first.problem or f"is down or no longer has {'it' if len(entries) == 1 else 'them'}"
+        effect = "Mail is waiting" if first.has_waiting_mail else "Pools use their other IPs, and other mail waits"
+        fix = (
+            f"See the log on {owner}."
+            if first.problem
+            else f"Start delivery on {owner}, or move the IP to another host. "
+            f"If it is gone for good, run `mtaq source forget {first.ip.partition('/')[0]}`."
+        )
+        yield Problem(
+            rule=f"source-ip {owner}", severity=ERROR if first.has_waiting_mail else WARNING,
+            title=f"No host can send from {ips}", text=f"The host {owner} {cause}. {effect}.", fix=fix,
+        )  # fmt: skip
+
+
+def _list_configured_ips(observation: Observation) -> Iterator[str]:
+    yield from observation.settings.deliver.smtp_default_ips
+    yield from (rule.ip for rule in observation.rules.get("sources", ()) if isinstance(rule, Source))
+    for rule in observation.rules.get("pools", ()):
+        if isinstance(rule, Pool):
+            yield from (member.ip for member in rule.members)

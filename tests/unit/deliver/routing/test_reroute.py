@@ -1,0 +1,177 @@
+"""Rerouting, with one delivery service per host and the test as their broker."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+import pytest
+
+from mtaq.deliver.delays.parking import REASON_HEADER, SEEN_HEADER
+from mtaq.deliver.delays.requeue import REQUEUE_HEADER
+from mtaq.deliver.idempotency import OWNER_HEADER
+from mtaq.deliver.intake import REDELIVERED_HEADER
+from mtaq.model.queue_message import QueueMessage
+from tests.support.delivery import Stored, World, options, outbox_json
+from tests.support.fake_mx import FakeMx, Script
+
+#: Any host can bind these, so the MX server would see mail that left from the wrong one.
+A, B, C = "127.0.0.11", "127.0.0.12", "127.0.0.13"
+UNBINDABLE = "192.0.2.1"
+
+
+@dataclass
+class View:
+    """What ``ClusterHosts`` would know on one host. Owners are host numbers."""
+
+    number: int
+    owners: dict[str, set[int]]
+    is_current: bool = True
+    awaited: set[str] = field(default_factory=set)
+
+    def is_local(self, ip: str) -> bool:
+        return self.number in self.owners.get(ip, ())
+
+    def has_had_owner(self, ip: str) -> bool:
+        return ip in self.owners
+
+    def mark_waiting(self, ip: str) -> None:
+        self.awaited.add(ip)
+
+    async def find_owners(self, ip: str) -> set[int]:
+        return self.owners.get(ip, set()) - {self.number}
+
+    def start(self, on_message: Callable[..., None]) -> None:
+        """The test hands out the messages."""
+
+    async def stop(self) -> None:
+        """Nothing was started."""
+
+
+class AcceptingKeys:
+    async def claim(self, digest: bytes, owner_id: str, *, ttl_s: int) -> str:
+        return owner_id
+
+
+@contextlib.asynccontextmanager
+async def hosts(mx: FakeMx, *views: View, **changes: Any) -> AsyncIterator[list[World]]:
+    async with mx, contextlib.AsyncExitStack() as stack:
+        settings = options(smtp_sink_address="127.0.0.1", smtp_sink_port=mx.port, **changes)
+        yield [
+            await stack.enter_async_context(World(options=settings, hosts=view, keys=AcceptingKeys())) for view in views
+        ]
+
+
+def take_rerouted(world: World) -> tuple[int, QueueMessage] | None:
+    for queue, stored in world.queues.stored.items():
+        if ".host." in queue and stored:
+            assert stored[0].delay_s == 0
+            return int(queue.split(".")[2]), stored.pop().queue_message
+    return None
+
+
+async def follow(worlds: list[World], message: dict[str, Any], **properties: Any) -> list[int]:
+    """Deliver *message* on host 1 and wherever it is rerouted to; return the hosts in order."""
+    path = [1]
+    assert await worlds[0].deliver(message, **properties) == "ack"
+    while (hop := take_rerouted(worlds[path[-1] - 1])) is not None:
+        number, copy = hop
+        path.append(number)
+        assert len(path) < 10, "a loop"
+        assert await worlds[number - 1].deliver(copy.body, publish_id=copy.publish_id, headers=copy.headers) == "ack"
+    return path
+
+
+def parked(world: World) -> Stored:
+    [stored] = world.queues.stored["outbox"]
+    assert stored.delay_s > 0
+    assert not stored.json.get("results")
+    return stored
+
+
+def mapped(ip: str) -> dict[str, Any]:
+    return outbox_json(ips=[ip], connection={"local-ip": ip})
+
+
+async def test_the_copy_is_confirmed_before_the_ack_and_keeps_its_identity_and_state() -> None:
+    waiting = {
+        "parked-until": "2026-01-02T03:04:00Z", "parked-reason": "throttle", "parked-line": "abcd", "parked-source": B,
+        SEEN_HEADER: "2026-01-01T00:00:00Z", REQUEUE_HEADER: True, OWNER_HEADER: "key:00:11",
+    }  # fmt: skip
+    message = outbox_json(ips=[B], idempotency_key="once")
+    del message["message-id"]
+    async with hosts(FakeMx(), View(1, {B: {2}})) as [world]:
+        consumed = world.queues.hand_out(message, publish_id="original", headers=waiting)
+        consumed.priority = 7
+        await consumed.outcome()
+    assert world.history == ["publish outbox.host.2.urgent", "ack"]
+    copy = world.queues.stored["outbox.host.2.urgent"][0].queue_message
+    assert (copy.body, copy.publish_id, copy.priority) == (consumed.body, "original", 7)
+    assert copy.headers.items() >= (waiting | {REDELIVERED_HEADER: True}).items()
+
+
+@pytest.mark.parametrize("publish_id", ["original", ""])
+async def test_the_owner_makes_the_first_attempt_and_records_the_message(publish_id: str) -> None:
+    mx, owners = FakeMx(), {B: {2}}
+    async with hosts(mx, View(1, owners), View(2, owners)) as worlds:
+        assert await follow(worlds, mapped(B), publish_id=publish_id) == [1, 2]
+    assert [mail.client_ip for mail in mx.mail] == [B]
+    assert worlds[1].result("success")["attempt"] == 1
+    assert "ada@example.org" in repr([entry[-1] for entry in worlds[1].kept])
+
+
+async def test_the_lifetime_starts_on_the_first_host() -> None:
+    mx, owners = FakeMx(), {B: {2}}
+    async with hosts(mx, View(1, owners), View(2, owners), max_delivertime=60) as worlds:
+        worlds[1].clock.forward(61)
+        await follow(worlds, outbox_json(ips=[B]))
+    assert (worlds[1].result("failure")["status"], mx.mail) == ("5.4.7", [])
+
+
+async def test_each_ip_is_tried_once_when_the_site_rejects_them_all() -> None:
+    mx = FakeMx(Script(replies={"banner": b"554 5.7.1 Your IP is listed by zen.spamhaus.org\r\n"}))
+    owners = {A: {1}, B: {2}, C: {3}}
+    async with hosts(mx, *(View(number, owners) for number in (1, 2, 3))) as worlds:
+        path = await follow(worlds, outbox_json(ips=[A, B, C]))
+    assert len(mx.dialogs) == 3
+    assert worlds[path[-1] - 1].result("retry")["attempt"] == 1
+
+
+async def test_hosts_that_each_take_the_other_for_the_owner_do_not_loop() -> None:
+    mx = FakeMx()
+    async with hosts(mx, View(1, {B: {2}}), View(2, {B: {1}})) as worlds:
+        assert await follow(worlds, mapped(B)) == [1, 2, 1]
+    assert (parked(worlds[0]).queue_message.headers[REASON_HEADER], mx.mail) == ("source-ip", [])
+
+
+@pytest.mark.parametrize("owners", [set(), {1}], ids=["owner down", "just removed from this host"])
+@pytest.mark.parametrize("message", [mapped(UNBINDABLE), outbox_json(ips=[UNBINDABLE])], ids=["mapped", "ips"])
+async def test_mail_waits_for_an_ip_that_has_had_an_owner(message: dict[str, Any], owners: set[int]) -> None:
+    mx, view = FakeMx(), View(1, {UNBINDABLE: owners})
+    async with hosts(mx, view) as [world]:
+        await world.deliver(message)
+    assert (parked(world).queue_message.headers[REASON_HEADER], mx.mail) == ("source-ip", [])
+    assert view.awaited == {UNBINDABLE}
+
+
+@pytest.mark.parametrize(("is_current", "queue"), [(True, "failure"), (False, "retry")])
+async def test_an_unknown_ip_bounces_mail_only_if_the_database_is_reachable(is_current: bool, queue: str) -> None:
+    async with hosts(FakeMx(), View(1, {}, is_current)) as [world]:
+        await world.deliver(outbox_json(ips=[UNBINDABLE]))
+    assert world.result(queue)["state"] == "bind"
+
+
+async def test_an_unusable_mapped_ip_falls_back_to_a_default_ip_on_another_host() -> None:
+    mx, owners = FakeMx(), {"::1": {2}, A: {1}}
+    async with hosts(mx, View(1, owners), View(2, owners), smtp_default_ips=(A,)) as worlds:
+        assert await follow(worlds, mapped("::1")) == [1, 2, 1]
+    assert [mail.client_ip for mail in mx.mail] == [A]
+
+
+async def test_mail_returns_to_the_outbox_if_the_host_queue_is_gone() -> None:
+    async with hosts(FakeMx(), View(1, {B: {2}})) as [world]:
+        world.queues.missing.add("outbox.host.2")
+        await world.deliver(outbox_json(ips=[B]))
+    assert world.history == ["publish outbox", "ack"]
