@@ -17,6 +17,7 @@ from mtaq.broker.port import Broker
 from mtaq.broker.setup import POST_DECLARE_DELAY_S, create_broker, is_embedded
 from mtaq.cluster.database import SharedDatabase, is_clustered
 from mtaq.cluster.idempotency import SharedIdempotencyKeys
+from mtaq.cluster.ip_owners import IpOwners, relay_name
 from mtaq.cluster.lease import Lease, read_instance_id
 from mtaq.cluster.shares.agent import ShareAgent
 from mtaq.cluster.shares.local import LocalShares
@@ -27,6 +28,7 @@ from mtaq.deliver.delays.auto_requeue import AutoRequeuer
 from mtaq.deliver.delays.release import ReleasePolicy
 from mtaq.deliver.names import DeliveryNames
 from mtaq.deliver.other_instances import PeerInstances
+from mtaq.deliver.routing.hosts import ClusterHosts
 from mtaq.deliver.routing.router import NetworkContext
 from mtaq.deliver.rules import DeliveryRules
 from mtaq.deliver.scheduler.counters import DeliveryCounters
@@ -150,7 +152,7 @@ class DeliveryWorker:
         settings, resolver = self._settings, create_resolver(self._settings)
         if settings.reception.smtp_hostname is None:
             await self._hostnames.resolve([*host_ips(), *settings.deliver.smtp_default_ips], resolver)
-        queues = settings.queues
+        queues, hosts = settings.queues, await self._join_hosts()
         tls = TlsManager(
             settings,
             resolver=resolver,
@@ -182,6 +184,7 @@ class DeliveryWorker:
             new_dns_lookup=partial(resolver.bounded_lookup, timeout_s=ARC_LOOKUP_TIMEOUT_S),
             declare=self._declare if queues.rabbitmq_declare else None,
             peer_may_have_sent=self._peers.may_have_sent,
+            hosts=hosts,
             clock=utc_now,
             rng=random.SystemRandom(),
         )
@@ -206,8 +209,18 @@ class DeliveryWorker:
         self._service, self._tls = service, tls
         self._auto_requeuer = self._build_auto_requeuer()
         self._auto_requeuer.start()
+        if hosts is not None:
+            hosts.on_available = self._auto_requeuer.request_sweep
         if self._store is not None and settings.storage.storage_policy != "none" and self._is_first:
             self._store_sweep_task = asyncio.create_task(sweep_store(self._store, self._broker, settings, self._events))
+
+    async def _join_hosts(self) -> ClusterHosts | None:
+        relay = relay_name(self._settings)
+        if relay is None or self._database is None or self._lease is None:
+            return None
+        hosts = ClusterHosts(self._settings, IpOwners(self._database, relay), self._lease, self._broker, self._events)
+        await hosts.join()
+        return hosts
 
     def _may_bounce(self, properties: Mapping[str, Any]) -> bool:
         return not self._settings.uses_default_dsn_queue or is_sender_credible(properties, self._settings)

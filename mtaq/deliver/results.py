@@ -167,9 +167,16 @@ class ResultPublisher:
             queues = [overrides.get("failure", names.failure), overrides.get("results", names.results)]
         return [name for name in queues if name]
 
-    async def park(self, claimed: ClaimedMessage, until: datetime, headers: Headers | None = None) -> None:
-        """Republish the message with a delay and *headers*, then ack it. This does not count as an attempt."""
+    async def park(
+        self, claimed: ClaimedMessage, until: datetime, headers: Headers | None = None, queue: str = ""
+    ) -> None:
+        """Republish the message with a delay and *headers*, then ack it. This does not count as an attempt.
+
+        A message for a host *queue* is not delayed, and goes to the outbox if that queue rejects it.
+        """
         outcome: Outcome = {"outcome": "parked", "next": until.isoformat()}
+        if queue:
+            outcome["queue"] = queue
         if headers is not None:
             outcome["headers"] = headers
         if claimed.delivery.publish_id:  # the copy keeps the ID and therefore the key
@@ -187,6 +194,8 @@ class ResultPublisher:
         queue_message = replace(queue_message, priority=claimed.priority)
         if not claimed.delivery.publish_id:
             queue_message = replace(queue_message, publish_id=_derive_publish_id(claimed, outcome, b"parked"))
+        if "queue" in outcome and await self._publish(outcome["queue"], queue_message) is None:
+            return
         until = datetime.fromisoformat(outcome["next"])
         rejection = await self._publish(self._names.outbox, queue_message, until=until, max_rejections=MAX_REJECTIONS)
         if rejection is not None:

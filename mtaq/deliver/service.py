@@ -49,11 +49,13 @@ from mtaq.deliver.intake import (
     validate_result_queues,
 )
 from mtaq.deliver.names import DeliveryNames
-from mtaq.deliver.report import DeliveryLogger, DuplicateRisk
+from mtaq.deliver.report import DeliveryLogger, DuplicateRisk, is_in_history
 from mtaq.deliver.results import ClaimedMessage, ResultPublisher
 from mtaq.deliver.routing.accounts import SmarthostAccounts
+from mtaq.deliver.routing.hosts import ClusterHosts
 from mtaq.deliver.routing.lookups import SlowLookupLimiter
 from mtaq.deliver.routing.offline import OfflineAddresses
+from mtaq.deliver.routing.reroute import Rerouted
 from mtaq.deliver.routing.router import NetworkContext, Router, Target
 from mtaq.deliver.rules import DeliveryRules
 from mtaq.deliver.scheduler import view
@@ -130,6 +132,7 @@ class DeliveryResources:
         new_dns_lookup: Creates a DNS lookup for one ARC validation; ``None`` disables validation.
         declare: Declares queues named by messages; ``None`` if ``rabbitmq-declare`` is off.
         peer_may_have_sent: Returns whether another instance may have sent a redelivered message.
+        hosts: The owners of the cluster's source IPs; ``None`` on a single host.
         clock: Timezone-aware wall clock.
         sleep: Replaceable in tests.
     """
@@ -149,6 +152,7 @@ class DeliveryResources:
     new_dns_lookup: Callable[[], DnsLookup] | None = None
     declare: Callable[[str], Awaitable[None]] | None = None
     peer_may_have_sent: Callable[[], bool] = lambda: False
+    hosts: ClusterHosts | None = None
     clock: Callable[[], datetime]
     rng: random.Random
     sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
@@ -206,6 +210,7 @@ class DeliveryService:
                 resources.rules, events=events, rng=resources.rng, on_flood=self._schedule_recheck
             ),
             signing_planner=self._signing_planner,
+            hosts=resources.hosts,
             events=events,
             clock=resources.clock,
             rng=resources.rng,
@@ -235,6 +240,8 @@ class DeliveryService:
         self._consumer = self._resources.broker.consume(
             names.outbox, prefetch=names.prefetch, on_message=self._on_message
         )
+        if self._resources.hosts is not None:
+            self._resources.hosts.start(self._on_message)
 
     def _on_message(self, delivery: QueueDelivery) -> None:
         """Run each delivery in its own task, so that losing the broker connection does not interrupt it."""
@@ -498,8 +505,16 @@ class DeliveryService:
     async def _park(
         self, claimed: ClaimedMessage, postponed: Postponed, schedule: Schedule, previous: ParkingState | None
     ) -> None:
-        """Park a postponed message, at most until it expires."""
+        """Park a postponed message, at most until it expires, or pass it to the host that has its source IP."""
         now = self._clock()
+        if isinstance(postponed, Rerouted):
+            queue = postponed.choose_queue(self._names.outbox, claimed.priority)
+            self._logger.log_rerouted(claimed.message, postponed.source, queue)
+            headers = postponed.build_headers(
+                claimed.delivery.headers, now=now, seen_at=schedule.seen_at, is_recorded=is_in_history(claimed)
+            )
+            headers |= owner_headers(claimed.delivery, claimed.key, claimed.message)
+            return await self._publisher.park(claimed, now, headers, queue)
         remaining = schedule.expires_at - now
         until = (
             schedule.expires_at
@@ -509,7 +524,7 @@ class DeliveryService:
         self._logger.log_parked(claimed, postponed, until)
         headers = build_parking_headers(postponed, until, schedule.seen_at, previous)
         headers |= owner_headers(claimed.delivery, claimed.key, claimed.message)
-        await self._publisher.park(claimed, until, headers)
+        return await self._publisher.park(claimed, until, headers)
 
     async def _wait_for_disk(self) -> None:
         if self._stopping:
@@ -544,6 +559,8 @@ class DeliveryService:
         deadline = self._loop.time() + grace_s
         if self._consumer is not None:
             await self._consumer.stop()
+        if self._resources.hosts is not None:
+            await self._resources.hosts.stop()
         await self._dispatcher.stop(max(grace_s - RESULTS_GRACE_S, grace_s / 2))
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=max(0.0, deadline - self._loop.time()))

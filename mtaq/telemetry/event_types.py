@@ -326,6 +326,18 @@ DELIVERY_PARKED = Event(
     "message_id reverse_path forward_path tags site egress_source reason next_attempt_at",
     share="mail",
 )
+DELIVERY_REROUTED = Event(
+    "delivery.rerouted",
+    DEBUG,
+    "A message was passed to the host that has its source IP; this does not count as a delivery attempt.",
+    "message_id forward_path egress_source queue",
+)
+DELIVERY_NO_HOST_QUEUE = Event(
+    "delivery.no_host_queue",
+    WARNING,
+    "This host's queue is missing or cannot be declared, so other hosts cannot pass it mail for its source IPs.",
+    "queue reason",
+)
 DELIVERY_THROTTLED = Event(
     "delivery.throttled",
     INFO,

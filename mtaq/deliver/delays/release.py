@@ -108,6 +108,8 @@ class ReleasePolicy:
                 return True  # delivery publishes its result
         if mail.cause == "throttle":
             return str(mail.headers.get(RESERVATION_HEADER, "")) not in self._list_reservation_keys(mail)
+        if mail.cause == "source-ip":
+            return True  # any of its IPs may be back; if none is, it is parked again
         if mail.cause == "pause":
             return not self._is_paused(mail)
         return mail.cause == "warm-up" and not self._is_daily_cap_reached(mail)
