@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import select
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -131,7 +132,7 @@ class SharedDatabase:
                 raise DatabaseUnavailable(self._outage_reason)
             connection = None
             try:
-                connection = self._idle.pop() if self._idle else await self._connect()
+                connection = self._take_idle() or await self._connect()
                 timer = asyncio.get_running_loop().call_later(timeout_s, _abort_connection, connection)
                 try:
                     if self._applied_count < len(self._schema):
@@ -150,6 +151,17 @@ class SharedDatabase:
             finally:
                 if connection is not None:
                     self._release(connection)
+
+    def _take_idle(self) -> AsyncConnection[Any] | None:
+        """Return an idle connection, discarding those that the server closed, for example by restarting."""
+        while self._idle:
+            connection = self._idle.pop()
+            poller = select.poll()
+            poller.register(connection.fileno(), select.POLLIN)
+            if not poller.poll(0):
+                return connection
+            connection.pgconn.finish()
+        return None
 
     async def _connect(self) -> AsyncConnection[Any]:
         # Disable prepared statements: a connection pooler may run each transaction on a different backend.

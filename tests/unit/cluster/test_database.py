@@ -51,6 +51,14 @@ async def test_a_hung_statement_times_out_and_the_pool_recovers(database):
     assert await database.query("SELECT * FROM mtaq_example") == [(1,)]
 
 
+async def test_a_connection_that_was_closed_while_idle_is_replaced(database, postgresql):
+    ((backend,),) = await database.query("SELECT pg_backend_pid()")
+    administrator = SharedDatabase(postgresql.address("postgres"))
+    await administrator.query("SELECT pg_terminate_backend(%s, 60000)", [backend], timeout_s=PATIENCE_S)
+    await administrator.close()
+    assert await database.query("SELECT 1") == [(1,)]
+
+
 async def test_dropped_tables_are_created_again(database):
     await database.query("DROP TABLE mtaq_example")
     with pytest.raises(DatabaseUnavailable):
