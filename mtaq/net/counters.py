@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import itertools
 import os
 import struct
 import tempfile
@@ -96,15 +97,14 @@ class SharedTable:
         return self._empty if offset is None else set_data[offset + _PAYLOAD_OFFSET : offset + self._entry_bytes]
 
     def payloads(self, used_since: float) -> Iterator[bytes]:
-        """Yield the payloads that were last updated after *used_since*."""
+        """Yield the payloads that were last updated after *used_since*. Their size must be a multiple of 8."""
         memory, entry_bytes = self._file.memory, self._entry_bytes
-        entry = struct.Struct(f"<{_TAG_BYTES}xd{len(self._empty)}x")
-        with memoryview(memory) as view:
-            entries = entry.iter_unpack(view[_HEADER_BYTES : _HEADER_BYTES + self._set_bytes * self._sets])
-            numbers = [number for number, (used_at,) in enumerate(entries) if used_at and used_at > used_since]
-        for number in numbers:
-            start = _HEADER_BYTES + number * entry_bytes
-            yield memory[start + _PAYLOAD_OFFSET : start + entry_bytes]
+        entries = slice(_HEADER_BYTES + _TAG_BYTES, _HEADER_BYTES + self._set_bytes * self._sets)
+        used_at = memoryview(memory)[entries].cast("d")[:: entry_bytes // _LAST_USED.size].tolist()
+        for number in itertools.compress(itertools.count(), used_at):
+            if used_at[number] > used_since:
+                start = _HEADER_BYTES + number * entry_bytes
+                yield memory[start + _PAYLOAD_OFFSET : start + entry_bytes]
 
     def read_header(self, offset: int, size: int) -> bytes:
         """Read from the spare space in the header, which is reset with the table."""

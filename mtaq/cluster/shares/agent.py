@@ -12,6 +12,7 @@ import math
 import random
 import time
 from collections import Counter
+from functools import partial
 from pathlib import Path
 
 from mtaq.broker.file_locks import RangeLocks
@@ -20,9 +21,9 @@ from mtaq.cluster.lease import Lease, read_instance_id
 from mtaq.cluster.shares.limit import Kind, SharedLimit
 from mtaq.cluster.shares.local import LocalShares
 from mtaq.cluster.shares.rebalance import Grant, Rebalancer, restore_home_share
-from mtaq.cluster.shares.records import ROSTER_KEY, Pool, Roster, pool_key
-from mtaq.cluster.shares.store import REPORT_INTERVAL_S, Row, ShareStore, Snapshot
-from mtaq.cluster.shares.table import BUCKETS
+from mtaq.cluster.shares.records import ROSTER_KEY, Holder, PermitPool, Roster, pool_key
+from mtaq.cluster.shares.store import REPORT_INTERVAL_S, RecordChange, ShareStore, Snapshot
+from mtaq.cluster.shares.table import BUCKETS, Share
 from mtaq.telemetry.events import EventLog
 
 #: The pause between rounds: while permits are changing hands, normally, and at most.
@@ -59,11 +60,13 @@ class ShareAgent:
         self._lock_path = run_directory / "delivery-shares.lock"
         self._lock: RangeLocks | None = None  # set while this worker is the agent
         self._managed: dict[str, SharedLimit] = {}
+        #: The permits that this instance holds for certain, whether or not its last write was committed.
+        self._held: dict[str, int] = {}
         #: The version and local allowance of daily pools that needed no move, to skip them until either changes.
         self._unchanged: dict[str, tuple[int, int]] = {}
         #: Whether an earlier write may still be committed. Rewriting every record then makes it fail.
         self._must_rewrite = True
-        self._reported_at = self._count_usage_at = -math.inf
+        self._reported_at = self._count_usage_at = self._kept_at = -math.inf
         self._is_awaited = False  # whether an instance is waiting for its first permits of a pool
         self._stopping = False
         self._task: asyncio.Task[None] | None = None
@@ -92,14 +95,18 @@ class ShareAgent:
         """Run one round, and return the seconds until the next.
 
         Raises:
-            DatabaseUnavailable: The shares stay as they are.
+            DatabaseUnavailable: The instance goes on with the permits that it holds.
             TimeoutError: A share is locked by a stalled worker.
         """
-        await self._send_requests()
-        if not self._become_agent():
-            return INTERVAL_S
-        await self._report()
-        return await self._rebalance(await self.store.read())
+        try:
+            await self._send_requests()
+            if not self._become_agent():
+                return INTERVAL_S
+            await self._report()
+            return await self._rebalance(await self.store.read())
+        except DatabaseUnavailable:
+            self._keep_held_permits()
+            raise
 
     async def _run(self) -> None:
         has_requests = self._shares.has_requests
@@ -109,7 +116,6 @@ class ShareAgent:
                 interval_s = await self.sync()
             except (DatabaseUnavailable, OSError):  # a locked share, or no file descriptor for the lock
                 interval_s = INTERVAL_S
-                self._keep_managed_shares()
             except Exception as error:  # top-level handler: mail keeps flowing within the last shares
                 self._events.bug(error)
                 await asyncio.sleep(BUG_RETRY_S)
@@ -145,6 +151,7 @@ class ShareAgent:
         self._lock, self._must_rewrite = lock, True
         managed = (share.limit for share in self._shares.table.scan(self._shares.now()) if share.is_managed)
         self._managed = {pool_key(limit): limit for limit in managed}
+        self._held.clear()
         self._unchanged.clear()
         return True
 
@@ -156,7 +163,7 @@ class ShareAgent:
     async def _send_requests(self) -> None:
         requests, self._shares.requests = self._shares.requests, {}
         if requests:
-            await self.store.create({pool_key(limit): Pool(limit).encode() for limit in requests.values()})
+            await self.store.create({pool_key(limit): PermitPool(limit).encode() for limit in requests.values()})
 
     async def _report(self) -> None:
         now = self._shares.now()
@@ -190,8 +197,8 @@ class ShareAgent:
         may_release = not table.partitions & ~kept
         table.partitions &= kept
         is_member = instance in roster.members
-        changes: list[Row] = []
-        grants: dict[str, Grant] = {}
+        changes: list[RecordChange] = []
+        grants: dict[str, tuple[Grant, int]] = {}
         if is_member:
             rebalancer = Rebalancer(
                 shares=self._shares,
@@ -216,34 +223,39 @@ class ShareAgent:
             roster.remove_dead(snapshot.alive | {instance}, snapshot.now)
         version, old_roster = snapshot.records[ROSTER_KEY]
         if self._must_rewrite or roster.encode() != old_roster:
-            changes.append(Row(ROSTER_KEY, version, roster.encode()))
+            changes.append(RecordChange(ROSTER_KEY, version, roster.encode()))
         cpu_s = time.thread_time() - started_at
 
         failed = await self._save(changes)
         for key in grants.keys() - failed:
-            self._apply(key, grants[key])
+            self._apply(key, *grants[key])
         if is_member and ROSTER_KEY not in failed:
             table.partitions, table.synced_at = kept, self._shares.now()
         is_moving = bool(failed) or kept != owned or kept != roster.partitions.get(instance) or not kept
         interval_s = FAST_INTERVAL_S if is_moving or self._is_awaited else INTERVAL_S
         return min(max(interval_s, cpu_s / ROUND_CPU_FRACTION), MAX_INTERVAL_S)
 
-    def _rebalance_pools(self, snapshot: Snapshot, rebalancer: Rebalancer) -> tuple[list[Row], dict[str, Grant]]:
-        """Return the changes to save, and what to do locally for each pool unless its change fails."""
-        changes: list[Row] = []
-        grants: dict[str, Grant] = dict.fromkeys(self._managed.keys() - snapshot.records.keys(), restore_home_share)
+    def _rebalance_pools(
+        self, snapshot: Snapshot, rebalancer: Rebalancer
+    ) -> tuple[list[RecordChange], dict[str, tuple[Grant, int]]]:
+        """Return the changes to save, and each pool's grant and held permits, which apply unless its change fails."""
+        changes: list[RecordChange] = []
+        deleted = self._managed.keys() - snapshot.records.keys()
+        grants: dict[str, tuple[Grant, int]] = dict.fromkeys(deleted, (restore_home_share, 0))
         self._is_awaited = False
         for key, (version, record) in snapshot.records.items():
             if key == ROSTER_KEY or self._is_unchanged(key, version):
                 continue
-            pool = Pool.decode(record)
+            pool = PermitPool.decode(record)
             self._managed[key] = pool.limit
-            grants[key] = rebalancer.rebalance(pool)
-            self._is_awaited |= any(holder.step > holder.held for holder in pool.holders.values())
+            grant, holder = rebalancer.rebalance(pool), pool.holders.get(self._instance, Holder())
+            grants[key] = (grant, holder.held)
+            self._held[key] = min(self._held.get(key, 0), holder.held)
+            self._is_awaited |= any(each.step > each.held for each in pool.holders.values())
             new_record = None if rebalancer.is_finished(pool) else pool.encode()
             if new_record != record or self._must_rewrite:
-                changes.append(Row(key, version, new_record))
-            elif pool.limit.kind is Kind.DAILY and not (holder := pool.holders[self._instance]).step:
+                changes.append(RecordChange(key, version, new_record))
+            elif pool.limit.kind is Kind.DAILY and not holder.step:
                 self._unchanged[key] = (version, holder.held)
         return changes, grants
 
@@ -266,12 +278,12 @@ class ShareAgent:
             if limit.kind is Kind.DAILY or max(used, share.allowed) <= limit.permits_in(kept):
                 continue
             row = snapshot.records.get(pool_key(limit))
-            if row is None or self._instance not in Pool.decode(row[1]).holders:
+            if row is None or self._instance not in PermitPool.decode(row[1]).holders:
                 self._shares.request(limit)
                 is_complete = False
         return is_complete
 
-    async def _save(self, changes: list[Row]) -> set[str]:
+    async def _save(self, changes: list[RecordChange]) -> set[str]:
         """Save *changes*; return the keys of those that lost against another instance's."""
         if not changes:
             return set()
@@ -280,19 +292,29 @@ class ShareAgent:
         self._must_rewrite = False
         return failed
 
-    def _apply(self, key: str, grant: Grant) -> None:
+    def _apply(self, key: str, grant: Grant, held: int) -> None:
         self._shares.table.update(self._managed[key], self._shares.now(), grant)
+        self._held[key] = held
         if grant is restore_home_share:
-            del self._managed[key]
+            del self._managed[key], self._held[key]
             self._unchanged.pop(key, None)
 
-    def _keep_managed_shares(self) -> None:
-        """Keep the table from evicting managed shares during an outage, which would bring back lent permits."""
-        if self._lock is not None and self._shares.now() - self._reported_at >= REPORT_INTERVAL_S:
-            self._reported_at = self._shares.now()
-            for limit in self._managed.values():
+    def _keep_held_permits(self) -> None:
+        """During an outage, use again the permits that were about to be handed over.
+
+        Repeating this also keeps the table from evicting managed shares, which would bring back lent permits.
+        """
+        now = self._shares.now()
+        if self._lock is not None and now - self._kept_at >= REPORT_INTERVAL_S:
+            self._kept_at = now
+            for key, limit in self._managed.items():
                 with contextlib.suppress(TimeoutError):
-                    self._shares.table.update(limit, self._shares.now(), lambda share: None)
+                    self._shares.table.update(limit, now, partial(_allow_held, held=self._held.get(key, 0)))
+
+
+def _allow_held(share: Share, held: int) -> None:
+    if share.kind != Kind.DAILY:  # those permits are used up, not reused
+        share.allowed = max(share.allowed, held)
 
 
 def _parse_roster(snapshot: Snapshot) -> Roster:

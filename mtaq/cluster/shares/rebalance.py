@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from mtaq.cluster.shares.allocation import allocate
 from mtaq.cluster.shares.limit import Kind
 from mtaq.cluster.shares.local import LONG_WAIT_S, LocalShares
-from mtaq.cluster.shares.records import Holder, Pool
+from mtaq.cluster.shares.records import Holder, PermitPool
 from mtaq.cluster.shares.table import BUCKETS, Share
 
 #: A pool is dissolved once no instance has needed more than its own permits for this long.
@@ -60,7 +60,7 @@ class Rebalancer:
     responsive: Set[str]
     is_leaving: bool
 
-    def rebalance(self, pool: Pool) -> Grant:
+    def rebalance(self, pool: PermitPool) -> Grant:
         """Update *pool*, and lower the local share to match.
 
         Raises:
@@ -116,7 +116,7 @@ class Rebalancer:
 
         return grant
 
-    def is_finished(self, pool: Pool) -> bool:
+    def is_finished(self, pool: PermitPool) -> bool:
         """Return whether *pool* can be deleted."""
         if pool.limit.kind is Kind.DAILY:  # the margin covers hosts whose day ends a little later
             return self.now >= math.ceil((pool.busy_until + _HOUR_S) / _DAY_S) * _DAY_S + _HOUR_S
@@ -125,10 +125,10 @@ class Rebalancer:
     def _count_used(self, share: Share) -> int:
         return self.shares.slots.count_tagged(share.tag) if share.kind == Kind.CONNECTIONS else sum(share.counts)
 
-    def _active_holders(self, pool: Pool) -> dict[str, Holder]:
+    def _active_holders(self, pool: PermitPool) -> dict[str, Holder]:
         return {instance: holder for instance, holder in pool.holders.items() if instance in self.responsive}
 
-    def _expire_departed(self, pool: Pool) -> None:
+    def _expire_departed(self, pool: PermitPool) -> None:
         """Return the permits of departed instances to the pool, once they can no longer be in use."""
         for instance, holder in list(pool.holders.items()):
             if instance in self.members:
@@ -140,7 +140,7 @@ class Rebalancer:
             else:
                 del pool.holders[instance]
 
-    def _publish_demand(self, pool: Pool, holder: Holder, share: Share) -> None:
+    def _publish_demand(self, pool: PermitPool, holder: Holder, share: Share) -> None:
         limit, used, local_now = pool.limit, self._count_used(share), self.shares.now()
         holder.home = limit.permits_in(self.kept)
         holder.step = self._waiting_step(share)
@@ -164,12 +164,12 @@ class Rebalancer:
             return used > 0
         return self.shares.now() - share.paced_at < self.now - holder.turn_at
 
-    def _update_turn(self, pool: Pool, holder: Holder, target: int, *, is_served: bool) -> None:
+    def _update_turn(self, pool: PermitPool, holder: Holder, target: int, *, is_served: bool) -> None:
         """Move to the back of the line once this instance has had its turn."""
-        if not (holder.step and target and is_served):
+        if not (holder.step and target):
             holder.served_at = 0.0
         elif not holder.served_at:
-            holder.served_at = self.now
+            holder.served_at = self.now if is_served else 0.0
         elif self.now - holder.served_at >= TURN_S[pool.limit.kind]:
             holder.turn_at, holder.served_at = self.now, 0.0
 
@@ -179,7 +179,7 @@ class Rebalancer:
             return 0.0
         return holder.free_at if abs(self.now + wait_s - holder.free_at) < 1 else self.now + wait_s  # fewer writes
 
-    def _next_free_at(self, pool: Pool) -> float:
+    def _next_free_at(self, pool: PermitPool) -> float:
         """Return when the next permit becomes free anywhere; 0 if that may be soon."""
         if pool.unheld > 0 or not self.responsive <= pool.holders.keys():
             return 0.0
@@ -187,7 +187,7 @@ class Rebalancer:
         times = [holder.free_at for instance, holder in pool.holders.items() if holder.held and instance not in cut_off]
         return min(times, default=0.0)
 
-    def _rebalance_daily(self, pool: Pool, share: Share) -> Grant:
+    def _rebalance_daily(self, pool: PermitPool, share: Share) -> Grant:
         """Report the local count, and top up this instance's slice of the permits that are left."""
         holder = pool.holders.setdefault(self.instance, Holder())
         holder.step = self._waiting_step(share)

@@ -100,7 +100,7 @@ class Holder:
 
 
 @dataclass(slots=True)
-class Pool:
+class PermitPool:
     """The permits of one limit that instances have pooled. It exists only while one of them needs more than its own.
 
     Attributes:
@@ -134,7 +134,7 @@ class Pool:
         return orjson.dumps(data).decode()
 
     @classmethod
-    def decode(cls, text: str) -> Pool:
+    def decode(cls, text: str) -> PermitPool:
         """Parse the result of ``encode``."""
         data = orjson.loads(text)
         key, tag, kind, permits, window_s, counter = data["limit"]

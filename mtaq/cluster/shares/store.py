@@ -10,7 +10,7 @@ from typing import NamedTuple
 import orjson
 
 from mtaq.cluster.database import SharedDatabase
-from mtaq.cluster.shares.records import DAILY_PREFIX, Pool
+from mtaq.cluster.shares.records import DAILY_PREFIX, PermitPool
 from mtaq.net.slots import make_tag
 
 #: How often each agent reports. One that misses three reports counts as cut off.
@@ -60,8 +60,8 @@ SELECT ARRAY(SELECT usage FROM mtaq_limit_usage WHERE {_IS_RECENT}),
 """  # noqa: S608
 
 
-class Row(NamedTuple):
-    """A serialized record. In a change, *version* is the expected one, and a *record* of ``None`` deletes the row."""
+class RecordChange(NamedTuple):
+    """A new serialized *record* for the row that has *version*; ``None`` deletes the row."""
 
     key: str
     version: int
@@ -112,7 +112,7 @@ class ShareStore:
         """Insert those *records* whose key does not exist yet."""
         await self._database.query(_CREATE, [_new_version(), orjson.dumps(records).decode()])
 
-    async def swap(self, changes: Iterable[Row]) -> set[str]:
+    async def swap(self, changes: Iterable[RecordChange]) -> set[str]:
         """Apply each change whose row still has the expected version; return the keys of those."""
         encoded = orjson.dumps([change._asdict() for change in changes]).decode()
         return {key for (key,) in await self._database.query(_SWAP, {"changes": encoded, "version": _new_version()})}
@@ -128,7 +128,7 @@ class ShareStore:
         totals: Counter[str] = Counter()
         for report in reports:
             totals.update(orjson.loads(report))
-        for pool in map(Pool.decode, daily_pools):
+        for pool in map(PermitPool.decode, daily_pools):
             totals[pool.limit.tag.hex()] = sum(pool.counts.values())
         return ClusterUsage(totals)
 

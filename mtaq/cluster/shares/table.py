@@ -20,7 +20,7 @@ BUCKETS = 60
 
 _SETS = 4096
 _MAX_COUNT = 2**32 - 1
-_STATE = struct.Struct("<B8s8sQd?6Q5d")
+_STATE = struct.Struct("<B8s8sQd?6Q5d2x")  # padded for ``SharedTable.payloads``
 _PAYLOAD_BYTES = _STATE.size + 4 * (BUCKETS + 1)
 _PARTITIONS_BYTES = PARTITIONS // 8
 _SYNCED_AT = struct.Struct("<d")

@@ -41,7 +41,6 @@ from mtaq.deliver.scheduler.ready import (
     MIN_CAPACITY,
     NO_SHARE_DELAY_S,
     SLOW_SITES_PREFETCH_SHARE,
-    TIME_SLICE_S,
     ConnectionGroup,
     Job,
     ReadyQueue,
@@ -554,7 +553,7 @@ class Dispatcher:
             else MIN_CAPACITY
         )
         for group in list(self._groups.values()):
-            if group.should_yield_share(now - TIME_SLICE_S, now, self.options, self._counters):
+            if group.should_yield_share(-math.inf, now, self.options, self._counters):
                 _close_one_idle(group.queues.values())
             for queue in group.queues.values():
                 self._backoff.refresh(queue)

@@ -56,6 +56,8 @@ LATE_THRESHOLD_S: Final = 10.0
 CPU_BOUND_SEND_RATIO: Final = 0.1
 #: Minimum lifetime of a connection before it yields to another process.
 TIME_SLICE_S: Final = 1.0
+#: The same in a cluster, if the instance has fewer connections than processes. Each handover leaves one unused briefly.
+SCARCE_TIME_SLICE_S: Final = 4.0
 #: How often to check whether other processes need or have released a connection.
 CLAIM_RETRY_S: Final = 0.25
 #: Initial and maximum parking delay for a slow site's overflow; the delay doubles each time.
@@ -264,6 +266,8 @@ class ConnectionGroup:
             if self.cluster_excess > 0 and now - opened_at >= TIME_SLICE_S:
                 self.cluster_excess -= 1
                 return True
+            if self.cluster_share < counters.processes and now - opened_at < SCARCE_TIME_SLICE_S:
+                return False
         if counters.processes == 1 or now - opened_at < TIME_SLICE_S:
             return False
         if self.connections - len(self.yielding) <= self.fair_share(options, counters):

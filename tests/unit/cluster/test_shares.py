@@ -249,6 +249,32 @@ async def test_connections_are_lent_shared_and_returned(cluster, connections):
     assert sum(instance.shares.allowed_connections(limit) for instance in everyone) == connections
 
 
+async def test_an_outage_during_a_handover_leaves_the_connection_usable(cluster):
+    a, b = await cluster.start("ab")
+    await cluster.run(2, lambda: a.fill_connections(1))
+    await cluster.run(3, lambda: b.try_connect(1))
+    limit = connection_limit(SITE, 1)
+    assert (len(a.held), a.shares.allowed_connections(limit), b.held) == (1, 0, [])
+    a.disconnect()
+    await a.database.close()
+    with pytest.raises(DatabaseUnavailable):
+        await a.agent.sync()
+    cluster.cut_off([a])
+    await cluster.run(8, lambda: b.try_connect(1), round_s=1)
+    assert (a.try_connect(1), b.held) == (0, [])
+
+
+async def test_a_turn_ends_even_if_its_holder_keeps_reconnecting(cluster):
+    limit = connection_limit(SITE, 1)
+    a, b = sorted(await cluster.start("ab"), key=lambda each: each.shares.allowed_connections(limit))
+    await cluster.run(2, lambda: a.fill_connections(1))
+    for _ in range(12):
+        await cluster.run(0.5, lambda: (a.fill_connections(1), b.fill_connections(1)), round_s=0.5)
+        a.disconnect()
+        await cluster.run(0.5, lambda: b.fill_connections(1), round_s=0.5)
+    assert b.held
+
+
 async def test_single_messages_to_many_sites_need_no_database(cluster):
     everyone = await cluster.start()
     for number in range(1000):

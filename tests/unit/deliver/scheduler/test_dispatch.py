@@ -725,7 +725,7 @@ async def test_a_process_with_more_than_its_share_gives_way(bench, clock):
     await b.settle()
     assert b.opener.open_now == 4
     limiter.request_share(b.meters, b"site mx")
-    clock.forward(dispatch.TIME_SLICE_S)
+    clock.forward(ready.TIME_SLICE_S)
     limiter.request_share(b.meters, b"site mx")
     b.opener.gate.set()
     for _ in range(6):
