@@ -11,7 +11,7 @@ import asyncio
 import json
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import orjson
 
@@ -27,7 +27,7 @@ SETTLED = "d"
 #: The owner of entries that were written before the journal was shared.
 NO_OWNER = 0
 
-#: How long after one batch the next may wait for more writes. A statement costs as much CPU time as about 25 rows.
+#: How long after one batch the next may wait for more writes. A statement costs as much CPU time as many rows.
 MAX_LINGER_S = 0.005
 PRUNE_ROWS = 5000
 
@@ -47,39 +47,54 @@ IF to_regclass('mtaq_journal_copies') IS NULL THEN
 END IF;
 END $$"""
 
-# Arrays are passed as text, which is much cheaper than having the driver adapt lists. Rows are always sent in key
-# order, so that concurrent statements cannot deadlock.
-_INSERT_ROWS = """
-INSERT INTO mtaq_journal AS old
-SELECT key, {owner}, date_trunc('hour', now()), number, state, outcome
-FROM unnest(%(keys)s::uuid[], %(numbers)s::integer[], %(states)s::"char"[], string_to_array(%(outcomes)s, chr(10), '-')
-    {more_arrays}) AS new (key, number, state, outcome {more_columns})
-ON CONFLICT (key) DO UPDATE SET owner = excluded.owner, written_at = excluded.written_at, number = excluded.number"""
-_INSERT_COPIES = """
-INSERT INTO mtaq_journal_copies AS old
-SELECT key, date_trunc('hour', now()), copies
-FROM unnest(%(counted_keys)s::uuid[], %(copies)s::integer[]) AS new (key, copies)
-ON CONFLICT (key) DO UPDATE SET written_at = excluded.written_at, copies = """
-
-_WRITE_ROWS = (
-    _INSERT_ROWS.format(owner="%(owner)s::bigint", more_arrays="", more_columns="")
-    + """, state = excluded.state, outcome = coalesce(excluded.outcome, old.outcome)
-WHERE CASE old.state WHEN 'd' THEN old.number < excluded.number ELSE old.owner = excluded.owner END"""
-)
-_COPY_ROWS = (
-    _INSERT_ROWS.format(owner="owner", more_arrays=", %(owners)s::bigint[]", more_columns=", owner")
-    + """, outcome = excluded.outcome,
-    state = CASE WHEN old.state = 'd' AND old.number = excluded.number THEN old.state ELSE excluded.state END
-WHERE old.owner = excluded.owner AND old.number <= excluded.number OR old.state = 'd' AND old.number < excluded.number
-"""
-)
-#: Returns a row with the accepted keys only if some were rejected.
-_WITH_RESULT = """WITH written AS ({} RETURNING key) {}
-SELECT string_agg(replace(key::text, '-', ''), ',') FROM written HAVING count(*) < %(count)s"""
-_WRITE = _WITH_RESULT.format(_WRITE_ROWS, "")
-_WRITE_AND_COUNT = _WITH_RESULT.format(_WRITE_ROWS, f", counted AS ({_INSERT_COPIES} old.copies + excluded.copies)")
-_COPY = _WITH_RESULT.format(_COPY_ROWS, f", counted AS ({_INSERT_COPIES} greatest(old.copies, excluded.copies))")
-
+#: A function, because the server caches its plans even behind a connection pooler, which saves a third of the CPU time.
+#: Other versions of mtaq may be calling it, so a changed definition needs a new name. Like ``_COPY``, it returns a row
+#: with the accepted keys only if some were rejected, and expects sorted keys, so that concurrent calls cannot deadlock.
+_WRITE_FUNCTION = """DO $$ BEGIN
+IF to_regproc('mtaq_journal_write') IS NULL THEN
+    CREATE FUNCTION mtaq_journal_write(
+        writer bigint, keys uuid[], numbers integer[], states "char"[], outcomes text, counted uuid[], counts integer[]
+    ) RETURNS SETOF text LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan AS $body$ BEGIN
+        RETURN QUERY WITH written AS (
+            INSERT INTO mtaq_journal AS stored
+            SELECT key, writer, date_trunc('hour', now()), number, state, outcome
+            FROM unnest(keys, numbers, states, string_to_array(outcomes, chr(10), '-'))
+                AS batch (key, number, state, outcome)
+            ON CONFLICT (key) DO UPDATE
+            SET owner = writer, written_at = excluded.written_at, number = excluded.number, state = excluded.state,
+                outcome = coalesce(excluded.outcome, stored.outcome)
+            WHERE CASE stored.state WHEN 'd' THEN stored.number < excluded.number ELSE stored.owner = writer END
+            RETURNING key)
+        SELECT string_agg(key::text, ',') FROM written HAVING count(*) < cardinality(keys);
+        IF cardinality(counted) > 0 THEN
+            INSERT INTO mtaq_journal_copies AS stored
+            SELECT key, date_trunc('hour', now()), copies FROM unnest(counted, counts) AS batch (key, copies)
+            ON CONFLICT (key) DO UPDATE SET written_at = excluded.written_at, copies = stored.copies + excluded.copies;
+        END IF;
+    END $body$;
+END IF;
+END $$"""
+_WRITE = """
+SELECT mtaq_journal_write(%(owner)s, %(keys)s, %(numbers)s, %(states)s, %(outcomes)s, %(counted)s, %(counts)s)"""
+_COPY = """
+WITH written AS (
+    INSERT INTO mtaq_journal AS stored
+    SELECT key, owner, date_trunc('hour', now()), number, state, outcome
+    FROM unnest(
+        %(keys)s::uuid[], %(owners)s::bigint[], %(numbers)s::integer[], %(states)s::"char"[],
+        string_to_array(%(outcomes)s, chr(10), '-')) AS batch (key, owner, number, state, outcome)
+    ON CONFLICT (key) DO UPDATE
+    SET owner = excluded.owner, written_at = excluded.written_at, number = excluded.number, outcome = excluded.outcome,
+        state = CASE WHEN stored.state = 'd' AND stored.number = excluded.number THEN 'd' ELSE excluded.state END
+    WHERE stored.owner = excluded.owner AND stored.number <= excluded.number
+        OR stored.state = 'd' AND stored.number < excluded.number
+    RETURNING key),
+counted AS (
+    INSERT INTO mtaq_journal_copies AS stored
+    SELECT key, date_trunc('hour', now()), copies
+    FROM unnest(%(counted)s::uuid[], %(counts)s::integer[]) AS batch (key, copies)
+    ON CONFLICT (key) DO UPDATE SET written_at = excluded.written_at, copies = greatest(stored.copies, excluded.copies))
+SELECT string_agg(key::text, ',') FROM written HAVING count(*) < cardinality(%(keys)s::uuid[])"""
 _READ = """
 SELECT replace(key::text, '-', ''), state::text, number, outcome, owner,
     EXISTS (SELECT FROM mtaq_processes WHERE id = owner AND expires_at > now()),
@@ -117,6 +132,10 @@ class RowChange(NamedTuple):
     state: str
     number: int
     outcome: str | None
+
+
+#: A change, and the future of the caller that waits for it, if any.
+_Write = tuple[RowChange, asyncio.Future[bool | None] | None]
 
 
 class JournalRow(NamedTuple):
@@ -159,7 +178,7 @@ class JournalTable:
     def __init__(self, database: SharedDatabase, owner: int) -> None:
         self._database = database
         self._owner = owner
-        self._writes: list[tuple[RowChange, asyncio.Future[bool | None] | None]] = []
+        self._writes: list[_Write] = []
         self._reads: list[tuple[str, asyncio.Future[JournalRow | None]]] = []
         self._counts: Counter[str] = Counter()
         self._unwritten: list[RowChange] = []
@@ -168,7 +187,7 @@ class JournalTable:
         self._linger_until = 0.0
         self._is_due = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
-        database.add_schema(_SCHEMA)
+        database.add_schema(_SCHEMA, _WRITE_FUNCTION)
 
     def write(self, change: RowChange) -> asyncio.Future[bool | None]:
         """Write a row; the result is false if another process has it, and ``None`` if the database is unavailable."""
@@ -230,7 +249,7 @@ class JournalTable:
         """
         ordered = sorted(changes)
         owners = _format_array([str(changes[change]) for change in ordered])
-        return await self._upsert(_COPY, ordered, {"owners": owners, **_count_parameters(copies)})
+        return await self._upsert(_COPY, ordered, copies, owners=owners)
 
     async def prune(self) -> bool:
         """Delete some expired rows; return whether there may be more.
@@ -291,38 +310,34 @@ class JournalTable:
                 if not read.done():
                     read.set_exception(error)
 
-    async def _write_distinct(
-        self, writes: Sequence[tuple[RowChange, asyncio.Future[bool | None] | None]], counts: Mapping[str, int]
-    ) -> list[tuple[RowChange, asyncio.Future[bool | None] | None]]:
+    async def _write_distinct(self, writes: Sequence[_Write], counts: Mapping[str, int]) -> list[_Write]:
         """Apply the first write for each key and return the others, since a statement can change a row only once."""
-        first: dict[str, tuple[RowChange, asyncio.Future[bool | None] | None]] = {}
+        first: dict[str, _Write] = {}
         others = [write for write in writes if first.setdefault(write[0].key, write) is not write]
-        sql, parameters = (_WRITE_AND_COUNT, _count_parameters(counts)) if counts else (_WRITE, {})
         changes = [first[key][0] for key in sorted(first)]
-        rejected = await self._upsert(sql, changes, {"owner": self._owner, **parameters})
+        rejected = await self._upsert(_WRITE, changes, counts, owner=self._owner)
         for key, (_, future) in first.items():
             if future is not None and not future.done():
                 future.set_result(key not in rejected)
         return others
 
-    async def _upsert(self, sql: str, changes: Sequence[RowChange], parameters: Mapping[str, Any]) -> set[str]:
-        """Run *sql* for *changes*, and return the keys that it rejected."""
-        keys = [change.key for change in changes]
+    async def _upsert(
+        self, sql: str, changes: Sequence[RowChange], counts: Mapping[str, int], **parameters: object
+    ) -> set[str]:
+        """Run *sql* for *changes*, which are sorted by key, and return the keys that it rejected."""
+        keys, counted = [change.key for change in changes], sorted(counts)
         columns = {
             "keys": _format_array(keys),
             "states": _format_array([change.state for change in changes]),
             "numbers": _format_array([str(change.number) for change in changes]),
             "outcomes": "\n".join([change.outcome or "-" for change in changes]),
-            "count": len(changes),
+            "counted": _format_array(counted),
+            "counts": _format_array([str(counts[key]) for key in counted]),
         }
         rows = await self._database.query(sql, {**columns, **parameters})
-        return set(keys).difference((rows[0][0] or "").split(",")) if rows else set()
+        return set(keys).difference((rows[0][0] or "").replace("-", "").split(",")) if rows else set()
 
 
 def _format_array(items: Sequence[str]) -> str:
+    """Return an array literal, which is much cheaper than having the driver adapt a list."""
     return f"{{{','.join(items)}}}"
-
-
-def _count_parameters(counts: Mapping[str, int]) -> dict[str, str]:
-    keys = sorted(counts)
-    return {"counted_keys": _format_array(keys), "copies": _format_array([str(counts[key]) for key in keys])}
