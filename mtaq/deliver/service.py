@@ -355,11 +355,13 @@ class DeliveryService:
                 return cancelled, message
         if schedule.action == "expire":
             return _EXPIRED, message
-        if message.idempotency_key is not None:
+        if message.idempotency_key is not None and not (shared is not None and shared.has_idempotency_key):
             ttl_s = self._options.idempotency_ttl
             duplicate = await self._duplicate_filter.check(claimed.delivery, claimed.key, message, ttl_s=ttl_s)
             if duplicate is not None:
                 return duplicate, message
+            if shared is not None:
+                shared.has_idempotency_key = True
         try:
             if message.key is not None or message.template is not None:
                 message = claimed.message = await self._load_content(claimed)

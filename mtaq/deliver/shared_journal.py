@@ -73,6 +73,8 @@ class SharedClaim:
     Attributes:
         claimed: The message, once attached.
         is_repeat: Whether an earlier pass ended in a ``ClaimConflict``.
+        has_idempotency_key: Whether this or an earlier pass claimed the message's key. Without a ``message-id``, a
+            second claim would be rejected as a duplicate.
         copies: After a lookup, the number of identical messages without an ID to assume.
         risk: After a lookup, why the message may already have been sent.
         row: What this process has written, or tried to write, to the shared journal.
@@ -84,9 +86,10 @@ class SharedClaim:
 
     claimed: ClaimedMessage
 
-    def __init__(self, journal: SharedJournal, *, is_repeat: bool) -> None:
+    def __init__(self, journal: SharedJournal, previous: SharedClaim | None) -> None:
         self._journal = journal
-        self.is_repeat = is_repeat
+        self.is_repeat = previous is not None
+        self.has_idempotency_key: bool = previous is not None and previous.has_idempotency_key
         self.task = asyncio.current_task()
         self.key = b""
         self.copies = 0
@@ -193,9 +196,9 @@ class SharedJournal:
         """
         if not delivery.publish_id and is_first_delivery(delivery):
             self._table.count_copy(to_row_key(journal_key(delivery)))
-        conflicts = 0
+        conflicts, claim = 0, None
         while True:
-            claim, is_interrupted = SharedClaim(self, is_repeat=conflicts > 0), False
+            claim, is_interrupted = SharedClaim(self, claim), False
             try:
                 return await deliver(delivery, claim)
             except ClaimConflict:

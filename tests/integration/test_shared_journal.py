@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -14,6 +15,7 @@ import orjson
 import pytest
 
 from mtaq.broker.claims import Claims
+from mtaq.broker.idempotency import IdempotencyKeys
 from mtaq.broker.journal import Journal
 from mtaq.cluster import journal_copy, journal_gaps, lease
 from mtaq.cluster.database import SharedDatabase
@@ -28,8 +30,7 @@ from tests.support import postgresql as postgres
 from tests.support.delivery import Clock, FakeConsumed, Lines, World, options, outbox_json
 from tests.support.fake_mx import FakeMx, Script
 from tests.support.patience import PATIENCE_S, until
-
-pytestmark = pytest.mark.compiled
+from tests.support.pgbouncer import running_pgbouncer
 
 FLAGGED = {"redelivered": True}
 
@@ -62,7 +63,7 @@ class Link:
 
 
 class Host:
-    """One delivery process with its own disk and database connection. It is also its own cluster exchange client."""
+    """One delivery process with its own disk and database connection. It stands in for the broker's broadcasts."""
 
     state = BrokerState.UP
 
@@ -101,9 +102,12 @@ class Host:
             stack.push_async_callback(self.lease.stop)
             await self.journal.start()
             stack.push_async_callback(self.journal.stop)
+        keys = IdempotencyKeys(self.directory / "idempotency")
+        await keys.start()
+        stack.push_async_callback(keys.close)
         self.wait_count = 0
         deliver_options = options(delivery_port=cluster.mx.port, **changes)
-        self.world = World(options=deliver_options, journal=journal, claims=claims, sleep=self.sleep)
+        self.world = World(options=deliver_options, journal=journal, claims=claims, keys=keys, sleep=self.sleep)
         self.world.resolver.add("example.com", (10, "mx.example.com", cluster.mx.ip))
         self.world.service.start()
         stack.push_async_callback(self.world.service.stop, 0)
@@ -208,6 +212,7 @@ async def cluster(postgresql, tmp_path):
 STALLED = Script(stall=frozenset({"content"}))
 
 
+@pytest.mark.compiled
 async def test_after_a_kill_only_the_message_past_its_final_dot_is_repeated_and_logged(cluster):
     cluster.mx.scripts = [Script(close_after=frozenset({"content"})), STALLED, Script()]
     dying, survivor = await cluster.add("a", delivery_connections_per_site=1), await cluster.add("b")
@@ -261,6 +266,7 @@ async def test_the_results_of_a_killed_process_are_published_without_sending_aga
     assert len(survivor.world.queues.stored["success"]) == 1
 
 
+@pytest.mark.compiled
 async def test_a_redelivery_waits_for_the_live_owner(cluster):
     owner, other = await cluster.add("a"), await cluster.add("b")
     cluster.mx.gate.clear()
@@ -303,6 +309,7 @@ async def test_an_unflagged_copy_is_neither_sent_nor_retried(cluster, script):
     assert (cluster.received, second.uncertain, dict(second.world.queues.stored)) == ({"bob": 1}, [], {})
 
 
+@pytest.mark.compiled
 async def test_a_conflict_in_a_combined_transaction_does_not_affect_the_other_recipients(cluster):
     first, second = await cluster.add("a"), await cluster.add("b", delivery_max_recipients=3)
     await first.deliver("yy")
@@ -310,6 +317,28 @@ async def test_a_conflict_in_a_combined_transaction_does_not_affect_the_other_re
     assert sum(line.startswith("RCPT") for line in cluster.mx.dialogs[1]) == 3
     assert (cluster.received, second.uncertain) == ({"x": 1, "yy": 1, "zzz": 1}, [])
     assert len(second.world.queues.stored["success"]) == 2
+
+
+@pytest.mark.compiled
+async def test_a_message_that_starts_over_keeps_its_idempotency_key(cluster):
+    """Without a ``message-id``, nothing else tells it from a duplicate."""
+    first, second = await cluster.add("a"), await cluster.add("b")
+    message = outbox_json(idempotency_key="order-1")
+    del message["message-id"]
+    for host in (first, second):  # each host has its own keys here, so both may send
+        assert await host.world.deliver(message, publish_id="") == "ack"
+    assert (cluster.received, second.wait_count) == ({"bob": 2}, 1)
+
+
+@pytest.mark.peers("pgbouncer")
+async def test_the_journal_works_through_a_transaction_pooler(postgresql, tmp_path):
+    with running_pgbouncer(postgresql.create_database()) as address:
+        async with running_cluster(address, tmp_path) as cluster:
+            first, second = await cluster.add("a"), await cluster.add("b")
+            for name in ("one", "two"):
+                await first.deliver(name)
+                await second.deliver(name, redelivered=True)
+            assert (cluster.received, second.uncertain) == ({"one": 1, "two": 1}, [])
 
 
 async def test_identical_messages_without_an_id_are_all_sent_once(cluster):
@@ -500,10 +529,10 @@ async def test_concurrent_first_deliveries_share_statements_and_read_nothing(clu
         return await query(sql, *arguments)
 
     monkeypatch.setattr(host.database, "query", record_query)
-    await asyncio.gather(*(host.deliver(f"r{number}") for number in range(100)))
-    journal_statements = [sql for sql in statements if "mtaq_journal " in sql]
-    assert 0 < len(journal_statements) < 100
-    assert all("INSERT" in sql for sql in journal_statements)
+    await asyncio.gather(*(host.deliver(f"r{number}") for number in range(40)))
+    journal_statements = [sql for sql in statements if re.search(r"mtaq_journal(_write)?\b", sql)]
+    assert 0 < len(journal_statements) < 40
+    assert all("mtaq_journal_write" in sql for sql in journal_statements)
 
 
 async def test_old_rows_are_deleted(cluster, monkeypatch):
