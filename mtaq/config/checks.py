@@ -216,7 +216,8 @@ def check_queues(draft: DraftSettings, problems: ConfigProblems) -> None:
                 problems, "also receives accepted mail; expected a dedicated queue for rejected mail", key
             )
         elif is_outbox_subqueue(name, queues.rabbitmq_outbox):
-            reserved = f"{urgent_queue(queues.rabbitmq_outbox)}, {queues.rabbitmq_outbox}.host.* and .delay.*"
+            outbox = queues.rabbitmq_outbox
+            reserved = f"{urgent_queue(outbox)}, {outbox}.host.* and {outbox}.delay.*"
             draft.report_error(
                 problems, f"{reserved} are the outbox's urgent, host and delay queues; expected another name", key
             )

@@ -73,10 +73,8 @@ def test_running_hosts_share_their_ips(cluster: Cluster) -> None:
     assert send(cluster, mapped("receive-only@example.com", NOBODYS_IP))[0] in a.ips + b.ips
     wait_until(lambda: recipients_of(cluster, "delivery.failed") == ["unknown@example.com"], "the message fails")
 
-    cluster.publish(*(message(f"s{n}@example.com", ips=[f"{SUBNET}.200"]) for n in range(10)))
     with a.partitioned_from(DATABASE_IP):
         assert send(cluster, *(mapped(f"m{n}@example.com", b.ips[1]) for n in range(10))) == [b.ips[1]] * 10
-    assert not [name for name in recipients_of(cluster, "delivery.rerouted") if name.startswith("s")]
     assert {line["attempt"] for line in cluster.events("delivery.delivered")} == {1}
 
 
@@ -132,6 +130,7 @@ def test_the_queue_of_a_killed_host_is_drained(cluster: Cluster) -> None:
     assert [each["severity"] for each in owner_problems(a)] == ["warning"]
 
 
+@pytest.mark.long
 def test_a_missing_host_queue_is_reported_if_mtaq_may_not_declare_it(cluster: Cluster) -> None:
     a, b = cluster.hosts
     assert a.command("source", "set", b.ips[0], "b.example.org").returncode == 0

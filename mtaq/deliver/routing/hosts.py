@@ -80,6 +80,7 @@ class ClusterHosts:
         self._awaited: set[str] = set()
         self._consumers: dict[tuple[int, bool], list[Consumer]] = {}  # by number, and whether the queue is ours
         self._task: asyncio.Task[None] | None = None
+        self._stopping = False
 
     @property
     def is_current(self) -> bool:
@@ -155,13 +156,14 @@ class ClusterHosts:
 
     async def stop(self) -> None:
         """Stop consuming. Delivered messages can still be acknowledged or passed to other hosts."""
+        self._stopping = True
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
         await asyncio.gather(*(consumer.stop() for pair in self._consumers.values() for consumer in pair))
 
     async def _run(self, on_message: Callable[[QueueDelivery], None]) -> None:
-        while True:
+        while not self._stopping:  # a query that fails while it is being cancelled swallows the cancellation
             try:
                 await self._update_consumers(on_message)
                 await asyncio.sleep(POLL_S)

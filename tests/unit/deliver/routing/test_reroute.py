@@ -122,6 +122,13 @@ async def test_the_owner_makes_the_first_attempt_and_records_the_message(publish
     assert "ada@example.org" in repr([entry[-1] for entry in worlds[1].kept])
 
 
+async def test_an_ip_that_several_hosts_have_is_used_locally() -> None:
+    mx = FakeMx()
+    async with hosts(mx, View(1, {A: {1, 2}})) as worlds:
+        assert await follow(worlds, mapped(A)) == [1]
+    assert [mail.client_ip for mail in mx.mail] == [A]
+
+
 async def test_the_lifetime_starts_on_the_first_host() -> None:
     mx, owners = FakeMx(), {B: {2}}
     async with hosts(mx, View(1, owners), View(2, owners), max_delivertime=60) as worlds:
