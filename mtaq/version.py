@@ -1,3 +1,3 @@
-"""The version, in one place."""
+"""mtaq's version number."""
 
 __version__ = "0.1.0"

@@ -57,7 +57,7 @@ class QuotaUsage(NamedTuple):
         return QuotaUsage(self.hour + other.hour, self.day + other.day)
 
     def exceeded_limit(self, quota: Quota, recipients: int) -> str | None:
-        """Describe the limit that *recipients* more would exceed, or return ``None`` if they fit."""
+        """Describe the limit that would be exceeded by adding *recipients*, or return ``None`` if there is none."""
         if quota.per_day and self.day + recipients > quota.per_day:
             return f"{quota.per_day} recipients per day"
         if quota.per_hour and self.hour + recipients > quota.per_hour:
@@ -119,7 +119,7 @@ class QuotaStore:
         return await self._store.read(lambda connection: _read_usage(connection, minute))
 
     async def charge(self, quota: Quota, recipients: int) -> QuotaCharge:
-        """Count all *recipients*, or none of them.
+        """Atomically count *recipients* against the quota.
 
         Raises:
             QuotaExceeded: The recipients would exceed the quota.

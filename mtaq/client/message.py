@@ -265,7 +265,7 @@ class Message(MutableMapping[str, Any]):
         function(*args)
 
     def encode(self, queue: str, priority: int | None = None) -> QueueMessage:
-        """Encode the next copy for *queue*, which keeps the trace context, priority and identity of this message."""
+        """Encode a copy of this message for *queue*, keeping its trace context, priority and identity."""
         headers = self.trace_headers | {SCRIPT_HEADER: self.script_times}
         if self.redelivered:
             headers[REDELIVERED_HEADER] = True

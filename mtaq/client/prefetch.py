@@ -91,7 +91,7 @@ class PrefetchBuffer:
         return count if count <= self._count // 2 else self._count
 
     async def _adapt_prefetch_count(self) -> None:
-        """Lower the prefetch count while messages are large, and return once the count is restored."""
+        """Lower the prefetch count while messages are large. Returns after restoring the original count."""
         while not self._stopping:
             self._wakeup.clear()
             if (count := self._compute_reduced_count()) < self._count:

@@ -336,7 +336,7 @@ class Queues:
 
 
 async def _fetch_chunk(consumption: Consumption, chunk: deque[async_message.Message]) -> bool:
-    """Wait for a message and add it to *chunk*, with those that are ready behind it; return ``False`` when stopped."""
+    """Wait for a message, then add it and any other ready messages to *chunk*; return ``False`` when stopped."""
     message, size_bytes = await consumption.next(), 0
     while message is not None:
         chunk.append(message)

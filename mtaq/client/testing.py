@@ -160,7 +160,7 @@ async def _propagate_error(message: Message, error: Exception) -> bool:
 
 
 class _Delivery:
-    """A ``QueueDelivery`` that is delivered only once, so that a script that requeues it still ends."""
+    """A ``QueueDelivery`` that is never redelivered, so that requeuing it cannot cause an endless loop."""
 
     redelivered = is_stale = False
 

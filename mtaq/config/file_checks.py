@@ -37,7 +37,7 @@ def check_certificates(draft: DraftSettings, problems: ConfigProblems) -> None:
 
 
 def check_store_library(draft: DraftSettings, problems: ConfigProblems) -> None:
-    """Check that the library for a message store in a bucket is installed."""
+    """Check that the object storage library is installed if the message store is a bucket."""
     address = draft.settings.storage.storage_address
     if address is not None and address.kind != "dir" and importlib.util.find_spec("obstore") is None:
         draft.report_error(problems, describe_missing_extra("store"), "storage-address")

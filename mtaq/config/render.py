@@ -141,7 +141,7 @@ def _render_reference_row(option: Option) -> str:
 
 
 def _describe_format(unit: str) -> str:
-    """Spell out the list separator that may end *unit*, as in "comma-separated list of tags"."""
+    """Describe the value format in *unit*, naming any list separator, as in "comma-separated list of tags"."""
     for suffix, separator_name in (("`,`", "comma"), ("`;`", "semicolon")):
         if unit.endswith(suffix):
             item_format = unit.removesuffix(suffix).removesuffix(", ")

@@ -165,7 +165,7 @@ def merge_live(running: Settings, new: Settings) -> Settings:
 
 
 def split_cpus_between_roles(settings: Settings) -> Settings:
-    """Adjust *settings* for an instance that both receives and delivers.
+    """Divide the CPUs between receive and delivery workers when one instance runs both.
 
     Unless ``smtp-threads`` is set, each role gets half the CPUs. Every process has its own broker connections, so
     running more processes than CPUs costs about a quarter of the throughput.

@@ -102,5 +102,8 @@ def build_outcome(
 
 
 def id_seed(key: bytes, outcome: Outcome) -> bytes:
-    """Return the seed for IDs derived from *outcome*; this is *key* unless other messages can share that key."""
+    """Return the value from which the IDs of retries, DSNs and results are derived.
+
+    This is the journal key *key*, unless other messages can have the same key.
+    """
     return bytes.fromhex(outcome["identity"]) if "identity" in outcome else key

@@ -45,7 +45,7 @@ _STARTTLS_NOT_OFFERED = TlsProblem("starttls-not-supported", "the server does no
 
 @dataclass(slots=True)
 class _ConnectionBudget:
-    """Connection rate limit state; the caller has already paid for the first connection."""
+    """The connection rate limit of one attempt. The caller has already counted the first connection."""
 
     try_acquire: Callable[[], float]
     used: int = 0

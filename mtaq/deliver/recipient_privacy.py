@@ -21,7 +21,7 @@ OTHER_RECIPIENT = "[another recipient]"
 def separate_results(
     results: Sequence[AttemptResult], recipients: Sequence[Address], transcript: Sequence[Chunk], start: int
 ) -> list[AttemptResult]:
-    """Return the result of each recipient without any trace of the others.
+    """Return each recipient's result with all references to the other recipients removed.
 
     Args:
         transcript: The transcript of the connection, in which the transaction begins at index *start*.
@@ -64,14 +64,14 @@ def _attribute_lines(chunks: Sequence[Chunk]) -> list[tuple[int | None, Chunk]]:
 
 
 class _Redactor:
-    """Replaces the recipients' addresses, which are in lower case, in a server's replies."""
+    """Redacts recipient addresses in a server's replies. The addresses must be given in lower case."""
 
     def __init__(self, addresses: Sequence[str]) -> None:
         self._addresses = sorted(addresses, key=len, reverse=True)  # one address may contain another
         self._patterns: dict[str, re.Pattern[str] | None] = {}
 
     def redact(self, text: str, own_address: str) -> str:
-        """Return *text* with no recipient's address except *own_address*."""
+        """Redact every recipient address in *text* except *own_address*."""
         if "@" not in text:
             return text
         if text not in self._patterns:

@@ -321,7 +321,7 @@ def _get_recorded_arc_check(message: OutboxMessage) -> dict[str, Any]:
 
 
 def _get_recorded_verdict(recorded: dict[str, Any], message: SignedMessage) -> str | None:
-    """Return the verdict recorded on receipt, if it applies to the message's current chain."""
+    """Return the ARC verdict recorded when the message was received, if it applies to the current ARC chain."""
     if not has_arc_headers(message):
         return "none"
     is_same_chain = recorded.get("instances") == highest_instance(message)

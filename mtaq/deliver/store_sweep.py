@@ -95,7 +95,7 @@ async def _read_queues(broker: Broker, settings: Settings, cutoff: datetime, vis
 
 
 async def _read_queue(broker: Broker, queue: str, visit: Callable[[bytes], None]) -> tuple[int, datetime | None]:
-    """Visit the ready messages of *queue*; return their number, and when the oldest mail was received."""
+    """Call *visit* for each ready message in *queue*; return the count and the earliest time of receipt."""
     received: datetime | None = None
 
     def read(queued: ScannedMessage) -> None:

@@ -78,7 +78,7 @@ class QueryLimiter:
             raise
 
     def _shorten_oldest_timeout(self) -> None:
-        """Apply the contended timeout to the oldest slot that still has its full timeout."""
+        """Shorten the timeout of the oldest query whose timeout has not been shortened yet."""
         while self._full_timeouts:
             timer = next(iter(self._full_timeouts))
             started_at = self._full_timeouts.pop(timer)

@@ -21,7 +21,7 @@ def file_name(message: Message) -> str:
 
 
 def write(maildir: Path, name: str, content: bytes) -> None:
-    """Write to ``tmp``, sync, move to ``new``, and sync that directory."""
+    """Save a message durably: write and sync it in ``tmp``, then move it to ``new`` and sync that directory."""
     with (maildir / "tmp" / name).open("wb") as file:
         file.write(content)
         file.flush()

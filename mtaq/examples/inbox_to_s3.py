@@ -21,7 +21,7 @@ except ImportError:
 
 
 async def keep(message: Message, store: S3Store) -> None:
-    """Write both objects, under a prefix for the day."""
+    """Upload the ``.eml`` and ``.json`` objects of a message, under a date prefix."""
     name = f"{str(message.get('received') or 'undated')[:10].replace('/', '-')}/{file_name(message)}"
     metadata = {key: value for key, value in message.items() if key not in ("mime", "mime-base64", "key")}
     await store.put_async(f"{name}.eml", message.content)

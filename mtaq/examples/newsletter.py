@@ -121,7 +121,7 @@ def read_template(file: Path) -> dict[str, Any]:
 
 
 async def queue_all(template: dict[str, Any], parts: Iterator[dict[str, Any]], address: str, outbox: str) -> None:
-    """Queue the template once with each of *parts*; delivery renders it."""
+    """Queue one copy of the template for each item of *parts*. The delivery worker renders it."""
     count, batch_size = 0, min(MAX_UNCONFIRMED, 1 + MAX_UNCONFIRMED_BYTES // len(orjson.dumps(template)))
     async with connect(address) as queues:
         while batch := list(islice(parts, batch_size)):

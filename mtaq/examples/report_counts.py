@@ -10,7 +10,7 @@ CHARTS = BOUNCES, DMARC = "Notices about mail to", "DMARC reports about mail fro
 
 
 def counts(report: dict[str, Any]) -> Iterator[tuple[str, str, int, int, int]]:
-    """Yield chart, domain, and how many messages passed, failed and were delayed."""
+    """Yield tuples of the chart name, the domain, and the numbers of passed, failed and delayed messages."""
     for recipient_status in report.get("recipients", []) if report["type"] == "dsn" else []:
         address, action = (
             recipient_status.get("final-recipient") or report.get("verp", ""),

@@ -32,7 +32,7 @@ def read_key(file: str | Path) -> bytes:
 
 
 def as_posted(message: Message) -> dict[str, Any]:
-    """Return the JSON of *message*, with content that is in the message store."""
+    """Return the JSON to post for *message*, including any content that is kept in the message store."""
     payload = dict(message)
     if "key" in payload and not payload.keys() & {"mime", "mime-base64", "results"}:
         content = message.content

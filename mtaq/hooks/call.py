@@ -44,7 +44,7 @@ class HookRunner:
         return HookRunner(backend, events=self._events, timeout_s=self._timeout_s)
 
     async def __call__(self, point: HookPoint, data: Mapping[str, Any]) -> Decision:
-        """Return the hook's decision at *point*, or accept if it does not handle that point."""
+        """Call the hook and return its decision; accept without calling it if it does not handle *point*."""
         if point not in self.backend.points:
             return Decision("accept")
         started_at = time.perf_counter()

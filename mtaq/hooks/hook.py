@@ -20,7 +20,7 @@ class Hook:
 
     @property
     def points(self) -> frozenset[HookPoint]:
-        """The points that the hook handles; all others are accepted without calling it."""
+        """The hook points that the hook handles. At all others, mail is accepted without calling it."""
         return self._runner.backend.points
 
     @property
@@ -39,15 +39,15 @@ class Hook:
         return self if backend is self._runner.backend else Hook(self._runner.with_backend(backend))
 
     async def command(self, verb: bytes, session: Mapping[str, Any]) -> Decision:
-        """Check one of ``commands``. *session* has ``client`` and ``argument``."""
+        """Check an SMTP command listed in ``commands``. *session* has the keys ``client`` and ``argument``."""
         return await self._runner(_COMMANDS[verb], session)
 
     async def sender(self, session: Mapping[str, Any]) -> Decision:
-        """Check an envelope sender. *session* has ``client`` and ``envelope``. Never returns a drop."""
+        """Accept, reject or defer an envelope sender. *session* has the keys ``client`` and ``envelope``."""
         return await self._runner("sender", session)
 
     async def recipient(self, session: Mapping[str, Any]) -> Decision:
-        """Check a recipient. *session* also has ``recipient``. Never returns a drop."""
+        """Accept, reject or defer a recipient. *session* is as for ``sender``, plus the key ``recipient``."""
         return await self._runner("recipient", session)
 
     async def message(self, message: Mapping[str, Any]) -> Decision:

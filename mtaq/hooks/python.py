@@ -90,7 +90,7 @@ def import_object(target: PythonTarget) -> Any:
 
 
 def find_hook_functions(hook_object: Any, *, pipeline: bool) -> dict[HookPoint, HookFunction]:
-    """Map each point to the method of the same name, or to the object itself if it is a plain callable."""
+    """Map each hook point to the method of the same name, or to the object itself if it is a plain callable."""
     if pipeline:
         function = getattr(hook_object, "message", hook_object)
         return {"pipeline": function} if callable(function) else {}

@@ -48,7 +48,7 @@ def parse_response(response: HookResponse, point: HookPoint, data: Mapping[str, 
 
 
 def _response_to_dict(value: Any, point: HookPoint) -> dict[str, Any]:
-    """Convert a response to a dict. An echo of the input, modified or not, is treated as a complete message."""
+    """Convert a response to a dict. If the hook returned its input, modified or not, that is the new message."""
     if value is None:
         return {}
     if isinstance(value, bool):

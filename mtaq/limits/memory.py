@@ -33,7 +33,7 @@ class MemoryBudget:
         self._waiting: list[_Waiter] = []
 
     def _grant(self, lease: Lease, size_bytes: int) -> bool:
-        """Grow *lease* by *size_bytes* if that fits or if it is the oldest lease."""
+        """Add *size_bytes* to *lease* if the budget allows it. The oldest lease may exceed the budget."""
         is_oldest = next(iter(self._leases)) == lease.number
         if not is_oldest and self.used_bytes + size_bytes > self.limit_bytes:
             return False

@@ -77,7 +77,7 @@ def check_arc(chain: ArcChain, *, now: datetime) -> DnsSteps[ArcResult]:
 
 
 def _validate(chain: ArcChain, now: datetime) -> DnsSteps[int]:
-    """Return the oldest passing instance.
+    """Verify the chain and return its ``oldest-pass`` instance number.
 
     Raises:
         VerificationError: The chain does not pass.

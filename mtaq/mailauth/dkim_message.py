@@ -90,7 +90,7 @@ class SignedMessage:
         return self._body_hashes[relaxed].size_bytes
 
     def signed_hash(self, position: int, names: Iterable[bytes], *, relaxed: bool) -> bytes:
-        """Return the SHA-256 signed by the signature at *position*: the *names* fields and the signature itself."""
+        """Return the SHA-256 of the data that the signature at *position* signs: the *names* headers and itself."""
         return self.hash_headers(self.fields[position], names, relaxed=relaxed, signature_position=position)
 
     def hash_headers(

@@ -197,7 +197,7 @@ def _select_policy(author: str, policy_domain: str, record: DmarcRecord, tree: D
 def _check_alignment(
     result: DmarcResult, record: DmarcRecord, identifiers: _Identifiers, tree: DmarcTree
 ) -> DnsSteps[DmarcResult]:
-    """Complete *result*: any aligned identifier that passed gives ``pass`` (RFC 9989 §5.3.5)."""
+    """Finalize *result*. DMARC passes if any aligned SPF or DKIM identifier passed (RFC 9989 §5.3.5)."""
     author = result.domain or ""
     spf = yield from tree.check_alignment(author, identifiers.spf, strict=record.strict_spf)
     dkim = yield from tree.check_alignment(author, identifiers.dkim, strict=record.strict_dkim)

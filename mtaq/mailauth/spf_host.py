@@ -81,11 +81,11 @@ class IdentityResult:
 
 
 class _Permerror(Exception):
-    """RFC 7208 §2.6.7."""
+    """Ends the evaluation with the SPF result ``permerror`` (RFC 7208 §2.6.7)."""
 
 
 class _Temperror(Exception):
-    """RFC 7208 §2.6.6."""
+    """Ends the evaluation with the SPF result ``temperror`` (RFC 7208 §2.6.6)."""
 
 
 class _Match(NamedTuple):

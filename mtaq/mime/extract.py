@@ -34,7 +34,7 @@ def extracted(content: bytes, envelope: str, recipient: str, *, full: bool = Fal
 
 
 def extracted_shared(content: bytes, envelope: str, *, full: bool = False) -> dict[str, Any]:
-    """Return the part of ``extracted`` that all recipients share.
+    """Return the fields of the ``extracted`` property that are the same for all recipients.
 
     ``from``, ``subject``, ``date`` and ``message-id`` come from the first such header, if any. ``from``, ``to`` and
     ``cc`` are bare addresses, and ``subject`` is decoded (RFC 2047). ``headers`` maps lowercase names to unfolded,

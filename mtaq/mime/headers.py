@@ -47,7 +47,7 @@ class Field(NamedTuple):
 
 
 def header_end(content: bytes, limit_bytes: int | None = None) -> int:
-    """Return the offset of the blank line after the headers, or the content length; at most *limit_bytes*."""
+    """Return the offset of the blank line after the headers, or else the content length, capped at *limit_bytes*."""
     limit_bytes = len(content) if limit_bytes is None else min(limit_bytes, len(content))
     if content.startswith((b"\r\n", b"\n")):
         return 0

@@ -67,7 +67,7 @@ def build_received_header(
 
 @lru_cache(maxsize=256)
 def _format_from_by(helo: str, remote_ip: str, hostname: str, protocol: str, tls_version: str) -> str:
-    """Return the first two lines, which are the same for every message in a session."""
+    """Format the ``from`` and ``by`` lines of ``Received``, which are the same for every message in a session."""
     client = _UNSAFE.sub("?", helo[:_MAX_NAME_LENGTH]) or "unknown"
     version = f" ({_UNSAFE.sub('?', tls_version)})" if tls_version else ""
     return (

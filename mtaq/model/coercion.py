@@ -223,7 +223,7 @@ def _make_headers_coercer(coerce_value: _Coercer) -> _Coercer:
 
 
 def _coerce_dkim(value: Any) -> Any:
-    """Coerce one signing request or an array of them."""
+    """Coerce the ``dkim`` property, which is one signing request or an array of them."""
     if isinstance(value, list):
         return [_make_object_coercer(_DKIM_COERCERS)(item) for item in value] or None
     return _make_object_coercer(_DKIM_COERCERS)(value)

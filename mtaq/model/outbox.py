@@ -140,7 +140,7 @@ _Template = bytes | Mapping[str, Any] | None
 def _parse_message(
     properties: dict[str, Any], content: bytes, template: _Template, key: StoredKey | None
 ) -> OutboxMessage:
-    """Try the strict parser first, so that only non-canonical messages pay for coercion."""
+    """Parse an outbox message. Values are coerced only if strict parsing fails, because coercion is slower."""
     try:
         return _parse_canonical_message(properties, content, template, key)
     except BadMessage:
@@ -234,7 +234,7 @@ def _parse_timestamp(name: str, value: Any) -> datetime:
 
 
 def _parse_due_time(properties: Mapping[str, Any]) -> datetime | None:
-    """Return the due time; delivery's ``nextattempt.time`` overrides the sender's ``delayed``."""
+    """Return when the message is due. The retry time in ``nextattempt.time`` overrides the sender's ``delayed``."""
     next_attempt, delayed = properties.get("nextattempt"), properties.get("delayed")
     if next_attempt is not None and not isinstance(next_attempt, dict):
         raise BadMessage(f"nextattempt: expected {_TYPE_NAMES[dict]}, not {describe_json_type(next_attempt)}")
@@ -263,7 +263,7 @@ def _parse_local_ip(_: str, connection: Mapping[str, Any]) -> str | None:
 
 
 def _parse_header_edits(_: str, edits: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Check the types only; ``mime.edit`` validates operations and header values."""
+    """Check the types in the ``headers`` property. ``mime.edit`` validates the operations and header values."""
     for operation, headers in edits.items():
         if operation == "remove" or headers is None:
             continue

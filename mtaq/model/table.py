@@ -436,7 +436,7 @@ class Table:
 
     @cached_property
     def _columns_by_name(self) -> dict[str, Column]:
-        """The columns by all their names."""
+        """A mapping from every accepted column name to its column."""
         return {
             _normalize_name(name): column
             for column in self._columns

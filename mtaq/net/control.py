@@ -17,7 +17,7 @@ MAX_LINE_BYTES = 4 * 1024 * 1024
 
 
 class ControlChannel:
-    """One end of the channel."""
+    """One end of the control channel between the supervisor and a worker."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader

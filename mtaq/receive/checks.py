@@ -139,7 +139,7 @@ class CheckRunner:
 
 
 def _is_applicable(check: Check, origin: Origin, spam: SpamFilter | None) -> bool:
-    """Return whether the client or spam filter that *check* needs is present."""
+    """Return whether *check* can run: some checks need an SMTP client, and the spam check needs a filter."""
     return spam is not None if check == "spam" else origin.client_ip is not None or check not in _CLIENT_CHECKS
 
 

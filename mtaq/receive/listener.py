@@ -93,7 +93,7 @@ def backlog_length(sock: socket.socket) -> int:
 
 
 class WaitingClient(NamedTuple):
-    """The first client over the limit, and the event loop time at which it is rejected."""
+    """The first client that is waiting for a connection slot, and its deadline in event loop time."""
 
     client: socket.socket
     address: tuple[str, int]
@@ -167,7 +167,7 @@ class Acceptor:
                 return
 
     def _accept(self) -> bool:
-        """Accept one client; return whether another may follow at once."""
+        """Accept one connection; return whether the next one can be accepted immediately."""
         slot = self._slots.acquire()
         try:
             client, address = self._sock.accept()
@@ -220,7 +220,7 @@ class Acceptor:
         self._release_slot(slot)
 
     def _may_open(self, client_ip: str, slot: int | None) -> bool:
-        """Return whether to proceed; with implicit TLS, clients are checked before the handshake."""
+        """Return whether to set up this connection. With implicit TLS, access is checked before the handshake."""
         return self._handshake is None or (slot is not None and self._is_allowed(client_ip, slot))
 
     def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:

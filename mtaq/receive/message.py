@@ -217,7 +217,7 @@ class ReceivedMessage:
     # Hooks see a single JSON object with ``recipients[]`` instead of ``recipient``.
 
     def to_json(self) -> dict[str, Any]:
-        """Return the message as one JSON object; ``message-id`` is the part that all recipients share."""
+        """Return the message as one JSON object, with the transaction ID as its ``message-id``."""
         recipients = [str(recipient.address) for recipient in self.recipients]
         properties = {"message-id": self.transaction_id, **self.properties, "recipients": recipients}
         if self.key is not None:

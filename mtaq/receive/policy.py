@@ -196,7 +196,7 @@ class PortPolicy:
         return ("PLAIN", "LOGIN", "SCRAM-SHA-256") if self.authenticator.supports_scram else ("PLAIN", "LOGIN")
 
     def mapped_ips(self, local_ip: str) -> tuple[str, ...]:
-        """Return *local_ip* as the outbound source IP if it is mappable, otherwise nothing."""
+        """Return the source IPs for delivery: *local_ip* if ``smtp-mappable-ips`` allows it, otherwise none."""
         options = self.options
         if options.smtp_mappable_ips.contains(local_ip) and not options.smtp_unmappable_ips.contains(local_ip):
             return (local_ip,)

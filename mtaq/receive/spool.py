@@ -80,7 +80,7 @@ class SpoolWatcher:
         self._task = asyncio.create_task(self._run())
 
     async def stop(self, grace_s: float) -> None:
-        """Stop scanning and give running files *grace_s* seconds; the rest are retried after a restart."""
+        """Stop scanning and wait up to *grace_s* seconds for files in progress. The rest are retried on restart."""
         self._stopping.set()
         if self._task is not None:
             await asyncio.wait([self._task], timeout=grace_s)

@@ -60,7 +60,7 @@ class Profile:
 
     @property
     def is_plain(self) -> bool:
-        """Whether no setting requires inspecting every command."""
+        """Whether the fast path can be used, because no setting requires inspecting each command."""
         return (self.logins, self.connections, self.messages, self.rate, self.without) == (
             None, None, None, None, frozenset(),
         )  # fmt: skip

@@ -197,7 +197,7 @@ def _parse_from_condition(text: str) -> Condition:
 
 
 def _to_condition(text: str) -> Condition:
-    """Match any recipient of the transaction."""
+    """Build a condition that matches any recipient of the transaction."""
     match = address_matcher(text)
     return lambda context: any(match(recipient) for recipient in context.recipients)
 

@@ -342,7 +342,7 @@ class ClientSession:
         self.closing = True
 
     def _on_rset(self, reply: Reply) -> None:
-        """Ignore the reply: if RSET failed, the server rejects the following MAIL."""
+        """Ignore the reply to RSET. If RSET failed, the server will reject the next MAIL command."""
 
     def _on_mail(self, reply: Reply) -> None:
         if reply.code >= 400:

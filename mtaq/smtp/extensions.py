@@ -151,7 +151,7 @@ def _parse_flag(value: bytes | None) -> bool:
 
 
 def _parse_auth(value: bytes | None) -> str:
-    """RFC 4954 §5: ``<>``, or a mailbox in xtext."""
+    """Parse the AUTH parameter of MAIL: ``<>``, or an xtext-encoded mailbox (RFC 4954 §5)."""
     if not value:
         raise ValueError("AUTH requires a value")
     return "" if value == b"<>" else decode_xtext(value).decode("utf-8")

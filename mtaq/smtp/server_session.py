@@ -219,7 +219,7 @@ class ServerSession:
         self.pending_event = None
 
     def reject(self, answer: Reply) -> None:
-        """Queue *answer* (421, 554) and end the session, instead of ``greet`` or at any later time.
+        """Queue *answer* (421, 554) and end the session. Can be called instead of ``greet``, or at any later time.
 
         A pending event is discarded and must not be answered.
         """

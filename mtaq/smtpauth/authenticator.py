@@ -126,7 +126,7 @@ class Authenticator:
 
 
 def is_well_formed(user: str, password: str) -> bool:
-    """Return whether both values are non-empty, within the length limits, and free of NUL, CR and LF."""
+    """Return whether the username and password are non-empty, not too long, and free of NUL, CR and LF."""
     return _is_valid_credential(user, _MAX_USER_BYTES) and _is_valid_credential(password, _MAX_PASSWORD_BYTES)
 
 

@@ -108,7 +108,7 @@ def authenticate(user: str, password: str, client_ip: str) -> int:
 
 
 def _make_conversation(password: bytes) -> Any:
-    """Return a PAM conversation function that answers only hidden prompts, with *password*."""
+    """Return a PAM conversation function that answers password prompts (echo off), and no others, with *password*."""
 
     def converse(count: int, messages: Any, responses: Any, _data: Any) -> int:
         if not 0 < count <= _MAX_MESSAGES:

@@ -72,7 +72,7 @@ def cancellation_key(message_id: str, recipient: str, sender: str, tags: Iterabl
 
 @dataclass
 class Progress:
-    """What one process has done about cancellations since its last sync.
+    """One process's progress on cancellations since it last synced with the database.
 
     Attributes:
         completed: The cancellations whose messages have a final outcome.

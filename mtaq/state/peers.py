@@ -38,7 +38,7 @@ _NO_STORE = "none"
 
 
 class Peer(NamedTuple):
-    """What a process announces. It holds no addresses, because those contain passwords.
+    """The identity that a process announces to its peers. URLs are left out because they contain passwords.
 
     Attributes:
         database: ID of its rule database; empty if that cannot be read at the moment.
@@ -58,7 +58,7 @@ class Peer(NamedTuple):
         return bool(self.database and self.store)
 
     def shares_queues(self, other: Peer) -> bool:
-        """Return whether the two handle the same mail. Independent relays may share a broker."""
+        """Return whether this process and *other* use the same queues. Independent relays may share a broker."""
         return self.outbox in (other.outbox, other.inbox) or self.inbox == other.outbox
 
     def mismatched_keys(self, other: Peer) -> list[str]:

@@ -195,7 +195,7 @@ class SuppressionStore:
     def _find_replaced(
         self, connection: Connection, batch: Sequence[Suppression], now: datetime
     ) -> dict[str, Suppression]:
-        """Return the suppressions that *batch* will replace, by pattern, if they are audited individually."""
+        """Return the suppressions that *batch* will replace, by pattern, if each change gets its own audit record."""
         if self._database.author is None or len(batch) > MAX_INDIVIDUAL_CHANGES:
             return {}
         return {

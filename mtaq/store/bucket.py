@@ -145,7 +145,7 @@ def _path(name: str) -> str:
 
 
 def _request(name: str, send: Callable[[str], T]) -> T:
-    """Call *send* with the path of mtaq's own object, or else of a script's object of that name."""
+    """Call *send* with the path of the object *name*, trying mtaq's layout first and then a script's plain name."""
     if origin_store_id(name) is not None:
         with _translate_errors(name):
             return send(_path(name))

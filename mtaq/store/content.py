@@ -119,7 +119,7 @@ class MessageStore:
     # Reading.
 
     def _read(self, name: str, start: int, size_bytes: int) -> bytes:
-        """Read a byte range. An object written to a different store counts as unavailable rather than lost."""
+        """Read a byte range. If the object was written to a different store, report it as unavailable, not lost."""
         try:
             return self.backend.read(name, start, size_bytes)
         except ContentLost:

@@ -140,7 +140,7 @@ class DirectoryBackend:
         return self._depth > 0 or "~" in name or origin_store_id(name) is not None
 
     def _locate(self, name: str) -> Path:
-        """Return the path to read: mtaq's own object, or else a script's file of that name."""
+        """Return the path of the object *name*: in mtaq's subdirectories, or else as a file that a script wrote."""
         path = self._path(name)
         return path if path.exists() else Path(self._directory, name)
 

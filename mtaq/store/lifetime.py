@@ -51,7 +51,7 @@ class Retention(NamedTuple):
     def decide(
         self, entry: StoreEntry, *, referenced: bool, now: datetime
     ) -> Literal["keep", "mark", "wait", "delete"]:
-        """Return the sweep's action for *entry*. ``keep`` also removes its markers."""
+        """Return the garbage collection action for *entry*. The ``keep`` action also deletes the entry's markers."""
         if referenced or now - entry.written_at < self.min_age:
             return "keep"
         if self.grace is None:

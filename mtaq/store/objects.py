@@ -70,4 +70,4 @@ class StorageBackend(Protocol):
         """Delete objects, ignoring missing ones."""
 
     def list_objects(self) -> Iterator[StoredObject]:
-        """Yield mtaq's objects, with names that share a prefix adjacent."""
+        """Yield mtaq's objects, ordered so that names with a common prefix are adjacent."""

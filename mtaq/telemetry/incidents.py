@@ -15,7 +15,7 @@ _MAX_FIELD_CHARS = 300
 
 
 class _Tracking(NamedTuple):
-    """The event that ends an incident, and the field that distinguishes concurrent incidents. Both are optional."""
+    """How an incident is tracked: its recovery event and the log field that identifies it. Both are optional."""
 
     end_event: str = ""
     subject_field: str = ""

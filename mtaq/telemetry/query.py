@@ -137,7 +137,7 @@ class Query:
 
 
 def group_terms(terms: Iterable[Term]) -> list[list[Term]]:
-    """Group the terms so that a match needs one term of each group. Times and negated terms are left out."""
+    """Group the terms so that groups are ANDed and the terms in a group are ORed. Skips times and negated terms."""
     groups: dict[object, list[Term]] = {}
     for term in terms:
         if not term.negated and term.kind not in TIME_FILTERS:

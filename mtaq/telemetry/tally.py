@@ -61,7 +61,7 @@ class Tally:
         self._seen = 0
 
     def add(self, event: Event, fields: Mapping[str, Any]) -> None:
-        """Count a mail event, or record an instance-level event as a note."""
+        """Count a mail event. An event about the instance itself is kept in ``notes`` instead."""
         self._seen += 1
         name = event.name
         if name in ATTEMPT_EVENTS:

@@ -242,7 +242,7 @@ def _compile_subscript(value: Evaluator, key: Evaluator, path: str) -> Evaluator
 
 
 def _get_member(context: RenderContext, container: Any, name: Any, path: str) -> Any:
-    """Look up *name* in *container*. ``null`` counts as missing; underscores also match dashes and spaces."""
+    """Look up *name* in *container*, treating ``null`` as missing. An underscore also matches a dash or a space."""
     member = None
     if isinstance(container, list):
         index = to_number(name)

@@ -146,7 +146,7 @@ class Template:
             raise BadMessage(f"{{{source.strip()[:80]}}}: {error}") from error
 
     def _compile_block(self, tokens: Iterator[tuple[str, str]], *end_tags: str) -> tuple[Writer, str, str]:
-        """Compile up to one of *end_tags* (``""`` is the end of input); return the writer and that tag."""
+        """Compile until one of *end_tags* (``""`` means the end of input); return the writer and the tag found."""
         writers: list[Writer] = []
         self._depth += 1
         if self._depth > _MAX_DEPTH:

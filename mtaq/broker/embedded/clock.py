@@ -40,5 +40,5 @@ class QueueClock:
         self._wall_minus_uptime = row[0]
 
     def now(self) -> float:
-        """Return the seconds since 1970 by this clock."""
+        """Return the current time on this clock, as a Unix timestamp."""
         return self._uptime() + self._wall_minus_uptime

@@ -41,7 +41,7 @@ def count_following_siblings(connection: sqlite3.Connection, queue: int, share: 
 
 
 def find_head_for_other_owner(connection: sqlite3.Connection, queue: int, owner: int) -> int | None:
-    """Return the ID of the first ready message if a process other than *owner* holds its preceding sibling."""
+    """Return the first ready message's ID if another process holds the previous message of the same submission."""
     head = connection.execute(_LIST_READY, (queue, 1, 0)).fetchone()
     if head is None or (message_id := _correlation_id(head[1])).endswith(".1"):
         return None

@@ -169,7 +169,7 @@ class QueueStore:
             self._vacuum_at = now + (_LOW_DISK_VACUUM_INTERVAL_S if self._is_disk_low else _VACUUM_INTERVAL_S)
 
     def close(self) -> None:
-        """Close the database but keep ownership of delivered messages."""
+        """Close the database without releasing the messages that consumers have not yet acknowledged."""
         if self._file is not None:
             self._file.close()
 
@@ -310,7 +310,7 @@ class QueueStore:
         return tables.move(connection, move.changes, queue[0], delayed=move.delayed)
 
     def _run_maintenance(self, connection: sqlite3.Connection) -> None:
-        """Release due messages, recover those of dead processes, and vacuum."""
+        """Make due messages ready, requeue the messages held by dead processes, and vacuum the database."""
         if self._next_due_at is not None and (now := self._clock.now()) >= self._next_due_at:
             tables.release_due(connection, now)
             self._next_due_at = tables.next_due_at(connection)
@@ -404,7 +404,7 @@ class QueueStore:
         return min(credit, share)
 
     def _should_leave_head(self, connection: sqlite3.Connection, queue_id: int) -> bool:
-        """Return whether to leave the first ready message to the process that holds its siblings."""
+        """Return whether to skip the first ready message because another process holds the rest of its submission."""
         head_id = siblings.find_head_for_other_owner(connection, queue_id, self._owner)
         if head_id is None:
             return False

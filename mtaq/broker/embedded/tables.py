@@ -195,7 +195,7 @@ def list_unconsumed(
 
 
 def read_bodies(connection: sqlite3.Connection, *, after: int, limit: int, max_bytes: int) -> BodyPage:
-    """Return the next bodies in id order: at most *limit*, and about *max_bytes*."""
+    """Return the next message bodies in ID order, up to *limit* messages and roughly *max_bytes* in total."""
     rows = connection.execute("SELECT id, size_bytes FROM messages WHERE id > ? ORDER BY id LIMIT ?", (after, limit))
     bodies = []
     for id_, size in rows.fetchall():

@@ -256,7 +256,7 @@ class RabbitMQConsumer:
                 await self._wait(_BACKOFF_S[min(failures, len(_BACKOFF_S) - 1)])
 
     async def _start_consuming(self) -> None:
-        """Start consuming on a new channel; ``_wakeup`` is set when that ends."""
+        """Start consuming on a new channel. ``_wakeup`` is set when the consumer stops."""
         await self._link.open()
         while not self._link.is_up and not self._stopping:
             await self._wait(_BACKOFF_S[0])

@@ -149,7 +149,7 @@ class ScanChannel:
 
 
 class _HeldTags:
-    """Held delivery tags and their requeue times, at 16 bytes per message."""
+    """The delivery tags of held messages and the times to requeue them. Uses 16 bytes per message."""
 
     def __init__(self) -> None:
         self._tags = array("Q")
@@ -170,7 +170,7 @@ class _HeldTags:
 
 
 class _PendingAcks:
-    """Pending acks, combined with ``multiple`` as long as no message is held."""
+    """Acks that have not been sent yet. They are merged using AMQP's ``multiple`` flag while no message is held."""
 
     def __init__(self) -> None:
         self._ledger: AckLedger | None = AckLedger()
@@ -189,7 +189,7 @@ class _PendingAcks:
         return self._count
 
     def disable_multiple(self) -> None:
-        """Stop using ``multiple``, which would also acknowledge held messages."""
+        """Stop using AMQP's ``multiple`` flag, which would also acknowledge held messages."""
         if self._ledger is not None:
             self._pending = self._ledger.drain()
             self._ledger = None

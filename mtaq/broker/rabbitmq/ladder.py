@@ -79,7 +79,7 @@ def delay_route(queue: str, delay_s: float, unit_s: float = 1.0, *, urgent: bool
 
 
 def urgent_binding_key() -> str:
-    """Return the binding key from exchange 0 to the urgent queue."""
+    """Return the key that binds the urgent queue to the exchange of the lowest rung."""
     return ".".join(["*"] * (RUNGS - 1) + [_URGENT])
 
 

@@ -191,7 +191,7 @@ class AmqpLink:
 
 
 class _Connection(RobustConnection):
-    """Makes the library log the node in use rather than the first configured one."""
+    """An ``aio_pika`` connection that logs the node in use rather than the first configured node."""
 
     def __init__(self, url: URL, nodes: _NodeRotation, properties: Mapping[str, Any]) -> None:
         super().__init__(url, client_properties=dict(properties), reconnect_interval=_RECONNECT_DELAY_S)

@@ -128,7 +128,7 @@ class Publisher:
             self._in_flight.pop(message_id).set()
 
     def _amqp_priority(self, priority: int) -> int:
-        """Map a priority to AMQP so that it never ranks below a message without one."""
+        """Convert a priority to an AMQP priority that never ranks below a message with no priority."""
         if (
             0 < priority < _DEFAULT_PRIORITY
             and self._options.type == "quorum"
@@ -234,7 +234,7 @@ class _WindowedChannel:
         self._waiters: deque[asyncio.Future[None]] = deque()
 
     def full_windows(self) -> int:
-        """Return the channel's load, in whole windows.
+        """Return the channel's load: 0 if its window has room, otherwise the number of windows that it fills.
 
         All channels with spare capacity return 0, so one fills before the next is used. This is more efficient, because
         a busy channel gets more confirms per frame.

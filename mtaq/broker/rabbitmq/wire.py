@@ -194,7 +194,7 @@ class ChannelWire:
         self._closed = self._closed_by_broker = True
 
     def rpc_timeout(self, timeout_s: float) -> AbstractAsyncContextManager[None]:
-        """Return a timeout for RPCs that marks the channel closed on any error, since aiormq then abandons it."""
+        """Return a timeout context for RPCs. Any error marks the channel as closed, because aiormq abandons it."""
         return _RpcTimeout(self, timeout_s)
 
     async def close(self) -> None:

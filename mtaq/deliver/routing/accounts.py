@@ -50,7 +50,7 @@ _LoginKey = tuple[str, int, SmarthostCredentials | OAuth2Login | None]
 
 @dataclass(slots=True)
 class _LoginState:
-    """What this process knows about one login at one host."""
+    """This process's authentication state for one set of credentials at one smarthost."""
 
     route: str
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)

@@ -28,7 +28,7 @@ def route_limits(rules: LiveRules, path: DeliveryPath, route: Route, options: De
 
 
 def possible_limits(rules: LiveRules, path: DeliveryPath, options: DeliverOptions) -> list[EffectiveLimits]:
-    """Return the limits of each route that a message parked for the site of *path* may have taken."""
+    """Return the limits of every route that mail parked for the site of *path* could be using."""
     candidates = (default_route(options), *rules.list_rules("routes"))
     routes = [build_smarthost_route(rule) for rule in candidates if isinstance(rule, RouteRule) and not rule.direct]
     routes = [route for route in routes if route.site == path.site] or [Route(path.site or "", (), 0)]

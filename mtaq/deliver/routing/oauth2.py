@@ -154,7 +154,7 @@ class TokenSource:
 
 
 def _list_encoded_variants(secret: str) -> set[str]:
-    """Return the forms in which an endpoint may echo *secret* within one word."""
+    """Return the encodings of *secret* that could appear as part of a word in the token endpoint's response."""
     return {*secret.split(), quote_plus(secret)}
 
 

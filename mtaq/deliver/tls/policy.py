@@ -224,7 +224,7 @@ class TlsPolicies:
         )
 
     def report_sessions(self, domain: str, sessions: Sequence[TlsSession]) -> None:
-        """Report each session once for *domain*, however many messages shared it."""
+        """Report each TLS session once for *domain*, even if it carried several messages."""
         for session in sessions:
             if self._on_session is not None and domain not in session.domains and len(session.domains) < MAX_DOMAINS:
                 session.domains.add(domain)

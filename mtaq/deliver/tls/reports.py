@@ -51,7 +51,7 @@ _COUNTS_FILE = re.compile(r"(\d{4}-\d\d-\d\d)\.[^.]+\.json")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TlsReportDestination:
-    """Where and as whom reports are published.
+    """The destination queue and sender identity for TLS reports.
 
     Attributes:
         queue: The queue that receives the reports.

@@ -1,4 +1,4 @@
-"""Checks for mail that nobody consumes, or that mtaq holds back."""
+"""Health checks for queues without a consumer, and for paused or throttled mail."""
 
 from __future__ import annotations
 
@@ -162,7 +162,7 @@ def _describe_scope(scope: Scope) -> list[str]:
 
 
 def _describe_terms(rule: Rule, now: float) -> str:
-    """Return the end of a sentence that gives the expiry and the reason of *rule*."""
+    """Describe the expiry and the reason of *rule*, as the end of a sentence."""
     until = ""
     if rule.expires_at is not None:
         expires_at = rule.expires_at.astimezone(UTC)

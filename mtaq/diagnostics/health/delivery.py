@@ -36,7 +36,7 @@ _CAUSES = {
 
 
 def check_stuck_mail(observation: Observation) -> Iterator[Problem]:
-    """Report deferred mail by cause: for the whole relay if nothing is delivered, otherwise by site."""
+    """Report deferred mail by cause: as one relay-wide problem if nothing is being delivered, else per site."""
     attempts = observation.mail.attempts
     last_success_at = max(
         (recent_attempt.at for recent_attempt in attempts if recent_attempt.outcome == "delivered"), default=0.0

@@ -57,7 +57,7 @@ class Problem:
 
 
 def count_messages(number: int) -> str:
-    """Return “1 message is” or “8,412 messages are”."""
+    """Format a message count with the matching verb: “1 message is” or “8,412 messages are”."""
     return f"{number:,} {'message is' if number == 1 else 'messages are'}"
 
 

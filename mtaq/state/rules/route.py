@@ -72,7 +72,7 @@ def _parse_sender(text: str) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RouteRule(Rule):
-    """A named route, and the mail that takes it. A route without conditions is only used by name."""
+    """A named route, and the conditions that select mail for it. A route without conditions is only used by name."""
 
     name: str = cli_field("", "NAME", route_name, "the name of the route")
     hosts: tuple[str, ...] = cli_field(
@@ -153,7 +153,7 @@ class RouteRule(Rule):
         return self.name
 
     def may_inherit_secrets(self, previous: Rule) -> bool:
-        """Return whether the secrets of *previous* would go to the same servers, as securely."""
+        """Return whether the secrets of *previous* would be sent to the same servers with the same security."""
         return all(getattr(self, name) == getattr(previous, name) for name in _SECRET_DESTINATION_FIELDS)
 
     @property
@@ -168,7 +168,7 @@ class RouteRule(Rule):
 
     @property
     def tls_level(self) -> Security | None:
-        """The route's TLS level, before credentials raise it; ``None`` leaves it to the message."""
+        """The route's configured TLS level, which credentials may raise; ``None`` uses the message's level."""
         return self.security or ("verified" if self.provider else None)
 
     def rank(self, domain_keys: Sequence[str], sender_keys: Sequence[str], tags: Sequence[str]) -> _Rank | None:

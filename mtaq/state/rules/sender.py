@@ -164,7 +164,7 @@ class Violation(NamedTuple):
 
 
 class Permissions(NamedTuple):
-    """A rule applied to one account."""
+    """The sender permissions of one account, derived from the rule that applies to it."""
 
     account: Account
     rule: SenderPermission
@@ -183,7 +183,7 @@ class Permissions(NamedTuple):
         return bool(sender.domain and patterns.matching(normalize_address(sender)))
 
     def check_envelope(self, sender: Address | None) -> Violation | None:
-        """Check an envelope sender. The null sender, which read receipts use, impersonates nobody."""
+        """Check an envelope sender. The null sender is allowed: read receipts use it, and it impersonates nobody."""
         if sender is None or self.allows(sender):
             return None
         return Violation("envelope", f"sender address not allowed for this {self.account.kind}", str(sender))
@@ -215,7 +215,7 @@ class Permissions(NamedTuple):
 
 @lru_cache(maxsize=4096)
 def _compile_senders(allowed_senders: tuple[str, ...], name: str) -> AddressPatterns:
-    """Compile a rule's patterns for the account called *name*, in which wildcards are ordinary characters."""
+    """Compile a rule's sender patterns for the account *name*. Wildcard characters in the name match literally."""
     patterns = [(text, recipient_pattern_kind(text)) for text in allowed_senders if NAME_PLACEHOLDER not in text]
     for text in allowed_senders:
         if NAME_PLACEHOLDER in text:
@@ -227,7 +227,7 @@ def _compile_senders(allowed_senders: tuple[str, ...], name: str) -> AddressPatt
 
 
 def index_by_account(rules: Iterable[SenderPermission]) -> dict[Account, SenderPermission]:
-    """Build the lookup table."""
+    """Index the sender rules by account."""
     return {rule.account: rule for rule in rules}
 
 
