@@ -38,10 +38,10 @@ async def requeue_dead(
     if source == outbox or is_outbox_subqueue(source, outbox):
         raise BadMessage("cannot requeue from the outbox; to retry deferred mail, use mtaq flush")
     destinations = [outbox]
-    selected = 0
+    selected_count = 0
 
     def visit(message: ScannedMessage, destination: str) -> QueueMessage | None:
-        nonlocal selected
+        nonlocal selected_count
         origin = str(message.headers.get(_QUEUE_HEADER) or outbox)  # the header may have any type
         if origin != destination:
             if origin not in destinations:
@@ -49,12 +49,12 @@ async def requeue_dead(
             return None
         if (origin == outbox and message.type in NON_MAIL_TYPES) or not select(message):
             return None
-        selected += 1
+        selected_count += 1
         return None if dry_run else _copy_for_requeue(message)
 
     total = ScanCounts()
     for destination in destinations:  # the first pass appends any other destinations
-        before = selected
+        previous_count = selected_count
         try:
             result = await broker.scan(
                 source, functools.partial(visit, destination=destination), destination=destination
@@ -62,7 +62,7 @@ async def requeue_dead(
         except UnconfirmedPublish:  # one deleted queue must not block the other destinations
             if destination == outbox:
                 raise
-            result = ScanCounts(rejected=selected - before)
+            result = ScanCounts(rejected=selected_count - previous_count)
         total = ScanCounts(max(total.seen, result.seen), total.moved + result.moved, total.rejected + result.rejected)
     return total
 

@@ -43,7 +43,7 @@ class InvalidEnvelope(BadMessage):
 
 def new_message_id(settings: Settings) -> str:
     """Generate an ID for a message that did not arrive over SMTP."""
-    transaction = transaction_id(settings.process.server_id, now=utc_now(), random=os.urandom(RANDOM_BYTES))
+    transaction = transaction_id(settings.process.server_id, now=utc_now(), random_bytes=os.urandom(RANDOM_BYTES))
     return recipient_id(transaction, 1)
 
 
@@ -80,9 +80,9 @@ async def inject_message(broker: Broker, settings: Settings, injection: Injectio
         BrokerError: The broker did not confirm the message.
     """
     queue_message = await _store_large_content(injection.queue_message, settings)
-    at = utc_now()  # before any delivery event
+    injected_at = utc_now()  # before any delivery event
     await broker.publish(settings.queues.rabbitmq_outbox, queue_message, timeout_s=PUBLISH_TIMEOUT_S)
-    await asyncio.to_thread(record_injection, settings, queue_message.body, owner, at)
+    await asyncio.to_thread(record_injection, settings, queue_message.body, owner, injected_at)
 
 
 async def _store_large_content(queue_message: QueueMessage, settings: Settings) -> QueueMessage:

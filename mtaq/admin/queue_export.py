@@ -24,7 +24,7 @@ from mtaq.model.queue_message import QueueMessage, ScannedMessage
 from mtaq.model.stored_key import StoredKey, parse_key
 from mtaq.model.times import format_time, parse_time, utc_now
 from mtaq.store.content import MessageStore
-from mtaq.templating.render import attachment_keys
+from mtaq.templating.render import list_attachment_keys
 
 _PUBLISH_TIMEOUT_S = 60.0
 #: These identify a plain message, which can also have a ``body`` property (``8bitmime``).
@@ -32,29 +32,33 @@ _MESSAGE_PROPERTIES = frozenset(("recipient", "envelope", "key", *CONTENT_PROPER
 _NO_STORE = "its content belongs in a message store, but storage-address is not set"
 
 
-def format_export_line(queued: ScannedMessage, origin: str, now: datetime, stored: Mapping[str, bytes]) -> bytes:
-    """Encode a message and its *stored* objects.
+def format_export_line(
+    scanned_message: ScannedMessage, origin: str, now: datetime, stored_objects: Mapping[str, bytes]
+) -> bytes:
+    """Encode a message and its *stored_objects* objects.
 
     A message without an ID is assigned one, so that importing the file again can detect it as a duplicate.
     """
     line: dict[str, Any] = {
         "from": origin,
-        "id": queued.publish_id or str(uuid.uuid4()),
-        "correlation-id": queued.correlation_id,
-        "type": queued.type,
-        "priority": queued.priority,
-        "headers": dict(queued.headers),
+        "id": scanned_message.publish_id or str(uuid.uuid4()),
+        "correlation-id": scanned_message.correlation_id,
+        "type": scanned_message.type,
+        "priority": scanned_message.priority,
+        "headers": dict(scanned_message.headers),
     }
-    if queued.extra_properties:
-        line["amqp"] = base64.b64encode(queued.extra_properties).decode()
-    if queued.delay_s > 0:
-        line["due"] = format_time(now + timedelta(seconds=queued.delay_s + 1))  # whole seconds, and never early
+    if scanned_message.extra_properties:
+        line["amqp"] = base64.b64encode(scanned_message.extra_properties).decode()
+    if scanned_message.delay_s > 0:
+        line["due"] = format_time(
+            now + timedelta(seconds=scanned_message.delay_s + 1)
+        )  # whole seconds, and never early
     try:
-        line["body"] = queued.body.decode()
+        line["body"] = scanned_message.body.decode()
     except UnicodeDecodeError:
-        line["body-base64"] = base64.b64encode(queued.body).decode()
-    if stored:
-        line["stored"] = {name: base64.b64encode(content).decode() for name, content in stored.items()}
+        line["body-base64"] = base64.b64encode(scanned_message.body).decode()
+    if stored_objects:
+        line["stored"] = {name: base64.b64encode(content).decode() for name, content in stored_objects.items()}
     return json.dumps(line).encode() + b"\n"
 
 
@@ -84,7 +88,7 @@ def parse_export_line(text: bytes) -> ExportedMessage:
         line = json.loads(text)
         if not _MESSAGE_PROPERTIES.isdisjoint(line.keys()):
             raise BadMessage("this line is a plain message, not output of mtaq queue export; use mtaq inject")
-        stored = {name: base64.b64decode(data, validate=True) for name, data in line.get("stored", {}).items()}
+        stored_objects = {name: base64.b64decode(data, validate=True) for name, data in line.get("stored", {}).items()}
         body = base64.b64decode(line["body-base64"]) if "body-base64" in line else line["body"].encode()
         headers, priority = line.get("headers", {}), line.get("priority", 0)
         texts = [line.get(name, "") for name in ("from", "id", "correlation-id", "type")]
@@ -109,17 +113,17 @@ def parse_export_line(text: bytes) -> ExportedMessage:
         headers=headers,
         extra_properties=amqp_properties,
     )
-    return ExportedMessage(origin, queue_message, due, stored)
+    return ExportedMessage(origin, queue_message, due, stored_objects)
 
 
-def read_stored_content(queued: ScannedMessage, store: MessageStore | None) -> dict[str, bytes]:
+def read_stored_content(scanned_message: ScannedMessage, store: MessageStore | None) -> dict[str, bytes]:
     """Return the objects that a message refers to, by name. Blocks.
 
     Raises:
         StoreError: An object is missing or damaged, or the store is unavailable.
     """
     contents = {}
-    for key in _list_referenced_keys(queued.body, queued.type):
+    for key in _list_referenced_keys(scanned_message.body, scanned_message.type):
         if store is None:
             raise ContentLost(_NO_STORE)
         contents[key.name] = b"".join(store.iter_blocks(key))
@@ -149,11 +153,11 @@ def restore_stored_content(message: ExportedMessage, store: MessageStore | None)
 def _restore_script_object(key: StoredKey, content: bytes, store: MessageStore) -> None:
     """Restore an object named by a script. An existing one is never overwritten, because queued mail may use it."""
     try:
-        existing = b"".join(store.iter_blocks(key))
+        existing_content = b"".join(store.iter_blocks(key))
     except ContentLost:
         store.write(key.name, content)
         return
-    if existing != content:
+    if existing_content != content:
         raise ContentLost(f"the message store already has a different object named {key.name}")
 
 
@@ -165,7 +169,7 @@ def _list_referenced_keys(body: bytes, message_type: str) -> list[StoredKey]:
         return []
     if not isinstance(properties, dict):
         return []
-    texts = attachment_keys(properties["mime"]) if isinstance(properties.get("mime"), dict) else []
+    texts = list_attachment_keys(properties["mime"]) if isinstance(properties.get("mime"), dict) else []
     if is_stored(properties) and isinstance(properties["key"], str):
         texts.append(properties["key"])
     keys = []
@@ -176,7 +180,7 @@ def _list_referenced_keys(body: bytes, message_type: str) -> list[StoredKey]:
     return [key for key in keys if key.sha256 or message_type not in NON_MAIL_TYPES]
 
 
-def fingerprint(publish_id: str, body: bytes) -> bytes:
+def compute_fingerprint(publish_id: str, body: bytes) -> bytes:
     """Return the digest by which an import recognises a message that is already queued."""
     return hashlib.blake2b(publish_id.encode(errors="replace") + b"\0" + body, digest_size=16).digest()
 

@@ -25,12 +25,12 @@ from mtaq.model.stored_key import parse_key
 from mtaq.store.content import open_message_store
 
 #: How many messages of each queue are searched, oldest first.
-MAX_SCANNED = 20_000
+MAX_SCANNED_MESSAGES = 20_000
 #: Total size of the messages held in memory at once.
 MAX_BATCH_BYTES = 32_000_000
 
-_STILL_QUEUED = "the message is still queued. To retry a deferred message now, use `mtaq flush --id`"
-_CONTENT_GONE = (
+_STILL_QUEUED_REASON = "the message is still queued. To retry a deferred message now, use `mtaq flush --id`"
+_CONTENT_GONE_REASON = (
     "the content is gone. Content is kept only in archive queues and in results with `keepmime`, "
     "until they are consumed"
 )
@@ -67,18 +67,18 @@ async def resend_messages(
     queues = settings.queues
     pending = dict.fromkeys(ids, "")  # ID -> why it could not be resent so far
     results = await _requeue_dead_letters(broker, settings, pending, dry_run=dry_run)
-    results += [ResendResult(id, note=_STILL_QUEUED) for id in unfinished if pending.pop(id, None) is not None]
+    results += [ResendResult(id, note=_STILL_QUEUED_REASON) for id in unfinished if pending.pop(id, None) is not None]
     result_queues = (queues.rabbitmq_results, queues.rabbitmq_failure, queues.rabbitmq_success)
-    truncated = []
+    truncated_queues = []
     for queue in dict.fromkeys(filter(None, (*result_queues, *archive_queues(settings)))):
         if not pending:
             break
         try:
-            copies, scanned = await _find_copies(broker, queue, pending)
+            copies, scanned_count = await _find_copies(broker, queue, pending)
         except UnconfirmedPublish:  # the queue does not exist
             continue
-        if scanned >= MAX_SCANNED:
-            truncated.append(queue)
+        if scanned_count >= MAX_SCANNED_MESSAGES:
+            truncated_queues.append(queue)
         for id, copy in copies.items():
             try:
                 injection = await _prepare_resend(copy.properties, settings)
@@ -90,9 +90,11 @@ async def resend_messages(
             del pending[id]
             note = "as originally received, without your script's changes" if copy.raw.type == INBOX_TYPE else ""
             results.append(ResendResult(id, injection.message_id, note))
-    not_found = _CONTENT_GONE
-    if truncated:
-        not_found = f"the message is not among the first {MAX_SCANNED:,} messages of {' or '.join(truncated)}"
+    not_found = _CONTENT_GONE_REASON
+    if truncated_queues:
+        not_found = (
+            f"the message is not among the first {MAX_SCANNED_MESSAGES:,} messages of {' or '.join(truncated_queues)}"
+        )
     return [*results, *(ResendResult(id, note=reason or not_found) for id, reason in pending.items())]
 
 
@@ -113,7 +115,7 @@ async def _find_copies(broker: Broker, queue: str, pending: dict[str, str]) -> t
         else:
             copies[id] = mail
 
-    result = await broker.scan(queue, collect, limit=MAX_SCANNED)
+    result = await broker.scan(queue, collect, limit=MAX_SCANNED_MESSAGES)
     return copies, result.seen
 
 
@@ -121,21 +123,21 @@ async def _requeue_dead_letters(
     broker: Broker, settings: Settings, pending: dict[str, str], *, dry_run: bool
 ) -> list[ResendResult]:
     """Requeue the pending messages that are dead letters, and remove them from *pending*."""
-    queues, selected = settings.queues, []
+    queues, selected_ids = settings.queues, []
 
     def select(message: ScannedMessage) -> bool:
         id = QueuedMail(message).id
         if id not in pending:
             return False
-        selected.append(id)
+        selected_ids.append(id)
         return True
 
     result = await requeue_dead(broker, queues.rabbitmq_dead, queues.rabbitmq_outbox, select, dry_run=dry_run)
-    for id in selected:
+    for id in selected_ids:
         pending.pop(id, None)
     if result.rejected:
-        return [ResendResult(id, note="it could not be moved out of the dead-letter queue") for id in selected]
-    return [ResendResult(id, id, "it was a dead letter and returns to its original queue") for id in selected]
+        return [ResendResult(id, note="it could not be moved out of the dead-letter queue") for id in selected_ids]
+    return [ResendResult(id, id, "it was a dead letter and returns to its original queue") for id in selected_ids]
 
 
 async def _prepare_resend(properties: Mapping[str, Any], settings: Settings) -> Injection:
@@ -145,7 +147,7 @@ async def _prepare_resend(properties: Mapping[str, Any], settings: Settings) -> 
         BadMessage: The message cannot be resent. The text is a lower-case clause that gives the reason.
     """
     if not any(properties.get(name) is not None for name in ("mime", "mime-base64", "key")):
-        raise BadMessage(_CONTENT_GONE)
+        raise BadMessage(_CONTENT_GONE_REASON)
     smarthost = properties.get("smarthost")
     if isinstance(smarthost, dict) and smarthost.get("password") is not None:
         raise BadMessage("the message had its own smarthost password, which is not kept in results")

@@ -13,7 +13,7 @@ from mtaq.model.errors import ConfigError
 
 _KEY = "rabbitmq-address"
 _DEFAULT_PORTS = {"amqp": 5672, "amqps": 5671}
-_EXPECTED = "expected amqp://user:password@host:port/vhost, amqps://… or embedded:///path/to/directory"
+_FORMAT_HINT = "expected amqp://user:password@host:port/vhost, amqps://… or embedded:///path/to/directory"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,17 +67,17 @@ def parse_addresses(text: str) -> BrokerAddress:
     if parts[0].startswith("embedded:"):
         return _parse_embedded(parts)
     addresses = [_parse_node(part, position) for position, part in enumerate(parts, 1)]
-    first = addresses[0]
-    for position, other in enumerate(addresses[1:], 2):
-        if _get_shared_settings(other) != _get_shared_settings(first):
+    first_address = addresses[0]
+    for position, other_address in enumerate(addresses[1:], 2):
+        if _get_shared_settings(other_address) != _get_shared_settings(first_address):
             raise _make_address_error("cluster nodes may differ only in host and port", position)
     return RabbitMQAddress(
         nodes=tuple(node for address in addresses for node in address.nodes),
-        tls=first.tls,
-        user=first.user,
-        password=first.password,
-        vhost=first.vhost,
-        parameters=first.parameters,
+        tls=first_address.tls,
+        user=first_address.user,
+        password=first_address.password,
+        vhost=first_address.vhost,
+        parameters=first_address.parameters,
     )
 
 
@@ -93,7 +93,7 @@ def _parse_embedded(parts: list[str]) -> EmbeddedAddress:
 def _parse_node(text: str, position: int) -> RabbitMQAddress:
     url = _split_url(text, position)
     if url.scheme not in _DEFAULT_PORTS or not url.hostname or url.fragment:
-        raise _make_address_error(_EXPECTED, position)
+        raise _make_address_error(_FORMAT_HINT, position)
     if "/" in url.path[1:]:
         raise _make_address_error("a slash in a virtual host name must be written as %2F", position)
     return RabbitMQAddress(
@@ -110,7 +110,7 @@ def _split_url(text: str, position: int) -> SplitResult:
     try:
         return urlsplit(text)
     except ValueError:
-        raise _make_address_error(_EXPECTED, position) from None
+        raise _make_address_error(_FORMAT_HINT, position) from None
 
 
 def _parse_port(url: SplitResult, position: int) -> int:

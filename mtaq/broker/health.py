@@ -71,13 +71,13 @@ class BrokerHealth:
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
-        self._opened = False
+        self._is_open = False
         self._suspect_since = 0.0  # only later confirms prove that the broker works
 
     @property
     def state(self) -> BrokerState:
         """The broker's current state."""
-        if not self._opened:
+        if not self._is_open:
             return BrokerState.DOWN
         state = self._broker.state
         return BrokerState.SILENT if state is BrokerState.UP and self._is_unresponsive else state
@@ -93,7 +93,7 @@ class BrokerHealth:
             await self._probe()
             if self._is_unresponsive:
                 await asyncio.sleep(MIN_RECONNECT_DELAY_S)
-        self._opened = True
+        self._is_open = True
 
     async def watch(self) -> None:
         """Monitor the broker until cancelled."""

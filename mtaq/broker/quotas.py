@@ -31,7 +31,7 @@ CREATE TABLE usage (
 ) WITHOUT ROWID
 """
 _SUM_USAGE_SQL = "SELECT account, sum(recipients * (minute >= :hour)), sum(recipients) FROM usage WHERE minute >= :day"
-_ADD = (
+_ADD_USAGE_SQL = (
     "INSERT INTO usage VALUES (?, ?, ?)"
     " ON CONFLICT (account, minute) DO UPDATE SET recipients = recipients + excluded.recipients"
 )
@@ -141,7 +141,7 @@ class QuotaStore:
         def add_if_allowed(connection: sqlite3.Connection) -> str | None:
             usage = _read_usage(connection, minute, quota.account).get(quota.account, NO_USAGE)
             if (limit := usage.plus(reserved).exceeded_limit(quota, recipients)) is None:
-                connection.execute(_ADD, (quota.account, minute, recipients))
+                connection.execute(_ADD_USAGE_SQL, (quota.account, minute, recipients))
             return limit
 
         if (limit := await self._store.write(add_if_allowed)) is not None:

@@ -59,9 +59,11 @@ def broker_max_bytes(settings: Settings) -> int | None:
 def required_queues(settings: Settings) -> list[QueueSpec]:
     """Return the distinct queues that the settings require."""
     queues = settings.queues
-    dead = queues.rabbitmq_dead
-    specs = {dead: QueueSpec(name=dead)}
-    specs[queues.rabbitmq_outbox] = QueueSpec(name=queues.rabbitmq_outbox, ladder=True, dead_letter_to=dead)
+    dead_letter_queue = queues.rabbitmq_dead
+    specs = {dead_letter_queue: QueueSpec(name=dead_letter_queue)}
+    specs[queues.rabbitmq_outbox] = QueueSpec(
+        name=queues.rabbitmq_outbox, ladder=True, dead_letter_to=dead_letter_queue
+    )
     for name in (
         queues.rabbitmq_inbox,
         queues.rabbitmq_local,
@@ -76,7 +78,7 @@ def required_queues(settings: Settings) -> list[QueueSpec]:
         queues.rabbitmq_dsn,
     ):
         if name:
-            specs.setdefault(name, QueueSpec(name=name, dead_letter_to=dead))
+            specs.setdefault(name, QueueSpec(name=name, dead_letter_to=dead_letter_queue))
     return list(specs.values())
 
 
@@ -97,7 +99,7 @@ async def prepare_queues(settings: Settings, events: EventLog) -> None:
         broker = create_broker(settings, "topology")
         try:
             await connect_with_retry(broker, events, outage)
-            created = await broker.declare(required_queues(settings))
+            created_queues = await broker.declare(required_queues(settings))
             await warn_if_under_replicated(settings, broker, events)
             outage.record_up(broker)
             if settings.queues.rabbitmq_declare and not is_embedded(settings):
@@ -110,7 +112,7 @@ async def prepare_queues(settings: Settings, events: EventLog) -> None:
             wait_s = min(wait_s * 2, MAX_RECONNECT_DELAY_S)
         finally:
             await broker.close()
-    if created and not is_embedded(settings):
+    if created_queues and not is_embedded(settings):
         await asyncio.sleep(POST_DECLARE_DELAY_S)
 
 

@@ -23,7 +23,7 @@ class CompletionCandidate(NamedTuple):
     description: str = ""
 
 
-def candidates_by_prefix() -> dict[str, list[CompletionCandidate]]:
+def build_candidates_by_prefix() -> dict[str, list[CompletionCandidate]]:
     """Return the candidates for each command prefix, such as ``""``, ``pool`` and ``pool add``."""
     return dict(_collect_candidates("", build_full_parser()))
 
@@ -79,19 +79,19 @@ def render_zsh() -> str:
 def render_fish() -> str:
     """Return the completion script for fish."""
     lines = []
-    for prefix, candidates in candidates_by_prefix().items():
-        joined = " ".join(
+    for prefix, candidates in build_candidates_by_prefix().items():
+        quoted_words = " ".join(
             _shell_quote(f"{candidate.text}\t{candidate.description}" if candidate.description else candidate.text)
             for candidate in candidates
         )
-        lines.append(f"        case '{prefix}'\n            printf '%s\\n' {joined}\n")
+        lines.append(f"        case '{prefix}'\n            printf '%s\\n' {quoted_words}\n")
     return _FISH_SCRIPT.replace("CASES\n", "".join(lines))
 
 
 def _render_cases(format_candidate: Callable[[CompletionCandidate], str], assignment_template: str) -> str:
     return "".join(
         f"        '{prefix}') {assignment_template.format(' '.join(map(format_candidate, candidates)))} ;;\n"
-        for prefix, candidates in candidates_by_prefix().items()
+        for prefix, candidates in build_candidates_by_prefix().items()
     )
 
 

@@ -25,7 +25,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     _add_settings_command(
         commands, "show", _show, "print the effective values and where each came from; passwords are masked"
     )
-    _add_static_command(commands, "example", _example, "print a configuration file with every key")
+    _add_static_command(commands, "example", _print_example, "print a configuration file with every key")
     _add_static_command(commands, "docs", _print_docs, "print the reference for all configuration keys")
 
 
@@ -82,7 +82,7 @@ def _show(args: argparse.Namespace) -> int:
     return exits.OK
 
 
-def _example(_args: argparse.Namespace) -> int:
+def _print_example(_args: argparse.Namespace) -> int:
     sys.stdout.write(render_example())
     return exits.OK
 

@@ -27,7 +27,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     summary = COMMANDS["help"].summary
     parser = subparsers.add_parser("help", help=summary, description=summary)
     parser.add_argument("verbs", metavar="COMMAND", nargs="*", help="a command, optionally followed by a subcommand")
-    parser.set_defaults(func=_help)
+    parser.set_defaults(func=_print_help)
     summary = COMMANDS["completion"].summary
     parser = subparsers.add_parser("completion", help=summary, description=summary)
     parser.add_argument("shell", metavar="SHELL", choices=SHELLS, help=", ".join(SHELLS))
@@ -48,7 +48,7 @@ def format_overview() -> str:
     return "\n".join(lines)
 
 
-def _help(args: argparse.Namespace) -> int:
+def _print_help(args: argparse.Namespace) -> int:
     if args.verbs:
         from mtaq.cli.main import main
 

@@ -69,19 +69,19 @@ def argument_type(parse: Callable[[str], T]) -> Callable[[str], T]:
 
 
 def query_database(
-    args: argparse.Namespace, work: Callable[[Database], T], *, timeout_s: float = _DATABASE_TIMEOUT_S
+    args: argparse.Namespace, operation: Callable[[Database], T], *, timeout_s: float = _DATABASE_TIMEOUT_S
 ) -> T:
-    """Run the read-only *work* on the rule database. On failure, exit with the matching status."""
-    return _run_or_exit(load_or_exit(args), work, notify=False, timeout_s=timeout_s)
+    """Run the read-only *operation* on the rule database. On failure, exit with the matching status."""
+    return _run_or_exit(load_or_exit(args), operation, notify=False, timeout_s=timeout_s)
 
 
-def read_database(settings: Settings, work: Callable[[Database], T]) -> T:
+def read_database(settings: Settings, operation: Callable[[Database], T]) -> T:
     """Like ``query_database``, for a command that has already loaded its settings."""
-    return _run_or_exit(settings, work, notify=False)
+    return _run_or_exit(settings, operation, notify=False)
 
 
-def read_database_if_available(settings: Settings, work: Callable[[Database], T]) -> T | None:
-    """Run the read-only *work*, or return ``None`` if the database is missing or unavailable."""
+def read_database_if_available(settings: Settings, operation: Callable[[Database], T]) -> T | None:
+    """Run the read-only *operation*, or return ``None`` if the database is missing or unavailable."""
     if settings.state.database_address is None and not Path(settings.process.data_directory, "mtaq.db").exists():
         return None
     from mtaq.state.database import StateUnavailable
@@ -90,22 +90,22 @@ def read_database_if_available(settings: Settings, work: Callable[[Database], T]
         with _PRIVILEGE_LOCK:  # `mtaq doctor` calls this from several threads
             if os.geteuid() == 0:
                 become_user(settings.process.user)
-        return asyncio.run(_run_in_database(settings, work, notify=False, timeout_s=_DATABASE_TIMEOUT_S))
+        return asyncio.run(_run_in_database(settings, operation, notify=False, timeout_s=_DATABASE_TIMEOUT_S))
     except (ConfigError, StateUnavailable, OSError):
         return None
 
 
 def update_database(
-    args: argparse.Namespace, work: Callable[[Database], T], *, timeout_s: float = _DATABASE_TIMEOUT_S
+    args: argparse.Namespace, operation: Callable[[Database], T], *, timeout_s: float = _DATABASE_TIMEOUT_S
 ) -> T:
     """Like ``query_database``, but audit the changes and notify the running processes."""
     settings = load_or_exit(args)
-    if (warning := missing_config_warning(settings)) is not None:
+    if (warning := get_missing_config_warning(settings)) is not None:
         print(f"warning: {warning}", file=sys.stderr)
-    return _run_or_exit(settings, work, notify=True, timeout_s=timeout_s)
+    return _run_or_exit(settings, operation, notify=True, timeout_s=timeout_s)
 
 
-def missing_config_warning(settings: Settings) -> str | None:
+def get_missing_config_warning(settings: Settings) -> str | None:
     """Return a warning if there is no configuration, since a change would then go to the default database."""
     if settings.raw_values:
         return None
@@ -138,7 +138,7 @@ def audit_operation(settings: Settings, author: Author, command: str) -> None:
 
 
 def _run_or_exit(
-    settings: Settings, work: Callable[[Database], T], *, notify: bool, timeout_s: float = _DATABASE_TIMEOUT_S
+    settings: Settings, operation: Callable[[Database], T], *, notify: bool, timeout_s: float = _DATABASE_TIMEOUT_S
 ) -> T:
     from mtaq.state.database import StateUnavailable  # slow to import, and most commands don't need it
     from mtaq.state.store import TooManyRules
@@ -149,10 +149,10 @@ def _run_or_exit(
             if settings.state.database_address is None:
                 create_directories(settings)
             become_user(settings.process.user)
-        return asyncio.run(_run_in_database(settings, work, notify=notify, timeout_s=timeout_s, author=author))
+        return asyncio.run(_run_in_database(settings, operation, notify=notify, timeout_s=timeout_s, author=author))
     except ConfigError as error:
-        denied = isinstance(error.__cause__, PermissionError)
-        _fail(error, exits.NO_PERMISSION if denied else exits.CONFIG)
+        is_permission_error = isinstance(error.__cause__, PermissionError)
+        _fail(error, exits.NO_PERMISSION if is_permission_error else exits.CONFIG)
     except StateUnavailable as error:
         _fail(error, exits.UNAVAILABLE)
     except TooManyRules as error:
@@ -171,7 +171,7 @@ def _fail(problem: object, status: int) -> NoReturn:
 
 
 async def _run_in_database(
-    settings: Settings, work: Callable[[Database], T], *, timeout_s: float, notify: bool = False,
+    settings: Settings, operation: Callable[[Database], T], *, timeout_s: float, notify: bool = False,
     author: Author | None = None,
 ) -> T:  # fmt: skip
     from mtaq.state.database import Database
@@ -180,7 +180,7 @@ async def _run_in_database(
         database = Database(settings.database_address, author=author)
         database.open()
         with contextlib.closing(database):
-            return work(database)
+            return operation(database)
 
     result = await run_in_thread(run_blocking, timeout_s=timeout_s)
     if notify and settings.state.cluster_exchange is not None:
@@ -227,16 +227,16 @@ def print_rows(rows: Sequence[Row], *, as_json: bool, empty_text: str) -> None:
         print(empty_text)
 
 
-def print_removed(removed: Sequence[str], missing: Sequence[str], *, action: str, as_json: bool) -> int:
+def print_removed(removed_names: Sequence[str], missing_names: Sequence[str], *, action: str, as_json: bool) -> int:
     """Print which items were removed and which were not found, and return the exit status."""
     if as_json:
-        print(json.dumps({action: removed, "missing": missing}, indent=2))
+        print(json.dumps({action: removed_names, "missing": missing_names}, indent=2))
     else:
-        for name in removed:
+        for name in removed_names:
             print(f"{action} {name}")
-        for name in missing:
+        for name in missing_names:
             print(f"mtaq: there is no {name}", file=sys.stderr)
-    return exits.FAILURE if missing else exits.OK
+    return exits.FAILURE if missing_names else exits.OK
 
 
 def _to_json(value: object) -> object:

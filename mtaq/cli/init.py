@@ -42,13 +42,13 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``init`` command."""
     summary = "create an initial configuration, a systemd unit and directories; never overwrites files"
     parser = subparsers.add_parser("init", help=summary, description=summary)
-    add = parser.add_argument
-    add(
+    add_argument = parser.add_argument
+    add_argument(
         "folder", metavar="DIRECTORY", nargs="?", type=Path,
         help="set up a self-contained relay on port 2525 in this directory; default: system-wide (requires root)",
     )  # fmt: skip
-    add("--script", action="store_true", help="also create a consumer script and its systemd unit")
-    add(
+    add_argument("--script", action="store_true", help="also create a consumer script and its systemd unit")
+    add_argument(
         "--root",
         metavar="DIRECTORY",
         type=Path,
@@ -84,20 +84,21 @@ def _init_system(root: Path, script: bool) -> int:
             file=sys.stderr,
         )
         return exits.CONFIG
-    etc, program = root / "etc", _find_executable_path()
+    etc_directory, program_path = root / "etc", _find_executable_path()
     for name in ("var/lib/mtaq", "var/log/mtaq"):
         _create_directory(root / name, 0o750, owner)
-    _create_directory(etc / "mtaq", 0o755)
+    _create_directory(etc_directory / "mtaq", 0o755)
     # The file will contain passwords, so only root and the service user may read it.
-    _write_if_missing(etc / "mtaq" / "mtaq.conf", _render_configuration(script=script), 0o640, owner)
-    _write_if_missing(etc / "systemd" / "system" / "mtaq.service", _render_unit("mtaq.service", program))
-    _write_if_missing(etc / "logrotate.d" / "mtaq", _read_shared_file("mtaq.logrotate"))
+    _write_if_missing(etc_directory / "mtaq" / "mtaq.conf", _render_configuration(script=script), 0o640, owner)
+    _write_if_missing(etc_directory / "systemd" / "system" / "mtaq.service", _render_unit("mtaq.service", program_path))
+    _write_if_missing(etc_directory / "logrotate.d" / "mtaq", _read_shared_file("mtaq.logrotate"))
     if script:
-        _write_if_missing(etc / "mtaq" / "inbox_to_outbox.py", _read_example_script())
+        _write_if_missing(etc_directory / "mtaq" / "inbox_to_outbox.py", _read_example_script())
         _write_if_missing(
-            etc / "systemd" / "system" / "mtaq-script.service", _render_unit("mtaq-script.service", program)
+            etc_directory / "systemd" / "system" / "mtaq-script.service",
+            _render_unit("mtaq-script.service", program_path),
         )
-    prefix = program.parent.parent
+    prefix = program_path.parent.parent
     for name in LINKED_FILES:
         if (prefix / name).exists() and prefix not in (Path("/usr"), Path("/usr/local")):
             _link_if_missing(root / "usr/local" / name, prefix / name)
@@ -120,15 +121,15 @@ def _init_local(directory: Path, *, script: bool) -> int:
     for system_path, name in _LOCAL_PATHS.items():
         text = text.replace(system_path, f"{directory}{name}")
     _create_directory(directory, 0o700)
-    configuration, program = directory / "mtaq.conf", _find_executable_path()
+    configuration, program_path = directory / "mtaq.conf", _find_executable_path()
     _write_if_missing(configuration, text, 0o600)
     if script:
         _write_if_missing(directory / "inbox_to_outbox.py", _read_example_script())
-    mtaq = f"{program} --config {configuration}"
+    mtaq = f"{program_path} --config {configuration}"
     start = f"{mtaq} run"
     if script:
-        python = program.with_name("python")
-        start += f"\n    {python} {directory / 'inbox_to_outbox.py'} --address embedded://{directory / 'queue'}"
+        python_path = program_path.with_name("python")
+        start += f"\n    {python_path} {directory / 'inbox_to_outbox.py'} --address embedded://{directory / 'queue'}"
     print(_NEXT_STEPS.format(configuration=configuration, mtaq=mtaq, start=start))
     return exits.OK
 
@@ -171,8 +172,8 @@ def _render_configuration(*, script: bool) -> str:
     return text
 
 
-def _render_unit(name: str, program: Path) -> str:
-    return _read_shared_file(name).replace("/opt/mtaq/bin", str(program.parent))
+def _render_unit(name: str, program_path: Path) -> str:
+    return _read_shared_file(name).replace("/opt/mtaq/bin", str(program_path.parent))
 
 
 def _read_example_script() -> str:

@@ -27,7 +27,7 @@ _CONNECT_RETRY_S = 0.1
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``reload``, ``health`` and ``status`` commands."""
-    for name, function in (("reload", _reload), ("health", _health), ("status", _status)):
+    for name, function in (("reload", _reload), ("health", _run_health), ("status", _run_status)):
         parser = subparsers.add_parser(name, help=COMMANDS[name].summary, description=COMMANDS[name].summary)
         if name == "status":
             parser.add_argument("--json", action="store_true", help="print JSON")
@@ -35,7 +35,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
         parser.set_defaults(func=function)
 
 
-def supervisors_or_exit(run_directory: Path) -> list[RunningSupervisor]:
+def find_supervisors_or_exit(run_directory: Path) -> list[RunningSupervisor]:
     """Return the live supervisors, or exit with status 77 if they belong to another user."""
     try:
         return find_supervisors(run_directory)
@@ -58,7 +58,7 @@ def _send_command(supervisor: RunningSupervisor, command: str) -> dict[str, Any]
 
 def _reload(args: argparse.Namespace) -> int:
     run_directory = Path(load_or_exit(args).process.run_directory)  # an invalid file stops here and changes nothing
-    supervisors = supervisors_or_exit(run_directory)
+    supervisors = find_supervisors_or_exit(run_directory)
     if not supervisors:
         print(f"mtaq: no instance is running in {run_directory}", file=sys.stderr)
         return exits.UNAVAILABLE
@@ -86,13 +86,13 @@ def _reload_supervisor(supervisor: RunningSupervisor) -> int:
     return exits.OK
 
 
-def _status(args: argparse.Namespace) -> int:
+def _run_status(args: argparse.Namespace) -> int:
     """Print the health assessment.
 
     The exit status reflects only readiness, so that a monitor does not restart mtaq because delivery is paused.
     """
     settings = load_or_exit(args)
-    supervisors = supervisors_or_exit(Path(settings.process.run_directory))
+    supervisors = find_supervisors_or_exit(Path(settings.process.run_directory))
     if not supervisors and not args.json:
         print(f"no instance is running in {settings.process.run_directory}")
         return exits.UNAVAILABLE
@@ -101,14 +101,14 @@ def _status(args: argparse.Namespace) -> int:
     from mtaq.diagnostics.health.observation import Observation, observe
     from mtaq.diagnostics.health.processes import ProcessHealth
 
-    stopped = Observation(settings=settings, now=time.time(), processes=ProcessHealth(supervisors=[]))
-    observation = asyncio.run(observe(settings)) if supervisors else stopped
+    empty_observation = Observation(settings=settings, now=time.time(), processes=ProcessHealth(supervisors=[]))
+    observation = asyncio.run(observe(settings)) if supervisors else empty_observation
     workers = observation.processes.workers
     problems = [] if observation.processes.supervisors is None else assess(observation)  # they belong to another user
     is_down = any(problem.check in ("stopped", "worker") or problem.rule == "away broker" for problem in problems)
     rows = [
-        {"role": role, "number": number, "ready": state == "running" and broker == "up", "broker": broker}
-        for role, number, state, broker in workers
+        {"role": role, "number": worker_number, "ready": state == "running" and broker == "up", "broker": broker}
+        for role, worker_number, state, broker in workers
     ]
     is_ready = bool(rows) and not is_down and all(row["ready"] for row in rows)
     report = {"ready": is_ready, "workers": rows, "problems": [problem.to_json() for problem in problems]}
@@ -129,7 +129,7 @@ def _status(args: argparse.Namespace) -> int:
     return exits.UNAVAILABLE if is_down or (has_metrics_port and not is_ready) else exits.OK
 
 
-def _health(args: argparse.Namespace) -> int:
+def _run_health(args: argparse.Namespace) -> int:
     return _query_ready(load_or_exit(args))
 
 

@@ -53,7 +53,7 @@ def _run(arguments: list[str]) -> int:
     if extra_arguments and not (
         getattr(args, "takes_overrides", False) and all(_is_override(argument) for argument in extra_arguments)
     ):
-        parser.error(f"unknown arguments: {' '.join(map(_option_name, extra_arguments))}")
+        parser.error(f"unknown arguments: {' '.join(map(_get_option_name, extra_arguments))}")
     args.overrides = tuple(extra_arguments)
     status: int = args.func(args)
     sys.stdout.flush()
@@ -79,7 +79,7 @@ def _is_override(argument: str) -> bool:
     return argument.startswith("--") and len(argument) > 2
 
 
-def _option_name(argument: str) -> str:
+def _get_option_name(argument: str) -> str:
     # The value may be a password.
     return argument.partition("=")[0]
 

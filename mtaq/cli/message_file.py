@@ -39,11 +39,11 @@ def read_message(file: str, command: str) -> bytes:
 def read_messages(file: str, command: str) -> list[tuple[str, bytes]]:
     """Return the name and JSON of each message in *file*. In JSON Lines, the names are ``FILE:LINE``."""
     body = read_message(file, command)
-    first, _, rest = body.strip().partition(b"\n")
+    first_line, _, remaining_lines = body.strip().partition(b"\n")
     try:
-        is_json_lines = bool(rest) and isinstance(orjson.loads(first), dict)
+        is_json_lines = bool(remaining_lines) and isinstance(orjson.loads(first_line), dict)
     except orjson.JSONDecodeError:
         is_json_lines = False
     if not is_json_lines:
         return [(file, body)]
-    return [(f"{file}:{number}", line) for number, line in enumerate(body.split(b"\n"), 1) if line.strip()]
+    return [(f"{file}:{line_number}", line) for line_number, line in enumerate(body.split(b"\n"), 1) if line.strip()]

@@ -39,12 +39,12 @@ def import_old_volume(data_directory: Path, old_volume: Path) -> None:
 
 
 def _write_file(path: Path, text: str) -> None:
-    temporary = path.with_name(f".{path.name}")
-    with temporary.open("w", encoding="utf-8") as file:
+    temp_path = path.with_name(f".{path.name}")
+    with temp_path.open("w", encoding="utf-8") as file:
         file.write(text)
         file.flush()
         os.fsync(file)
-    temporary.replace(path)
+    temp_path.replace(path)
 
 
 def main() -> None:

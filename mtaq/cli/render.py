@@ -68,9 +68,9 @@ async def _load_full_content(message: OutboxMessage, settings: Settings) -> byte
     store = open_message_store(settings.storage)
     events = EventLog(open_sink(["stderr"]), node=settings.process.server_id, clock=utc_now, level="error")
     try:
-        loaded = await ContentLoader(store, settings.storage, events=events, clock=utc_now).load(message, "")
-        blocks = [] if loaded.stored is None else [block async for block in loaded.stored.stream()]
-        return b"".join([loaded.content, *blocks])
+        loaded_message = await ContentLoader(store, settings.storage, events=events, clock=utc_now).load(message, "")
+        blocks = [] if loaded_message.stored is None else [block async for block in loaded_message.stored.stream()]
+        return b"".join([loaded_message.content, *blocks])
     finally:
         if store is not None:
             await store.close()

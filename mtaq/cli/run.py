@@ -67,7 +67,7 @@ def _serve(args: argparse.Namespace, command: str) -> int:
             for ports, implicit_tls in ((settings.listen.smtp_port, False), (settings.listen.smtp_secure_port, True)):
                 enabled = [port for port in ports if settings.receive(port).smtp_enabled]
                 listeners += bind(settings.listen.smtp_ip, enabled, implicit_tls=implicit_tls)
-        console = console_listeners(settings) if command == "run" else []
+        console = open_console_listeners(settings) if command == "run" else []
         create_directories(settings)
         become_user(settings.process.user)
         if problems := find_directory_problems(settings):
@@ -84,7 +84,7 @@ def _serve(args: argparse.Namespace, command: str) -> int:
         return exits.status_for_os_error(error)
 
 
-def console_listeners(settings: Settings) -> list[Listener]:
+def open_console_listeners(settings: Settings) -> list[Listener]:
     """Open the web console's ports. On failure, print a warning and continue without the console."""
     from mtaq.net.listeners import listen
 
@@ -135,8 +135,8 @@ def _supervise(
 
 def raise_descriptor_limit() -> None:
     """Raise the open file limit to the hard limit; the usual 1024 allows too few connections."""
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
 
 def create_directories(settings: Settings) -> None:

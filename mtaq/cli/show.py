@@ -13,7 +13,7 @@ from typing import Any
 
 from mtaq.broker.port import Broker
 from mtaq.cli.helpers import add_command, print_rows
-from mtaq.cli.instance import supervisors_or_exit
+from mtaq.cli.instance import find_supervisors_or_exit
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue.command import list_queues
 from mtaq.cli.queue.helpers import run_with_broker
@@ -34,17 +34,17 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     commands = parser.add_subparsers(metavar="WHAT", required=True)
     add_command(commands, "queues", list_queues, "show the number of messages in each queue and delay queue")
     sites = add_command(
-        commands, "sites", _sites, "show each site's messages ready to send, connections, rates and limits"
+        commands, "sites", _show_sites, "show each site's messages ready to send, connections, rates and limits"
     )
     sites.add_argument(
         "--parked",
         action="store_true",
         help="also count the messages in the delay queues, by cause",
     )
-    add_command(commands, "connections", _connections, "show open inbound and outbound connections")
+    add_command(commands, "connections", _show_connections, "show open inbound and outbound connections")
 
 
-def _connections(args: argparse.Namespace) -> int:
+def _show_connections(args: argparse.Namespace) -> int:
     rows, status = _query_instance(args, "connections")
     rows = sorted(rows, key=lambda row: (row["direction"], str(row["site"]), -row["seconds"]))
     if args.json:
@@ -54,14 +54,14 @@ def _connections(args: argparse.Namespace) -> int:
     return status
 
 
-def _sites(args: argparse.Namespace) -> int:
+def _show_sites(args: argparse.Namespace) -> int:
     rows, status = _query_instance(args, "sites")
-    parked = run_with_broker(args, _count_parked) if args.parked else {}
-    merged = _merge_site_rows(rows, parked)
+    parked_counts = run_with_broker(args, _count_parked) if args.parked else {}
+    merged_rows = _merge_site_rows(rows, parked_counts)
     if args.json:
-        print(json.dumps(merged, indent=2))
+        print(json.dumps(merged_rows, indent=2))
     else:
-        _print_tables([{name: _format_cell(value) for name, value in row.items()} for row in merged], "no sites")
+        _print_tables([{name: _format_cell(value) for name, value in row.items()} for row in merged_rows], "no sites")
     return status
 
 
@@ -70,7 +70,7 @@ def _query_instance(args: argparse.Namespace, topic: str) -> tuple[list[dict[str
     directory = Path(load_or_exit(args).process.run_directory)
     rows: list[dict[str, Any]] = []
     any_replied, problems = False, []
-    for supervisor in supervisors_or_exit(directory):
+    for supervisor in find_supervisors_or_exit(directory):
         try:
             reply = asyncio.run(send_control_request(supervisor.socket, show=topic))
         except PermissionError as error:
@@ -102,14 +102,14 @@ async def _count_parked(settings: Settings, broker: Broker) -> Mapping[str, Coun
     return counts
 
 
-def _merge_site_rows(rows: Sequence[dict[str, Any]], parked: Mapping[str, Counter[str]]) -> list[dict[str, Any]]:
+def _merge_site_rows(rows: Sequence[dict[str, Any]], parked_counts: Mapping[str, Counter[str]]) -> list[dict[str, Any]]:
     """Return one row per site and source IP. A site's count of delayed messages appears in its first row."""
-    merged: dict[tuple[str, str], dict[str, Any]] = {}
-    offline = [row for row in rows if "offline" in row]
+    merged_rows: dict[tuple[str, str], dict[str, Any]] = {}
+    offline_rows = [row for row in rows if "offline" in row]
     for row in rows:
         if "offline" in row:
             continue
-        totals = merged.setdefault(
+        totals = merged_rows.setdefault(
             (row["site"], row["source"] or ""),
             {
                 "site": row["site"],
@@ -122,8 +122,8 @@ def _merge_site_rows(rows: Sequence[dict[str, Any]], parked: Mapping[str, Counte
             totals[name] = round(totals[name] + row[name], 1)
         totals["paused"] = bool(totals.get("paused")) or row["paused"]
         totals["backoff"] = totals.get("backoff") or row.get("backoff")
-    for site in parked.keys() - {site for site, _ in merged}:
-        merged[site, ""] = {
+    for site in parked_counts.keys() - {site for site, _ in merged_rows}:
+        merged_rows[site, ""] = {
             "site": site,
             "source": None,
             **dict.fromkeys(_SUMMED_COLUMNS, 0),
@@ -132,11 +132,11 @@ def _merge_site_rows(rows: Sequence[dict[str, Any]], parked: Mapping[str, Counte
             "backoff": None,
         }
     seen: set[str] = set()
-    for (site, _), row in sorted(merged.items()):
-        row["parked"] = {} if site in seen else dict(sorted(parked.get(site, Counter()).items()))
+    for (site, _), row in sorted(merged_rows.items()):
+        row["parked"] = {} if site in seen else dict(sorted(parked_counts.get(site, Counter()).items()))
         seen.add(site)
-    site_rows = [row for _, row in sorted(merged.items())]
-    addresses = {(row["source"] or "", row["offline"]): row["seconds"] for row in offline}
+    site_rows = [row for _, row in sorted(merged_rows.items())]
+    addresses = {(row["source"] or "", row["offline"]): row["seconds"] for row in offline_rows}
     return site_rows + [
         {"offline": ip, "source": source or None, "seconds": seconds}
         for (source, ip), seconds in sorted(addresses.items())
@@ -150,8 +150,8 @@ def _print_tables(rows: Sequence[Mapping[str, str]], empty_text: str) -> None:
         tables.setdefault(tuple(row), []).append(row)
     if not tables:
         print(empty_text)
-    for number, table in enumerate(tables.values()):
-        if number:
+    for index, table in enumerate(tables.values()):
+        if index:
             print()
         print_rows(table, as_json=False, empty_text=empty_text)
 
@@ -160,5 +160,5 @@ def _format_cell(value: object) -> str:
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, dict):
-        return ", ".join(f"{name} {number:g}" for name, number in value.items())
+        return ", ".join(f"{name} {amount:g}" for name, amount in value.items())
     return "" if value is None else str(value)

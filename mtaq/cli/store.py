@@ -42,7 +42,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
 
 
 def _check(args: argparse.Namespace) -> int:
-    def work(_: Settings, store: MessageStore) -> tuple[int, int, str]:
+    def operation(_: Settings, store: MessageStore) -> tuple[int, int, str]:
         objects, name = store.backend, new_object_name(store.read_id())
         store.write(name, _TEST_CONTENT)
         matches = objects.read(name, 0, len(_TEST_CONTENT)) == _TEST_CONTENT
@@ -52,21 +52,21 @@ def _check(args: argparse.Namespace) -> int:
         sizes = [stored_object.size_bytes for stored_object in objects.list_objects() if "~" not in stored_object.name]
         return len(sizes), sum(sizes), store.read_id()
 
-    count, size_bytes, store_id = _run_with_store(args, work)
+    count, size_bytes, store_id = _run_with_store(args, operation)
     summary = f"OK: {count} objects, {size_bytes} bytes; store ID {store_id}"
     _print_result(args, {"contents": count, "size-bytes": size_bytes, "id": store_id}, summary)
     return exits.OK
 
 
 def _sweep(args: argparse.Namespace) -> int:
-    def work(settings: Settings, store: MessageStore) -> SweepResult:
+    def operation(settings: Settings, store: MessageStore) -> SweepResult:
         async def sweep_with_broker() -> SweepResult:
             async with connection(settings) as broker:
                 return await sweep(store, broker, settings, now=utc_now())
 
         return run_in_loop(sweep_with_broker())
 
-    result = _run_with_store(args, work)
+    result = _run_with_store(args, operation)
     summary = f"deleted {result.deleted} objects, {result.size_bytes} bytes"
     if result.pending:
         summary += f"; {result.pending} more will be deleted if they stay unreferenced for storage-ttl"
@@ -77,11 +77,11 @@ def _sweep(args: argparse.Namespace) -> int:
 
 
 def _get(args: argparse.Namespace) -> int:
-    def work(_: Settings, store: MessageStore) -> None:
+    def operation(_: Settings, store: MessageStore) -> None:
         for block in store.iter_blocks(parse_key(args.key)._replace(header_bytes=0)):
             sys.stdout.buffer.write(block)
 
-    _run_with_store(args, work)
+    _run_with_store(args, operation)
     return exits.OK
 
 
@@ -89,8 +89,8 @@ def _print_result(args: argparse.Namespace, data: dict[str, int | str], summary:
     print(json.dumps(data) if args.json else summary)
 
 
-def _run_with_store(args: argparse.Namespace, work: Callable[[Settings, MessageStore], T]) -> T:
-    """Run *work* on the configured message store. On failure, exit with the matching status."""
+def _run_with_store(args: argparse.Namespace, operation: Callable[[Settings, MessageStore], T]) -> T:
+    """Run *operation* on the configured message store. On failure, exit with the matching status."""
     settings = load_or_exit(args)
     status = exits.UNAVAILABLE
     try:
@@ -98,7 +98,7 @@ def _run_with_store(args: argparse.Namespace, work: Callable[[Settings, MessageS
         store = open_message_store(settings.storage)
         if store is None:
             raise ConfigError("no message store is configured", key="storage-address")
-        return work(settings, store)
+        return operation(settings, store)
     except ConfigError as error:
         problem, status = str(error), exits.CONFIG
     except ContentLost as error:

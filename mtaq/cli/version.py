@@ -15,12 +15,12 @@ from mtaq.version import __version__
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``version`` command."""
     summary = "print the version of mtaq, Python and the event loop"
-    subparsers.add_parser("version", help=summary, description=summary).set_defaults(func=_version)
+    subparsers.add_parser("version", help=summary, description=summary).set_defaults(func=_print_version)
 
 
-def _version(_args: argparse.Namespace) -> int:
-    python = f"{platform.python_implementation()} {platform.python_version()}"
-    print(f"mtaq {__version__} ({python}, {_describe_event_loop()}{', compiled' if is_compiled() else ''})")
+def _print_version(_args: argparse.Namespace) -> int:
+    python_version = f"{platform.python_implementation()} {platform.python_version()}"
+    print(f"mtaq {__version__} ({python_version}, {_describe_event_loop()}{', compiled' if is_compiled() else ''})")
     return exits.OK
 
 

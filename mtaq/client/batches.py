@@ -54,10 +54,10 @@ class MessageBatch(Sequence[Message]):
     async def __aexit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
-        unsettled = [message for message in self._messages if not message.is_settled]
-        if isinstance(error, Exception) and unsettled:
-            return await self._on_failure(unsettled, error)
-        for message in unsettled:
+        unsettled_messages = [message for message in self._messages if not message.is_settled]
+        if isinstance(error, Exception) and unsettled_messages:
+            return await self._on_failure(unsettled_messages, error)
+        for message in unsettled_messages:
             if error is None:
                 message.ack()
             else:  # cancelled, interrupted: not the messages' fault
@@ -93,9 +93,9 @@ class BatchConsumption:
             BrokerError: There is no such queue.
         """
         while self._retry_batches and not self._messages.is_stopped:
-            half = [message for message in self._retry_batches.popleft() if not message.consumed.is_stale]
-            if half:
-                return MessageBatch(half, self._handle_failure)
+            half_batch = [message for message in self._retry_batches.popleft() if not message.consumed.is_stale]
+            if half_batch:
+                return MessageBatch(half_batch, self._handle_failure)
         messages = await self._collect()
         if not self._messages.is_stopped:
             return MessageBatch(messages, self._handle_failure)
@@ -111,10 +111,10 @@ class BatchConsumption:
         await self._messages.aclose()
 
     async def _collect(self) -> Sequence[Message]:
-        first = await self._messages.next()
-        if first is None or first.tries:  # retry a failed message alone, so that it cannot fail others
-            return [first] if first else []
-        messages, deadline = [first], asyncio.get_running_loop().time() + self._wait_s
+        first_message = await self._messages.next()
+        if first_message is None or first_message.tries:  # retry a failed message alone, so that it cannot fail others
+            return [first_message] if first_message else []
+        messages, deadline = [first_message], asyncio.get_running_loop().time() + self._wait_s
         try:
             while len(messages) < self._size and (message := await self._messages.next(deadline)) is not None:
                 if message.tries:

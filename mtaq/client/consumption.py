@@ -90,14 +90,14 @@ class Consumption:
         self._wait_s = wait_s
         self._retry_delays_s = retry_delays_s
         self._message_factory = message_factory
-        self._prefetched = PrefetchBuffer(broker, queue, prefetch)
+        self._prefetch_buffer = PrefetchBuffer(broker, queue, prefetch)
         self._window = ForwardWindow(
             forward or (lambda item: put(item.queue, item.queue_message)), self._handle_forward_failure
         )
         self._has_forward_failed = False
         self._unraised_error: Exception | None = None
         self._last_outage_log_at = -math.inf
-        self._held: dict[int, QueueDelivery] = {}  # messages not yet due, keyed by id()
+        self._held_deliveries: dict[int, QueueDelivery] = {}  # messages not yet due, keyed by id()
         self._start_lock = asyncio.Lock()
         self._stopped = asyncio.Event()
 
@@ -122,17 +122,17 @@ class Consumption:
         Raises:
             BrokerError: The queue does not exist, or the broker rejected a forwarded message.
         """
-        if not self._prefetched.is_started:
+        if not self._prefetch_buffer.is_started:
             async with self._start_lock:
-                if not self._prefetched.is_started and await self._wait_for_queue():
-                    self._prefetched.start()
+                if not self._prefetch_buffer.is_started and await self._wait_for_queue():
+                    self._prefetch_buffer.start()
         while not self._stopped.is_set():
             try:
                 delivery = await self._take(deadline)
             except TimeoutError:
                 return None
             if self._stopped.is_set():
-                self._prefetched.put(delivery)  # wakes the next task, or is requeued below
+                self._prefetch_buffer.put(delivery)  # wakes the next task, or is requeued below
             elif delivery is not None and not await self._hold_if_not_due(delivery):
                 message = await self._parse_or_dead_letter(delivery)
                 if message is not None:
@@ -144,22 +144,22 @@ class Consumption:
     @property
     def has_ready_message(self) -> bool:
         """Whether a prefetched message can be taken without waiting."""
-        return not (self._prefetched.is_empty or self._window.is_full or self.is_stopped)
+        return not (self._prefetch_buffer.is_empty or self._window.is_full or self.is_stopped)
 
     async def _take(self, deadline: float | None) -> QueueDelivery | None:
         if self.has_ready_message:
-            return await self._prefetched.get()
+            return await self._prefetch_buffer.get()
         async with asyncio.timeout_at(deadline):
             await self._window.wait_for_room()
-            return await self._prefetched.get()
+            return await self._prefetch_buffer.get()
 
     async def _hold_if_not_due(self, delivery: QueueDelivery) -> bool:
         """Withhold a message that is stale or not yet due; return whether it was withheld."""
-        was_held = self._held.pop(id(delivery), None) is not None
+        was_held = self._held_deliveries.pop(id(delivery), None) is not None
         if delivery.is_stale:  # its connection was lost, so the broker will redeliver it
             return True
-        due = delivery.headers.get(DUE_HEADER)
-        remaining_s = due / 1000 - time.time() if isinstance(due, int) else 0.0
+        due_header = delivery.headers.get(DUE_HEADER)
+        remaining_s = due_header / 1000 - time.time() if isinstance(due_header, int) else 0.0
         if remaining_s <= 0:
             return False
         if was_held:
@@ -169,13 +169,13 @@ class Consumption:
                 message, self._publish(self._queue, _copy_original(message, headers, delivery.publish_id))
             )
         else:
-            self._held[id(delivery)] = delivery
+            self._held_deliveries[id(delivery)] = delivery
             asyncio.get_running_loop().call_later(min(remaining_s, _MAX_HOLD_S), self._release_held, delivery)
         return True
 
     def _release_held(self, delivery: QueueDelivery) -> None:
-        if id(delivery) in self._held:  # otherwise it was requeued
-            self._prefetched.put(delivery)
+        if id(delivery) in self._held_deliveries:  # otherwise it was requeued
+            self._prefetch_buffer.put(delivery)
 
     async def aclose(self) -> None:
         """Stop consuming, requeue prefetched messages and wait for forwarded ones, for example after a ``break``."""
@@ -213,17 +213,17 @@ class Consumption:
     def stop(self) -> None:
         """End the iteration. Safe to call from inside the loop."""
         self._stopped.set()
-        self._prefetched.put(None)
+        self._prefetch_buffer.put(None)
 
     async def _requeue_prefetched(self) -> None:
-        await self._prefetched.stop()
-        while not self._prefetched.is_empty:
-            if (delivery := await self._prefetched.get()) is not None:
-                self._held.pop(id(delivery), None)
+        await self._prefetch_buffer.stop()
+        while not self._prefetch_buffer.is_empty:
+            if (delivery := await self._prefetch_buffer.get()) is not None:
+                self._held_deliveries.pop(id(delivery), None)
                 delivery.requeue()
-        while self._held:
-            self._held.popitem()[1].requeue()
-        self._prefetched.put(None)
+        while self._held_deliveries:
+            self._held_deliveries.popitem()[1].requeue()
+        self._prefetch_buffer.put(None)
 
     async def _parse_or_dead_letter(self, delivery: QueueDelivery) -> Message | None:
         try:

@@ -55,9 +55,9 @@ def resolve_priority(properties: Mapping[str, Any], priority: int | None, defaul
     if priority is not None:
         return operator.index(priority)  # accepts NumPy integers
     if (value := properties.get("priority")) is not None:
-        requested = coerce_properties({"priority": value}).get("priority")
-        if isinstance(requested, int):
-            return min(max(requested, 0), 255)
+        requested_priority = coerce_properties({"priority": value}).get("priority")
+        if isinstance(requested_priority, int):
+            return min(max(requested_priority, 0), 255)
     return default
 
 

@@ -41,7 +41,7 @@ class ForwardWindow:
         self._on_failure = on_failure
         self._sizes: dict[asyncio.Task[None], int] = {}
         self._size_bytes = 0
-        self._shrunk = asyncio.Event()
+        self._room_available = asyncio.Event()
 
     @property
     def is_full(self) -> bool:
@@ -59,8 +59,8 @@ class ForwardWindow:
     async def wait_for_room(self) -> None:
         """Wait until the window is not full."""
         while self.is_full:
-            self._shrunk.clear()
-            await self._shrunk.wait()
+            self._room_available.clear()
+            await self._room_available.wait()
 
     async def drain(self) -> None:
         """Wait until every forward is confirmed or has failed. Each publish has its own timeout."""
@@ -78,4 +78,4 @@ class ForwardWindow:
 
     def _remove(self, task: asyncio.Task[None]) -> None:
         self._size_bytes -= self._sizes.pop(task)
-        self._shrunk.set()
+        self._room_available.set()

@@ -41,7 +41,7 @@ def build_outbox_messages(
     properties: Mapping[str, Any],
     *,
     now: datetime,
-    random: bytes,
+    random_bytes: bytes,
 ) -> list[dict[str, Any]]:
     """Return one message per recipient, with ``Bcc`` removed and ``Date`` and ``Message-ID`` added.
 
@@ -49,7 +49,7 @@ def build_outbox_messages(
         recipients: Addresses, with or without display names; ``None`` uses To, Cc and Bcc.
         envelope: The envelope sender, empty for the null sender; ``None`` uses Sender or From.
         properties: Additional JSON properties.
-        random: ``RANDOM_BYTES`` random bytes for the message ID.
+        random_bytes: ``RANDOM_BYTES`` random bytes for the message ID.
     """
     if isinstance(mail, str):
         mail = mail.encode()
@@ -68,18 +68,18 @@ def build_outbox_messages(
         envelope = find_sender(content)
     elif envelope:
         envelope = str(parse_mailbox(envelope, strict=False, smtputf8=True))
-    transaction = transaction_id(_SENDER_ID, now=now, random=random)
+    transaction = transaction_id(_SENDER_ID, now=now, random_bytes=random_bytes)
     message_id = f"{transaction}@{(envelope or addresses[0]).rpartition('@')[2]}"
-    missing = build_missing_headers(content, find_special_headers(content), now=now, message_id=message_id)
-    name, text = encode_content(b"".join((*missing.values(), remove_hidden_headers(content))))
-    shared = {"envelope": envelope, name: text, **properties}
+    missing_headers = build_missing_headers(content, find_special_headers(content), now=now, message_id=message_id)
+    name, text = encode_content(b"".join((*missing_headers.values(), remove_hidden_headers(content))))
+    shared_properties = {"envelope": envelope, name: text, **properties}
     # Python writes non-ASCII headers only for international addresses. Raw bytes are the script's responsibility.
     is_international = not isinstance(mail, bytes | bytearray) and not content[: header_end(content)].isascii()
     if is_international or not "".join((envelope, *addresses)).isascii():
-        shared.setdefault("smtputf8", True)
+        shared_properties.setdefault("smtputf8", True)
     return [
-        {**shared, "recipient": recipient, "message-id": recipient_id(transaction, number)}
-        for number, recipient in enumerate(addresses, 1)
+        {**shared_properties, "recipient": recipient, "message-id": recipient_id(transaction, recipient_number)}
+        for recipient_number, recipient in enumerate(addresses, 1)
     ]
 
 
@@ -92,9 +92,9 @@ def _serialize(mail: EmailMessage) -> bytes:
     values = chain.from_iterable(mail.get_all(name, ()) for name in ("from", "sender", "to", "cc", "bcc"))
     addresses = chain.from_iterable(getattr(value, "addresses", ()) for value in values)
     # Python would turn a non-ASCII address into an encoded-word, which is undeliverable (RFC 2047 §5).
-    international = any(not address.addr_spec.isascii() for address in addresses)
+    needs_smtputf8 = any(not address.addr_spec.isascii() for address in addresses)
     buffer = BytesIO()
-    policy = mail.policy.clone(utf8=True) if international and isinstance(mail.policy, EmailPolicy) else mail.policy
+    policy = mail.policy.clone(utf8=True) if needs_smtputf8 and isinstance(mail.policy, EmailPolicy) else mail.policy
     BytesGenerator(buffer, mangle_from_=False, policy=policy).flatten(mail, linesep="\r\n")
     return buffer.getvalue()
 

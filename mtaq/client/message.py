@@ -52,7 +52,7 @@ _UUID_NAMESPACE = uuid.uuid5(uuid.NAMESPACE_URL, "urn:mtaq:republished")
 FailureHandler = Callable[["Message", Exception], Awaitable[bool]]
 
 
-class _Completed:
+class _CompletedAwaitable:
     """An awaitable that completes immediately, so that ``forward`` may be awaited like ``publish``."""
 
     def __await__(self) -> Generator[None, None, None]:
@@ -71,7 +71,7 @@ class Message(MutableMapping[str, Any]):
         self.consumed = consumed
         self._properties = properties
         self._on_failure = failed
-        self._settled = False
+        self._is_settled = False
         self._in_block = False
         self._forwards: list[Publication] = []
         self._publish_counts: dict[tuple[str, str, str], int] = {}
@@ -135,22 +135,22 @@ class Message(MutableMapping[str, Any]):
 
         Corrupt content raises an error instead of yielding the last chunk.
         """
-        stored = self._get_stored_content()
-        if stored is None:
+        stored_content = self._get_stored_content()
+        if stored_content is None:
             yield decode_content(self._properties)
         else:
-            header, store, key = stored
+            header, store, key = stored_content
             if header:
                 yield header
             yield from store.iter_blocks(key)
 
     async def stream(self) -> AsyncIterator[bytes]:
         """Yield the content in chunks; the async version of ``blocks``."""
-        stored = self._get_stored_content()
-        if stored is None:
+        stored_content = self._get_stored_content()
+        if stored_content is None:
             yield decode_content(self._properties)
             return
-        header, store, key = stored
+        header, store, key = stored_content
         if header:
             yield header
         async for block in store.stream(key):
@@ -218,7 +218,7 @@ class Message(MutableMapping[str, Any]):
     @property
     def is_settled(self) -> bool:
         """Whether the message has been acknowledged or requeued, or will be once its forwards are confirmed."""
-        return self._settled
+        return self._is_settled
 
     def forward(
         self, queue: str = "outbox", *, delay: float | timedelta = 0.0, priority: int | None = None
@@ -233,18 +233,18 @@ class Message(MutableMapping[str, Any]):
             RuntimeError: The call is outside the message's block, or after ``ack`` or ``requeue``.
             TypeError: A property cannot be serialized as JSON.
         """
-        if self._settled or not self._in_block:
+        if self._is_settled or not self._in_block:
             raise RuntimeError("call forward() inside `with message:` or `with batch:`, and before ack() or requeue()")
         if not isinstance(queue, str):
             raise TypeError(f"forward() takes the name of a queue, not {type(queue).__name__}")
         self._forwards.append(Publication(queue, self.encode(queue, priority), to_seconds(delay)))
-        return _Completed()
+        return _CompletedAwaitable()
 
     def ack(self) -> None:
         """Acknowledge the message, removing it from the queue. If it was forwarded, this happens after the confirm."""
-        if self._settled:
+        if self._is_settled:
             return
-        self._settled = True
+        self._is_settled = True
         forwards, self._forwards = self._forwards, []
         if forwards and self.on_forward is not None:
             self._call_in_loop(self.on_forward, self.consumed, forwards)
@@ -253,8 +253,8 @@ class Message(MutableMapping[str, Any]):
 
     def requeue(self) -> None:
         """Return the message to its queue for redelivery, without forwarding it."""
-        if not self._settled:
-            self._settled = True
+        if not self._is_settled:
+            self._is_settled = True
             self._call_in_loop(self.consumed.requeue)
 
     def cancel_forwards(self) -> None:
@@ -289,8 +289,8 @@ class Message(MutableMapping[str, Any]):
         if not origin:
             return None
         destination = (queue, self.envelope, self.recipient)
-        number = self._publish_counts[destination] = self._publish_counts.get(destination, 0) + 1
-        digest = hashlib.sha256(repr((origin, self.consumed.queue, destination, number)).encode())
+        publish_number = self._publish_counts[destination] = self._publish_counts.get(destination, 0) + 1
+        digest = hashlib.sha256(repr((origin, self.consumed.queue, destination, publish_number)).encode())
         if not origin.startswith(STABLE_ID_PREFIX):  # other publishers may give different messages the same ID
             digest.update(self.consumed.body)
         return STABLE_ID_PREFIX + digest.hexdigest()[:32]
@@ -317,7 +317,7 @@ class Message(MutableMapping[str, Any]):
                 await asyncio.sleep(0)  # start the publish even if the script never waits for anything
         elif not isinstance(error, Exception):  # cancelled, interrupted: not the message's fault
             self.requeue()
-        elif not self._settled:
+        elif not self._is_settled:
             self.cancel_forwards()
             return await self._on_failure(self, error)
         return False

@@ -134,17 +134,17 @@ class Queues:
             QueueSpec(name=name, ladder=name == "outbox", dead_letter_to=None if name == dead else dead)
             for name in dict.fromkeys((dead, *queues))
         ]
-        missing = [spec for spec in specs if not await self._exists(spec.name)]
-        if not missing:
+        missing_specs = [spec for spec in specs if not await self._exists(spec.name)]
+        if not missing_specs:
             return
         assert self._options is not None
         broker = open_broker(replace(self._options, declare=True))
         await broker.start()
         try:
-            created = await broker.declare(missing)
+            created_queues = await broker.declare(missing_specs)
         finally:
             await broker.close()
-        if created and not isinstance(self._options.addresses, EmbeddedAddress):
+        if created_queues and not isinstance(self._options.addresses, EmbeddedAddress):
             from mtaq.broker.setup import POST_DECLARE_DELAY_S  # slow to import
 
             await asyncio.sleep(POST_DECLARE_DELAY_S)
@@ -322,12 +322,12 @@ class Queues:
             envelope,
             {name.replace("_", "-"): value for name, value in properties.items()},
             now=datetime.now(UTC),
-            random=os.urandom(RANDOM_BYTES),
+            random_bytes=os.urandom(RANDOM_BYTES),
         )
         if self._store is not None and len(encode_json(messages[0])) > OFFLOAD_THRESHOLD_BYTES:
-            shared = await offload_content(messages[0], self._store)  # once for all recipients
+            offloaded_message = await offload_content(messages[0], self._store)  # once for all recipients
             messages = [
-                shared | {name: queued_message[name] for name in ("recipient", "message-id")}
+                offloaded_message | {name: queued_message[name] for name in ("recipient", "message-id")}
                 for queued_message in messages
             ]
         for start in range(0, len(messages), _MAX_CONCURRENT_PUBLISHES):

@@ -63,15 +63,15 @@ class DeliveryResult:
             BadMessage: The message is not a delivery result.
         """
         try:
-            last = message["results"][-1]
+            last_result = message["results"][-1]
             return cls(
                 recipient=message.recipient,
-                state=_get_delivery_state(message, last),
-                code=last.get("code") or 0,
-                text=last.get("description") or "",
-                category=last.get("category") or "",
-                time=parse_time(last["time"]),
-                attempt=last["attempt"],
+                state=_get_delivery_state(message, last_result),
+                code=last_result.get("code") or 0,
+                text=last_result.get("description") or "",
+                category=last_result.get("category") or "",
+                time=parse_time(last_result["time"]),
+                attempt=last_result["attempt"],
                 message_id=message.get("message-id") or "",
                 tags=tuple(message.get("tags") or ()),
                 properties={name: value for name, value in message.items() if name not in KNOWN_PROPERTIES},
@@ -92,13 +92,13 @@ class DeliveryResult:
         return await self.message.__aexit__(exc_type, error, traceback)
 
 
-def _get_delivery_state(message: Message, last: Mapping[str, Any]) -> State:
+def _get_delivery_state(message: Message, last_result: Mapping[str, Any]) -> State:
     outcome = message.consumed.headers.get(OUTCOME_HEADER)
     for state in get_args(State):
         if state == outcome:
             return cast(State, state)
-    if last["result"] == "accepted":
+    if last_result["result"] == "accepted":
         return "delivered"
     # No outcome header. ``nextattempt`` stays in the JSON after the final attempt, so compare the times.
     next_attempt_at = (message.get("nextattempt") or {}).get("time")
-    return "deferred" if next_attempt_at and parse_time(next_attempt_at) > parse_time(last["time"]) else "failed"
+    return "deferred" if next_attempt_at and parse_time(next_attempt_at) > parse_time(last_result["time"]) else "failed"

@@ -326,7 +326,7 @@ class Queues:
         """Call ``stop`` on the first SIGINT or SIGTERM. Must be called from the main thread."""
         previous_handlers = {signum: signal.getsignal(signum) for signum in (signal.SIGINT, signal.SIGTERM)}
 
-        def stop(_number: int, _frame: object) -> None:
+        def stop(_signum: int, _frame: object) -> None:
             for signum, handler in previous_handlers.items():
                 signal.signal(signum, handler)
             self.stop()

@@ -61,9 +61,11 @@ def make_message(source: MessageSource, **properties: Any) -> Message:
 
 
 def _build_email_properties(source: str | os.PathLike[str] | bytes, overrides: Mapping[str, Any]) -> dict[str, Any]:
-    raw = source if isinstance(source, bytes) else Path(source).read_bytes()
-    raw = raw.removeprefix(b"\xef\xbb\xbf").lstrip(b"\r\n")
-    content = normalize_line_endings(raw.partition(b"\n")[2] if raw.startswith(b"From ") else raw)  # mbox separator
+    raw_message = source if isinstance(source, bytes) else Path(source).read_bytes()
+    raw_message = raw_message.removeprefix(b"\xef\xbb\xbf").lstrip(b"\r\n")
+    content = normalize_line_endings(
+        raw_message.partition(b"\n")[2] if raw_message.startswith(b"From ") else raw_message
+    )  # mbox separator
     recipient = overrides.get("recipient") or next(iter(extract_recipients(content)), None)
     if recipient is None:
         raise ValueError("the email has no To, Cc or Bcc address: pass recipient=")
@@ -71,8 +73,8 @@ def _build_email_properties(source: str | os.PathLike[str] | bytes, overrides: M
     with contextlib.suppress(ValueError):
         envelope = find_sender(content)
     name, text = encode_content(content)
-    received = format_time(utc_now())
-    return {"envelope": envelope, "recipient": recipient, "received": received, "size": len(content), name: text}
+    received_at = format_time(utc_now())
+    return {"envelope": envelope, "recipient": recipient, "received": received_at, "size": len(content), name: text}
 
 
 class PublishedMessage(Message):
@@ -109,11 +111,11 @@ def run_script(
 
     class FiniteConsumption(Consumption):
         async def _take(self, deadline: float | None) -> QueueDelivery | None:
-            if self._prefetched.is_empty:
+            if self._prefetch_buffer.is_empty:
                 await self._window.drain()
-            if self._prefetched.is_empty and deadline is None:
+            if self._prefetch_buffer.is_empty and deadline is None:
                 self.stop()
-            elif self._prefetched.is_empty:
+            elif self._prefetch_buffer.is_empty:
                 raise TimeoutError  # return a partial batch at once
             return await super()._take(deadline)
 

@@ -15,7 +15,7 @@ from mtaq.config.ranges import ALL_NETWORKS, LOOPBACK, IpRanges, Network, normal
 from mtaq.config.values import integer, split_list
 from mtaq.model.ip import parse_unmapped_ip
 
-_parse_port = integer(1, 65535)
+_parse_port_number = integer(1, 65535)
 _BROKER_PARAMETERS = ("cafile", "certfile", "keyfile")
 _LABEL = r"[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 _HOST_NAME = re.compile(rf"{_LABEL}(?:\.{_LABEL})*\.?", re.ASCII)
@@ -30,15 +30,15 @@ class HostPort(NamedTuple):
 
 def port(text: str) -> int:
     """Parse a port number, 1-65535."""
-    return _parse_port(text)
+    return _parse_port_number(text)
 
 
 def ports(text: str) -> tuple[int, ...]:
     """Parse ports and ranges such as ``25,2525,1024-1026``, keeping their order and dropping duplicates."""
     result: list[int] = []
     for item in split_list(text, ","):
-        first, dash, last = (part.strip() for part in item.partition("-"))
-        low, high = _parse_port(first), _parse_port(last if dash else first)
+        first_port, dash, last_port = (part.strip() for part in item.partition("-"))
+        low, high = _parse_port_number(first_port), _parse_port_number(last_port if dash else first_port)
         if low > high:
             raise ValueError(f"port range {item!r} is reversed; expected {high}-{low}")
         result.extend(range(low, high + 1))
@@ -80,13 +80,17 @@ def _parse_network(text: str) -> Network:
 
 def host(text: str) -> str:
     """Parse a hostname or IP address, removing any brackets."""
-    bare = _strip_brackets(text)
+    unbracketed_text = _strip_brackets(text)
     try:
-        return str(parse_unmapped_ip(bare))
+        return str(parse_unmapped_ip(unbracketed_text))
     except ValueError:
-        if len(bare) > 253 or not _HOST_NAME.fullmatch(bare) or re.fullmatch("[0-9.]+", bare):
+        if (
+            len(unbracketed_text) > 253
+            or not _HOST_NAME.fullmatch(unbracketed_text)
+            or re.fullmatch("[0-9.]+", unbracketed_text)
+        ):
             raise ValueError(f"{text!r} is not a valid host; expected a hostname or an IP address") from None
-        return bare.rstrip(".").lower()
+        return unbracketed_text.rstrip(".").lower()
 
 
 def sink_host(text: str) -> str | None:
@@ -129,8 +133,8 @@ def listen_address(text: str) -> HostPort:
     """Parse ``[ip:]port``. The IP address defaults to loopback."""
     host_text, colon, port_text = text.rpartition(":")
     if not colon:
-        return HostPort("127.0.0.1", _parse_port(text))
-    return HostPort(_parse_ip(host_text), _parse_port(port_text))
+        return HostPort("127.0.0.1", _parse_port_number(text))
+    return HostPort(_parse_ip(host_text), _parse_port_number(port_text))
 
 
 def console_ip(text: str) -> str:
@@ -142,12 +146,12 @@ def console_ip(text: str) -> str:
 
 
 def _parse_host_port(text: str, *, default_port: int) -> HostPort:
-    bracketed = re.fullmatch(r"\[([^\]]*)\](?::([0-9]+))?", text)
-    if bracketed:
-        return HostPort(bracketed[1], _parse_port(bracketed[2]) if bracketed[2] else default_port)
+    bracket_match = re.fullmatch(r"\[([^\]]*)\](?::([0-9]+))?", text)
+    if bracket_match:
+        return HostPort(bracket_match[1], _parse_port_number(bracket_match[2]) if bracket_match[2] else default_port)
     if text.count(":") == 1:
         host_text, _, port_text = text.partition(":")
-        return HostPort(host_text, _parse_port(port_text))
+        return HostPort(host_text, _parse_port_number(port_text))
     return HostPort(text, default_port)
 
 
@@ -164,11 +168,11 @@ def broker_addresses(text: str) -> tuple[str, ...]:
     urls = split_list(text, ",")
     if not urls:
         raise ValueError("no address given; expected amqp://user:password@host/vhost or embedded:///directory")
-    for number, address in enumerate(urls, start=1):
+    for position, address in enumerate(urls, start=1):
         try:
             _check_broker_address(address)
         except ValueError as error:
-            prefix = f"address {number} of {len(urls)}: " if len(urls) > 1 else ""
+            prefix = f"address {position} of {len(urls)}: " if len(urls) > 1 else ""
             raise ValueError(f"{prefix}{error}") from None
     if len(urls) > 1 and any(address.startswith("embedded:") for address in urls):
         raise ValueError(
@@ -217,8 +221,8 @@ def mask_urls(text: str) -> str:
 
 def _mask_url(text: str) -> str:
     scheme, slashes, rest = text.partition("://")
-    credentials, at, location = rest.rpartition("@")
+    credentials, at_sign, location = rest.rpartition("@")
     if not slashes:
         return "***"
     user, colon, _ = credentials.partition(":")
-    return f"{scheme}://{user}{colon}{'***' if colon else ''}{at}{location}"
+    return f"{scheme}://{user}{colon}{'***' if colon else ''}{at_sign}{location}"

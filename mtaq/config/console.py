@@ -43,10 +43,10 @@ def role_rules(text: str) -> tuple[RoleRule, ...]:
     """Parse ``ann=admin, support*=view, carol=view@example.com+example.org``. The first match wins."""
     rules = []
     for item in split_list(text, ","):
-        pattern, equals, rest = (part.strip() for part in item.partition("="))
-        role_name, at, domains = rest.lower().partition("@")
+        pattern, equals, role_text = (part.strip() for part in item.partition("="))
+        role_name, at_sign, domains = role_text.lower().partition("@")
         role = next((role for role in ROLES if role == role_name), None)
-        names = tuple(domains.split("+")) if at else ()
+        names = tuple(domains.split("+")) if at_sign else ()
         if not pattern or not equals or role is None or not all(map(_is_domain, names)):
             raise ValueError(
                 f"invalid role {item!r}; expected one like ann=admin, support*=view or carol=view@example.com"

@@ -44,9 +44,9 @@ def check_store_library(draft: DraftSettings, problems: ConfigProblems) -> None:
 
 
 def _check_key_pair(draft: DraftSettings, problems: ConfigProblems, certificate: str, key: str, port: int) -> None:
-    readable = [_check_file(draft, problems, name, path, port) for name, path in
+    readable_flags = [_check_file(draft, problems, name, path, port) for name, path in
                 (("smtp-certificate", certificate), ("smtp-key", key))]  # fmt: skip
-    if all(readable):
+    if all(readable_flags):
         try:
             # Pass an empty passphrase, or OpenSSL would prompt on the terminal.
             ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(certificate, key, password="")

@@ -94,10 +94,10 @@ Step = HookTarget | SanitizeHtml | ParseFull
 
 def hook(text: str) -> HookTarget:
     """Parse a hook URL."""
-    scheme, slashes, rest = text.partition("://")
+    scheme, slashes, after_scheme = text.partition("://")
     if not slashes or scheme not in _PARSERS:
         raise ValueError(f"not a hook URL; {_EXPECTED_HOOK}")
-    return _PARSERS[scheme](text, rest)
+    return _PARSERS[scheme](text, after_scheme)
 
 
 def pipeline(text: str) -> tuple[Step, ...]:
@@ -117,21 +117,26 @@ def _parse_step(text: str) -> Step:
         raise ValueError(str(error).replace(_EXPECTED_HOOK, _EXPECTED_STEP)) from None
 
 
-def _parse_python(_text: str, rest: str) -> PythonTarget:
-    module, colon, name = rest.partition(":")
+def _parse_python(_text: str, after_scheme: str) -> PythonTarget:
+    module, colon, name = after_scheme.partition(":")
     if not colon or not all(part.isidentifier() for part in (*module.split("."), *name.split("."))):
         raise ValueError("invalid module or object name; expected python://module:object")
     return PythonTarget(module, name)
 
 
-def _parse_exec(text: str, rest: str) -> ExecTarget:
-    path = unquote(rest, errors="surrogateescape")
-    if not rest.startswith("/") or rest.endswith("/") or re.search("[?#]", rest) or not path.isprintable():
+def _parse_exec(text: str, after_scheme: str) -> ExecTarget:
+    path = unquote(after_scheme, errors="surrogateescape")
+    if (
+        not after_scheme.startswith("/")
+        or after_scheme.endswith("/")
+        or re.search("[?#]", after_scheme)
+        or not path.isprintable()
+    ):
         raise ValueError("invalid program path; expected exec:///path (encode % as %25, ? as %3F, # as %23)")
     return ExecTarget(path)
 
 
-def _parse_http(text: str, _rest: str) -> HttpTarget:
+def _parse_http(text: str, _after_scheme: str) -> HttpTarget:
     try:
         parts = urlsplit(text)
         is_valid = bool(parts.hostname) and parts.port != 0
@@ -168,10 +173,10 @@ def mask_hooks(text: str) -> str:
 def _mask_hook(text: str) -> str:
     if re.fullmatch(r"(python|exec)://[^@?]*|[a-z-]+(=[a-z]*)?", text):
         return text
-    scheme, slashes, rest = text.partition("://")
+    scheme, slashes, after_scheme = text.partition("://")
     if not slashes or scheme not in ("http", "https"):
         return "***"
-    base, question_mark, _ = rest.partition("?")
-    credentials, at, location = base.rpartition("@")
+    base, question_mark, _ = after_scheme.partition("?")
+    credentials, at_sign, location = base.rpartition("@")
     user, colon, _ = credentials.partition(":")
-    return f"{scheme}://{user}{colon and ':***'}{at}{location}{question_mark and '?***'}"
+    return f"{scheme}://{user}{colon and ':***'}{at_sign}{location}{question_mark and '?***'}"

@@ -34,12 +34,14 @@ def load(*, path: str | None, environ: Mapping[str, str], overrides: Sequence[st
     problems = ConfigProblems()
     assignments = _read_assignments(path, environ, overrides, problems)
     invalid_keys = {assignment.key for assignment in assignments if not _validate_value(assignment, problems)}
-    effective = {assignment.name: assignment for assignment in assignments if assignment.key not in invalid_keys}
-    _cap_processes(effective, problems)
+    effective_assignments = {
+        assignment.name: assignment for assignment in assignments if assignment.key not in invalid_keys
+    }
+    _cap_processes(effective_assignments, problems)
     settings = build_settings(
-        {name: RawValue(assignment.text, assignment.origin) for name, assignment in effective.items()}
+        {name: RawValue(assignment.text, assignment.origin) for name, assignment in effective_assignments.items()}
     )
-    _run_checks(DraftSettings(settings, effective), invalid_keys, problems)
+    _run_checks(DraftSettings(settings, effective_assignments), invalid_keys, problems)
     _raise_if_errors(problems)
     return replace(settings, warnings=tuple(problems.warnings))
 
@@ -117,12 +119,12 @@ def _validate_value(assignment: Assignment, problems: ConfigProblems) -> bool:
     return True
 
 
-def _cap_processes(effective: dict[str, Assignment], problems: ConfigProblems) -> None:
-    assignment, available = effective.get("smtp-threads"), cpu_count()
-    if assignment is not None and int(assignment.text) > available:
-        problem = f"{assignment.text} is more than the {available} CPUs available; using {available}"
+def _cap_processes(effective_assignments: dict[str, Assignment], problems: ConfigProblems) -> None:
+    assignment, available_cpus = effective_assignments.get("smtp-threads"), cpu_count()
+    if assignment is not None and int(assignment.text) > available_cpus:
+        problem = f"{assignment.text} is more than the {available_cpus} CPUs available; using {available_cpus}"
         problems.warn(problem, source=assignment.source, line=assignment.line, key=assignment.key)
-        effective["smtp-threads"] = replace(assignment, text=str(available))
+        effective_assignments["smtp-threads"] = replace(assignment, text=str(available_cpus))
 
 
 def _run_checks(draft: DraftSettings, invalid_keys: set[str], problems: ConfigProblems) -> None:

@@ -122,28 +122,28 @@ def auth_backends(text: str) -> tuple[AuthBackendConfig, ...]:
         ValueError: A URL is invalid. The message gives its position, never its text.
     """
     urls = text.split()
-    return tuple(_parse_numbered_backend(url, number, len(urls)) for number, url in enumerate(urls, start=1))
+    return tuple(_parse_numbered_backend(url, position, len(urls)) for position, url in enumerate(urls, start=1))
 
 
-def _parse_numbered_backend(url: str, number: int, total: int) -> AuthBackendConfig:
+def _parse_numbered_backend(url: str, position: int, total: int) -> AuthBackendConfig:
     try:
         return _parse_backend(url)
     except ValueError as error:
-        prefix = f"backend {number} of {total}: " if total > 1 else ""
+        prefix = f"backend {position} of {total}: " if total > 1 else ""
         raise ValueError(f"{prefix}{error}") from None
 
 
 def _parse_backend(url: str) -> AuthBackendConfig:
-    scheme, slashes, rest = url.partition("://")
+    scheme, slashes, after_scheme = url.partition("://")
     parse = _PARSERS.get(scheme)
     if not slashes or parse is None:
         raise ValueError(f"unknown scheme; expected {_SUPPORTED_SCHEMES_TEXT} (encode a space as %20)")
-    return parse(scheme, rest)
+    return parse(scheme, after_scheme)
 
 
-def _parse_hardcoded(_scheme: str, rest: str) -> HardcodedAuthConfig:
+def _parse_hardcoded(_scheme: str, after_scheme: str) -> HardcodedAuthConfig:
     passwords: dict[str, str] = {}
-    for item in rest.split(","):
+    for item in after_scheme.split(","):
         user, colon, password = item.partition(":")
         if not user or not colon or not password or ":" in password:
             raise ValueError("expected hardcoded://user:password,user2:password2 (encode , as %2C and : as %3A)")
@@ -153,8 +153,8 @@ def _parse_hardcoded(_scheme: str, rest: str) -> HardcodedAuthConfig:
     return HardcodedAuthConfig(tuple(passwords.items()))
 
 
-def _parse_ldap(scheme: str, rest: str) -> LdapAuthConfig:
-    parts = _split_url(scheme, rest)
+def _parse_ldap(scheme: str, after_scheme: str) -> LdapAuthConfig:
+    parts = _split_url(scheme, after_scheme)
     base_dn = _percent_decode(parts.path.removeprefix("/")) if len(parts.path) > 1 else ""
     if not parts.hostname or "@" in parts.netloc or "=" not in base_dn or parts.query or parts.fragment:
         raise ValueError(
@@ -163,8 +163,8 @@ def _parse_ldap(scheme: str, rest: str) -> LdapAuthConfig:
     return LdapAuthConfig(parts.hostname, parts.port or _DEFAULT_PORTS[scheme], scheme == "ldaps", base_dn)
 
 
-def _parse_radius(scheme: str, rest: str) -> RadiusAuthConfig:
-    parts = _split_url(scheme, rest)
+def _parse_radius(scheme: str, after_scheme: str) -> RadiusAuthConfig:
+    parts = _split_url(scheme, after_scheme)
     has_extra_parts = parts.path not in ("", "/") or parts.query or parts.fragment
     if not parts.hostname or not parts.username or not parts.password or parts.netloc.count("@") > 1 or has_extra_parts:
         raise ValueError(
@@ -178,35 +178,35 @@ def _parse_radius(scheme: str, rest: str) -> RadiusAuthConfig:
     )
 
 
-def _parse_users(_scheme: str, rest: str) -> SystemAuthConfig:
-    patterns = tuple(_percent_decode(item) for item in rest.split(",") if item)
+def _parse_users(_scheme: str, after_scheme: str) -> SystemAuthConfig:
+    patterns = tuple(_percent_decode(item) for item in after_scheme.split(",") if item)
     if not patterns:
         raise ValueError("invalid user list; expected names or patterns, as in users://user1,user2,client*")
     return SystemAuthConfig(patterns)
 
 
-def _parse_http(scheme: str, rest: str) -> HttpAuthConfig:
-    parts = _split_url(scheme, rest)
-    if not parts.hostname or "@" in parts.netloc or parts.fragment or not f"{scheme}://{rest}".isascii():
+def _parse_http(scheme: str, after_scheme: str) -> HttpAuthConfig:
+    parts = _split_url(scheme, after_scheme)
+    if not parts.hostname or "@" in parts.netloc or parts.fragment or not f"{scheme}://{after_scheme}".isascii():
         raise ValueError(
             f"invalid URL; expected {scheme}://host/path in ASCII, without a fragment or credentials "
             "(mtaq sends the SMTP client's username and password to this URL)"
         )
-    return HttpAuthConfig(f"{scheme}://{rest}")
+    return HttpAuthConfig(f"{scheme}://{after_scheme}")
 
 
-def _parse_file(_scheme: str, rest: str) -> FileAuthConfig:
-    return FileAuthConfig(_parse_path("file", rest))
+def _parse_file(_scheme: str, after_scheme: str) -> FileAuthConfig:
+    return FileAuthConfig(_parse_path("file", after_scheme))
 
 
-def _parse_exec(_scheme: str, rest: str) -> ExecAuthConfig:
-    return ExecAuthConfig(_parse_path("exec", rest))
+def _parse_exec(_scheme: str, after_scheme: str) -> ExecAuthConfig:
+    return ExecAuthConfig(_parse_path("exec", after_scheme))
 
 
-def _parse_path(scheme: str, rest: str) -> str:
-    if not rest.startswith("/") or rest.endswith("/"):
+def _parse_path(scheme: str, after_scheme: str) -> str:
+    if not after_scheme.startswith("/") or after_scheme.endswith("/"):
         raise ValueError(f"invalid path; expected an absolute path to a file, as in {scheme}:///etc/mtaq/users")
-    return _percent_decode(rest)
+    return _percent_decode(after_scheme)
 
 
 _PARSERS: dict[str, Callable[[str, str], AuthBackendConfig]] = {
@@ -222,9 +222,9 @@ _PARSERS: dict[str, Callable[[str, str], AuthBackendConfig]] = {
 }
 
 
-def _split_url(scheme: str, rest: str) -> SplitResult:
+def _split_url(scheme: str, after_scheme: str) -> SplitResult:
     try:
-        parts = urlsplit(f"{scheme}://{rest}")
+        parts = urlsplit(f"{scheme}://{after_scheme}")
         if parts.port != 0:
             return parts
     except ValueError:
@@ -237,12 +237,12 @@ def _percent_decode(text: str) -> str:
     if _find_bad_escape(text):
         raise ValueError("invalid percent-encoding; expected %25 for a percent sign")
     try:
-        decoded = unquote_to_bytes(text).decode()
+        decoded_text = unquote_to_bytes(text).decode()
     except UnicodeDecodeError:
         raise ValueError("invalid percent-encoded text; expected UTF-8") from None
-    if _find_control(decoded):
+    if _find_control(decoded_text):
         raise ValueError("the value contains control characters; expected plain text")
-    return decoded
+    return decoded_text
 
 
 def mask_auth_backends(text: str) -> str:
@@ -251,12 +251,12 @@ def mask_auth_backends(text: str) -> str:
 
 
 def _mask_url(url: str) -> str:
-    scheme, slashes, rest = url.partition("://")
+    scheme, slashes, after_scheme = url.partition("://")
     if not slashes or scheme not in _PARSERS:
         return "***"
     if scheme == "hardcoded":
-        return f"{scheme}://" + ",".join(f"{item.partition(':')[0]}:***" for item in rest.split(","))
-    rest, question_mark, _query = rest.partition("?")
-    credentials, at, location = rest.rpartition("@")
+        return f"{scheme}://" + ",".join(f"{item.partition(':')[0]}:***" for item in after_scheme.split(","))
+    after_scheme, question_mark, _query = after_scheme.partition("?")
+    credentials, at_sign, location = after_scheme.rpartition("@")
     user, colon, _secret = credentials.partition(":")
-    return f"{scheme}://{user}{colon and ':***'}{at}{location}{question_mark and '?***'}"
+    return f"{scheme}://{user}{colon and ':***'}{at_sign}{location}{question_mark and '?***'}"

@@ -36,8 +36,8 @@ class Archive:
 
 def mailbox(text: str) -> Address:
     """Parse ``local-part@domain``, with optional angle brackets, normalized as by ``mtaq.smtp.grammar``."""
-    bare = text[1:-1] if text.startswith("<") and text.endswith(">") else text
-    match = _MAILBOX.fullmatch(bare)
+    unbracketed_text = text[1:-1] if text.startswith("<") and text.endswith(">") else text
+    match = _MAILBOX.fullmatch(unbracketed_text)
     if match is None or len(match[1]) > 64 or len(match[2]) > 253:
         raise ValueError(f"{text!r} is not an address; expected one like journal@example.com")
     return Address(match[1], _to_u_labels(match[2].lower()))

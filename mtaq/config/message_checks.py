@@ -32,8 +32,8 @@ def _make_subset_parser(*choices: Keyword) -> Callable[[str], tuple[Keyword, ...
     parse_choice = choice(*choices)
 
     def parse(text: str) -> tuple[Keyword, ...]:
-        selected = {parse_choice(item) for item in split_list(text, ",")}
-        return tuple(keyword for keyword in choices if keyword in selected)
+        selected_keywords = {parse_choice(item) for item in split_list(text, ",")}
+        return tuple(keyword for keyword in choices if keyword in selected_keywords)
 
     return parse
 

@@ -35,9 +35,9 @@ def normalize_network(text: str) -> Network:
         ValueError: The network is invalid or has host bits set.
     """
     network = ip_network(text)
-    mapped = network.network_address.ipv4_mapped if isinstance(network, IPv6Network) else None
-    if mapped is not None and network.prefixlen >= 96:
-        return IPv4Network((mapped, network.prefixlen - 96))
+    mapped_ipv4 = network.network_address.ipv4_mapped if isinstance(network, IPv6Network) else None
+    if mapped_ipv4 is not None and network.prefixlen >= 96:
+        return IPv4Network((mapped_ipv4, network.prefixlen - 96))
     return network
 
 

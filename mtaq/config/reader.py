@@ -22,7 +22,7 @@ COMMAND_LINE = "command line"
 _NAME = re.compile(r"([A-Za-z0-9_-]+)(?:@([^\s:=@]*))?", re.ASCII)
 _COMMENT = re.compile(r"(^|\s)#.*")
 # A fully quoted value, optionally followed by a comment.
-_QUOTED = re.compile(r"""\s*(["'])((?:(?!\1).)*)\1\s*(?:\s#.*)?""")
+_QUOTED_VALUE_PATTERN = re.compile(r"""\s*(["'])((?:(?!\1).)*)\1\s*(?:\s#.*)?""")
 _PREFIX = "MTAQ_"
 #: The environment variable equivalent to ``--config``.
 PATH_VARIABLE = "MTAQ_CONFIG"
@@ -71,8 +71,8 @@ def read_file(path: str, problems: ConfigProblems, *, missing_ok: bool = False) 
     except OSError as error:
         problems.error(f"cannot be read: {error.strerror}", source=path)
         return []
-    numbered = ((number, _decode_line(line)) for number, line in enumerate(lines, start=1))
-    return _reject_duplicates(_read_lines(numbered, path, problems), problems)
+    numbered_lines = ((line_number, _decode_line(line)) for line_number, line in enumerate(lines, start=1))
+    return _reject_duplicates(_read_lines(numbered_lines, path, problems), problems)
 
 
 def _decode_line(line: bytes) -> str | None:
@@ -83,31 +83,35 @@ def _decode_line(line: bytes) -> str | None:
 
 
 def _read_lines(lines: Iterable[tuple[int, str | None]], path: str, problems: ConfigProblems) -> Iterator[Assignment]:
-    for number, line in lines:
+    for line_number, line in lines:
         if line == "" or (line or "").startswith("#"):
             continue
         name, colon, text = _COMMENT.sub("", line or "").partition(":")
         if line is None:
-            problems.error("invalid encoding; expected UTF-8", source=path, line=number)
+            problems.error("invalid encoding; expected UTF-8", source=path, line=line_number)
         elif not colon:
-            problems.error("no colon on this line; expected `key: value`", source=path, line=number)
+            problems.error("no colon on this line; expected `key: value`", source=path, line=line_number)
         else:
-            for assignment in _parse_assignment(name.strip(), text.strip(), path, number, problems):
+            for assignment in _parse_assignment(name.strip(), text.strip(), path, line_number, problems):
                 yield _unquote(assignment, (line or "").partition(":")[2].strip(), problems)
 
 
 def _unquote(assignment: Assignment, raw_value: str, problems: ConfigProblems) -> Assignment:
     """Strip the quotes from *assignment*'s value, if any. *raw_value* is everything after the colon."""
-    quoted = _QUOTED.fullmatch(raw_value)
-    if quoted is None:
+    quoted_match = _QUOTED_VALUE_PATTERN.fullmatch(raw_value)
+    if quoted_match is None:
         if _comment_may_be_value(assignment, raw_value):
             problem = "the text after # is treated as a comment; quote the whole value to include it"
             problems.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
         return assignment
-    if OPTIONS[assignment.key].secret is not None and "#" not in quoted[2] and quoted[2].strip() == quoted[2]:
+    if (
+        OPTIONS[assignment.key].secret is not None
+        and "#" not in quoted_match[2]
+        and quoted_match[2].strip() == quoted_match[2]
+    ):
         problem = "the quotes are not part of the value; to include them, wrap the value in the other kind of quotes"
         problems.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
-    return replace(assignment, text=quoted[2])
+    return replace(assignment, text=quoted_match[2])
 
 
 def _comment_may_be_value(assignment: Assignment, raw_value: str) -> bool:
@@ -127,9 +131,9 @@ def _comment_may_be_value(assignment: Assignment, raw_value: str) -> bool:
 def _reject_duplicates(assignments: Iterable[Assignment], problems: ConfigProblems) -> list[Assignment]:
     by_name: dict[str, Assignment] = {}
     for assignment in assignments:
-        first = by_name.setdefault(assignment.name, assignment)
-        if first is not assignment:
-            location = "under two names" if first.line is None else f"first on line {first.line}"
+        first_assignment = by_name.setdefault(assignment.name, assignment)
+        if first_assignment is not assignment:
+            location = "under two names" if first_assignment.line is None else f"first on line {first_assignment.line}"
             problem = f"given twice, {location}; expected once"
             problems.error(problem, source=assignment.source, line=assignment.line, key=assignment.name)
     return list(by_name.values())
@@ -142,9 +146,9 @@ def read_environment(environ: Mapping[str, str], problems: ConfigProblems) -> li
     values = {name: text for name, text in values.items() if name != PATH_VARIABLE and not _is_service_link(name, text)}
     values = {name: text for name, text in values.items() if text or not _empty_means_unset(name, values)}
     for variable, text in sorted(values.items()):
-        if not text or _is_known(_option_name(variable)) or not variable.endswith("_FILE"):
+        if not text or _is_known(_to_option_name(variable)) or not variable.endswith("_FILE"):
             assignments.extend(
-                _parse_assignment(_option_name(variable), text, ENVIRONMENT, None, problems, display_name=variable)
+                _parse_assignment(_to_option_name(variable), text, ENVIRONMENT, None, problems, display_name=variable)
             )
         elif (base_variable := variable.removesuffix("_FILE")) in values:
             problems.error(
@@ -153,7 +157,7 @@ def read_environment(environ: Mapping[str, str], problems: ConfigProblems) -> li
         elif (content := _read_value_file(variable, text, problems)) is not None:
             assignments.extend(
                 _parse_assignment(
-                    _option_name(base_variable), content, ENVIRONMENT, None, problems, display_name=variable
+                    _to_option_name(base_variable), content, ENVIRONMENT, None, problems, display_name=variable
                 )
             )
     return _reject_duplicates(assignments, problems)
@@ -173,9 +177,9 @@ def _empty_means_unset(variable: str, environ: Mapping[str, str]) -> bool:
 
     It is kept if the empty string is a valid value for its key, or if the key is unknown, so that typos are reported.
     """
-    name = _option_name(variable)
+    name = _to_option_name(variable)
     if not _is_known(name):
-        return _is_known(_option_name(variable.removesuffix("_FILE")))
+        return _is_known(_to_option_name(variable.removesuffix("_FILE")))
     if environ.get(f"{variable}_FILE"):
         return True
     key = name.partition("@")[0]
@@ -189,7 +193,7 @@ def _empty_means_unset(variable: str, environ: Mapping[str, str]) -> bool:
     return False
 
 
-def _option_name(variable: str) -> str:
+def _to_option_name(variable: str) -> str:
     key, marker, port = variable.removeprefix(_PREFIX).lower().partition("__")
     return key.replace("_", "-") + ("@" if marker else "") + port
 

@@ -105,8 +105,10 @@ def _render_example_section(name: str) -> str:
 
 
 def _render_example_option(option: Option) -> str:
-    mark = "@ " if option.per_port else ""
-    comment = textwrap.fill(mark + option.doc.replace("`", ""), 100, initial_indent="# ", subsequent_indent="# ")
+    per_port_marker = "@ " if option.per_port else ""
+    comment = textwrap.fill(
+        per_port_marker + option.doc.replace("`", ""), 100, initial_indent="# ", subsequent_indent="# "
+    )
     default = (
         f"# Default: {option.documented_default.replace('`', '')}.\n" if option.example or option.default_doc else ""
     )
@@ -127,10 +129,10 @@ def _render_reference_section(name: str) -> str:
 
 
 def _render_reference_row(option: Option) -> str:
-    mark = "@ " if option.per_port else ""
+    per_port_marker = "@ " if option.per_port else ""
     default = option.default_doc or (f"`{option.default}`" if option.default else "none")
     cells = (
-        f"{mark}`{option.key}`",
+        f"{per_port_marker}`{option.key}`",
         default,
         "live" if option.reload else "restart",
         " ".join(_iter_description_parts(option)),

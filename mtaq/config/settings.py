@@ -151,14 +151,16 @@ def _build_port_options(reception: ReceiveOptions, raw_values: Mapping[str, RawV
 
 def changed_keys(old: Settings, new: Settings) -> ChangedKeys:
     """Return the changed keys, grouped by whether they require a restart."""
-    names = [name for name in _option_names(old, new) if _get_value(old, name) != _get_value(new, name)]
+    names = [name for name in _list_option_names(old, new) if _get_value(old, name) != _get_value(new, name)]
     live = tuple(name for name in names if _is_live(name))
     return ChangedKeys(live, tuple(name for name in names if not _is_live(name)))
 
 
-def merge_live(running: Settings, new: Settings) -> Settings:
+def merge_live(running_settings: Settings, new: Settings) -> Settings:
     """Return *new*, but keep the running values of options that require a restart."""
-    sources = ((name, new if _is_live(name) else running) for name in _option_names(running, new))
+    sources = (
+        (name, new if _is_live(name) else running_settings) for name in _list_option_names(running_settings, new)
+    )
     return build_settings(
         {name: source.raw_values[name] for name, source in sources if name in source.raw_values}, new.warnings
     )
@@ -172,13 +174,13 @@ def split_cpus_between_roles(settings: Settings) -> Settings:
     """
     if "smtp-threads" in settings.raw_values:
         return settings
-    half_the_cpus = RawValue(str(max(1, cpu_count() // 2)), "default")
-    return build_settings({**settings.raw_values, "smtp-threads": half_the_cpus}, settings.warnings)
+    default_threads = RawValue(str(max(1, cpu_count() // 2)), "default")
+    return build_settings({**settings.raw_values, "smtp-threads": default_threads}, settings.warnings)
 
 
-def _option_names(old: Settings, new: Settings) -> list[str]:
-    overridden = {name: None for name in (*old.raw_values, *new.raw_values) if "@" in name}
-    return [*OPTIONS, *overridden]
+def _list_option_names(old: Settings, new: Settings) -> list[str]:
+    per_port_names = {name: None for name in (*old.raw_values, *new.raw_values) if "@" in name}
+    return [*OPTIONS, *per_port_names]
 
 
 def _is_live(name: str) -> bool:

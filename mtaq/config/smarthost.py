@@ -43,8 +43,8 @@ def _parse_address(text: str) -> SmarthostAddress:
     if match is None:  # a bare IPv6 address, or invalid
         return SmarthostAddress(host(text))
     service = match[3]
-    number = None if service is None else _SERVICE_PORTS.get(service.lower()) or port(service)
-    return SmarthostAddress(host(match[1] or match[2]), number)
+    port_number = None if service is None else _SERVICE_PORTS.get(service.lower()) or port(service)
+    return SmarthostAddress(host(match[1] or match[2]), port_number)
 
 
 def smarthost_list(text: str) -> str:

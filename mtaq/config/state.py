@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 from mtaq.config.option import option
 from mtaq.config.values import optional, queue_name, seconds
 
-_EXPECTED = "expected sqlite:///path/to/file, or postgresql://user:password@host:port/database"
+_FORMAT_HINT = "expected sqlite:///path/to/file, or postgresql://user:password@host:port/database"
 _PASSWORD_PARAMETER = re.compile(r"password=[^&]*", re.IGNORECASE)
 
 
@@ -20,27 +20,29 @@ def database_address(text: str) -> str:
         ValueError: The URL is invalid. It is not echoed, since it may contain a password.
     """
     if not text.isprintable() or " " in text:
-        raise ValueError(f"the URL contains a space or control character; {_EXPECTED}")
+        raise ValueError(f"the URL contains a space or control character; {_FORMAT_HINT}")
     try:
         parts = urlsplit(text)
     except ValueError:
-        raise ValueError(f"not a URL; {_EXPECTED}") from None
+        raise ValueError(f"not a URL; {_FORMAT_HINT}") from None
     if parts.scheme == "sqlite":
         if not text.startswith("sqlite:///") or not parts.path.strip("/") or parts.query or parts.fragment:
             raise ValueError("missing file; expected sqlite:/// and an absolute path: sqlite:///var/lib/mtaq/x.db")
     elif parts.scheme not in ("postgresql", "postgres") or not re.match(r"postgres(ql)?://", text):
-        raise ValueError(f"unknown scheme; {_EXPECTED}")
+        raise ValueError(f"unknown scheme; {_FORMAT_HINT}")
     return text
 
 
 def mask_database(text: str) -> str:
     """Mask passwords in a database URL, including its query string."""
-    scheme, slashes, rest = text.partition("://")
+    scheme, slashes, after_scheme = text.partition("://")
     if not slashes:
         return text and "***"
-    credentials, at, location = rest.rpartition("@")
+    credentials, at_sign, location = after_scheme.rpartition("@")
     user, colon, _ = credentials.partition(":")
-    return _PASSWORD_PARAMETER.sub("password=***", f"{scheme}://{user}{colon}{'***' if colon else ''}{at}{location}")
+    return _PASSWORD_PARAMETER.sub(
+        "password=***", f"{scheme}://{user}{colon}{'***' if colon else ''}{at_sign}{location}"
+    )
 
 
 # Formatting is off to keep each option compact. option() returns a dataclass field.

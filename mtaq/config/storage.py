@@ -18,7 +18,7 @@ from mtaq.config.values import byte_count, choice, integer, optional, queue_name
 StorageKind = Literal["dir", "s3", "gs", "azure", "http"]
 StoragePolicy = Literal["all", "in", "out", "none"]
 
-_policy: Callable[[str], StoragePolicy] = choice("all", "in", "out", "none")
+_parse_storage_policy: Callable[[str], StoragePolicy] = choice("all", "in", "out", "none")
 #: Levels of subdirectories, each named after two digits of the key. One level (256) handles millions of messages.
 DEFAULT_DEPTH = 1
 _BUCKET_PATTERN = r"[^/?#@]+"
@@ -30,7 +30,7 @@ _AZURE_URL_PATTERN = re.compile(
 )
 _GCS_URL_PATTERN = re.compile(rf"gs://(?P<bucket>{_BUCKET_PATTERN})(?P<rest>.*)")
 _DATABASE_SCHEMES = ("couchbase", "mongodb", "sqlite", "mysql", "postgresql", "postgres")
-_EXPECTED = "expected a directory (dir:///var/lib/mtaq/store) or a bucket (s3://access:secret@region/bucket)"
+_FORMAT_HINT = "expected a directory (dir:///var/lib/mtaq/store) or a bucket (s3://access:secret@region/bucket)"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,8 +71,8 @@ def storage_address(text: str) -> StorageAddress:
     if parse is not None:
         return parse(text)
     if scheme.lower() in _DATABASE_SCHEMES:
-        raise ValueError(f"a database cannot be used as the message store; {_EXPECTED}")
-    raise ValueError(f"unknown scheme; {_EXPECTED}")
+        raise ValueError(f"a database cannot be used as the message store; {_FORMAT_HINT}")
+    raise ValueError(f"unknown scheme; {_FORMAT_HINT}")
 
 
 def _parse_directory(text: str) -> StorageAddress:
@@ -136,10 +136,10 @@ def _parse_prefix_and_endpoint(text: str) -> tuple[str, str]:
     return parts.path.strip("/"), endpoint
 
 
-def _parse_query(parts: SplitResult, *allowed: str) -> dict[str, str]:
+def _parse_query(parts: SplitResult, *allowed_names: str) -> dict[str, str]:
     parameters = dict(parse_qsl(parts.query, keep_blank_values=True))
-    if unknown := sorted(parameters.keys() - set(allowed)):
-        raise ValueError(f"unknown query parameter {unknown[0][:20]!r}; expected {' or '.join(allowed)}")
+    if unknown_names := sorted(parameters.keys() - set(allowed_names)):
+        raise ValueError(f"unknown query parameter {unknown_names[0][:20]!r}; expected {' or '.join(allowed_names)}")
     return parameters
 
 
@@ -179,7 +179,7 @@ class StorageOptions:
             "`azure://account:key@container`; or `http://user:password@host/path` for WebDAV. All hosts must use "
             "the same store. If empty, all content stays in the queues.")
     storage_policy: StoragePolicy = option(
-        _policy, "all",
+        _parse_storage_policy, "all",
         doc="When to write to the store. `in`: while receiving a message. `out`: when deferring a message. `all`: "
             "both. `none`: never (read-only).")
     storage_threshold: int = option(

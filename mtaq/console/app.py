@@ -53,8 +53,8 @@ def create_app(console: Console, events: EventLog) -> ASGIApp:
     app.include_router(pages.router, include_in_schema=False)
     install_openapi(app)
     app.mount("/static", StaticFiles(directory=STATIC_DIRECTORY))
-    limited = BodyLimit(app, console.settings_now.reception.smtp_maxsize)
-    return ProxyMiddleware(AccessMiddleware(limited, options, sessions, console.tokens), options)
+    limited_app = BodyLimit(app, console.settings_now.reception.smtp_maxsize)
+    return ProxyMiddleware(AccessMiddleware(limited_app, options, sessions, console.tokens), options)
 
 
 def _open_request_store(console: Console, data_directory: Path) -> RequestStore:

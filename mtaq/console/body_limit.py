@@ -35,8 +35,8 @@ class BodyLimit:
         path = scope["path"]
         max_bytes = MAX_ANONYMOUS_BYTES if is_public(path) else self._limits.get(path, MAX_DEFAULT_BYTES)
         detail = f"The request body is larger than the limit of {max_bytes:,} bytes."
-        declared = Headers(scope=scope).get("content-length", "")
-        if declared.isdecimal() and float(declared) > max_bytes:
+        declared_length = Headers(scope=scope).get("content-length", "")
+        if declared_length.isdecimal() and float(declared_length) > max_bytes:
             await problem_response(413, detail)(scope, receive, send)
             return
         received_bytes = 0

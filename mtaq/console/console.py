@@ -28,7 +28,7 @@ from mtaq.console.mail.history_reader import HistoryReader
 from mtaq.console.mail.queries import MessageQueries
 from mtaq.console.mail.selection import MessageSelection
 from mtaq.console.mail.traces import find_transcript
-from mtaq.console.pages.forms import format_command, format_error, parse_arguments, rule_arguments
+from mtaq.console.pages.forms import format_command, format_error, get_rule_arguments, parse_arguments
 from mtaq.console.problems import FieldError
 from mtaq.console.queues.actions import flush, inject, requeue
 from mtaq.console.queues.monitor import QueueMonitor
@@ -38,7 +38,7 @@ from mtaq.console.rules.audit_log import AuditLog
 from mtaq.console.rules.editing import SECRET_FIELDS, RuleService, build_rule
 from mtaq.console.rules.effects import describe_affected_mail, describe_effects
 from mtaq.console.rules.imports import Uploads
-from mtaq.console.rules.nouns import rule_noun
+from mtaq.console.rules.nouns import get_rule_noun
 from mtaq.console.rules.suppressions import SuppressionService
 from mtaq.console.schemas import (
     Chip,
@@ -126,13 +126,13 @@ class Console:
         self.database = SharedDatabase(settings.database_address, events) if is_clustered(settings) else None
         self._events = events
         self._index_path = data_directory / "console.db"
-        self._live = LiveStreams()
+        self._live_streams = LiveStreams()
         history = HistoryReader(
             data_directory / "history",
             self._index_path,
             size_bytes=settings.log.history_size,
             age=timedelta(seconds=settings.log.history_age),
-            on_events=self._live.publish_events,
+            on_events=self._live_streams.publish_events,
             outbox=settings.queues.rabbitmq_outbox,
         )
         self._state = ConsoleState(
@@ -175,7 +175,7 @@ class Console:
         coroutines = [
             self._state.queues.run(),
             self._refresh_loop(),
-            self._live.run(),
+            self._live_streams.run(),
             DepartureWatcher(self._state, self.message_queries, self._events).run(),
             self.identity.run(),
             self._chart_store.run(),
@@ -220,8 +220,8 @@ class Console:
 
     async def _reload_rules(self) -> None:
         """Reload the cached rule types that have changed."""
-        self._versions, changed = await self._rules.read_changed(_CACHED_RULE_TYPES, self._versions)
-        self._cached_rules |= changed
+        self._versions, changed_rules = await self._rules.read_changed(_CACHED_RULE_TYPES, self._versions)
+        self._cached_rules |= changed_rules
         now = utc_now()
         self._state.rules = {
             type_name: [rule for rule in rules if not rule.is_expired(now)]
@@ -250,11 +250,11 @@ class Console:
         async def render() -> bytes:
             return format_sse((await self.dashboard()).model_dump_json())
 
-        return self._live.subscribe("now", render)
+        return self._live_streams.subscribe("now", render)
 
     def tail(self, query: str = "") -> AsyncIterator[bytes]:
         """Yield matching events once a second, as server-sent events. Errors are raised on the first iteration."""
-        return self._live.tail(query, viewer.get().domains)
+        return self._live_streams.tail(query, viewer.get().domains)
 
     async def frame(self) -> Frame:
         """Return the status and user information shown on every page."""
@@ -364,7 +364,7 @@ class Console:
         if type_name == "tokens":  # the secret is generated here and returned only once
             token = new_token()
             texts = {**texts, "sha256": hash_token(token)}
-        parsed = parse_arguments(rule_arguments(rule_type), texts, rule_type.repeated_field)
+        parsed = parse_arguments(get_rule_arguments(rule_type), texts, rule_type.repeated_field)
         if parsed.errors:
             raise FieldError(*next(iter(parsed.errors.items())))
         try:
@@ -411,7 +411,7 @@ class Console:
         if not dry_run:
             await self._rules.change(type_name, remove=[id])
             await self._notify_workers()
-        noun = rule_noun(type_name)
+        noun = get_rule_noun(type_name)
         text = f"The {noun} {'would be' if dry_run else 'was'} removed. Changes take effect within two seconds."
         return Effect(
             sentences=[Chip(text=text)],

@@ -29,22 +29,22 @@ def format_short_number(value: float) -> str:
     return f"{value:.1f}".removesuffix(".0")
 
 
-def plural_of(noun: str) -> str:
+def to_plural(noun: str) -> str:
     """Return the plural of a regular English noun: “messages”, “addresses”, “entries”."""
     if noun.endswith(("s", "x", "ch", "sh")):
         return f"{noun}es"
     return f"{noun[:-1]}ies" if noun.endswith("y") and not noun.endswith(("ay", "ey", "oy", "uy")) else f"{noun}s"
 
 
-def pluralize(number: int, singular: str, plural: str = "") -> str:
+def pluralize(count: int, singular: str, plural: str = "") -> str:
     """Return “1 message” or “8,412 messages”."""
-    return f"{number:,} {singular if number == 1 else plural or plural_of(singular)}"
+    return f"{count:,} {singular if count == 1 else plural or to_plural(singular)}"
 
 
-def spell_count(number: int, singular: str, plural: str = "") -> str:
+def spell_count(count: int, singular: str, plural: str = "") -> str:
     """Like ``pluralize``, but spell out small numbers for the start of a sentence."""
-    word = _NUMBER_WORDS[number] if 0 <= number < len(_NUMBER_WORDS) else f"{number:,}"
-    return f"{word} {singular if number == 1 else plural or plural_of(singular)}"
+    word = _NUMBER_WORDS[count] if 0 <= count < len(_NUMBER_WORDS) else f"{count:,}"
+    return f"{word} {singular if count == 1 else plural or to_plural(singular)}"
 
 
 def format_percent(fraction: float | None) -> str:
@@ -76,28 +76,28 @@ def format_size(size_bytes: float | None) -> str:
     return f"{size_bytes:.0f} bytes"
 
 
-def format_time(moment: datetime | None, *, now: datetime | None = None, seconds: bool = False) -> str:
+def format_time(timestamp: datetime | None, *, now: datetime | None = None, seconds: bool = False) -> str:
     """Format a time of day in UTC, adding the date if it differs from that of *now*."""
-    if moment is None:
+    if timestamp is None:
         return UNKNOWN
-    moment = moment.astimezone(UTC)
-    text = f"{moment:%H:%M:%S}" if seconds else f"{moment:%H:%M}"
-    return text if now is None or moment.date() == now.astimezone(UTC).date() else f"{format_day(moment)}, {text}"
+    timestamp = timestamp.astimezone(UTC)
+    text = f"{timestamp:%H:%M:%S}" if seconds else f"{timestamp:%H:%M}"
+    return text if now is None or timestamp.date() == now.astimezone(UTC).date() else f"{format_day(timestamp)}, {text}"
 
 
-def format_day(moment: datetime, *, now: datetime | None = None) -> str:
+def format_day(timestamp: datetime, *, now: datetime | None = None) -> str:
     """Format a date. If *now* is given, use ``Today``, ``Yesterday`` or the weekday where appropriate."""
-    moment = moment.astimezone(UTC)
+    timestamp = timestamp.astimezone(UTC)
     if now is not None:
         today = now.astimezone(UTC).date()
-        if moment.date() == today:
+        if timestamp.date() == today:
             return "Today"
-        if moment.date() == today - timedelta(days=1):
+        if timestamp.date() == today - timedelta(days=1):
             return "Yesterday"
-        if (today - moment.date()).days > 300:
-            return f"{moment.day} {moment:%B %Y}"
-        return f"{moment:%A}, {moment.day} {moment:%B}"
-    return f"{moment.day} {moment:%B}"
+        if (today - timestamp.date()).days > 300:
+            return f"{timestamp.day} {timestamp:%B %Y}"
+        return f"{timestamp:%A}, {timestamp.day} {timestamp:%B}"
+    return f"{timestamp.day} {timestamp:%B}"
 
 
 _replace_invisible = re.compile(

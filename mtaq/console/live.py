@@ -103,24 +103,24 @@ class _Tail:
         self._query = query
         self._domains = domains
         self._lock = threading.Lock()
-        self._matched: list[Mapping[str, Any]] = []
-        self._seen = 0
+        self._matching_records: list[Mapping[str, Any]] = []
+        self._seen_count = 0
 
     def add_events(self, records: Sequence[Mapping[str, Any]]) -> None:
         # Filter first, so that a query cannot confirm a guessed address.
-        visible = (filter_event(record, self._domains) for record in records)
-        matched = [record for record in visible if record is not None and self._query.matches(record)]
+        visible_records = (filter_event(record, self._domains) for record in records)
+        matching_records = [record for record in visible_records if record is not None and self._query.matches(record)]
         with self._lock:
-            self._seen += len(records)
-            self._matched += matched
+            self._seen_count += len(records)
+            self._matching_records += matching_records
 
     async def render_batch(self) -> bytes:
         with self._lock:
-            matched, self._matched = self._matched, []
-            seen, self._seen = self._seen, 0
-        step = max(1, -(-len(matched) // MAX_EVENTS_PER_SECOND))
-        lines = [dict(record) for record in matched[::step]]
-        batch = TailBatch(at=datetime.now(UTC), lines=lines, matched=len(matched), seen=seen)
+            matching_records, self._matching_records = self._matching_records, []
+            seen_count, self._seen_count = self._seen_count, 0
+        step = max(1, -(-len(matching_records) // MAX_EVENTS_PER_SECOND))
+        lines = [dict(record) for record in matching_records[::step]]
+        batch = TailBatch(at=datetime.now(UTC), lines=lines, matched=len(matching_records), seen=seen_count)
         return format_sse(batch.model_dump_json())
 
 

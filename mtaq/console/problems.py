@@ -16,7 +16,7 @@ from starlette.requests import HTTPConnection
 from starlette.types import Receive, Scope, Send
 
 from mtaq.console.live import TooManyQueries
-from mtaq.console.proxy import referring_path
+from mtaq.console.proxy import get_referring_path
 from mtaq.console.standalone_pages import render_standalone_page
 from mtaq.model.errors import BrokerError, BrokerUnavailable
 from mtaq.state.database import StateUnavailable
@@ -75,7 +75,7 @@ class _ProblemResponse(Response):
         if values["detail"] == values["title"]:  # only the default status phrase was given
             values["detail"] = "There is no such page."
         page = render_standalone_page(
-            request, "problem.html", self.status_code, self._extra_headers, **values, back=referring_path(request)
+            request, "problem.html", self.status_code, self._extra_headers, **values, back=get_referring_path(request)
         )
         await page(scope, receive, send)
 
@@ -109,37 +109,37 @@ def add_exception_handlers(app: FastAPI) -> None:
     """Register handlers that turn expected exceptions into error responses."""
 
     @app.exception_handler(RequestValidationError)
-    async def invalid_request(request: Request, error: RequestValidationError) -> Response:
+    async def handle_invalid_request(request: Request, error: RequestValidationError) -> Response:
         return problem_response(422, *_describe_validation_error(error.errors()[0], request))
 
     @app.exception_handler(HTTPException)
-    async def http_error(request: Request, error: HTTPException) -> Response:
+    async def handle_http_error(request: Request, error: HTTPException) -> Response:
         return problem_response(error.status_code, str(error.detail), headers=error.headers)
 
     @app.exception_handler(FieldError)
-    async def invalid_field(request: Request, error: FieldError) -> Response:
+    async def handle_invalid_field(request: Request, error: FieldError) -> Response:
         return problem_response(error.status, str(error), error.field)
 
     @app.exception_handler(QueryError)
-    async def invalid_query(request: Request, error: QueryError) -> Response:
+    async def handle_invalid_query(request: Request, error: QueryError) -> Response:
         return problem_response(422, str(error), "query")
 
     @app.exception_handler(TooManyQueries)
-    async def too_many_queries(request: Request, error: TooManyQueries) -> Response:
+    async def handle_too_many_queries(request: Request, error: TooManyQueries) -> Response:
         return problem_response(503, "Too many live queries are open. Close one, or try again later.")
 
     @app.exception_handler(TooManyRules)
-    async def too_many_rules(request: Request, error: TooManyRules) -> Response:
+    async def handle_too_many_rules(request: Request, error: TooManyRules) -> Response:
         return problem_response(409, str(error))
 
     @app.exception_handler(StateUnavailable)
-    async def database_unavailable(request: Request, error: StateUnavailable) -> Response:
+    async def handle_database_unavailable(request: Request, error: StateUnavailable) -> Response:
         return problem_response(503, f"The database is unavailable. Try again later. {error}")
 
     @app.exception_handler(BrokerError)
-    async def broker_error(request: Request, error: BrokerError) -> Response:
+    async def handle_broker_error(request: Request, error: BrokerError) -> Response:
         return problem_response(503 if isinstance(error, BrokerUnavailable) else 409, str(error))
 
     @app.exception_handler(TimeoutError)
-    async def timed_out(request: Request, error: TimeoutError) -> Response:
+    async def handle_timeout(request: Request, error: TimeoutError) -> Response:
         return problem_response(504, "The request timed out. Try again later.")

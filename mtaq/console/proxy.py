@@ -29,7 +29,7 @@ def public_path(request: HTTPConnection, path: str) -> str:
     return f"{request.scope.get(_BASE_PATH, '')}{path}"
 
 
-def referring_path(request: HTTPConnection) -> str:
+def get_referring_path(request: HTTPConnection) -> str:
     """Return the console page that a request came from, without the sub-path, or ``/``."""
     referrer, base_path = request.headers.get("referer", ""), public_path(request, "")
     path = _get_path_and_query(referrer)
@@ -58,7 +58,7 @@ def is_own_url(request: HTTPConnection, url: str) -> bool:
     return bool(host) and host in (request.headers.get("host", "").lower(), request.scope.get(_PUBLIC_HOST))
 
 
-def cookie_options(request: HTTPConnection) -> dict[str, Any]:
+def get_cookie_options(request: HTTPConnection) -> dict[str, Any]:
     """Return the attributes of the console's cookies."""
     # The browser's Origin also tells whether it uses HTTPS when no trusted proxy does.
     origin = request.headers.get("origin") or request.scope.get(_PUBLIC_URL) or ""
@@ -120,14 +120,14 @@ def apply_forwarded_headers(scope: Scope, options: ConsoleOptions) -> Scope:
         if not options.www_proxies.contains(client):
             break
     scope = {**scope, "client": (client, 0)}
-    if (scheme := _first_value(headers, "x-forwarded-proto").lower()) in ("http", "https"):
+    if (scheme := _get_first_value(headers, "x-forwarded-proto").lower()) in ("http", "https"):
         scope["scheme"] = scheme
-    if _is_host(host := _first_value(headers, "x-forwarded-host")):
+    if _is_host(host := _get_first_value(headers, "x-forwarded-host")):
         MutableHeaders(scope=scope)["host"] = host
     return scope
 
 
-def _first_value(headers: Headers, name: str) -> str:
+def _get_first_value(headers: Headers, name: str) -> str:
     return headers.get(name, "").partition(",")[0].strip()
 
 

@@ -15,18 +15,18 @@ from mtaq.net.run_directory import find_supervisors
 QUERY_TIMEOUT_S = 2.0
 
 
-async def read_settings_in_force(initial: Settings) -> Settings:
-    """Return the console's *initial* settings with the reloadable values that the relay now uses.
+async def read_settings_in_force(initial_settings: Settings) -> Settings:
+    """Return the console's *initial_settings* settings with the reloadable values that the relay now uses.
 
     The values come from the relay, because a console that runs in its own container is not reloaded with it.
     """
     with contextlib.suppress(OSError):
-        for supervisor in find_supervisors(Path(initial.process.run_directory)):
+        for supervisor in find_supervisors(Path(initial_settings.process.run_directory)):
             with contextlib.suppress(OSError, KeyError, ValueError):  # stopping, or another version of mtaq
                 async with asyncio.timeout(QUERY_TIMEOUT_S):
                     reply = await send_control_request(supervisor.socket, command="settings")
-                return merge_live(initial, Settings.from_raw(reply["settings"]))
-    return initial
+                return merge_live(initial_settings, Settings.from_raw(reply["settings"]))
+    return initial_settings
 
 
 def list_settings(settings: Settings) -> SettingList:
@@ -35,11 +35,11 @@ def list_settings(settings: Settings) -> SettingList:
     names = [name for name, row in OPTIONS.items() if not row.obsolete]
     names += sorted(name for name in settings.raw_values if name not in OPTIONS)
     rows = [_build_setting_row(settings, name, origins[name]) for name in names]
-    changed = sum(row.origin != "default" for row in rows)
+    changed_count = sum(row.origin != "default" for row in rows)
     text = (
         ("All settings have their default values.")
-        if not changed
-        else f"{changed} of {len(rows)} keys differ from the defaults."
+        if not changed_count
+        else f"{changed_count} of {len(rows)} keys differ from the defaults."
     )
     warnings = " ".join(f"{warning}." for warning in settings.warnings)
     return SettingList(headline=Headline(text=text, more=warnings), rows=rows)

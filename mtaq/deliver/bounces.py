@@ -91,7 +91,7 @@ class DsnPlanner:
         dsn_fields = {
             "kind": dsn_type,
             "queue": queue,
-            "message-id": recipient_id(transaction_id(self._names.server_id, now=now, random=entropy), 1),
+            "message-id": recipient_id(transaction_id(self._names.server_id, now=now, random_bytes=entropy), 1),
             "hostname": hostname,
             "from": self.options.dsn_from or f"MAILER-DAEMON@{hostname}",
             "ret": message.dsn.ret or self.options.dsn_ret,

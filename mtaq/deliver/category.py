@@ -23,7 +23,7 @@ _SERVER_PROBLEM = re.compile(
 )
 
 #: A reply that mentions the client is about our IP; "too many connections" alone may describe the server's load.
-_MENTIONS_CLIENT = re.compile(
+_CLIENT_MENTION_PATTERN = re.compile(
     r"\byou(?:r|rs)?\b|\bip\b|\bclient\b|\d+(?:\.\d+){3}|(?:[\da-f]{0,4}:){3,}", re.IGNORECASE
 )
 
@@ -188,8 +188,8 @@ def failure_category(result: AttemptResult, sender: str = "", recipient: str = "
     if result.state == "process" and result.result == "invalid":
         if result.status == "5.1.7":
             return "policy"
-        is_about_address = result.status is None or result.status.startswith("5.1.")
-        return "bad-mailbox" if is_about_address and not result.suppress_dsn else "other"
+        concerns_address = result.status is None or result.status.startswith("5.1.")
+        return "bad-mailbox" if concerns_address and not result.suppress_dsn else "other"
     if result.code is None:
         return "network" if result.state not in ("process", "rewrite", "bind") else "other"
     if result.state == "process" and result.result == "timeout":
@@ -295,7 +295,7 @@ def is_site_wide_rejection(result: AttemptResult) -> bool:
         return False
     category_name = failure_category(result)
     return category_name == "reputation" or (
-        category_name in ("rate", "policy", "spam") and _MENTIONS_CLIENT.search(result.description) is not None
+        category_name in ("rate", "policy", "spam") and _CLIENT_MENTION_PATTERN.search(result.description) is not None
     )
 
 

@@ -89,7 +89,7 @@ class Connector:
         self._network = network
         self._ehlo_name = ehlo_name
         self._now = now
-        self._offline = offline
+        self._offline_addresses = offline
         self._tls = tls
 
     async def open(
@@ -114,7 +114,7 @@ class Connector:
         ]
         if not usable_targets:
             raise HostFailure(_make_wrong_family_result(route, source))
-        usable_targets = self._offline.filter_online(usable_targets, source)
+        usable_targets = self._offline_addresses.filter_online(usable_targets, source)
         if not usable_targets:
             raise HostFailure(_make_all_offline_result(route))
         deadline = self._now() + self.options.delivery_attempt_timeout
@@ -132,7 +132,7 @@ class Connector:
             except HostFailure as failure:
                 failures.append(failure.result)
                 if _is_unreachable(failure.result):
-                    self._offline.record_failure(source, target, failure.result.description)
+                    self._offline_addresses.record_failure(source, target, failure.result.description)
                 is_decisive = is_site_wide_rejection(failure.result) or is_login_rejected(failure.result)
                 rejections[server] += MAX_REJECTIONS if is_decisive else _is_session_rejection(failure.result)
                 if failure.result.try_next_source or self._now() >= deadline:
@@ -235,7 +235,7 @@ class Connector:
         if candidate.implicit_tls:
             await connection.handshake(context, check, candidate.deadline, now=self._tls.clock())
             await connection.greet(candidate.deadline)
-            self._offline.record_success(candidate.source, candidate.target)
+            self._offline_addresses.record_success(candidate.source, candidate.target)
             return True
         if not connection.offers_tls:
             return False
@@ -275,7 +275,7 @@ class Connector:
         if not candidate.implicit_tls:
             async with _close_on_failure(connection):
                 await connection.greet(candidate.deadline)
-            self._offline.record_success(source, target)
+            self._offline_addresses.record_success(source, target)
         return connection
 
 
@@ -349,8 +349,10 @@ def _is_session_rejection(result: AttemptResult) -> bool:
 
 def _select_failure(failures: Sequence[AttemptResult]) -> AttemptResult:
     """Return the last transient failure, preferring one with a server reply; otherwise the last failure."""
-    transient = [result for result in reversed(failures) if not result.final]
-    return next(filter(_is_session_rejection, transient), transient[0] if transient else failures[-1])
+    transient_failures = [result for result in reversed(failures) if not result.final]
+    return next(
+        filter(_is_session_rejection, transient_failures), transient_failures[0] if transient_failures else failures[-1]
+    )
 
 
 def _is_unreachable(result: AttemptResult) -> bool:

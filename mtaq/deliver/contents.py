@@ -19,11 +19,11 @@ from mtaq.mime.headers import body_start
 from mtaq.model.errors import BadMessage, ContentLost, StoreError, StoreUnavailable
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outcome import Outcome
-from mtaq.model.stored_key import StoredKey, origin_store_id, parse_key
+from mtaq.model.stored_key import StoredKey, get_origin_store_id, parse_key
 from mtaq.store.content import MessageStore
 from mtaq.telemetry.event_types import STORE_LOST
 from mtaq.telemetry.events import EventLog
-from mtaq.templating.render import attachment_keys, render_message_async
+from mtaq.templating.render import list_attachment_keys, render_message_async
 
 #: A message fails after this many attempts with missing or corrupt content.
 MAX_LOST_ATTEMPTS = 3
@@ -33,7 +33,7 @@ MAX_LOADED_BYTES = 50_000_000
 
 def needs_store(message: OutboxMessage) -> bool:
     """Return whether any of the message's content is in the message store."""
-    return message.key is not None or (message.template is not None and bool(attachment_keys(message.template)))
+    return message.key is not None or (message.template is not None and bool(list_attachment_keys(message.template)))
 
 
 class ContentLoader:
@@ -63,7 +63,7 @@ class ContentLoader:
         try:
             if self._store is None:
                 problem = "the content is in a message store, but storage-address is not set"
-                if message.key is not None and origin_store_id(message.key.name):
+                if message.key is not None and get_origin_store_id(message.key.name):
                     raise StoreUnavailable(problem)  # another mtaq process has a store, so this one is misconfigured
                 raise BadMessage(problem)
             if message.template is not None:
@@ -102,7 +102,7 @@ class ContentLoader:
             message = replace(message, content=template, template=template, key=None)
         elif template is not None:
             remaining_bytes = MAX_LOADED_BYTES
-            for key_text in attachment_keys(template):
+            for key_text in list_attachment_keys(template):
                 try:
                     files[key_text] = await _read_object(store, parse_key(key_text), remaining_bytes)
                 except ValueError as error:

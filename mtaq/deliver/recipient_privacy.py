@@ -30,19 +30,19 @@ def separate_results(
     lines = _attribute_lines(transcript[start:])
     redactor = _Redactor(addresses)
     started_at = lines[0][1][0] if lines else 0.0
-    opening: list[Chunk] = [*transcript[:start], (started_at, NOTE, f"one of {len(recipients)} recipients")]
-    separated = []
+    opening_chunks: list[Chunk] = [*transcript[:start], (started_at, NOTE, f"one of {len(recipients)} recipients")]
+    separated_results = []
     for index, (result, address) in enumerate(zip(results, addresses, strict=True)):
         chunks = [redactor.redact_chunk(chunk, address) for owner, chunk in lines if owner is None or owner == index]
-        peer = None if result.peer is None else result.peer._replace(transcript=opening + chunks)
-        separated.append(replace(result, description=redactor.redact(result.description, address), peer=peer))
-    return separated
+        peer = None if result.peer is None else result.peer._replace(transcript=opening_chunks + chunks)
+        separated_results.append(replace(result, description=redactor.redact(result.description, address), peer=peer))
+    return separated_results
 
 
 def _attribute_lines(chunks: Sequence[Chunk]) -> list[tuple[int | None, Chunk]]:
     """Split *chunks* into lines, each with the index of the recipient whose RCPT command or reply it is, if any."""
     lines: list[tuple[int | None, Chunk]] = []
-    unanswered: deque[int | None] = deque()
+    unanswered_commands: deque[int | None] = deque()
     recipient_count, partial_line = 0, b""
     for chunk in chunks:
         at, direction, data = chunk
@@ -51,15 +51,15 @@ def _attribute_lines(chunks: Sequence[Chunk]) -> list[tuple[int | None, Chunk]]:
         elif direction == SENT:
             for line in data.splitlines(keepends=True):
                 is_rcpt = line.startswith(b"RCPT ")
-                unanswered.append(recipient_count if is_rcpt else None)
+                unanswered_commands.append(recipient_count if is_rcpt else None)
                 recipient_count += is_rcpt
-                lines.append((unanswered[-1], (at, SENT, line)))
+                lines.append((unanswered_commands[-1], (at, SENT, line)))
         else:
-            *complete, partial_line = (partial_line + data).split(b"\n")
-            for line in complete:
-                lines.append((unanswered[0] if unanswered else None, (at, RECEIVED, line + b"\n")))
-                if unanswered and line[3:4] != b"-":
-                    unanswered.popleft()
+            *complete_lines, partial_line = (partial_line + data).split(b"\n")
+            for line in complete_lines:
+                lines.append((unanswered_commands[0] if unanswered_commands else None, (at, RECEIVED, line + b"\n")))
+                if unanswered_commands and line[3:4] != b"-":
+                    unanswered_commands.popleft()
     return lines
 
 
@@ -75,9 +75,11 @@ class _Redactor:
         if "@" not in text:
             return text
         if text not in self._patterns:
-            lowered = text.lower()
-            named = [re.escape(address) for address in self._addresses if address in lowered]
-            self._patterns[text] = re.compile("|".join(named), re.IGNORECASE) if named else None
+            lowercase_text = text.lower()
+            mentioned_addresses = [re.escape(address) for address in self._addresses if address in lowercase_text]
+            self._patterns[text] = (
+                re.compile("|".join(mentioned_addresses), re.IGNORECASE) if mentioned_addresses else None
+            )
         pattern = self._patterns[text]
         if pattern is None:
             return text

@@ -55,19 +55,19 @@ class DeliveryRules:
         Raises:
             HostFailure: The rewritten message is invalid.
         """
-        rewritten = rewrite(self.rules, message.envelope, message.recipient, tags=message.tags)
-        if rewritten is None:
+        rewrite_result = rewrite(self.rules, message.envelope, message.recipient, tags=message.tags)
+        if rewrite_result is None:
             return message
-        properties = {**rewritten.properties, "tags": list(rewritten.tags)}
+        properties = {**rewrite_result.properties, "tags": list(rewrite_result.tags)}
         try:
-            changed = apply_outbox_changes(
-                message, properties, envelope=rewritten.envelope, recipient=rewritten.recipient
+            changed_message = apply_outbox_changes(
+                message, properties, envelope=rewrite_result.envelope, recipient=rewrite_result.recipient
             )
-            parse_envelope(changed, options)
-            return changed
+            parse_envelope(changed_message, options)
+            return changed_message
         except BadMessage as error:
             raise HostFailure(
-                _make_rewrite_failure_result(f"{error} (by rule {', '.join(rewritten.rules)})")
+                _make_rewrite_failure_result(f"{error} (by rule {', '.join(rewrite_result.rules)})")
             ) from error
         except HostFailure as failure:  # invalid address
             result = replace(failure.result, state="rewrite", code=451, status="4.3.5", final=False)
@@ -81,16 +81,16 @@ class DeliveryRules:
             return AttemptResult(
                 state="suppression", result="error", code=550, status="5.7.1", description=text, final=True
             )
-        forced = forced_error_for(self.rules, recipient, sender_domain=sender_domain, tags=message.tags)
-        if forced is None:
+        forced_error = forced_error_for(self.rules, recipient, sender_domain=sender_domain, tags=message.tags)
+        if forced_error is None:
             return None
         return AttemptResult(
             state="process",
             result="error",
-            code=forced.code,
-            status=forced.status,
-            description=forced.text,
-            final=forced.code >= 500,
+            code=forced_error.code,
+            status=forced_error.status,
+            description=forced_error.text,
+            final=forced_error.code >= 500,
         )
 
     def check_pause(

@@ -21,12 +21,12 @@ from mtaq.deliver.attempt_result import AttemptResult, HostFailure
 from mtaq.deliver.names import DeliveryNames
 from mtaq.deliver.signing_keys import SigningKeyCache
 from mtaq.mailauth.arc import check_arc
-from mtaq.mailauth.arc_chain import find_chain, has_arc_headers, highest_instance
+from mtaq.mailauth.arc_chain import find_chain, find_highest_instance, has_arc_headers
 from mtaq.mailauth.arc_seal import ChainVerdict, NotSealed, build_arc_set
-from mtaq.mailauth.arc_seal_results import results_from_checks, results_from_headers
+from mtaq.mailauth.arc_seal_results import format_results_from_checks, merge_results_headers
 from mtaq.mailauth.dkim_canonical import parse_canonicalization
 from mtaq.mailauth.dkim_message import SignedMessage, is_large
-from mtaq.mailauth.dkim_sign import OVERSIGNED, CannotSign, Signer, build_signatures, normalize_signing_name
+from mtaq.mailauth.dkim_sign import OVERSIGNED_HEADERS, CannotSign, Signer, build_signatures, normalize_signing_name
 from mtaq.mailauth.dkim_sign_key import UnusableKey
 from mtaq.mailauth.from_field import find_author_domains
 from mtaq.mailauth.lookup import run_dns_steps
@@ -89,14 +89,16 @@ class _SigningPlan:
             return replace(transaction, prepare_for_peer=None, extra_bytes=0)
         try:
             if self._needs_thread(transaction):
-                signed, skip_reason = await asyncio.to_thread(self._convert_and_sign, transaction, peer, convert)
+                signed_content, skip_reason = await asyncio.to_thread(
+                    self._convert_and_sign, transaction, peer, convert
+                )
             else:
-                signed, skip_reason = self._convert_and_sign(transaction, peer, convert)
+                signed_content, skip_reason = self._convert_and_sign(transaction, peer, convert)
         except CannotSign as error:
             raise _make_invalid_request_failure(f"dkim: {error}", "5.6.0") from error
         if skip_reason is not None:
             self.log_unsigned(skip_reason)
-        return signed
+        return signed_content
 
     def _needs_conversion(self, transaction: Transaction, peer: PeerExtensions) -> bool:
         if transaction.stored is not None:
@@ -106,11 +108,11 @@ class _SigningPlan:
         return self.convert_8bit and not peer.eightbitmime and not transaction.content.isascii()
 
     def _needs_thread(self, transaction: Transaction) -> bool:
-        keys = [signer.key for signer in self._all_signers()]
+        keys = [signer.key for signer in self._iter_signers()]
         is_slow = transaction.stored is not None or is_large(transaction.content)
         return is_slow or len(keys) > MAX_INLINE_SIGNATURES or not all(key.is_quick for key in keys)
 
-    def _all_signers(self) -> Iterable[Signer]:
+    def _iter_signers(self) -> Iterable[Signer]:
         return self.signers if self.seal_request is None else (*self.signers, self.seal_request.signer)
 
     def _convert_and_sign(
@@ -129,16 +131,21 @@ class _SigningPlan:
             )
         return replace(transaction, content=content, body=body, prepare_for_peer=None, extra_bytes=0), skip_reason
 
-    def _sign(self, content: bytes, stored: StoredBody | None) -> tuple[bytes, str | None]:
+    def _sign(self, content: bytes, stored_body: StoredBody | None) -> tuple[bytes, str | None]:
         now = self.clock()
         if self.signers:
-            content = b"".join([*build_signatures(SignedMessage(content, stored), self.signers, now=now), content])
+            content = b"".join([*build_signatures(SignedMessage(content, stored_body), self.signers, now=now), content])
         if self.seal_request is None:
             return content, None
         request = self.seal_request
         try:
             arc_headers = build_arc_set(
-                content, request.signer, verdict=request.verdict, results=request.results, now=now, stored=stored
+                content,
+                request.signer,
+                verdict=request.verdict,
+                results=request.results,
+                now=now,
+                stored_body=stored_body,
             )
         except NotSealed as error:
             return content, f"not sealed: {error}"
@@ -188,14 +195,14 @@ class SigningPlanner:
         stored_keys = self._find_stored_keys(message, transaction.content)
         if not (message.dkim or stored_keys or transaction.body == "binarymime" or not transaction.content.isascii()):
             return transaction
-        signers = [await self._signer_from_request(request) for request in message.dkim]
+        signers = [await self._build_signer_from_request(request) for request in message.dkim]
         seal_request = await self._plan_seal(message, transaction, signers)
         message_signers = [
             signer for signer, request in zip(signers, message.dkim, strict=True) if "dkim" in request.protocols
         ]
         plan = _SigningPlan(
             signers=_deduplicate_signers(
-                [*message_signers, *[await self._signer_from_key(key) for key in stored_keys]]
+                [*message_signers, *[await self._build_signer_from_key(key) for key in stored_keys]]
             ),
             seal_request=seal_request,
             clock=self._clock,
@@ -228,7 +235,7 @@ class SigningPlanner:
             return ()
         return list(dict.fromkeys(keys))
 
-    async def _signer_from_request(self, request: DkimRequest) -> Signer:
+    async def _build_signer_from_request(self, request: DkimRequest) -> Signer:
         """Build a signer from the message's ``dkim`` property.
 
         Raises:
@@ -246,14 +253,14 @@ class SigningPlanner:
                 key=key,
                 canonicalization=parse_canonicalization(request.canonicalization),
                 extra_headers=(*_encode_header_names(request.headers), *oversigned),
-                oversigned=None if request.oversign is True else OVERSIGNED.union(oversigned),
+                oversigned=None if request.oversign is True else OVERSIGNED_HEADERS.union(oversigned),
                 expires_at=request.expires_at,
                 lifetime=request.lifetime,
             )
         except CannotSign as error:
             raise _make_invalid_request_failure(str(error), "5.7.5") from None
 
-    async def _signer_from_key(self, key: DkimKey) -> Signer:
+    async def _build_signer_from_key(self, key: DkimKey) -> Signer:
         """Build a signer from a configured key.
 
         Raises:
@@ -281,16 +288,16 @@ class SigningPlanner:
         if signer is None:
             return None
         original = message.content if message.body == "binarymime" else normalize_line_endings(message.content)
-        received = SignedMessage(original, transaction.stored)
-        recorded = _get_recorded_arc_check(message)
-        verdict = _get_recorded_verdict(recorded, received)
+        received_message = SignedMessage(original, transaction.stored)
+        recorded_check = _get_recorded_arc_check(message)
+        verdict = _get_recorded_verdict(recorded_check, received_message)
         if verdict is None:
-            verdict = await self._validate_arc_chain(received, len(original))
+            verdict = await self._validate_arc_chain(received_message, len(original))
         if verdict not in _ARC_VERDICTS:
             self._log_unsigned(message, "not sealed: DNS lookup of the ARC chain's keys failed")
             return None
         results = self._build_authentication_results(
-            message, received, None if recorded.get("arc") == verdict else verdict
+            message, received_message, None if recorded_check.get("arc") == verdict else verdict
         )
         return _SealRequest(signer, _ARC_VERDICTS[verdict], results)
 
@@ -303,14 +310,16 @@ class SigningPlanner:
         chain = await asyncio.to_thread(find_chain, message)
         return (await run_dns_steps(check_arc(chain, now=self._clock()), self._new_dns_lookup())).result
 
-    def _build_authentication_results(self, message: OutboxMessage, received: SignedMessage, arc: str | None) -> bytes:
+    def _build_authentication_results(
+        self, message: OutboxMessage, received_message: SignedMessage, arc: str | None
+    ) -> bytes:
         hostname = message.properties.get("hostname")
         fallback = hostname if isinstance(hostname, str) and hostname else self._names.ehlo_name(None)
         authserv_id = self._names.authserv_id or fallback
         checks = message.properties.get("checks")
         if isinstance(checks, list):
-            return results_from_checks(authserv_id, checks, arc=arc, utf8=message.smtputf8)
-        return results_from_headers(received, authserv_id, arc=arc)
+            return format_results_from_checks(authserv_id, checks, arc=arc, utf8=message.smtputf8)
+        return merge_results_headers(received_message, authserv_id, arc=arc)
 
 
 def _get_recorded_arc_check(message: OutboxMessage) -> dict[str, Any]:
@@ -320,12 +329,14 @@ def _get_recorded_arc_check(message: OutboxMessage) -> dict[str, Any]:
     return next((item for item in items if isinstance(item, dict) and isinstance(item.get("arc"), str)), {})
 
 
-def _get_recorded_verdict(recorded: dict[str, Any], message: SignedMessage) -> str | None:
+def _get_recorded_verdict(recorded_check: dict[str, Any], message: SignedMessage) -> str | None:
     """Return the ARC verdict recorded when the message was received, if it applies to the current ARC chain."""
     if not has_arc_headers(message):
         return "none"
-    is_same_chain = recorded.get("instances") == highest_instance(message)
-    return str(recorded["arc"]) if is_same_chain and recorded["arc"] in ("pass", "fail", "temperror") else None
+    is_same_chain = recorded_check.get("instances") == find_highest_instance(message)
+    return (
+        str(recorded_check["arc"]) if is_same_chain and recorded_check["arc"] in ("pass", "fail", "temperror") else None
+    )
 
 
 def _normalize_domain(domain: str) -> str:

@@ -19,7 +19,7 @@ from mtaq.model.errors import BrokerError, StoreError
 from mtaq.model.queue_message import RESULT_TYPE, ScannedMessage
 from mtaq.model.times import parse_time, utc_now
 from mtaq.store.content import MessageStore
-from mtaq.store.lifetime import Retention, group_entries, marker_name, referenced_names
+from mtaq.store.lifetime import Retention, find_referenced_names, group_entries, make_marker_name
 from mtaq.telemetry.event_types import STORE_LOST, STORE_SWEEP_SKIPPED, STORE_SWEPT
 from mtaq.telemetry.events import EventLog
 
@@ -53,17 +53,19 @@ async def sweep(store: MessageStore, broker: Broker, settings: Settings, *, now:
     """
     retention = _build_retention(settings)
     cutoff = now - retention.min_age
-    unreferenced = await asyncio.to_thread(_list_written_before, store, cutoff)
-    if not unreferenced:
+    unreferenced_names = await asyncio.to_thread(_list_written_before, store, cutoff)
+    if not unreferenced_names:
         return SweepResult()
-    await _read_queues(broker, settings, cutoff, lambda body: unreferenced.difference_update(referenced_names(body)))
-    return await asyncio.to_thread(_collect_garbage, store, unreferenced, retention, now)
+    await _read_queues(
+        broker, settings, cutoff, lambda body: unreferenced_names.difference_update(find_referenced_names(body))
+    )
+    return await asyncio.to_thread(_collect_garbage, store, unreferenced_names, retention, now)
 
 
 def _build_retention(settings: Settings) -> Retention:
     min_age = max(timedelta(seconds=settings.deliver.max_delivertime), MIN_PERIOD)
-    grace = max(timedelta(seconds=settings.storage.storage_ttl), MIN_PERIOD)
-    return Retention(min_age + grace, None) if is_embedded(settings) else Retention(min_age, grace)
+    grace_period = max(timedelta(seconds=settings.storage.storage_ttl), MIN_PERIOD)
+    return Retention(min_age + grace_period, None) if is_embedded(settings) else Retention(min_age, grace_period)
 
 
 def _list_written_before(store: MessageStore, cutoff: datetime) -> set[str]:
@@ -72,22 +74,24 @@ def _list_written_before(store: MessageStore, cutoff: datetime) -> set[str]:
 
 async def _read_queues(broker: Broker, settings: Settings, cutoff: datetime, visit: Callable[[bytes], None]) -> None:
     """Call *visit* with the body of every queued message that a broker scan can see."""
-    outbox, extra = settings.queues.rabbitmq_outbox, settings.storage.storage_queues
-    queues = list(dict.fromkeys([*(spec.name for spec in required_queues(settings)), *extra]))
+    outbox, extra_queues = settings.queues.rabbitmq_outbox, settings.storage.storage_queues
+    queues = list(dict.fromkeys([*(spec.name for spec in required_queues(settings)), *extra_queues]))
     depths = await broker.depths(queues)
-    for queue in (outbox, *extra):
+    for queue in (outbox, *extra_queues):
         if depths[queue] is None:
             raise BrokerError(f"queue {queue} does not exist; check rabbitmq-address and storage-queues")
     if isinstance(broker, EmbeddedBroker):
         await broker.read_all(visit)
         return
-    await broker.scan(outbox, lambda queued: visit(queued.body), delayed=True, republish_headers=REPUBLISH_HEADERS)
+    await broker.scan(
+        outbox, lambda scanned_message: visit(scanned_message.body), delayed=True, republish_headers=REPUBLISH_HEADERS
+    )
     for queue in queues:
         depth = depths[queue]
         if depth is None:
             continue
-        seen, received = await _read_queue(broker, queue, visit)
-        if not depth.consumers and seen < depth.ready:
+        seen_count, received = await _read_queue(broker, queue, visit)
+        if not depth.consumers and seen_count < depth.ready:
             raise BrokerError(f"queue {queue} is being read by another command")
         if queue != outbox and depth.consumers and received is not None and received < cutoff:
             # A hung consumer holds even older messages, which no scan can see.
@@ -98,26 +102,28 @@ async def _read_queue(broker: Broker, queue: str, visit: Callable[[bytes], None]
     """Call *visit* for each ready message in *queue*; return the count and the earliest time of receipt."""
     received: datetime | None = None
 
-    def read(queued: ScannedMessage) -> None:
+    def read(scanned_message: ScannedMessage) -> None:
         nonlocal received
-        visit(queued.body)
-        if queued.type != RESULT_TYPE:  # a fresh result can be about old mail
+        visit(scanned_message.body)
+        if scanned_message.type != RESULT_TYPE:  # a fresh result can be about old mail
             with suppress(ValueError):
-                received_at = parse_time(str(QueuedMail(queued).properties.get("received")))
+                received_at = parse_time(str(QueuedMail(scanned_message).properties.get("received")))
                 received = min(received or received_at, received_at)
 
-    scanned = await broker.scan(queue, read, republish_headers=REPUBLISH_HEADERS)
-    return scanned.seen, received
+    scan_counts = await broker.scan(queue, read, republish_headers=REPUBLISH_HEADERS)
+    return scan_counts.seen, received
 
 
-def _collect_garbage(store: MessageStore, unreferenced: set[str], retention: Retention, now: datetime) -> SweepResult:
+def _collect_garbage(
+    store: MessageStore, unreferenced_names: set[str], retention: Retention, now: datetime
+) -> SweepResult:
     """Apply the retention rule to the stored objects.
 
     The store is listed again, because content may have been rewritten while the queues were being read.
     """
     result = SweepResult()
     for entry in group_entries(store.backend.list_objects()):
-        action = retention.decide(entry, referenced=entry.name not in unreferenced, now=now)
+        action = retention.decide(entry, referenced=entry.name not in unreferenced_names, now=now)
         if action == "keep":
             store.backend.delete(entry.markers)
         elif action == "delete":
@@ -127,7 +133,7 @@ def _collect_garbage(store: MessageStore, unreferenced: set[str], retention: Ret
         else:
             result.pending += 1
             if action == "mark":
-                store.write(marker_name(entry.name, now), b"")  # empty, so that it fits on a full disk
+                store.write(make_marker_name(entry.name, now), b"")  # empty, so that it fits on a full disk
     return result
 
 

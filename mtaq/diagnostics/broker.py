@@ -42,13 +42,13 @@ async def check_broker(settings: Settings) -> AsyncIterator[Finding]:
 async def _check_topology(settings: Settings, broker: Broker, depths: Mapping[str, QueueDepth | None]) -> list[Finding]:
     specs, may_declare = required_queues(settings), settings.queues.rabbitmq_declare
     findings = []
-    if missing := [name for name, depth in depths.items() if depth is None]:
+    if missing_queues := [name for name, depth in depths.items() if depth is None]:
         fix = "mtaq run   # declares them" if may_declare else "create them, or enable rabbitmq-declare"
-        findings.append(Finding(WARNING, f"missing queues: {', '.join(missing)}", fix))
+        findings.append(Finding(WARNING, f"missing queues: {', '.join(missing_queues)}", fix))
     if not may_declare:
         return findings or [Finding(OK, f"all {len(specs)} queues exist")]
     for spec in specs:
-        if spec.name in missing:
+        if spec.name in missing_queues:
             continue
         try:  # redeclaring an existing queue only compares its arguments
             await broker.declare([QueueSpec(name=spec.name, dead_letter_to=spec.dead_letter_to)])

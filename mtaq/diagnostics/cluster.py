@@ -18,13 +18,13 @@ _MISMATCH_CONSEQUENCES = {
 async def check_peers(settings: Settings) -> AsyncIterator[Finding]:
     """Compare this configuration with what the running processes announce."""
     try:
-        announced = await find_peers(settings)
+        announced_peers = await find_peers(settings)
     except (BrokerError, TimeoutError):
         return  # the broker check reports this
-    if not announced:
+    if not announced_peers:
         return
     own_info = await describe_self(settings, "doctor")
-    peers = sorted(filter(own_info.shares_queues, announced))
+    peers = sorted(filter(own_info.shares_queues, announced_peers))
     mismatches = [(peer, key) for peer in peers for key in own_info.mismatched_keys(peer)]
     for peer, key in mismatches:
         text = f"{peer.role} on {peer.node} uses the same queues but a different {_MISMATCH_CONSEQUENCES[key]}"

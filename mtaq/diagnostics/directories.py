@@ -19,12 +19,12 @@ def find_directory_problems(settings: Settings) -> list[str]:
         ("data-directory", settings.process.data_directory),
     ):
         directory = Path(name).absolute()
-        existing = nearest_existing_path(directory)
-        if existing.is_dir() and os.access(existing, os.W_OK | os.X_OK):
+        existing_path = nearest_existing_path(directory)
+        if existing_path.is_dir() and os.access(existing_path, os.W_OK | os.X_OK):
             continue
-        action = "written to" if existing == directory else "created"
+        action = "written to" if existing_path == directory else "created"
         problems.append(
-            f"{key}: {directory} cannot be {action} by user {_current_user()}; "
+            f"{key}: {directory} cannot be {action} by user {_get_current_user()}; "
             "choose a directory that this user owns, or start mtaq as root or with systemd"
         )
     return problems
@@ -35,7 +35,7 @@ def nearest_existing_path(path: Path) -> Path:
     return next(candidate for candidate in (path, *path.parents) if candidate.exists())
 
 
-def _current_user() -> str:
+def _get_current_user() -> str:
     try:
         return pwd.getpwuid(os.geteuid()).pw_name
     except KeyError:  # containers often run under a UID without an account

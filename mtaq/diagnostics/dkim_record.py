@@ -29,10 +29,12 @@ def check_dkim_record(answer: DnsAnswer, key: DkimKey | None) -> DkimRecordCheck
     """
     if answer.status is DnsStatus.FAILED:
         return DkimRecordCheck("unknown", Finding(WARNING, f"DNS lookup failed: {answer.reason}"))
-    expected = build_txt_record(key.pem) if key else ""
+    expected_record = build_txt_record(key.pem) if key else ""
 
     def fail(state: DkimState, text: str) -> DkimRecordCheck:
-        return DkimRecordCheck(state, Finding(ERROR, text, records=(format_txt(key.id, expected),) if key else ()))
+        return DkimRecordCheck(
+            state, Finding(ERROR, text, records=(format_txt(key.id, expected_record),) if key else ())
+        )
 
     if answer.status is not DnsStatus.RECORDS:
         return fail("missing", "no DKIM record is published, so receivers treat the mail as unsigned")
@@ -40,12 +42,12 @@ def check_dkim_record(answer: DnsAnswer, key: DkimKey | None) -> DkimRecordCheck
         return fail("differs", f"the selector has {len(answer.records)} TXT records; there must be only one")
     algorithm = key.algorithm if key else _get_published_algorithm(b"".join(answer.records[0]))
     try:
-        [published] = parse_keys(answer, algorithm)
+        [published_key] = parse_keys(answer, algorithm)
     except VerificationError as error:
         return fail("differs", f"the record is unusable: {error}")
-    if key and published.key != parse_key_record(expected.encode(), algorithm).key:
+    if key and published_key.key != parse_key_record(expected_record.encode(), algorithm).key:
         return fail("differs", "the published key does not match the signing key")
-    if published.testing:
+    if published_key.testing:
         text = "published in test mode (t=y), so receivers may treat the mail as unsigned"
         return DkimRecordCheck("found", Finding(WARNING, text))
     return DkimRecordCheck("found", Finding(OK, "the published key matches the signing key" if key else "published"))

@@ -24,7 +24,7 @@ from mtaq.diagnostics.resolver import DNS_TIMEOUT_S
 from mtaq.diagnostics.source_ips import check_ptr
 from mtaq.diagnostics.spf import check_spf_coverage
 from mtaq.diagnostics.txt_records import decode_txt, format_txt
-from mtaq.dns.blocking import blocking_resolver
+from mtaq.dns.blocking import create_blocking_resolver
 from mtaq.model.dns import DnsAnswer, DnsLookup, DnsQuery, DnsStatus
 from mtaq.smtp.grammar import parse_domain
 from mtaq.state.patterns import covering_domains
@@ -138,7 +138,7 @@ class DomainChecks:
 
     async def _run_checkdmarc(self, check: Callable[..., Mapping[str, Any]]) -> Mapping[str, Any]:
         options = self.settings.dns
-        resolver = blocking_resolver([(server.host, server.port) for server in options.dns_nameserver])
+        resolver = create_blocking_resolver([(server.host, server.port) for server in options.dns_nameserver])
         timeout_s = min(options.dns_timeout, DNS_TIMEOUT_S)
         return await asyncio.to_thread(check, self.domain, resolver=resolver, timeout=timeout_s, retries=0)
 

@@ -22,12 +22,12 @@ async def check_instance(settings: Settings) -> AsyncIterator[Finding]:
     for problem in find_directory_problems(settings):
         yield Finding(ERROR, problem, "mtaq config show run-directory")
     try:
-        running = [f"`mtaq {supervisor.command}`" for supervisor in find_supervisors(directory)]
+        running_commands = [f"`mtaq {supervisor.command}`" for supervisor in find_supervisors(directory)]
     except PermissionError:
         yield Finding(WARNING, f"{directory} belongs to another user", "sudo mtaq doctor")
         return
-    if running:
-        yield Finding(OK, f"{' and '.join(running)} {'is' if len(running) == 1 else 'are'} running")
+    if running_commands:
+        yield Finding(OK, f"{' and '.join(running_commands)} {'is' if len(running_commands) == 1 else 'are'} running")
 
 
 async def check_clock(settings: Settings) -> AsyncIterator[Finding]:

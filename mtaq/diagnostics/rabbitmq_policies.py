@@ -40,11 +40,11 @@ async def check_policies(settings: Settings, address: RabbitMQAddress, names: Se
 
 def find_unsafe_policies(queues: Sequence[QueueInfo], vhost: str) -> Iterator[Finding]:
     """Yield one finding per policy and risk, listing the affected queues."""
-    affected: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
+    affected_queues: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
     for queue in queues:
         for risk in _find_policy_risks(queue):
             policies, fix = _describe_policies(queue, vhost)
-            affected[f"{policies} {risk}", fix].append(queue["name"])
+            affected_queues[f"{policies} {risk}", fix].append(queue["name"])
         limit = effective_delivery_limit(queue)
         if limit is not None and limit < DELIVERY_LIMIT:
             if (queue.get("effective_policy_definition") or {}).get("delivery-limit") == limit:
@@ -53,8 +53,8 @@ def find_unsafe_policies(queues: Sequence[QueueInfo], vhost: str) -> Iterator[Fi
                 has_argument = "x-delivery-limit" in (queue.get("arguments") or {})
                 source = "the x-delivery-limit argument" if has_argument else "RabbitMQ 4's default delivery limit"
                 fix = f"drain the queue, then recreate it with x-delivery-limit={DELIVERY_LIMIT}"
-            affected[f"{source} removes messages after {limit} redeliveries", fix].append(queue["name"])
-    for (problem, fix), names in affected.items():
+            affected_queues[f"{source} removes messages after {limit} redeliveries", fix].append(queue["name"])
+    for (problem, fix), names in affected_queues.items():
         suffix = f" and {len(names) - _MAX_LISTED_QUEUES} more" if len(names) > _MAX_LISTED_QUEUES else ""
         yield Finding(ERROR, f"{problem}: {', '.join(sorted(names)[:_MAX_LISTED_QUEUES])}{suffix}", fix)
 
@@ -83,10 +83,10 @@ def _find_policy_risks(queue: QueueInfo) -> Iterator[str]:
     if (idle_ms := policy_limit("expires")) is not None:
         yield f"deletes queues and their messages after {idle_ms / 1000:g} s without use"
     if queue.get("type") == "quorum":  # the policy overrides the argument, and reject-publish-dlx is unsupported
-        requested = policy.get("overflow") or arguments.get("x-overflow")
-        overflow = "reject-publish" if requested == "reject-publish" else "drop-head"
+        overflow_mode = policy.get("overflow") or arguments.get("x-overflow")
+        overflow = "reject-publish" if overflow_mode == "reject-publish" else "drop-head"
         if "overflow" in policy and overflow == "drop-head" and "x-dead-letter-strategy" in arguments:
-            yield f"sets overflow to {requested}, which disables at-least-once dead-lettering"
+            yield f"sets overflow to {overflow_mode}, which disables at-least-once dead-lettering"
     else:
         overflow = arguments.get("x-overflow") or policy.get("overflow", "drop-head")
     for name, unit in (("max-length", "messages"), ("max-length-bytes", "bytes")):

@@ -21,9 +21,9 @@ async def check_resolver(settings: Settings) -> AsyncIterator[Finding]:
         text = "smtp-hostname is not set, so EHLO uses the reverse DNS name or the system hostname"
         yield Finding(WARNING, text, "smtp-hostname: mail.example.com   # in the configuration file")
         return
-    started = monotonic()
+    started_at = monotonic()
     answer = await create_resolver(settings).bounded_lookup(timeout_s=DNS_TIMEOUT_S)(DnsQuery(hostname, "A"))
-    elapsed_s = monotonic() - started
+    elapsed_s = monotonic() - started_at
     servers = ", ".join(server.host for server in settings.dns.dns_nameserver) or "from /etc/resolv.conf"
     fix = "mtaq config show dns-nameserver"
     if answer.status is DnsStatus.FAILED:

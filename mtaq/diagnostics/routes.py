@@ -28,8 +28,8 @@ _MICROSOFT_OAUTH2_FIX = (
 async def check_routes(settings: Settings, rules: Mapping[str, Sequence[Rule]]) -> AsyncIterator[Finding]:
     """Check all routes concurrently. *rules* holds the ``ROUTE_RULE_TYPES``, and may be empty."""
     now = utc_now()
-    active = [rule for name in ROUTE_RULE_TYPES for rule in rules.get(name, ()) if not rule.is_expired(now)]
-    routes = [default_route(settings.deliver), *(rule for rule in active if isinstance(rule, RouteRule))]
+    active_rules = [rule for name in ROUTE_RULE_TYPES for rule in rules.get(name, ()) if not rule.is_expired(now)]
+    routes = [default_route(settings.deliver), *(rule for rule in active_rules if isinstance(rule, RouteRule))]
     names = {route.name for route in routes}
     for route in routes:
         if route.fallback is not None and route.fallback not in names:

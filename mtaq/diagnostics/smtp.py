@@ -59,8 +59,8 @@ async def _check_port(settings: Settings, port: int) -> Finding:
             if cause is not None and isinstance(cause.__cause__, ConnectionRefusedError):
                 return Finding(ERROR, str(error), find_owner)
             # A rejection may only mean that this host is not an allowed client.
-            replied = isinstance(cause, aiosmtplib.SMTPResponseException)
-            return Finding(WARNING if replied else ERROR, f"port {port}: {failure}", find_owner)
+            has_replied = isinstance(cause, aiosmtplib.SMTPResponseException)
+            return Finding(WARNING if has_replied else ERROR, f"port {port}: {failure}", find_owner)
         return Finding(WARNING, f"nothing is listening on port {port}", "mtaq run")
     return Finding(OK, f"port {port}: {summary}")
 
@@ -69,7 +69,7 @@ def _find_test_credentials(settings: Settings, port: int) -> SmarthostCredential
     """Return a ``hardcoded://`` user and password. Other authentication backends do not reveal passwords."""
     backends = settings.receive(port).smtp_auth
     logins = (backend.passwords[0] for backend in backends if isinstance(backend, HardcodedAuthConfig))
-    return next((SmarthostCredentials(*login) for login in logins), None)
+    return next((SmarthostCredentials(*user_and_password) for user_and_password in logins), None)
 
 
 async def probe_smtp(
@@ -105,8 +105,8 @@ async def probe_smtp(
         except aiosmtplib.SMTPHeloError:
             steps[-1] = "HELO"
             await client.helo()
-        offered = client.supports_extension("starttls")
-        if not implicit_tls and security != "optional" and (offered or security != "opportunistic"):
+        offers_starttls = client.supports_extension("starttls")
+        if not implicit_tls and security != "optional" and (offers_starttls or security != "opportunistic"):
             steps.append("STARTTLS")
             await client.starttls()
             await client.ehlo()

@@ -38,21 +38,21 @@ class PtrCheck(NamedTuple):
     hostname: str = ""
 
 
-def list_source_ips(settings: Settings, rules: RulesByType, observed: Iterable[str] = ()) -> dict[str, str]:
+def list_source_ips(settings: Settings, rules: RulesByType, observed_ips: Iterable[str] = ()) -> dict[str, str]:
     """Map each source IP to its EHLO name, which is empty if none is configured.
 
-    Covers ``smtp-default-ips``, source rules, pools and any *observed* IPs. Falls back to this host's addresses.
+    Covers ``smtp-default-ips``, source rules, pools and any *observed_ips* IPs. Falls back to this host's addresses.
     """
     now = utc_now()
-    active = [
+    active_rules = [
         rule
         for name in SOURCE_RULE_TYPES
         for rule in rules.get(name, ())
         if rule.expires_at is None or rule.expires_at > now
     ]
-    ehlo_names = {rule.ip: rule.ehlo_name for rule in active if isinstance(rule, Source)}
-    pool_ips = [member.ip for rule in active if isinstance(rule, Pool) for member in rule.members]
-    ips = [*settings.deliver.smtp_default_ips, *ehlo_names, *pool_ips, *observed] or host_ips()
+    ehlo_names = {rule.ip: rule.ehlo_name for rule in active_rules if isinstance(rule, Source)}
+    pool_ips = [member.ip for rule in active_rules if isinstance(rule, Pool) for member in rule.members]
+    ips = [*settings.deliver.smtp_default_ips, *ehlo_names, *pool_ips, *observed_ips] or host_ips()
     return {ip: ehlo_names.get(ip) or settings.reception.smtp_hostname or "" for ip in ips}
 
 

@@ -53,7 +53,7 @@ async def check_spf_coverage(
         text = f"mail is relayed through {smarthost}; make sure the record has the include: that its provider documents"
         delegates = any(term.lstrip("+").startswith(("include:", "redirect=")) for term in records[0].lower().split())
         return [Finding(WARNING, text, records=() if delegates else suggest_record(()))]
-    findings, unauthorized = [], []
+    findings, unauthorized_ips = [], []
     for ip, ehlo_name in sources.items():
         mtaq_result, pyspf = await _evaluate_spf(domain, ip, ehlo_name, lookup)
         if mtaq_result == pyspf == "pass":
@@ -64,9 +64,9 @@ async def check_spf_coverage(
         is_definite = mtaq_result not in ("pass", "temperror")
         findings.append(Finding(ERROR if is_definite else WARNING, text))
         if is_definite:
-            unauthorized.append(ip)
-    if unauthorized:
-        findings[-1] = replace(findings[-1], records=suggest_record(unauthorized))
+            unauthorized_ips.append(ip)
+    if unauthorized_ips:
+        findings[-1] = replace(findings[-1], records=suggest_record(unauthorized_ips))
     if sources and not findings:
         findings.append(Finding(OK, "every source IP passes"))
     return findings
@@ -109,6 +109,8 @@ class _PyspfQuery(spf.query):  # type: ignore[misc]  # pyspf is untyped
 def _add_mechanisms(record: str, mechanisms: Sequence[str]) -> str:
     """Insert *mechanisms* before the record's ``all`` or ``redirect=`` term."""
     terms = record.split()
-    final = (n for n, term in enumerate(terms) if term.lower().lstrip("+-~?") == "all" or "redirect=" in term.lower())
-    index = next(final, len(terms))
+    final_term_indexes = (
+        index for index, term in enumerate(terms) if term.lower().lstrip("+-~?") == "all" or "redirect=" in term.lower()
+    )
+    index = next(final_term_indexes, len(terms))
     return " ".join([*terms[:index], *mechanisms, *terms[index:]])

@@ -36,14 +36,14 @@ CACHE_BYTES = 32 * 1024 * 1024
 #: Estimated size of an entry, excluding its records.
 ENTRY_BYTES = 500
 #: Maximum pending lookups; further ones fail immediately.
-MAX_PENDING = 10_000
+MAX_PENDING_QUERIES = 10_000
 
 QUERIES = counter("mtaq_dns_questions", "DNS queries, by record type and outcome.", ("type", "outcome"))
 CACHE_HITS = counter("mtaq_dns_cache_hits", "DNS lookups answered from the cache.")
 STALE_ANSWERS = counter("mtaq_dns_stale_answers", "Expired DNS answers served because the resolvers did not respond.")
 
 _QUERY_COUNTERS = {
-    (kind, found): QUERIES.labels(kind, found.name.lower()) for kind in RECORD_TYPES for found in DnsStatus
+    (kind, status): QUERIES.labels(kind, status.name.lower()) for kind in RECORD_TYPES for status in DnsStatus
 }
 
 
@@ -59,7 +59,7 @@ class CachingLookup:
         self._servers = servers
         self._min_ttl_s = min_ttl_s
         self._cache: TtlCache[DnsQuery, DnsAnswer] = TtlCache(CACHE_SIZE, CACHE_BYTES, clock)
-        self._pending: dict[DnsQuery, asyncio.Task[DnsAnswer]] = {}
+        self._pending_queries: dict[DnsQuery, asyncio.Task[DnsAnswer]] = {}
 
     async def lookup(self, query: DnsQuery) -> DnsAnswer:
         """Return the answer to *query*."""
@@ -68,42 +68,42 @@ class CachingLookup:
         if answer is not None:
             CACHE_HITS.inc()
             return answer
-        task = self._pending.get(key)
+        task = self._pending_queries.get(key)
         if task is None:
-            if len(self._pending) >= MAX_PENDING:
+            if len(self._pending_queries) >= MAX_PENDING_QUERIES:
                 return DnsAnswer(DnsStatus.FAILED, reason="too many concurrent DNS queries")
             try:
                 name = parse_dns_name(key.name)
             except ValueError as error:
                 return DnsAnswer(DnsStatus.NO_NAME, reason=str(error))
-            task = self._pending[key] = asyncio.create_task(self._query_and_cache(key, name))
-            task.add_done_callback(lambda _: self._pending.pop(key, None))
-        stale = self._cache.get_stale(key)
-        if stale is not None and not (await asyncio.wait((task,), timeout=SERVE_STALE_AFTER_S))[0]:
-            return self._serve_stale(key, stale)
+            task = self._pending_queries[key] = asyncio.create_task(self._query_and_cache(key, name))
+            task.add_done_callback(lambda _: self._pending_queries.pop(key, None))
+        stale_answer = self._cache.get_stale(key)
+        if stale_answer is not None and not (await asyncio.wait((task,), timeout=SERVE_STALE_AFTER_S))[0]:
+            return self._serve_stale(key, stale_answer)
         return await asyncio.shield(task)  # cancelling one waiter must not cancel the shared query
 
     async def _query_and_cache(self, key: DnsQuery, name: dns.name.Name) -> DnsAnswer:
         result = await self._servers.query(name, key.record_type)
         answer = result.answer
         _QUERY_COUNTERS[key.record_type, answer.status].inc()
-        stale = self._cache.get_stale(key) if result.unanswered else None
-        if stale is not None:
-            return self._serve_stale(key, stale)
-        failed = answer.status is DnsStatus.FAILED
+        stale_answer = self._cache.get_stale(key) if result.unanswered else None
+        if stale_answer is not None:
+            return self._serve_stale(key, stale_answer)
+        has_failed = answer.status is DnsStatus.FAILED
         self._cache.put(
             key,
             answer,
-            FAILURE_TTL_S if failed else self._cache_ttl_s(result),
+            FAILURE_TTL_S if has_failed else self._cache_ttl_s(result),
             size_bytes=ENTRY_BYTES + estimate_size(answer.records),
-            stale_s=0 if failed else MAX_STALE_S,
+            stale_s=0 if has_failed else MAX_STALE_S,
         )
         return answer
 
-    def _serve_stale(self, key: DnsQuery, stale: DnsAnswer) -> DnsAnswer:
+    def _serve_stale(self, key: DnsQuery, stale_answer: DnsAnswer) -> DnsAnswer:
         STALE_ANSWERS.inc()
         self._cache.extend_freshness(key, FAILURE_TTL_S)
-        return stale
+        return stale_answer
 
     def _cache_ttl_s(self, result: TimedAnswer) -> float:
         max_ttl_s = MAX_TTL_S if result.answer.status is DnsStatus.RECORDS else MAX_NEGATIVE_TTL_S

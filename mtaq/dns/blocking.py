@@ -10,11 +10,13 @@ from collections.abc import Sequence
 import dns.nameserver
 import dns.resolver
 
-from mtaq.dns.resolver import system_nameservers
+from mtaq.dns.resolver import read_system_nameservers
 
 
-def blocking_resolver(nameservers: Sequence[tuple[str, int]]) -> dns.resolver.Resolver:
+def create_blocking_resolver(nameservers: Sequence[tuple[str, int]]) -> dns.resolver.Resolver:
     """Return a resolver for the given ``(IP, port)`` pairs, or for ``/etc/resolv.conf`` if there are none."""
     resolver = dns.resolver.Resolver(configure=False)
-    resolver.nameservers = [dns.nameserver.Do53Nameserver(*server) for server in nameservers or system_nameservers()]
+    resolver.nameservers = [
+        dns.nameserver.Do53Nameserver(*server) for server in nameservers or read_system_nameservers()
+    ]
     return resolver

@@ -12,7 +12,7 @@ import asyncio
 from mtaq.model.dns import DnsAnswer, DnsLookup, DnsQuery, DnsStatus
 
 #: One query per DKIM signature, so that a forged signature's missing key is detected even if all other lookups hang.
-MAX_CONCURRENT = 8
+MAX_CONCURRENT_QUERIES = 8
 
 
 class BoundedLookup:
@@ -22,7 +22,7 @@ class BoundedLookup:
         timeout_s: The total time for all lookups, starting now.
     """
 
-    def __init__(self, lookup: DnsLookup, *, timeout_s: float, max_concurrent: int = MAX_CONCURRENT) -> None:
+    def __init__(self, lookup: DnsLookup, *, timeout_s: float, max_concurrent: int = MAX_CONCURRENT_QUERIES) -> None:
         self._lookup = lookup
         self._deadline = asyncio.get_running_loop().time() + timeout_s
         self._slots = asyncio.Semaphore(max_concurrent)

@@ -30,7 +30,7 @@ class QueryLimiter:
     """
 
     def __init__(self, capacity: int, *, contended_timeout_s: float) -> None:
-        self._free = capacity
+        self._free_slots = capacity
         self._contended_timeout_s = contended_timeout_s
         self._sequence = itertools.count()
         self._waiters: list[tuple[int, int, asyncio.Future[None]]] = []  # a heap; includes cancelled waiters
@@ -60,8 +60,8 @@ class QueryLimiter:
                 self._full_timeouts.pop(timer, None)
 
     async def _acquire(self, attempt: int) -> None:
-        if self._free:
-            self._free -= 1
+        if self._free_slots:
+            self._free_slots -= 1
             IN_FLIGHT.inc()
             return
         future = asyncio.get_running_loop().create_future()
@@ -94,5 +94,5 @@ class QueryLimiter:
                 self._waiter_count -= 1
                 future.set_result(None)
                 return
-        self._free += 1
+        self._free_slots += 1
         IN_FLIGHT.dec()

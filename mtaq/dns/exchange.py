@@ -165,18 +165,20 @@ async def _retry_nonblocking(
 async def _wait_ready(sock: socket.socket, *, for_writing: bool = False) -> None:
     """Wait until *sock* is readable or writable. Reads nothing, so cancellation loses no data."""
     loop = asyncio.get_running_loop()
-    ready: asyncio.Future[None] = loop.create_future()
-    add, remove = (loop.add_writer, loop.remove_writer) if for_writing else (loop.add_reader, loop.remove_reader)
-    add(sock.fileno(), _set_ready, ready)
+    ready_future: asyncio.Future[None] = loop.create_future()
+    add_callback, remove_callback = (
+        (loop.add_writer, loop.remove_writer) if for_writing else (loop.add_reader, loop.remove_reader)
+    )
+    add_callback(sock.fileno(), _set_ready, ready_future)
     try:
-        await ready
+        await ready_future
     finally:
-        remove(sock.fileno())
+        remove_callback(sock.fileno())
 
 
-def _set_ready(ready: asyncio.Future[None]) -> None:
-    if not ready.done():
-        ready.set_result(None)
+def _set_ready(ready_future: asyncio.Future[None]) -> None:
+    if not ready_future.done():
+        ready_future.set_result(None)
 
 
 def _create_socket(socket_type: int, server: tuple[str, int]) -> socket.socket:

@@ -126,7 +126,7 @@ class UpstreamResolvers:
             ServerFailure: No server gave one.
             OutOfFiles: No socket could be opened.
         """
-        candidates = self._candidates()
+        candidates = self._list_candidate_servers()
         failure: Exception = ServerFailure("no name server")
         for attempt in range(self._attempts):
             if not candidates:
@@ -146,7 +146,7 @@ class UpstreamResolvers:
                 candidates.popleft()
         raise failure
 
-    def _candidates(self) -> deque[tuple[str, int]]:
+    def _list_candidate_servers(self) -> deque[tuple[str, int]]:
         candidates = deque(self._servers)
         if self._rotate:
             self._rotation_offset = (self._rotation_offset + 1) % len(self._servers)

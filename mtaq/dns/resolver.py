@@ -61,7 +61,7 @@ class ResolverOptions:
     search: SearchList = field(default_factory=SearchList)
 
 
-def system_nameservers(path: Path = Path("/etc/resolv.conf")) -> tuple[tuple[str, int], ...]:
+def read_system_nameservers(path: Path = Path("/etc/resolv.conf")) -> tuple[tuple[str, int], ...]:
     """Return the resolvers in resolv.conf(5), defaulting to localhost like the C library."""
     # dnspython can parse this file, but that would import an HTTP client into every process.
     try:
@@ -90,7 +90,7 @@ class Resolver:
     def __init__(self, options: ResolverOptions | None = None, *, clock: Callable[[], float] = time.monotonic) -> None:
         options = options if options is not None else ResolverOptions()
         servers = UpstreamResolvers(
-            options.nameservers or system_nameservers(),
+            options.nameservers or read_system_nameservers(),
             attempts=options.attempts,
             interval_s=options.interval_s,
             timeout_s=options.timeout_s,

@@ -18,8 +18,8 @@ class SearchList(NamedTuple):
         """Return the names to query for *host*, in the C library's order."""
         if host.endswith("."):
             return [host]
-        qualified = [f"{host}.{domain}" for domain in self.domains]
-        return [host, *qualified] if host.count(".") >= self.ndots else [*qualified, host]
+        qualified_names = [f"{host}.{domain}" for domain in self.domains]
+        return [host, *qualified_names] if host.count(".") >= self.ndots else [*qualified_names, host]
 
 
 def read_search_list(environ: Mapping[str, str], path: Path = Path("/etc/resolv.conf")) -> SearchList:

@@ -24,16 +24,16 @@ PROGRAMS = AUTOMATED  # former name
 
 def answer(message: Message, text: str) -> dict[str, Any] | None:
     """Return the auto-reply to *message*, or ``None`` if it is automated or does not name the recipient."""
-    found = extracted(message.content, message.envelope, message.recipient)
-    signs = [f"<{message.envelope}>", *(f"{name}: {value}" for name, value in found["headers"].items())]
+    mail = extracted(message.content, message.envelope, message.recipient)
+    evidence = [f"<{message.envelope}>", *(f"{name}: {value}" for name, value in mail["headers"].items())]
     checks = {check.get(name) for check in message.get("checks", []) for name in ("spf", "dmarc", "spam")}
-    is_named = message.recipient.lower() in [address.lower() for address in found["to"] + found["cc"]]
-    if not is_named or checks & {"fail", "spam"} or any(AUTOMATED.match(sign.lower()) for sign in signs):
+    is_named = message.recipient.lower() in [address.lower() for address in mail["to"] + mail["cc"]]
+    if not is_named or checks & {"fail", "spam"} or any(AUTOMATED.match(line.lower()) for line in evidence):
         return None
     fields = {"Auto-Submitted": "auto-replied"}
-    if "message-id" in found:
-        fields |= dict.fromkeys(("In-Reply-To", "References"), found["message-id"])
-    subject = "Auto: " + " ".join(found.get("subject", "").split())
+    if "message-id" in mail:
+        fields |= dict.fromkeys(("In-Reply-To", "References"), mail["message-id"])
+    subject = "Auto: " + " ".join(mail.get("subject", "").split())
     mime = {"from": message.recipient, "subject": subject, "text": text, "headers": fields}
     return {"recipient": message.envelope, "mime": mime, "idempotency-key": f"autoreply {message.recipient.lower()}"}
 

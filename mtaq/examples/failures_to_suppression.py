@@ -15,9 +15,9 @@ from mtaq.client.sync import Message, address_from_environment, connect
 
 def is_gone(message: Message) -> bool:
     """Return whether the mailbox does not exist. Skips addresses with wildcards, which would match others too."""
-    last = message["results"][-1]
-    is_rejected = last.get("state") in ("rcptto", "data", "message") and last.get("code", 0) >= 500
-    is_unknown = is_rejected and last.get("category") == "bad-mailbox"
+    last_result = message["results"][-1]
+    is_rejected = last_result.get("state") in ("rcptto", "data", "message") and last_result.get("code", 0) >= 500
+    is_unknown = is_rejected and last_result.get("category") == "bad-mailbox"
     return is_unknown and "@" in message.recipient and not {"*", "?"} & set(message.recipient)
 
 
@@ -27,13 +27,13 @@ def suppress(gone: list[Message], expires: str, config: list[str]) -> None:
     table = io.StringIO()
     csv.writer(table).writerows([("pattern", "reason"), *rows])
     command = [sys.executable, "-m", "mtaq", "suppress", "import", *config, f"--expires={expires}", "-"]
-    done = subprocess.run(
+    process = subprocess.run(
         command, input=table.getvalue().encode(), check=False, start_new_session=True
     )  # without Ctrl-C
-    if done.returncode == os.EX_DATAERR:
+    if process.returncode == os.EX_DATAERR:
         raise ValueError("mtaq suppress import rejected an address")
-    if done.returncode:
-        sys.exit(done.returncode)
+    if process.returncode:
+        sys.exit(process.returncode)
 
 
 def main() -> None:

@@ -25,11 +25,11 @@ def values(message: Message) -> dict[str, object]:
     """Return the SQL parameters, such as ``:subject``; missing values are NULL."""
     content = message.content
     identity = message.get("message-id") or hashlib.sha256(message.consumed.body).hexdigest()
-    found = extracted(content, message.envelope, message.recipient, full=True)
-    found.setdefault("text", text_of_html(found.get("html", "")) or None)
+    mail = extracted(content, message.envelope, message.recipient, full=True)
+    mail.setdefault("text", text_of_html(mail.get("html", "")) or None)
     # A sender can set JSON properties with X-MQ- headers, so the mail's fields are read from the mail itself.
     return (
-        {name: found.get(name) for name in ("from", "subject", "text", "html")}
+        {name: mail.get(name) for name in ("from", "subject", "text", "html")}
         | {name: message.get(name) for name in ("received", "envelope", "recipient")}
         | {"id": identity, "size": message.get("size", len(content)), "content": content}
     )

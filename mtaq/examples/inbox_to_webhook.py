@@ -45,7 +45,7 @@ async def run(address: str, queue: str, url: str, key: bytes, max_size: int) -> 
         async for first in messages:
             if not (batch := await collect(messages, first, size)):
                 continue
-            status = await asyncio.to_thread(post, url, key, orjson.dumps([posted for _, posted in batch]))
+            status = await asyncio.to_thread(post, url, key, orjson.dumps([payload for _, payload in batch]))
             if 200 <= status < 300:
                 for message, _ in batch:
                     message.ack()

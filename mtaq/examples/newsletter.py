@@ -56,13 +56,13 @@ class Mailing:
     def personalise(self, row: Mapping[str, Any]) -> dict[str, Any]:
         """Return the variable part of the message for *row*. Column names match variables case-insensitively."""
         columns = {_normalize(name): cell for name, cell in row.items()}
-        used = {
+        used_variables = {
             name: row.get(name, columns[_normalize(name)]) for name in self._variables if _normalize(name) in columns
         }
-        version = hashlib.sha256(self._digest + orjson.dumps(used)).hexdigest()[:16]
+        version = hashlib.sha256(self._digest + orjson.dumps(used_variables)).hexdigest()[:16]
         return {
             "recipient": row["email"],
-            "data": {**(self._template.get("data") or {}), **row, **used},
+            "data": {**(self._template.get("data") or {}), **row, **used_variables},
             "idempotency-key": f"{self._campaign or f'{self._name} {version}'} {row['email']}",
         }
 
@@ -161,19 +161,21 @@ def main() -> None:
     args = parser.parse_args()
     template, warnings = read_template(args.template), list[str]()
     mailing = Mailing(template, args.template.stem, args.campaign)
-    with tempfile.TemporaryFile() as checked:  # what is sent is exactly what was checked
+    with tempfile.TemporaryFile() as validated_file:  # what is sent is exactly what was checked
         try:
             for part in mailing.check(read_rows(args.people, args.encoding, warnings)):
-                checked.write(orjson.dumps(part) + b"\n")
+                validated_file.write(orjson.dumps(part) + b"\n")
         except TableError as error:
             sys.exit(f"{args.people}: line {error.line}: {error}; nothing was sent")
-        if not checked.tell():
+        if not validated_file.tell():
             sys.exit(f"{args.people}: no row has an address; nothing was sent")
         for warning in (*warnings, *(f"rows skipped {reason}: {count}" for reason, count in mailing.skipped.items())):
             print(f"{args.people}: {warning}", file=sys.stderr)
-        checked.seek(0)
+        validated_file.seek(0)
         asyncio.run(
-            queue_all(template, map(orjson.loads, checked), args.address or address_from_environment(), args.outbox)
+            queue_all(
+                template, map(orjson.loads, validated_file), args.address or address_from_environment(), args.outbox
+            )
         )
     print("Messages that repeat an earlier run within idempotency-ttl are not delivered again.")
 

@@ -18,15 +18,15 @@ def counts(report: dict[str, Any]) -> Iterator[tuple[str, str, int, int, int]]:
         )
         yield BOUNCES, address.rpartition("@")[2].lower(), 0, int(action == "failed"), int(action == "delayed")
     for record in report["feedback"].get("record", []) if report["type"] == "dmarc" else []:
-        checked, number = record["row"]["policy_evaluated"], min(int(record["row"]["count"]), 10**9)
-        passed = number if "pass" in (checked.get("dkim"), checked.get("spf")) else 0
-        yield DMARC, record["identifiers"]["header_from"].lower(), passed, number - passed, 0
+        evaluation, count = record["row"]["policy_evaluated"], min(int(record["row"]["count"]), 10**9)
+        passed_count = count if "pass" in (evaluation.get("dkim"), evaluation.get("spf")) else 0
+        yield DMARC, record["identifiers"]["header_from"].lower(), passed_count, count - passed_count, 0
 
 
 def rows(message: Message) -> list[tuple[object, ...]]:
     """Return a report's counts, or no rows if it is malformed."""
     identity = hashlib.sha256(message.consumed.body).digest()
     try:
-        return [(identity, place, *count_row) for place, count_row in enumerate(counts(message["report"]))]
+        return [(identity, index, *count_row) for index, count_row in enumerate(counts(message["report"]))]
     except (KeyError, TypeError, ValueError, AttributeError):
         return []

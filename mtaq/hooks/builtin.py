@@ -11,7 +11,7 @@ from typing import Any
 
 from mtaq.config.hooks import ParseFull, SanitizeHtml
 from mtaq.hooks.code import HookBackend, HookPoint, HookResponse
-from mtaq.hooks.json_text import content_size
+from mtaq.hooks.json_text import estimate_content_size
 from mtaq.hooks.threads import HookThreadPool
 from mtaq.mime.extract import extracted_shared
 from mtaq.mime.sanitize import Level, sanitize_html
@@ -34,18 +34,18 @@ class BuiltinStep(HookBackend):
 
     async def call(self, point: HookPoint, data: Mapping[str, Any]) -> HookResponse:
         """Run the step, in a thread for large messages."""
-        work = partial(self._function, data)
-        changes = await self._threads.run(work) if content_size(data) > THREAD_THRESHOLD_BYTES else work()
+        call = partial(self._function, data)
+        changes = await self._threads.run(call) if estimate_content_size(data) > THREAD_THRESHOLD_BYTES else call()
         return HookResponse("accept", {"changes": changes} if changes else None)
 
 
 def sanitize_step(message: Mapping[str, Any], *, level: Level) -> dict[str, Any]:
     """Return the changes that sanitize the HTML in *message*; empty if none are needed."""
     content = decode_content(message)
-    clean = sanitize_html(content, level)
-    if clean == content:
+    sanitized_content = sanitize_html(content, level)
+    if sanitized_content == content:
         return {}
-    name, text = encode_content(clean)
+    name, text = encode_content(sanitized_content)
     return {"mime": None, "mime-base64": None, name: text}
 
 

@@ -12,19 +12,21 @@ from dataclasses import replace
 from typing import Any
 
 from mtaq.hooks.code import HookBackend, HookFailure, HookPoint
-from mtaq.hooks.json_text import content_size, offload_if_large
+from mtaq.hooks.json_text import estimate_content_size, offload_if_large
 from mtaq.hooks.response import parse_response
 from mtaq.model.decision import Decision, defer
 from mtaq.telemetry.event_types import HOOK_FAILED, MESSAGE_CHANGED, Fields
 from mtaq.telemetry.events import EventLog, exception_fields
 from mtaq.telemetry.metrics import counter, histogram
 
-CALLS = counter(
+HOOK_CALLS = counter(
     "mtaq_hook_calls",
     "Hook and pipeline step calls, by outcome.",
     ("hook", "point", "outcome"),
 )
-SECONDS = histogram("mtaq_hook_seconds", "Duration of hook and pipeline step calls, in seconds.", ("hook", "point"))
+HOOK_DURATION = histogram(
+    "mtaq_hook_seconds", "Duration of hook and pipeline step calls, in seconds.", ("hook", "point")
+)
 
 FAILURE_DECISION = defer()
 """The generic reply sent to the client when a hook fails."""
@@ -49,8 +51,8 @@ class HookRunner:
             return Decision("accept")
         started_at = time.perf_counter()
         decision, outcome = await self._run(point, data, started_at)
-        CALLS.labels(self.backend.label, point, outcome).inc()
-        SECONDS.labels(self.backend.label, point).observe(time.perf_counter() - started_at)
+        HOOK_CALLS.labels(self.backend.label, point, outcome).inc()
+        HOOK_DURATION.labels(self.backend.label, point).observe(time.perf_counter() - started_at)
         if outcome == "changed":
             self._events.write(MESSAGE_CHANGED, **self._log_fields(point, data, started_at))
         return replace(decision, decided_by=self.backend.label)
@@ -59,7 +61,9 @@ class HookRunner:
         try:
             async with asyncio.timeout(self._timeout_s) as timeout:
                 response = await self.backend.call(point, data)
-                decision = await offload_if_large(content_size(data), lambda: parse_response(response, point, data))
+                decision = await offload_if_large(
+                    estimate_content_size(data), lambda: parse_response(response, point, data)
+                )
         except Exception as error:  # user code can raise anything; the sender will retry
             failure = error
             if isinstance(error, TimeoutError) and timeout.expired():

@@ -33,7 +33,7 @@ from mtaq.smtp.grammar import parse_mailbox
 MAX_RECIPIENTS = 1000
 
 #: Always restored to their original state: connection metadata, and properties written by later stages.
-_READ_ONLY = (*READ_ONLY_PROPERTIES, "hook", "recipient", "refused", "report", "results")
+_READ_ONLY_NAMES = (*READ_ONLY_PROPERTIES, "hook", "recipient", "refused", "report", "results")
 
 
 def apply_changes(original: Mapping[str, Any], changes: Any) -> dict[str, Any]:
@@ -47,29 +47,29 @@ def apply_changes(original: Mapping[str, Any], changes: Any) -> dict[str, Any]:
     return {name: value for name, value in {**original, **changes}.items() if value is not None or name not in changes}
 
 
-def validate_message(changed: Any, original: Mapping[str, Any]) -> dict[str, Any] | None:
+def validate_message(changed_message: Any, original: Mapping[str, Any]) -> dict[str, Any] | None:
     """Validate and normalize a modified message; return ``None`` if nothing changed.
 
     Args:
-        changed: The complete JSON from the hook. If it has no content, the original content is kept.
+        changed_message: The complete JSON from the hook. If it has no content, the original content is kept.
         original: The JSON passed to the hook.
 
     Raises:
         HookFailure: The modified message is invalid.
     """
-    if changed == original:
+    if changed_message == original:
         return None
-    if not isinstance(changed, dict) or not all(isinstance(name, str) for name in changed):
+    if not isinstance(changed_message, dict) or not all(isinstance(name, str) for name in changed_message):
         raise HookFailure("the changed message is not an object")
-    excluded = (*_READ_ONLY, *content_property_names(original))
-    properties = {name: value for name, value in changed.items() if name not in excluded}
-    properties |= {name: original[name] for name in _READ_ONLY if name in original}
+    excluded_names = (*_READ_ONLY_NAMES, *content_property_names(original))
+    properties = {name: value for name, value in changed_message.items() if name not in excluded_names}
+    properties |= {name: original[name] for name in _READ_ONLY_NAMES if name in original}
     properties = _json_round_trip(properties)
     smtputf8 = original.get("smtputf8") is True
     properties["envelope"] = _validate_sender(properties.get("envelope"), original, smtputf8)
     properties["recipients"] = _validate_recipients(properties.get("recipients"), original, smtputf8)
     properties = _normalize_properties(properties)
-    result = properties | _select_content_properties(changed, original)
+    result = properties | _select_content_properties(changed_message, original)
     return None if result == original else result
 
 
@@ -92,12 +92,14 @@ def _validate_recipients(texts: Any, original: Mapping[str, Any], smtputf8: bool
     original_recipients = original["recipients"]
     if not isinstance(texts, list) or not 1 <= len(texts) <= max(MAX_RECIPIENTS, len(original_recipients)):
         raise HookFailure("recipients must be a non-empty array of addresses within the recipient limit")
-    unchanged = set(original_recipients)
-    validated = (
-        text if isinstance(text, str) and text in unchanged else _validate_address(text, "recipients", smtputf8)
+    unchanged_recipients = set(original_recipients)
+    validated_properties = (
+        text
+        if isinstance(text, str) and text in unchanged_recipients
+        else _validate_address(text, "recipients", smtputf8)
         for text in texts
     )
-    return list(dict.fromkeys(validated))
+    return list(dict.fromkeys(validated_properties))
 
 
 def _validate_address(text: Any, name: str, smtputf8: bool) -> str:
@@ -122,21 +124,25 @@ def _normalize_properties(properties: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in message.properties.items() if name != "recipient"}
 
 
-def _select_content_properties(changed: Mapping[str, Any], original: Mapping[str, Any]) -> dict[str, str]:
+def _select_content_properties(changed_message: Mapping[str, Any], original: Mapping[str, Any]) -> dict[str, str]:
     """Return the content properties that the hook modified, or the original ones if it modified none."""
-    present = {name: changed[name] for name in content_property_names(original) if changed.get(name) is not None}
-    new = {name: value for name, value in present.items() if value is not original.get(name)}
-    new = {name: value for name, value in new.items() if value != original.get(name)}
-    if not new:
+    content_properties = {
+        name: changed_message[name]
+        for name in content_property_names(original)
+        if changed_message.get(name) is not None
+    }
+    new_properties = {name: value for name, value in content_properties.items() if value is not original.get(name)}
+    new_properties = {name: value for name, value in new_properties.items() if value != original.get(name)}
+    if not new_properties:
         return {name: original[name] for name in content_property_names(original) if name in original}
-    if set(new) <= set(HEADER_PROPERTIES):
-        return _build_stored_content_properties(new, original["key"])
-    if not set(new) <= set(CONTENT_PROPERTIES):
+    if set(new_properties) <= set(HEADER_PROPERTIES):
+        return _build_stored_content_properties(new_properties, original["key"])
+    if not set(new_properties) <= set(CONTENT_PROPERTIES):
         raise HookFailure("the key property is read-only: set mime to replace the content")
-    if len(new) > 1:
+    if len(new_properties) > 1:
         raise HookFailure("both mime and mime-base64 were changed: set only one of them")
     try:
-        content = decode_content(new)
+        content = decode_content(new_properties)
     except (BadMessage, UnicodeEncodeError) as error:
         raise HookFailure(f"the new content cannot be used: {error}") from error
     if original.get("body") != "binarymime":
@@ -145,10 +151,10 @@ def _select_content_properties(changed: Mapping[str, Any], original: Mapping[str
     return {name: text}
 
 
-def _build_stored_content_properties(new: Mapping[str, Any], key: str) -> dict[str, str]:
+def _build_stored_content_properties(new_properties: Mapping[str, Any], key: str) -> dict[str, str]:
     """Return the properties of stored content whose headers were replaced."""
     try:
-        header = normalize_line_endings(get_stored_header(new) or b"")
+        header = normalize_line_endings(get_stored_header(new_properties) or b"")
     except (BadMessage, UnicodeEncodeError) as error:
         raise HookFailure(f"the new header section cannot be used: {error}") from error
     if body_start(header) != len(header) or not header.endswith(b"\r\n\r\n"):

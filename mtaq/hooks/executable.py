@@ -11,7 +11,7 @@ from typing import Any
 
 from mtaq.config.hooks import ExecTarget
 from mtaq.hooks.code import HOOK_POINTS, HookBackend, HookFailure, HookPoint, HookResponse, HookVerdict
-from mtaq.hooks.json_text import decode_response, encode_request, response_size_limit
+from mtaq.hooks.json_text import compute_response_size_limit, decode_response, encode_request
 from mtaq.hooks.process import HookProcess, ProgramResult
 from mtaq.hooks.threads import HookThreadPool
 
@@ -30,7 +30,7 @@ class ExecutableHook(HookBackend):
     async def call(self, point: HookPoint, data: Mapping[str, Any]) -> HookResponse:
         """Run the program. On cancellation, its whole process group is killed."""
         stdin = await encode_request(point, data)
-        program = HookProcess((self._path, point), stdin, max_output_bytes=response_size_limit(point, stdin))
+        program = HookProcess((self._path, point), stdin, max_output_bytes=compute_response_size_limit(point, stdin))
         del stdin
         try:
             result = await self._threads.run(program.run, on_cancel=program.kill)
@@ -38,11 +38,11 @@ class ExecutableHook(HookBackend):
             raise HookFailure(f"the program cannot be started: {error.strerror or error}") from error
         verdict = VERDICTS.get(result.status)
         if verdict is None:
-            raise HookFailure(describe_exit_status(result.status), stderr_text(result))
+            raise HookFailure(describe_exit_status(result.status), format_stderr(result))
         try:
             return HookResponse(verdict, await decode_response(result.stdout))
         except HookFailure as failure:
-            raise HookFailure(str(failure), stderr_text(result)) from failure
+            raise HookFailure(str(failure), format_stderr(result)) from failure
 
 
 def describe_exit_status(status: int) -> str:
@@ -50,6 +50,6 @@ def describe_exit_status(status: int) -> str:
     return f"killed by signal {-status}" if status < 0 else f"exit status {status}"
 
 
-def stderr_text(result: ProgramResult) -> str | None:
+def format_stderr(result: ProgramResult) -> str | None:
     """Return the program's standard error output, if any."""
     return result.stderr.decode("utf-8", "replace").strip() or None

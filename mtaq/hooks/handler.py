@@ -19,7 +19,7 @@ from typing import Any
 from aiosmtpd.smtp import MISSING, Envelope, Session
 
 from mtaq.hooks.code import COMMAND_POINTS, HOOK_POINTS, HookBackend, HookFailure, HookPoint, HookResponse
-from mtaq.hooks.json_text import content_size, offload_if_large
+from mtaq.hooks.json_text import estimate_content_size, offload_if_large
 from mtaq.hooks.threads import LoopThread, to_safe_exception
 from mtaq.model.codec import content_property_names, get_inline_content, set_inline_content
 
@@ -74,12 +74,12 @@ class AiosmtpdSession(HookBackend):
         envelope: aiosmtpd's ``Envelope``, replaced for each transaction.
     """
 
-    def __init__(self, shared: AiosmtpdHandler) -> None:
-        self.label, self.points = shared.label, shared.points
-        self.event_handler = shared.handler
+    def __init__(self, shared_handler: AiosmtpdHandler) -> None:
+        self.label, self.points = shared_handler.label, shared_handler.points
+        self.event_handler = shared_handler.handler
         self.hostname = ""
-        self.loop = shared.thread.loop
-        self._shared = shared
+        self.loop = shared_handler.thread.loop
+        self._shared_handler = shared_handler
         self.session = Session(self.loop)
         self._update_client({"ip": "127.0.0.1", "port": 0, "secure": False})  # placeholder client for spool files
         self._begin_transaction()
@@ -125,7 +125,7 @@ class AiosmtpdSession(HookBackend):
             self._begin_transaction()
         if point in ("ehlo", "helo"):
             session.extended_smtp = point == "ehlo"
-            if len(inspect.signature(self._shared.methods[point]).parameters) > 4:
+            if len(inspect.signature(self._shared_handler.methods[point]).parameters) > 4:
                 arguments.append([f"250-{self.hostname}", "250 HELP"])
         previous_host_name = session.host_name
         reply = await self._call_handler(point, *arguments)
@@ -136,7 +136,7 @@ class AiosmtpdSession(HookBackend):
     async def _handle_sender(self, address: str, data: Mapping[str, Any], helo: str) -> HandlerReply | None:
         if self.envelope.mail_from is not None:
             self._begin_transaction()
-        if not helo and not self._shared.methods.keys().isdisjoint(("ehlo", "helo")):
+        if not helo and not self._shared_handler.methods.keys().isdisjoint(("ehlo", "helo")):
             return {"code": 503, "status": "5.5.1", "text": "send EHLO first"}  # EHLO may have been rejected
         parameters, envelope = data.get("parameters", ()), self.envelope
         self.session.host_name = self.session.host_name or helo
@@ -166,7 +166,10 @@ class AiosmtpdSession(HookBackend):
 
     async def _handle_message(self, data: Mapping[str, Any]) -> HookResponse:
         """Call ``handle_DATA`` and convert its envelope modifications to message changes."""
-        envelope, content = self.envelope, await offload_if_large(content_size(data), lambda: get_inline_content(data))
+        envelope, content = (
+            self.envelope,
+            await offload_if_large(estimate_content_size(data), lambda: get_inline_content(data)),
+        )
         address, recipients = data["envelope"] or NULL_SENDER, data["recipients"]
         envelope.mail_from = envelope.mail_from or address
         envelope.rcpt_tos = list(
@@ -186,23 +189,23 @@ class AiosmtpdSession(HookBackend):
             changes["recipients"] = envelope.rcpt_tos
         if envelope.mail_from != address:
             changes["envelope"] = "" if envelope.mail_from == NULL_SENDER else envelope.mail_from
-        changed: Any = envelope.content
-        if changed is not content:
+        new_content: Any = envelope.content
+        if new_content is not content:
             names = content_property_names(data)
             content_properties = {name: data[name] for name in names if name in data}
             set_inline_content(
-                content_properties, changed.encode() if isinstance(changed, str) else bytes(changed or b"")
+                content_properties, new_content.encode() if isinstance(new_content, str) else bytes(new_content or b"")
             )
             changes |= dict.fromkeys(names) | content_properties
         return HookResponse("accept", {"changes": changes} if changes else None)
 
     async def _call_handler(self, point: HookPoint, *arguments: Any) -> HandlerReply | None:
         """Return the handler's reply, or ``None`` if it has no such method or defers to the server."""
-        method = self._shared.methods.get(point)
+        method = self._shared_handler.methods.get(point)
         if method is None:
             return None
         try:
-            status = await self._shared.thread.run(self._call_method(method, *arguments))
+            status = await self._shared_handler.thread.run(self._call_method(method, *arguments))
         except BaseException:
             self.envelope = copy.copy(self.envelope)  # an abandoned call may keep modifying the old envelope
             raise
@@ -244,6 +247,6 @@ def parse_handler_reply(status: Any, method: str) -> HandlerReply:
     if not lines or None in lines:
         raise HookFailure(f"{method} returned no reply, such as '250 OK'")
     parsed_lines = [line.groups() for line in lines if line is not None]
-    code, enhanced, _ = parsed_lines[-1]
+    code, enhanced_code, _ = parsed_lines[-1]
     reply = {"code": 451 if code == "421" else int(code), "text": " ".join(text for _, _, text in parsed_lines)}
-    return reply | ({"status": enhanced} if enhanced else {})
+    return reply | ({"status": enhanced_code} if enhanced_code else {})

@@ -20,7 +20,7 @@ THREAD_THRESHOLD_BYTES = 256 * 1024
 MAX_SHORT_RESPONSE_BYTES = 64 * 1024
 
 
-def content_size(data: Mapping[str, Any]) -> int:
+def estimate_content_size(data: Mapping[str, Any]) -> int:
     """Return the approximate size of the content in *data*, in characters."""
     return sum(len(data.get(name) or "") for name in CONTENT_PROPERTIES)
 
@@ -32,7 +32,7 @@ async def offload_if_large(size: int, function: Callable[[], T]) -> T:
 
 async def encode_request(point: HookPoint, data: Mapping[str, Any]) -> bytes:
     """Serialize *data* for a hook, adding the ``hook`` property with the name of *point*."""
-    return await offload_if_large(content_size(data), lambda: orjson.dumps({**data, "hook": point}))
+    return await offload_if_large(estimate_content_size(data), lambda: orjson.dumps({**data, "hook": point}))
 
 
 async def decode_response(text: bytes) -> Any:
@@ -43,6 +43,6 @@ async def decode_response(text: bytes) -> Any:
         raise HookFailure(f"the response is not JSON: {error}") from error
 
 
-def response_size_limit(point: HookPoint, request: bytes) -> int:
+def compute_response_size_limit(point: HookPoint, request: bytes) -> int:
     """Return the response size limit in bytes, leaving room for a modified message to grow."""
     return 2 * len(request) + 2**20 if point in CONTENT_POINTS else MAX_SHORT_RESPONSE_BYTES

@@ -22,11 +22,11 @@ class Pipeline:
         Returns:
             The first drop or defer decision; otherwise an accept, with the new message if it changed.
         """
-        current = message
+        current_message = message
         for step in self._steps:
-            decision = await step("pipeline", current)
+            decision = await step("pipeline", current_message)
             if decision.action != "accept":
                 return decision
             if decision.message is not None:
-                current = decision.message
-        return accept(None if current is message else current)
+                current_message = decision.message
+        return accept(None if current_message is message else current_message)

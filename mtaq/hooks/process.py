@@ -56,7 +56,7 @@ class HookProcess:
         self._max_output_bytes = max_output_bytes
         self._lock = threading.Lock()
         self._process: subprocess.Popen[bytes] | None = None
-        self._killed = self._finished = False
+        self._is_killed = self._is_finished = False
         self._stdout = bytearray()
         self._stderr = bytearray()
 
@@ -82,14 +82,14 @@ class HookProcess:
     def kill(self) -> None:
         """Kill the process group, now or as soon as it starts. Never blocks."""
         with self._lock:
-            self._killed = True
-            if self._process is not None and not self._finished:
+            self._is_killed = True
+            if self._process is not None and not self._is_finished:
                 _kill_group(self._process.pid)
 
     def _register_process(self, process: subprocess.Popen[bytes]) -> None:
         with self._lock:
             self._process = process
-            if self._killed:
+            if self._is_killed:
                 raise HookFailure("cancelled before the program started")
 
     def _start(self, stdin: int) -> subprocess.Popen[bytes]:
@@ -115,8 +115,8 @@ class HookProcess:
             for descriptor in (stdout_fd, stderr_fd):
                 os.set_blocking(descriptor, False)
                 poll.register(descriptor, select.POLLIN)
-            while exit_fd not in (ready := [descriptor for descriptor, _ in poll.poll()]):
-                for descriptor in ready:
+            while exit_fd not in (ready_fds := [descriptor for descriptor, _ in poll.poll()]):
+                for descriptor in ready_fds:
                     if not self._read_pipe(descriptor, is_stdout=descriptor == stdout_fd):
                         poll.unregister(descriptor)
         finally:
@@ -143,7 +143,7 @@ class HookProcess:
 
     def _reap_process(self, process: subprocess.Popen[bytes]) -> None:
         with self._lock:
-            self._finished = True
+            self._is_finished = True
             _kill_group(process.pid)
         process.wait()  # after this, the PID may be reused
 

@@ -59,9 +59,9 @@ def _response_to_dict(value: Any, point: HookPoint) -> dict[str, Any]:
         return {"message": dict(value)} if point in CONTENT_POINTS else {}
     if not isinstance(value, dict):
         raise HookFailure(f"the response is {type(value).__name__}, not an object, true or false")
-    unknown = value.keys() - _RESPONSE_KEYS
-    if unknown:
-        raise HookFailure(f"the response has unknown properties: {', '.join(sorted(map(repr, unknown)))[:200]}")
+    unknown_keys = value.keys() - _RESPONSE_KEYS
+    if unknown_keys:
+        raise HookFailure(f"the response has unknown properties: {', '.join(sorted(map(repr, unknown_keys)))[:200]}")
     return {name: item for name, item in value.items() if item is not None}
 
 
@@ -78,8 +78,8 @@ def _resolve_action(fields: Mapping[str, Any], response: HookResponse) -> Action
         action = _infer_action(fields, response)
     elif action not in _ACTIONS:
         raise HookFailure("action must be accept, reject, defer or drop")
-    allowed = {"accept": _ACTIONS, "reject": ("reject", "defer"), "drop": ("drop",)}[response.verdict]
-    if action not in allowed:
+    allowed_actions = {"accept": _ACTIONS, "reject": ("reject", "defer"), "drop": ("drop",)}[response.verdict]
+    if action not in allowed_actions:
         raise HookFailure(f"the response's status means {response.verdict}, but its action is {action}")
     valid_action: Action = action
     return valid_action

@@ -42,7 +42,7 @@ class HookThreadPool:
 
 async def await_shielded(future: asyncio.Future[T]) -> T:
     """Await *future* without cancelling it. An exception it raises after being abandoned is ignored."""
-    future.add_done_callback(lambda done: done.cancelled() or done.exception())
+    future.add_done_callback(lambda done_future: done_future.cancelled() or done_future.exception())
     return await asyncio.shield(future)
 
 
@@ -70,13 +70,13 @@ async def run_isolated(work: Awaitable[T]) -> T:
     If the caller is cancelled, that task is cancelled too, but the caller does not wait for it to finish.
     """
 
-    async def inner() -> T:
+    async def run_coroutine() -> T:
         try:
             return await work
         except (SystemExit, KeyboardInterrupt) as error:
             raise to_safe_exception(error) from error
 
-    task = asyncio.get_running_loop().create_task(inner())
+    task = asyncio.get_running_loop().create_task(run_coroutine())
     try:
         return await await_shielded(task)
     except asyncio.CancelledError:

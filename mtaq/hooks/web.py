@@ -12,7 +12,7 @@ from typing import Any
 
 from mtaq.config.hooks import MAX_TIMEOUT_S, HttpTarget
 from mtaq.hooks.code import HOOK_POINTS, HookBackend, HookFailure, HookPoint, HookResponse
-from mtaq.hooks.json_text import decode_response, encode_request, response_size_limit
+from mtaq.hooks.json_text import compute_response_size_limit, decode_response, encode_request
 from mtaq.net.http import HttpResponse, request
 
 HEADERS = {"Content-Type": "application/json", "Accept": "application/json"}
@@ -38,7 +38,7 @@ class WebHook(HookBackend):
                     headers=HEADERS,
                     body=body,
                     timeout_s=MAX_TIMEOUT_S,
-                    max_response_bytes=response_size_limit(point, body),
+                    max_response_bytes=compute_response_size_limit(point, body),
                 )
             except (OSError, ValueError) as error:
                 raise HookFailure(f"request failed: {error}".replace(self._url, self.label)) from error

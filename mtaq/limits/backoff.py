@@ -53,8 +53,8 @@ def next_attempt(
     """
     if max_attempts and attempts >= max_attempts:
         return GiveUp(f"giving up after {attempts} attempt{'s' if attempts > 1 else ''}")
-    wait = max(intervals[min(attempts, len(intervals)) - 1], MIN_INTERVAL)
-    if now + wait > deadline:
+    delay = max(intervals[min(attempts, len(intervals)) - 1], MIN_INTERVAL)
+    if now + delay > deadline:
         return GiveUp(f"giving up: could not be delivered by {deadline:%Y-%m-%d %H:%M} UTC")
-    jittered = max(wait * (1 + rng.uniform(-jitter, jitter)), MIN_INTERVAL)
-    return RetryAt(min(now + jittered, deadline))
+    jittered_delay = max(delay * (1 + rng.uniform(-jitter, jitter)), MIN_INTERVAL)
+    return RetryAt(min(now + jittered_delay, deadline))

@@ -30,7 +30,7 @@ class MemoryBudget:
         self.is_full = False
         self._numbers = count(1)
         self._leases: dict[int, Lease] = {}
-        self._waiting: list[_Waiter] = []
+        self._waiters: list[_Waiter] = []
 
     def _grant(self, lease: Lease, size_bytes: int) -> bool:
         """Add *size_bytes* to *lease* if the budget allows it. The oldest lease may exceed the budget."""
@@ -44,14 +44,14 @@ class MemoryBudget:
 
     def _wake(self) -> None:
         """Grant waiting requests in order, after memory is freed or a waiter leaves."""
-        while self._waiting:
-            waiter = self._waiting[0]
+        while self._waiters:
+            waiter = self._waiters[0]
             if not waiter.granted.done():  # otherwise it has just timed out
                 if not self._grant(waiter.lease, waiter.size_bytes):
                     break
                 waiter.granted.set_result(None)
-            del self._waiting[0]
-        self.is_full = bool(self._waiting) or self.used_bytes >= self.limit_bytes
+            del self._waiters[0]
+        self.is_full = bool(self._waiters) or self.used_bytes >= self.limit_bytes
 
 
 class Lease:
@@ -75,7 +75,7 @@ class Lease:
         if not self.number:
             self.number = next(budget._numbers)
             budget._leases[self.number] = self
-        if budget._waiting and budget._waiting[0].number < self.number:
+        if budget._waiters and budget._waiters[0].number < self.number:
             return False
         return budget._grant(self, size_bytes - self.held_bytes)
 
@@ -86,7 +86,7 @@ class Lease:
         budget = self._budget
         granted = asyncio.get_running_loop().create_future()
         waiter = _Waiter(self.number, size_bytes - self.held_bytes, self, granted)
-        insort(budget._waiting, waiter)
+        insort(budget._waiters, waiter)
         budget.is_full = True
         try:
             async with asyncio.timeout(timeout_s):
@@ -94,8 +94,8 @@ class Lease:
         except TimeoutError:
             pass
         finally:
-            if waiter in budget._waiting:
-                budget._waiting.remove(waiter)
+            if waiter in budget._waiters:
+                budget._waiters.remove(waiter)
                 budget._wake()
         if granted.cancelled():
             self.release()

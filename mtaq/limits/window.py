@@ -40,8 +40,8 @@ class SlidingWindow(NamedTuple):
 
     def add(self, count: int = 1) -> SlidingWindow:
         """Return the window with *count* added to the current bucket."""
-        newest, *older = self.counts
-        return SlidingWindow(self.bucket, (min(newest + count, MAX_COUNT), *older))
+        newest_count, *older_counts = self.counts
+        return SlidingWindow(self.bucket, (min(newest_count + count, MAX_COUNT), *older_counts))
 
     def buckets_until_allowed(self, limit: int, count: int = 1) -> int:
         """Return how many buckets must expire before *count* more events fit under *limit* (at least 1).

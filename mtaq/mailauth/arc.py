@@ -58,8 +58,8 @@ class ArcResult:
         """
         properties: tuple[tuple[str, str], ...] = ()
         if self.oldest_pass:
-            oldest = self.oldest_pass if self.oldest_pass > 1 else 0
-            properties = (("header.oldest-pass", str(oldest)),)
+            oldest_pass = self.oldest_pass if self.oldest_pass > 1 else 0
+            properties = (("header.oldest-pass", str(oldest_pass)),)
         return [Verdict("arc", self.result, self.reason, properties)]
 
 
@@ -84,16 +84,16 @@ def _validate(chain: ArcChain, now: datetime) -> DnsSteps[int]:
     """
     if any(arc_set.seal.verdict == "fail" for arc_set in chain.sets):
         raise VerificationError("fail", "an earlier hop marked the chain as failed (cv=fail)")
-    *older, newest = chain.sets
-    _require_signature(newest.message_signature, chain.instances)
+    *older_sets, newest_set = chain.sets
+    _require_signature(newest_set.message_signature, chain.instances)
     answers: _Answers = {}
-    yield from _fetch_keys([newest], answers)
-    _verify_signature(newest.message_signature, answers, now, chain.instances)
-    _verify_seal(newest.seal, answers, chain.instances)
-    yield from _fetch_keys(older, answers)
-    for instance in range(len(older), 0, -1):
-        _verify_seal(older[instance - 1].seal, answers, instance)
-    return _find_oldest_pass([arc_set.message_signature for arc_set in older], answers, now)
+    yield from _fetch_keys([newest_set], answers)
+    _verify_signature(newest_set.message_signature, answers, now, chain.instances)
+    _verify_seal(newest_set.seal, answers, chain.instances)
+    yield from _fetch_keys(older_sets, answers)
+    for instance in range(len(older_sets), 0, -1):
+        _verify_seal(older_sets[instance - 1].seal, answers, instance)
+    return _find_oldest_pass([arc_set.message_signature for arc_set in older_sets], answers, now)
 
 
 def _fetch_keys(sets: Sequence[ArcSet], answers: _Answers) -> DnsSteps[None]:
@@ -135,11 +135,13 @@ def _require_signature(message_signature: ArcMessageSignature, instance: int) ->
     return message_signature.signature
 
 
-def _find_oldest_pass(older: Sequence[ArcMessageSignature], answers: Mapping[str, DnsAnswer], now: datetime) -> int:
+def _find_oldest_pass(
+    older_signatures: Sequence[ArcMessageSignature], answers: Mapping[str, DnsAnswer], now: datetime
+) -> int:
     """Return the lowest instance from which all signatures verify. The newest has already been verified."""
-    for instance in range(len(older), 0, -1):
+    for instance in range(len(older_signatures), 0, -1):
         try:
-            _verify_signature(older[instance - 1], answers, now, instance)
+            _verify_signature(older_signatures[instance - 1], answers, now, instance)
         except VerificationError:
             return instance + 1
     return 1

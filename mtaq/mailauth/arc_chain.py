@@ -21,7 +21,14 @@ from mtaq.mailauth.dkim_signature import (
     parse_algorithm,
     parse_signature,
 )
-from mtaq.mailauth.dkim_tags import TagError, base64_tag, name_tag, number_tag, parse_tags, required_tag
+from mtaq.mailauth.dkim_tags import (
+    TagError,
+    get_required_tag,
+    parse_base64_tag,
+    parse_name_tag,
+    parse_number_tag,
+    parse_tags,
+)
 
 #: RFC 8617 §4.2.1.
 MAX_INSTANCES = 50
@@ -111,7 +118,7 @@ def find_chain(message: SignedMessage) -> ArcChain:
         seals = _parse_seals(rows)
         return ArcChain(_build_sets(message, [row[1] for row in rows], seals), instances)
     except (BrokenChain, TagError, VerificationError) as error:
-        return ArcChain(instances=min(highest_instance(message), MAX_INSTANCES), problem=str(error))
+        return ArcChain(instances=min(find_highest_instance(message), MAX_INSTANCES), problem=str(error))
 
 
 def has_arc_headers(message: SignedMessage) -> bool:
@@ -119,7 +126,7 @@ def has_arc_headers(message: SignedMessage) -> bool:
     return any(message.count(name) for name in _ARC_HEADERS)
 
 
-def headers_covered_by_seal(message: SignedMessage) -> list[RawField]:
+def list_sealed_headers(message: SignedMessage) -> list[RawField]:
     """Return the chain's headers in the order that the next seal signs them (RFC 8617 §5.1.1).
 
     Raises:
@@ -132,7 +139,7 @@ def headers_covered_by_seal(message: SignedMessage) -> list[RawField]:
     return [headers[instance].field for instance in sorted(by_name[0]) for headers in by_name]
 
 
-def highest_instance(message: SignedMessage) -> int:
+def find_highest_instance(message: SignedMessage) -> int:
     """Return the highest instance in any ARC header, even if the chain is malformed; 0 if there is none."""
     instances = [0]
     for name in _ARC_HEADERS:
@@ -144,11 +151,11 @@ def highest_instance(message: SignedMessage) -> int:
 
 def is_chain_terminated(message: SignedMessage) -> bool:
     """Return whether the newest seal has ``cv=fail``, after which no set may be added (RFC 8617 §5.1 step 2)."""
-    newest = highest_instance(message)
+    newest_instance = find_highest_instance(message)
     for field in message.get_all(_SEAL):
         with contextlib.suppress(TagError):
             instance, tags = _parse_instance(field)
-            if instance == newest and tags.get("cv") == "fail":
+            if instance == newest_instance and tags.get("cv") == "fail":
                 return True
     return False
 
@@ -186,7 +193,7 @@ def _parse_instance(field: RawField) -> tuple[int, dict[str, str]]:
         match = _RESULTS_INSTANCE.match(field.value)
         return int(match[1]) if match is not None else 0, {}
     tags = parse_tags(field.value)
-    return number_tag(tags, "i", 2) or 0, tags
+    return parse_number_tag(tags, "i", 2) or 0, tags
 
 
 def _parse_seals(rows: Sequence[Sequence[_ArcHeader]]) -> list[ArcSeal]:
@@ -195,8 +202,8 @@ def _parse_seals(rows: Sequence[Sequence[_ArcHeader]]) -> list[ArcSeal]:
     hasher = hashlib.sha256()
     for row in rows:
         seal = row[-1]
-        for covered in row[:-1]:
-            hasher.update(canonicalize_field(covered.field, relaxed=True) + CRLF)
+        for covered_header in row[:-1]:
+            hasher.update(canonicalize_field(covered_header.field, relaxed=True) + CRLF)
         seal_hasher = hasher.copy()
         seal_hasher.update(canonicalize_field(without_signature(seal.field), relaxed=True))
         hasher.update(canonicalize_field(seal.field, relaxed=True) + CRLF)
@@ -206,16 +213,16 @@ def _parse_seals(rows: Sequence[Sequence[_ArcHeader]]) -> list[ArcSeal]:
 
 def _parse_seal(tags: dict[str, str], digest: bytes, *, is_first: bool) -> ArcSeal:
     parse_algorithm(tags)
-    name_tag(tags, "d", 2)
-    name_tag(tags, "s", 1)
-    number_tag(tags, "t", _TIME_DIGITS)
-    verdict = required_tag(tags, "cv")
+    parse_name_tag(tags, "d", 2)
+    parse_name_tag(tags, "s", 1)
+    parse_number_tag(tags, "t", _TIME_DIGITS)
+    verdict = get_required_tag(tags, "cv")
     # cv=fail is well-formed, but terminates the chain (RFC 8617 §5.2 step 2).
     if verdict not in (("none", "fail") if is_first else ("pass", "fail")):
         raise BrokenChain("invalid cv= value for this instance")
     if "h" in tags:  # RFC 8617 §4.1.3
         raise BrokenChain("h= is not allowed in ARC-Seal")
-    return ArcSeal(identify_signature(tags), base64_tag(tags, "b"), digest, verdict)
+    return ArcSeal(identify_signature(tags), parse_base64_tag(tags, "b"), digest, verdict)
 
 
 def _build_sets(message: SignedMessage, headers: Sequence[_ArcHeader], seals: Sequence[ArcSeal]) -> tuple[ArcSet, ...]:

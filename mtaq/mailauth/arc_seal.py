@@ -17,10 +17,10 @@ from typing import Literal
 from mtaq.mailauth.arc_chain import (
     MAX_INSTANCES,
     BrokenChain,
+    find_highest_instance,
     has_arc_headers,
-    headers_covered_by_seal,
-    highest_instance,
     is_chain_terminated,
+    list_sealed_headers,
 )
 from mtaq.mailauth.dkim_canonical import CRLF, RawField, canonicalize_field, without_signature
 from mtaq.mailauth.dkim_message import SignedMessage
@@ -29,8 +29,8 @@ from mtaq.mailauth.dkim_sign import (
     Signer,
     build_signed_header,
     check_signable,
+    iter_timestamp_tags,
     select_signed_names,
-    timestamp_tags,
 )
 from mtaq.model.message import StoredBody
 
@@ -52,7 +52,7 @@ def build_arc_set(
     results: bytes,
     now: datetime,
     names: Iterable[bytes] | None = None,
-    stored: StoredBody | None = None,
+    stored_body: StoredBody | None = None,
 ) -> bytes:
     """Return the folded ARC set to prepend to *content*, including the final CRLF.
 
@@ -61,25 +61,25 @@ def build_arc_set(
         verdict: The validation status of the chain on arrival.
         results: The Authentication-Results value, starting with the authserv-id (see ``arc_seal_results``).
         names: The headers to sign; ``None`` for the defaults plus those of *signer*.
-        stored: The stored body that follows *content*; see ``SignedMessage``.
+        stored_body: The stored body that follows *content*; see ``SignedMessage``.
 
     Raises:
         CannotSign: The message cannot carry a valid signature.
         NotSealed: A seal would violate RFC 8617.
     """
-    message = SignedMessage(content, stored)
+    message = SignedMessage(content, stored_body)
     check_signable(message)
-    instance = highest_instance(message) + 1
+    instance = find_highest_instance(message) + 1
     if is_chain_terminated(message):
         raise NotSealed("an earlier hop sealed the chain as failed (cv=fail)")
     if instance > MAX_INSTANCES:
         raise NotSealed(f"the chain already has the maximum of {MAX_INSTANCES} ARC sets")
     verdict = _get_effective_verdict(verdict, message)
     results_header = b"ARC-Authentication-Results: i=%d; %b" % (instance, results.removesuffix(CRLF)) + CRLF
-    covered = _list_signed_header_names(message, signer) if names is None else tuple(names)
-    signature = _build_message_signature(message, signer, instance, covered, now)
-    previous = _list_previous_arc_headers(message, verdict)
-    covered_fields = [*previous, _to_raw_field(results_header), _to_raw_field(signature)]
+    covered_names = _list_signed_header_names(message, signer) if names is None else tuple(names)
+    signature = _build_message_signature(message, signer, instance, covered_names, now)
+    previous_headers = _list_previous_arc_headers(message, verdict)
+    covered_fields = [*previous_headers, _to_raw_field(results_header), _to_raw_field(signature)]
     return _build_seal(covered_fields, signer, instance, verdict, now) + signature + results_header
 
 
@@ -95,7 +95,7 @@ def _list_previous_arc_headers(message: SignedMessage, verdict: ChainVerdict) ->
     if verdict != "pass":
         return []
     try:
-        return headers_covered_by_seal(message)
+        return list_sealed_headers(message)
     except BrokenChain as error:
         raise NotSealed(f"the chain was modified after it was verified: {error}") from error
 
@@ -119,19 +119,21 @@ def _build_message_signature(
         ("h", b":".join(names).decode("ascii")),
         ("i", str(instance)),
         ("s", signer.selector),
-        *timestamp_tags(signer, now),
+        *iter_timestamp_tags(signer, now),
     ]
     return build_signed_header(
         "ARC-Message-Signature",
         tags,
-        lambda unsigned: signer.key.sign(message.hash_headers(unsigned, names, relaxed=True)),
+        lambda unsigned_header: signer.key.sign(message.hash_headers(unsigned_header, names, relaxed=True)),
         folded=False,
     )
 
 
-def _build_seal(covered: list[RawField], signer: Signer, instance: int, verdict: ChainVerdict, now: datetime) -> bytes:
+def _build_seal(
+    covered_fields: list[RawField], signer: Signer, instance: int, verdict: ChainVerdict, now: datetime
+) -> bytes:
     hasher = hashlib.sha256()
-    for field in covered:
+    for field in covered_fields:
         hasher.update(canonicalize_field(field, relaxed=True) + CRLF)
     tags = [
         ("a", signer.key.algorithm),
@@ -143,8 +145,8 @@ def _build_seal(covered: list[RawField], signer: Signer, instance: int, verdict:
         ("t", str(int(now.timestamp()))),
     ]
 
-    def sign(unsigned: RawField) -> bytes:
-        hasher.update(canonicalize_field(without_signature(unsigned), relaxed=True))
+    def sign(unsigned_header: RawField) -> bytes:
+        hasher.update(canonicalize_field(without_signature(unsigned_header), relaxed=True))
         return signer.key.sign(hasher.digest())
 
     return build_signed_header("ARC-Seal", tags, sign, folded=False)

@@ -44,10 +44,10 @@ _METHODS: Mapping[str, tuple[str, Mapping[str, str]]] = {
     "spam": ("x-spam", {"score": "policy.score", "threshold": "policy.threshold"}),
 }  # fmt: skip
 _RESULT_KEYWORD = re.compile(r"[a-z]{1,20}")
-_STRUCTURE = re.compile(r'"(?:[^"\\]|\\.)*+"|[;(]', re.DOTALL)
+_STRUCTURAL_TOKEN = re.compile(r'"(?:[^"\\]|\\.)*+"|[;(]', re.DOTALL)
 
 
-def results_from_checks(
+def format_results_from_checks(
     authserv_id: str, checks: Sequence[Any], *, arc: str | None = None, utf8: bool = False
 ) -> bytes:
     """Format the ``checks`` property as a folded header value, starting with the authserv-id.
@@ -71,10 +71,12 @@ def _verdict_from_json(item: Any) -> Verdict | None:
         return None
     method, names = _METHODS[check]
     reason = item.get("reason")
-    return Verdict(method, item[check], reason if isinstance(reason, str) else None, tuple(_properties(item, names)))
+    return Verdict(
+        method, item[check], reason if isinstance(reason, str) else None, tuple(_iter_properties(item, names))
+    )
 
 
-def _properties(item: Mapping[str, Any], names: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+def _iter_properties(item: Mapping[str, Any], names: Mapping[str, str]) -> Iterator[tuple[str, str]]:
     for json_key, property_name in names.items():
         value = item.get(json_key)
         if property_name == "header.oldest-pass" and value == 1:
@@ -85,7 +87,7 @@ def _properties(item: Mapping[str, Any], names: Mapping[str, str]) -> Iterator[t
             yield property_name, f"{value:g}"
 
 
-def results_from_headers(message: SignedMessage, authserv_id: str, *, arc: str | None = None) -> bytes:
+def merge_results_headers(message: SignedMessage, authserv_id: str, *, arc: str | None = None) -> bytes:
     """Merge the Authentication-Results headers with our authserv-id into one folded header value.
 
     Args:
@@ -110,7 +112,7 @@ def _extract_results(value: bytes) -> str:
     """Return the text after the authserv-id on one line, including comments."""
     text = decode_header_bytes(unfold(value[:MAX_FIELD_BYTES]))
     position = 0
-    while (match := _STRUCTURE.search(text, position)) is not None and match[0] != ";":
+    while (match := _STRUCTURAL_TOKEN.search(text, position)) is not None and match[0] != ";":
         position = skip_comment(text, match.end()) if match[0] == "(" else match.end()
     assert match is not None, "the header was already parsed"
     return " ".join(text[match.end() :].split()).rstrip("; ")

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from mtaq.mailauth.from_field import a_label_domain
+from mtaq.mailauth.from_field import to_a_label_domain
 from mtaq.mailauth.verdict import Verdict
 from mtaq.mime.headers import unfold
 from mtaq.mime.words import decode_header_bytes
@@ -115,13 +115,13 @@ def _format_value(text: str, utf8: bool, *, always_quoted: bool = False) -> str:
         text = _to_ascii(text)
     if not always_quoted and (_TOKEN.fullmatch(text) or _ADDRESS.fullmatch(text)):
         return text
-    quoted = text.replace("\\", "\\\\").replace('"', '\\"')
-    return f'"{quoted}"'
+    escaped_text = text.replace("\\", "\\\\").replace('"', '\\"')
+    return f'"{escaped_text}"'
 
 
 def _to_ascii(text: str) -> str:
-    local_part, at, domain = text.rpartition("@")
-    return f"{local_part}{at}{a_label_domain(domain) or domain}".encode("ascii", "replace").decode("ascii")
+    local_part, at_sign, domain = text.rpartition("@")
+    return f"{local_part}{at_sign}{to_a_label_domain(domain) or domain}".encode("ascii", "replace").decode("ascii")
 
 
 def _fold(words: Sequence[str]) -> list[str]:
@@ -193,11 +193,11 @@ class _Parser:
     def parse(self) -> AuthenticationResults:
         """Parse the whole header."""
         authserv_id = self._parse_value("the authserv-id", allowed_kinds=("run", "."))
-        version = self._next().text if self._at("run") else None
+        version = self._next_token().text if self._is_at("run") else None
         if version is not None and not (version.isascii() and version.isdigit()):
             raise AuthresSyntaxError("the version is not a number")
         self._expect(";")
-        if self._at("run", "none") and self._position + 1 == len(self._tokens):
+        if self._is_at("run", "none") and self._position + 1 == len(self._tokens):
             return AuthenticationResults(authserv_id, version)
         verdicts = [self._parse_resinfo()]
         while self._position < len(self._tokens):
@@ -212,7 +212,7 @@ class _Parser:
             raise AuthresSyntaxError("invalid method or result")
         reason: str | None = None
         properties: list[tuple[str, str]] = []
-        while self._position < len(self._tokens) and not self._at("special", ";"):
+        while self._position < len(self._tokens) and not self._is_at("special", ";"):
             name = self._parse_name()
             value = self._parse_value(name)
             if name == "reason" and reason is None and not properties:
@@ -224,8 +224,8 @@ class _Parser:
     def _parse_name(self) -> str:
         """Parse a name and its equals sign; return the name in lowercase."""
         name = ""
-        while self._at("run") or self._at("special", "."):
-            name += self._next().text
+        while self._is_at("run") or self._is_at("special", "."):
+            name += self._next_token().text
         self._expect("=")
         if not name:
             raise AuthresSyntaxError("a method or property name is missing")
@@ -234,8 +234,8 @@ class _Parser:
     def _parse_value(self, description: str, *, allowed_kinds: tuple[str, ...] = ("run", ".", "=")) -> str:
         """Parse a value: a quoted-string, or adjacent tokens of the *allowed_kinds*."""
         parts: list[str] = []
-        if self._at("quoted"):
-            text = unquote(self._next().text)
+        if self._is_at("quoted"):
+            text = unquote(self._next_token().text)
             if not self._next_is_adjacent() or not self._tokens[self._position].text.startswith("@"):
                 return text
             parts.append(text)
@@ -252,19 +252,19 @@ class _Parser:
     def _next_is_adjacent(self) -> bool:
         return self._position < len(self._tokens) and not self._tokens[self._position].after_space
 
-    def _at(self, kind: str, text: str | None = None) -> bool:
+    def _is_at(self, kind: str, text: str | None = None) -> bool:
         if self._position == len(self._tokens):
             return False
         token = self._tokens[self._position]
         return token.kind == kind and (text is None or token.text.lower() == text)
 
-    def _next(self) -> _Token:
+    def _next_token(self) -> _Token:
         self._position += 1
         return self._tokens[self._position - 1]
 
-    def _expect(self, special: str) -> None:
-        if not self._at("special", special):
-            raise AuthresSyntaxError(f"{special!r} is missing")
+    def _expect(self, character: str) -> None:
+        if not self._is_at("special", character):
+            raise AuthresSyntaxError(f"{character!r} is missing")
         self._position += 1
 
 

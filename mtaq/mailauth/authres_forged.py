@@ -16,7 +16,7 @@ from typing import NamedTuple
 import idna
 
 from mtaq.mailauth.authres import unquote
-from mtaq.mailauth.from_field import a_label_domain
+from mtaq.mailauth.from_field import to_a_label_domain
 from mtaq.mime.headers import header_end, unfold
 from mtaq.mime.words import decode_header_bytes, decode_words
 
@@ -26,14 +26,14 @@ MAX_READ_BYTES = 32_768
 
 _NAME = b"authentication-results"
 #: Control characters that lenient parsers ignore.
-_CONTROLS = bytes({*range(32), 127} - {*b"\t\n\r\x0b\x0c"})
+_CONTROL_BYTES = bytes({*range(32), 127} - {*b"\t\n\r\x0b\x0c"})
 _JUNK = rb"[\x00-\x08\x0e-\x1f\x7f]*+"
 #: The name as lenient parsers match it: with embedded control characters, or followed by non-ASCII bytes or folding.
 _LENIENT_NAME = re.compile(
     b"".join(b"%c%b" % (letter, _JUNK) for letter in _NAME) + rb"(?:[^\n!-~]|\n[ \t])*+:", re.IGNORECASE
 )
 #: What lenient parsers skip before the name. A line that starts with whitespace continues the previous header.
-_BEFORE_NAME = re.compile(rb"(?:[^ \t!-~][^!-~]*+)?+")
+_JUNK_BEFORE_NAME = re.compile(rb"(?:[^ \t!-~][^!-~]*+)?+")
 _VALUE = re.compile(rb"([^\n]*+(?:\n[ \t][^\n]*+)*+)(?:\n|\Z)")
 #: Some parsers treat each of these as a line ending.
 _LINE_ENDS = (b"\n", b"\r", b"\x0b", b"\x0c")
@@ -67,13 +67,13 @@ def remove_forged_results(content: bytes, authserv_id: str) -> bytes:
     """Return *content* without the Authentication-Results headers that claim *authserv_id*."""
     end = header_end(content)
     section = content[:end]
-    if _NAME not in section.translate(None, _CONTROLS).lower():
+    if _NAME not in section.translate(None, _CONTROL_BYTES).lower():
         return content
     our_ids = _list_id_variants(authserv_id)
     kept_pieces, position, read_bytes = [], 0, 0
-    for number, field in enumerate(_find_results_headers(section)):
+    for index, field in enumerate(_find_results_headers(section)):
         read_bytes += field.end - field.start
-        over_limit = number >= MAX_FIELDS or read_bytes > MAX_READ_BYTES
+        over_limit = index >= MAX_FIELDS or read_bytes > MAX_READ_BYTES
         if over_limit or _uses_our_id(field.value, our_ids):
             kept_pieces += [section[position : field.start], field.line_end]
             position = field.end
@@ -86,7 +86,7 @@ def _find_results_headers(section: bytes) -> Iterator[_Field]:
     for name in _LENIENT_NAME.finditer(section):
         start = max(section.rfind(line_end, scanned_to, name.start()) for line_end in _LINE_ENDS) + 1
         same_line, scanned_to = start == 0 and scanned_to > 0, name.end()
-        if same_line or _BEFORE_NAME.fullmatch(section, start, name.start()) is None:
+        if same_line or _JUNK_BEFORE_NAME.fullmatch(section, start, name.start()) is None:
             continue
         value = _VALUE.match(section, name.end())
         assert value is not None
@@ -108,7 +108,7 @@ def _uses_our_id(value: bytes, our_ids: frozenset[str]) -> bool:
 def _list_id_variants(authserv_id: str) -> frozenset[str]:
     """Return the forms of an ID to compare: normalized and, for a domain, in A-labels and U-labels."""
     text = authserv_id.strip(" \t").removesuffix(".").lower()
-    a_labels = a_label_domain(text)
+    a_labels = to_a_label_domain(text)
     if a_labels is None:
         return frozenset({text})
     try:
@@ -120,5 +120,5 @@ def _list_id_variants(authserv_id: str) -> frozenset[str]:
 def _iter_lenient_interpretations(text: str) -> Iterator[str]:
     """Yield the text as lenient parsers may see it: with and without comments and encoded-word decoding."""
     for form in (text, decode_words(text)):
-        for stripped in (form, _PAIR_OR_COMMENT.sub(r"\1", form)):
-            yield _IGNORED_CHARS_PATTERN.sub("", stripped).lower()
+        for variant in (form, _PAIR_OR_COMMENT.sub(r"\1", form)):
+            yield _IGNORED_CHARS_PATTERN.sub("", variant).lower()

@@ -94,7 +94,7 @@ class DkimResult:
 
     def verdicts(self) -> Sequence[Verdict]:
         """Return the Authentication-Results entries (RFC 8601 §2.7.1)."""
-        return [_verdict(signature) for signature in self.signatures] or [Verdict("dkim", "none")]
+        return [_build_verdict(signature) for signature in self.signatures] or [Verdict("dkim", "none")]
 
 
 def find_signatures(message: SignedMessage) -> DkimSignatures:
@@ -200,7 +200,7 @@ def _truncate_to_unique_prefixes(values: Sequence[str]) -> list[str]:
     return [value[:size] for value in values]
 
 
-def _properties(signature: SignatureResult) -> Iterator[tuple[str, str, str]]:
+def _iter_properties(signature: SignatureResult) -> Iterator[tuple[str, str, str]]:
     """Yield the JSON key, RFC 8601 name and value of each property."""
     signature_id = signature.signature_id
     yield "domain", "header.d", signature_id.domain
@@ -212,10 +212,10 @@ def _properties(signature: SignatureResult) -> Iterator[tuple[str, str, str]]:
 
 
 def _to_json(signature: SignatureResult) -> dict[str, Any]:
-    item = {"dkim": signature.result} | {json_key: value for json_key, _, value in _properties(signature) if value}
+    item = {"dkim": signature.result} | {json_key: value for json_key, _, value in _iter_properties(signature) if value}
     return item if signature.reason is None else item | {"reason": signature.reason}
 
 
-def _verdict(signature: SignatureResult) -> Verdict:
-    properties = tuple((property_name, value) for _, property_name, value in _properties(signature) if value)
+def _build_verdict(signature: SignatureResult) -> Verdict:
+    properties = tuple((property_name, value) for _, property_name, value in _iter_properties(signature) if value)
     return Verdict("dkim", signature.result, signature.reason, properties)

@@ -84,8 +84,8 @@ def canonicalize_field(field: RawField, *, relaxed: bool) -> bytes:
 
 def without_signature(field: RawField) -> RawField:
     """Return a signature header as it was signed, with ``b=`` empty (RFC 6376 §3.7)."""
-    before, colon, value = field.raw.partition(b":")
-    return RawField(field.name, before + colon + clear_b_tag(value))
+    raw_name, colon, value = field.raw.partition(b":")
+    return RawField(field.name, raw_name + colon + clear_b_tag(value))
 
 
 def select_signed_fields(
@@ -99,9 +99,9 @@ def select_signed_fields(
         index: The result of ``build_field_index``.
         signature_position: The position of the signature itself, which is never selected.
     """
-    remaining: dict[bytes, Iterator[int]] = {}
+    remaining_positions: dict[bytes, Iterator[int]] = {}
     for name in names:
-        positions = remaining.setdefault(name, reversed(index.get(name, ())))
+        positions = remaining_positions.setdefault(name, reversed(index.get(name, ())))
         position = next(positions, None)
         if position is not None and position == signature_position:
             position = next(positions, None)
@@ -117,7 +117,7 @@ def build_field_index(fields: Iterable[RawField]) -> dict[bytes, list[int]]:
     return index
 
 
-def header_hash(canonical_fields: Iterable[bytes], signature: RawField, *, relaxed: bool) -> bytes:
+def compute_header_hash(canonical_fields: Iterable[bytes], signature: RawField, *, relaxed: bool) -> bytes:
     """Return the SHA-256 of the signed fields and the signature header with ``b=`` empty (RFC 6376 §3.7)."""
     canonical_signature = canonicalize_field(without_signature(signature), relaxed=relaxed)
     return hashlib.sha256(CRLF.join([*canonical_fields, canonical_signature])).digest()
@@ -137,7 +137,7 @@ class BodyHashes(NamedTuple):
     prefixes: dict[int, bytes]
 
 
-def body_hashes(
+def compute_body_hashes(
     content: bytes, start: int, extra_blocks: Iterable[bytes] = (), *, relaxed: bool, lengths: Collection[int] = ()
 ) -> BodyHashes:
     """Hash the body, which begins at offset *start* and continues with *extra_blocks*.
@@ -168,16 +168,16 @@ def canonicalize_body(
 
     Trailing empty lines are ignored. An empty body becomes one CRLF in simple mode and stays empty in relaxed mode.
     """
-    line_ends, empty = 0, True  # CRLFs are held back because they may be trailing
+    line_ends, is_empty = 0, True  # CRLFs are held back because they may be trailing
     chunks = chain(_iter_chunks(content, start), _rechunk(extra_blocks))
     for chunk in _collapse_whitespace(chunks) if relaxed else chunks:
         stripped_chunk = _strip_trailing_crlfs(chunk)
         if stripped_chunk:
             yield from _repeat_crlf(line_ends)
             yield stripped_chunk
-            line_ends, empty = 0, False
+            line_ends, is_empty = 0, False
         line_ends += (len(chunk) - len(stripped_chunk)) // 2
-    if not (empty and relaxed):
+    if not (is_empty and relaxed):
         yield CRLF
 
 
@@ -195,9 +195,9 @@ def _rechunk(blocks: Iterable[bytes]) -> Iterator[bytes]:
     """Like ``_iter_chunks``, for a stream of *blocks*."""
     pending_cr = b""
     for block in blocks:
-        joined = pending_cr + block
-        pending_cr = b"\r" if joined.endswith(b"\r") else b""
-        yield from _iter_chunks(joined[: len(joined) - len(pending_cr)], 0)
+        data = pending_cr + block
+        pending_cr = b"\r" if data.endswith(b"\r") else b""
+        yield from _iter_chunks(data[: len(data) - len(pending_cr)], 0)
     if pending_cr:
         yield pending_cr
 

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 from cryptography.hazmat.primitives.serialization import load_der_public_key
 
 from mtaq.mailauth.dkim_signature import ALGORITHMS, SignatureId, VerificationError
-from mtaq.mailauth.dkim_tags import TagError, base64_tag, list_tag, parse_tags
+from mtaq.mailauth.dkim_tags import TagError, list_tag, parse_base64_tag, parse_tags
 from mtaq.model.dns import DnsAnswer, DnsStatus
 
 #: RFC 8301 §3.2: shorter keys are insecure.
@@ -93,7 +93,7 @@ def parse_key_record(record: bytes, algorithm: str) -> PublicKey:
     """
     try:
         tags = parse_tags(record)
-        key_data = base64_tag(tags, "p") if tags.get("p") else b""
+        key_data = parse_base64_tag(tags, "p") if tags.get("p") else b""
     except TagError as error:
         raise VerificationError("permerror", f"malformed key record: {error}") from error
     if problem := _find_record_problem(tags, algorithm):

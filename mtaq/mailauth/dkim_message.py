@@ -11,10 +11,10 @@ from collections.abc import Collection, Iterable
 from mtaq.mailauth.dkim_canonical import (
     BodyHashes,
     RawField,
-    body_hashes,
     build_field_index,
     canonicalize_field,
-    header_hash,
+    compute_body_hashes,
+    compute_header_hash,
     parse_raw_fields,
     select_signed_fields,
 )
@@ -40,16 +40,16 @@ class SignedMessage:
         problem: Why mail clients might see different headers than we do, or ``None``.
     """
 
-    def __init__(self, content: bytes, stored: StoredBody | None = None) -> None:
+    def __init__(self, content: bytes, stored_body: StoredBody | None = None) -> None:
         """Parse *content*.
 
-        If *stored* is given, *content* holds only the headers. The body is then read from the message store, once for
-        each canonicalization mode.
+        If *stored_body* is given, *content* holds only the headers. The body is then read from the message store,
+        once for each canonicalization mode.
         """
         end, self._body_start = _find_header_end(content)
         section = content[: min(end, MAX_HEADER_BYTES)]
         self._content = content
-        self._stored = stored
+        self._stored_body = stored_body
         self._body_hashes: dict[bool, BodyHashes] = {}
         self._canonical_fields: dict[tuple[int, bool], bytes] = {}
         self.fields = parse_raw_fields(section)
@@ -71,14 +71,16 @@ class SignedMessage:
             lengths.setdefault(relaxed, set()).update(() if length is None else (length,))
         for relaxed, prefix_lengths in lengths.items():
             if not self._has_body_hashes(relaxed, prefix_lengths):
-                extra_blocks = () if self._stored is None else self._stored.blocks()
-                self._body_hashes[relaxed] = body_hashes(
+                extra_blocks = () if self._stored_body is None else self._stored_body.blocks()
+                self._body_hashes[relaxed] = compute_body_hashes(
                     self._content, self._body_start, extra_blocks, relaxed=relaxed, lengths=prefix_lengths
                 )
 
     def _has_body_hashes(self, relaxed: bool, lengths: Collection[int]) -> bool:
-        cached = self._body_hashes.get(relaxed)
-        return cached is not None and all(length in cached.prefixes or length > cached.size_bytes for length in lengths)
+        cached_hashes = self._body_hashes.get(relaxed)
+        return cached_hashes is not None and all(
+            length in cached_hashes.prefixes or length > cached_hashes.size_bytes for length in lengths
+        )
 
     def body_hash(self, *, relaxed: bool, length: int | None) -> bytes | None:
         """Return a hash computed by ``hash_bodies``, or ``None`` if the body is shorter than *length*."""
@@ -98,18 +100,18 @@ class SignedMessage:
     ) -> bytes:
         """Return the SHA-256 that *signature* signs. Omit *signature_position* if it is not in the message yet."""
         positions = select_signed_fields(self.index, names, signature_position)
-        return header_hash(
+        return compute_header_hash(
             [self._canonicalize(position, relaxed) for position in positions], signature, relaxed=relaxed
         )
 
     def _canonicalize(self, position: int, relaxed: bool) -> bytes:
         """Return a canonicalized field, cached because several signatures may cover it."""
-        cached = self._canonical_fields.get((position, relaxed))
-        if cached is None:
-            cached = self._canonical_fields[position, relaxed] = canonicalize_field(
+        cached_field = self._canonical_fields.get((position, relaxed))
+        if cached_field is None:
+            cached_field = self._canonical_fields[position, relaxed] = canonicalize_field(
                 self.fields[position], relaxed=relaxed
             )
-        return cached
+        return cached_field
 
 
 def _find_header_end(content: bytes) -> tuple[int, int]:

@@ -28,7 +28,7 @@ SIGNED_HEADERS = (
     b"list-owner", b"list-archive",
 )  # fmt: skip
 #: Oversigned by default: listed once more than they occur.
-OVERSIGNED = frozenset({b"from"})
+OVERSIGNED_HEADERS = frozenset({b"from"})
 RELAXED = Canonicalization(relaxed_header=True, relaxed_body=True)
 
 #: Occurrences signed per header name, counted from the bottom. Legitimate mail has one.
@@ -63,7 +63,7 @@ class Signer:
     key: SigningKey
     canonicalization: Canonicalization = RELAXED
     extra_headers: tuple[bytes, ...] = ()
-    oversigned: Collection[bytes] | None = OVERSIGNED
+    oversigned: Collection[bytes] | None = OVERSIGNED_HEADERS
     expires_at: datetime | None = None
     lifetime: timedelta | None = None
 
@@ -116,7 +116,7 @@ def _build_signature(message: SignedMessage, signer: Signer, now: datetime) -> b
         ("c", str(signer.canonicalization)),
         ("d", signer.domain),
         ("s", signer.selector),
-        *timestamp_tags(signer, now),
+        *iter_timestamp_tags(signer, now),
         ("i", f"@{signer.domain}"),
         ("h", b":".join(names).decode("ascii")),
         ("bh", base64.b64encode(body_hash).decode("ascii")),
@@ -125,7 +125,7 @@ def _build_signature(message: SignedMessage, signer: Signer, now: datetime) -> b
     return build_signed_header(
         "DKIM-Signature",
         tags,
-        lambda unsigned: signer.key.sign(message.hash_headers(unsigned, names, relaxed=relaxed_header)),
+        lambda unsigned_header: signer.key.sign(message.hash_headers(unsigned_header, names, relaxed=relaxed_header)),
     )
 
 
@@ -137,15 +137,15 @@ def select_signed_names(
     Each of *names* is listed once per occurrence in *message*, and once more if it is in *oversigned*. If *oversigned*
     is ``None``, every one of *names* that occurs in the message is oversigned.
     """
-    selected: list[bytes] = []
+    selected_names: list[bytes] = []
     for name in dict.fromkeys(names):
         count = min(message.count(name), MAX_FIELDS)
         oversign = name in oversigned if oversigned is not None else count > 0
-        selected += [name] * (count + oversign)
-    return tuple(selected)
+        selected_names += [name] * (count + oversign)
+    return tuple(selected_names)
 
 
-def timestamp_tags(signer: Signer, now: datetime) -> Iterator[tuple[str, str]]:
+def iter_timestamp_tags(signer: Signer, now: datetime) -> Iterator[tuple[str, str]]:
     """Yield the ``t=`` tag, and ``x=`` if *signer* has an expiry.
 
     Raises:
@@ -182,10 +182,10 @@ def _fold_tags(start: str, tags: Tags) -> str:
     """Append semicolon-terminated *tags* to *start*, folding between tags and between the names in ``h=``."""
     lines = [start]
     for tag, value in tags:
-        first, *others = value.split(":") if tag == "h" else [value]
-        _append(lines, f"{tag}={first}" + (":" if others else ";"), "" if lines[-1].endswith("\t") else " ")
-        for number, other in enumerate(others, 1):
-            _append(lines, other + (":" if number < len(others) else ";"), "")
+        first_piece, *other_pieces = value.split(":") if tag == "h" else [value]
+        _append(lines, f"{tag}={first_piece}" + (":" if other_pieces else ";"), "" if lines[-1].endswith("\t") else " ")
+        for position, piece in enumerate(other_pieces, 1):
+            _append(lines, piece + (":" if position < len(other_pieces) else ";"), "")
     return "\r\n\t".join(lines)
 
 

@@ -14,13 +14,13 @@ from datetime import datetime, timedelta
 from mtaq.mailauth.dkim_canonical import Canonicalization, parse_canonicalization
 from mtaq.mailauth.dkim_tags import (
     TagError,
-    base64_tag,
     decode_dkim_quoted_printable,
+    get_required_tag,
     list_tag,
-    name_tag,
     normalize_domain,
-    number_tag,
-    required_tag,
+    parse_base64_tag,
+    parse_name_tag,
+    parse_number_tag,
 )
 from mtaq.mailauth.verdict import AuthResult
 
@@ -32,7 +32,7 @@ ALGORITHMS = {"rsa-sha256": "rsa", "ed25519-sha256": "ed25519"}
 _SHA256_BYTES = 32
 _TIME_DIGITS = 12  # RFC 6376 §3.5: timestamps of up to 12 digits must be supported
 _LENGTH_DIGITS = 76
-_MAX_IDENTITY = 320
+_MAX_IDENTITY_LENGTH = 320
 _ALGORITHM_PATTERN = re.compile(r"[a-z0-9]{1,20}-[a-z0-9]{1,20}")
 _WHITESPACE = re.compile(r"[ \t\r\n]+")
 _BASE64_PATTERN = re.compile(r"[A-Za-z0-9+/=]+")
@@ -125,14 +125,14 @@ def identify_signature(tags: Mapping[str, str]) -> SignatureId:
 
 def _name_or_empty(tags: Mapping[str, str], name: str, min_labels: int) -> str:
     try:
-        return name_tag(tags, name, min_labels)
+        return parse_name_tag(tags, name, min_labels)
     except TagError:
         return ""
 
 
 def _identity_or_empty(tags: Mapping[str, str]) -> str:
     try:
-        return decode_dkim_quoted_printable(tags["i"])[:_MAX_IDENTITY] if "i" in tags else ""
+        return decode_dkim_quoted_printable(tags["i"])[:_MAX_IDENTITY_LENGTH] if "i" in tags else ""
     except TagError:
         return ""
 
@@ -144,7 +144,7 @@ def parse_algorithm(tags: Mapping[str, str]) -> str:
         TagError: The algorithm is missing or unknown.
         VerificationError: The algorithm is obsolete.
     """
-    algorithm = required_tag(tags, "a")
+    algorithm = get_required_tag(tags, "a")
     if algorithm == "rsa-sha1":
         raise VerificationError("policy", "rsa-sha1 is not accepted (RFC 8301)")
     if algorithm not in ALGORITHMS:
@@ -162,30 +162,30 @@ def parse_signature(tags: Mapping[str, str], signature_id: SignatureId) -> Signa
         VerificationError: The algorithm is obsolete, or the From header is not signed.
     """
     parse_algorithm(tags)
-    name_tag(tags, "d", 2)
-    name_tag(tags, "s", 1)
+    parse_name_tag(tags, "d", 2)
+    parse_name_tag(tags, "s", 1)
     if "q" in tags and "dns/txt" not in list_tag(tags, "q"):
         raise TagError("unknown query method (q=)")
-    body_hash = base64_tag(tags, "bh")
+    body_hash = parse_base64_tag(tags, "bh")
     if len(body_hash) != _SHA256_BYTES:
         raise TagError("the body hash (bh=) is not a SHA-256 hash")
-    signed_at_s, expires_at_s = number_tag(tags, "t", _TIME_DIGITS), number_tag(tags, "x", _TIME_DIGITS)
+    signed_at_s, expires_at_s = parse_number_tag(tags, "t", _TIME_DIGITS), parse_number_tag(tags, "x", _TIME_DIGITS)
     if signed_at_s is not None and expires_at_s is not None and expires_at_s <= signed_at_s:
         raise TagError("the expiry (x=) is not later than the signing time (t=)")
     return Signature(
         signature_id=signature_id,
-        value=base64_tag(tags, "b"),
+        value=parse_base64_tag(tags, "b"),
         canonicalization=parse_canonicalization(tags.get("c", "simple/simple")),
         body_hash=body_hash,
         signed_headers=_parse_signed_headers(tags),
-        length=number_tag(tags, "l", _LENGTH_DIGITS),
+        length=parse_number_tag(tags, "l", _LENGTH_DIGITS),
         signed_at_s=signed_at_s,
         expires_at_s=expires_at_s,
     )
 
 
 def _parse_signed_headers(tags: Mapping[str, str]) -> tuple[bytes, ...]:
-    required_tag(tags, "h")
+    get_required_tag(tags, "h")
     names = tuple(name.lower().encode("utf-8") for name in list_tag(tags, "h"))
     if b"from" not in names:  # RFC 6376 §5.4: the one field that every signature covers
         raise VerificationError("permerror", "the From header is not signed (h=)")
@@ -199,14 +199,14 @@ def parse_dkim_signature(tags: Mapping[str, str], signature_id: SignatureId) -> 
         TagError: A tag is missing or malformed.
         VerificationError: The algorithm is obsolete, or the From header is not signed.
     """
-    if required_tag(tags, "v") != "1":
+    if get_required_tag(tags, "v") != "1":
         raise TagError("unsupported signature version: v= is not 1")
     signature = parse_signature(tags, signature_id)
     if "i" not in tags:
         return signature
     identity = decode_dkim_quoted_printable(tags["i"])
-    _, at, host = identity.rpartition("@")
-    if not at or len(identity) > _MAX_IDENTITY:
+    _, at_sign, host = identity.rpartition("@")
+    if not at_sign or len(identity) > _MAX_IDENTITY_LENGTH:
         raise TagError("i= is not a valid identity")
     host = normalize_domain(host, "the domain in i=", 2)
     if host == signature_id.domain:

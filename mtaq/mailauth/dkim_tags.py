@@ -16,14 +16,14 @@ import idna
 #: Longer lists are rejected; a signature with a 4096-bit key and a hundred header names has 3,000 bytes.
 MAX_TAG_LIST_BYTES = 16_384
 #: The maximum length of a domain name (RFC 1035 §2.3.4).
-_MAX_NAME = 253
+_MAX_NAME_LENGTH = 253
 
 _FWS = " \t\r\n"
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_]*+")
 # Control characters and DEL are invalid; RFC 8616 §5 allows non-ASCII characters.
 _VALUE = re.compile(r"[\t\r\n -:<-~\xa0-\U0010ffff]*+")
 _WHITESPACE = re.compile(r"[ \t\r\n]+")
-_QUOTED = re.compile(rb"=([0-9A-F]{2})")
+_QUOTED_OCTET = re.compile(rb"=([0-9A-F]{2})")
 _LABEL = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?")
 _B_TAG = re.compile(rb"[ \t\r\n]*b[ \t\r\n]*")
 
@@ -61,14 +61,14 @@ def parse_tags(data: bytes) -> dict[str, str]:
 def clear_b_tag(value: bytes) -> bytes:
     """Return the tag list with only ``b=`` emptied, which is the form that gets signed (RFC 6376 §3.7)."""
     parts = value.split(b";")
-    for number, part in enumerate(parts):
+    for index, part in enumerate(parts):
         name, equals, _ = part.partition(b"=")
         if equals and _B_TAG.fullmatch(name):
-            parts[number] = name + equals
+            parts[index] = name + equals
     return b";".join(parts)
 
 
-def required_tag(tags: Mapping[str, str], name: str) -> str:
+def get_required_tag(tags: Mapping[str, str], name: str) -> str:
     """Return the value of a required tag.
 
     Raises:
@@ -80,19 +80,19 @@ def required_tag(tags: Mapping[str, str], name: str) -> str:
     return value
 
 
-def base64_tag(tags: Mapping[str, str], name: str) -> bytes:
+def parse_base64_tag(tags: Mapping[str, str], name: str) -> bytes:
     """Decode a base64 tag, ignoring whitespace.
 
     Raises:
         TagError: The tag is missing or not base64.
     """
     try:
-        return base64.b64decode(_WHITESPACE.sub("", required_tag(tags, name)), validate=True)
+        return base64.b64decode(_WHITESPACE.sub("", get_required_tag(tags, name)), validate=True)
     except (binascii.Error, ValueError) as error:
         raise TagError(f"{name}= is not valid base64") from error
 
 
-def number_tag(tags: Mapping[str, str], name: str, max_digits: int) -> int | None:
+def parse_number_tag(tags: Mapping[str, str], name: str, max_digits: int) -> int | None:
     """Parse a decimal tag; return ``None`` if it is absent.
 
     Raises:
@@ -112,13 +112,13 @@ def list_tag(tags: Mapping[str, str], name: str) -> tuple[str, ...]:
     return tuple(part for part in parts if part)
 
 
-def name_tag(tags: Mapping[str, str], name: str, min_labels: int) -> str:
+def parse_name_tag(tags: Mapping[str, str], name: str, min_labels: int) -> str:
     """Return a domain or selector tag as lowercase A-labels (RFC 8616 §5).
 
     Raises:
         TagError: The tag is missing or not a valid name.
     """
-    return normalize_domain(required_tag(tags, name), f"{name}=", min_labels)
+    return normalize_domain(get_required_tag(tags, name), f"{name}=", min_labels)
 
 
 def normalize_domain(text: str, description: str, min_labels: int) -> str:
@@ -129,7 +129,7 @@ def normalize_domain(text: str, description: str, min_labels: int) -> str:
     """
     if not text.isascii():
         text = _to_a_labels(text, description)
-    labels = text.lower().split(".") if len(text) <= _MAX_NAME else []
+    labels = text.lower().split(".") if len(text) <= _MAX_NAME_LENGTH else []
     if len(labels) < min_labels or not all(_LABEL.fullmatch(label) for label in labels):
         raise TagError(f"{description} is not a domain name")
     return ".".join(labels)
@@ -137,7 +137,7 @@ def normalize_domain(text: str, description: str, min_labels: int) -> str:
 
 def _to_a_labels(text: str, description: str) -> str:
     try:
-        return idna.encode(text[: _MAX_NAME + 1], uts46=True, std3_rules=True).decode("ascii")
+        return idna.encode(text[: _MAX_NAME_LENGTH + 1], uts46=True, std3_rules=True).decode("ascii")
     except UnicodeError as error:  # idna.IDNAError is one
         raise TagError(f"{description} is not a domain name") from error
 
@@ -149,10 +149,10 @@ def decode_dkim_quoted_printable(value: str) -> str:
         TagError: The encoding is invalid, or the text contains control characters.
     """
     data = _WHITESPACE.sub("", value).encode("utf-8")
-    if data.count(b"=") != len(_QUOTED.findall(data)):
+    if data.count(b"=") != len(_QUOTED_OCTET.findall(data)):
         raise TagError("invalid quoted-printable encoding")
     try:
-        text = _QUOTED.sub(lambda match: bytes.fromhex(match[1].decode("ascii")), data).decode("utf-8")
+        text = _QUOTED_OCTET.sub(lambda match: bytes.fromhex(match[1].decode("ascii")), data).decode("utf-8")
     except UnicodeDecodeError as error:
         raise TagError("invalid UTF-8") from error
     if not text.isprintable():

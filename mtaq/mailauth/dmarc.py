@@ -14,7 +14,7 @@ from typing import Any
 
 from mtaq.mailauth.dmarc_record import POLICIES, DmarcRecord, Policy
 from mtaq.mailauth.dmarc_walk import DmarcLookupError, DmarcTree
-from mtaq.mailauth.from_field import a_label_domain
+from mtaq.mailauth.from_field import to_a_label_domain
 from mtaq.mailauth.lookup import DnsSteps
 from mtaq.mailauth.verdict import AuthResult, Verdict
 
@@ -63,8 +63,8 @@ class DmarcResult:
     def to_json(self) -> Sequence[dict[str, Any]]:
         """Return the ``checks[]`` entry."""
         item: dict[str, Any] = {"dmarc": self.result}
-        optional = {"header.from": self.domain, "policy": self.policy, "reason": self.reason}
-        item |= {key: value for key, value in optional.items() if value is not None}
+        optional_properties = {"header.from": self.domain, "policy": self.policy, "reason": self.reason}
+        item |= {key: value for key, value in optional_properties.items() if value is not None}
         item |= {"disposition": self.disposition, "aligned": {"spf": self.spf_aligned, "dkim": self.dkim_aligned}}
         return [item]
 
@@ -93,7 +93,7 @@ class AuthorPolicy:
     lookup_error: str | None = None
 
 
-def invalid_author_result(problem: str) -> DmarcResult:
+def make_invalid_author_result(problem: str) -> DmarcResult:
     """Return the result for a message whose Author Domain cannot be determined."""
     return DmarcResult("permerror", reason=problem)
 
@@ -162,17 +162,17 @@ class _Identifiers:
     def from_results(cls, spf: tuple[str, str] | None, dkim: Sequence[tuple[str, str]]) -> _Identifiers:
         from_spf = [spf] if spf is not None else []
         signers = _list_domains_with_result(dkim, "pass")[:MAX_IDENTIFIERS]
-        unknown = _list_domains_with_result(dkim, "temperror")[: MAX_IDENTIFIERS - len(signers)]
+        temperror_domains = _list_domains_with_result(dkim, "temperror")[: MAX_IDENTIFIERS - len(signers)]
         return cls(
             _list_domains_with_result(from_spf, "pass"),
             signers,
             _list_domains_with_result(from_spf, "temperror"),
-            unknown,
+            temperror_domains,
         )
 
 
 def _list_domains_with_result(identities: Sequence[tuple[str, str]], wanted_result: str) -> tuple[str, ...]:
-    domains = (a_label_domain(domain) for domain, result in identities if result == wanted_result)
+    domains = (to_a_label_domain(domain) for domain, result in identities if result == wanted_result)
     return tuple(dict.fromkeys(domain for domain in domains if domain is not None))
 
 
@@ -215,6 +215,8 @@ def _check_alignment(
 
 
 def _describe_failure(result: DmarcResult, identifiers: _Identifiers) -> str:
-    passed = ", ".join([*(f"spf {name}" for name in identifiers.spf), *(f"dkim {name}" for name in identifiers.dkim)])
-    reason = f"not aligned: {passed}" if passed else "neither SPF nor DKIM passed"
+    passed_text = ", ".join(
+        [*(f"spf {name}" for name in identifiers.spf), *(f"dkim {name}" for name in identifiers.dkim)]
+    )
+    reason = f"not aligned: {passed_text}" if passed_text else "neither SPF nor DKIM passed"
     return f"{reason}; policy from {result.policy_domain}" + (", in test mode" if result.test else "")

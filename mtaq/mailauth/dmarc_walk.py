@@ -39,8 +39,8 @@ class DmarcTree:
     def merge(cls, trees: Sequence[DmarcTree]) -> DmarcTree:
         """Return a tree with the cached records of all *trees*."""
         tree = cls()
-        for other in trees:
-            for name, record in other._records.items():
+        for other_tree in trees:
+            for name, record in other_tree._records.items():
                 if isinstance(tree._records.get(name), DmarcLookupError) or name not in tree._records:
                     tree._records[name] = record
         return tree
@@ -60,8 +60,8 @@ class DmarcTree:
             return None
         name, record = records[-1]
         if record.psd == "y":  # the Organizational Domain's own record takes precedence
-            organizational = _child_toward(name, author)
-            return next((item for item in records if item[0] == organizational), (name, record))
+            organizational_domain = _get_next_subdomain(name, author)
+            return next((item for item in records if item[0] == organizational_domain), (name, record))
         return name, record
 
     def exists(self, domain: str) -> DnsSteps[bool]:
@@ -81,22 +81,22 @@ class DmarcTree:
         """Return whether one of *identifiers* is aligned with *author* (RFC 9989 §4.10.2); ``None`` when DNS failed."""
         if author in identifiers:
             return True
-        related = [name for name in identifiers if _get_last_label(name) == _get_last_label(author)]
-        if strict or not related:
+        related_names = [name for name in identifiers if _get_last_label(name) == _get_last_label(author)]
+        if strict or not related_names:
             return False
         yield from self._fetch_records(walk_names(author))
         try:
-            organizational = self._find_organizational_domain(author)
+            organizational_domain = self._find_organizational_domain(author)
         except DmarcLookupError:
             return None
-        related = [name for name in related if f".{name}".endswith(f".{organizational}")]
-        yield from self._fetch_records([name for start in related for name in walk_names(start)])
-        results = [self._has_organizational_domain(name, organizational) for name in related]
+        related_names = [name for name in related_names if f".{name}".endswith(f".{organizational_domain}")]
+        yield from self._fetch_records([name for start in related_names for name in walk_names(start)])
+        results = [self._has_organizational_domain(name, organizational_domain) for name in related_names]
         return True if True in results else None if None in results else False
 
-    def _has_organizational_domain(self, name: str, organizational: str) -> bool | None:
+    def _has_organizational_domain(self, name: str, organizational_domain: str) -> bool | None:
         try:
-            return self._find_organizational_domain(name) == organizational
+            return self._find_organizational_domain(name) == organizational_domain
         except DmarcLookupError:
             return None
 
@@ -105,7 +105,7 @@ class DmarcTree:
         if not records:
             return domain
         name, record = records[-1]
-        return _child_toward(name, domain) if record.psd == "y" and name != domain else name
+        return _get_next_subdomain(name, domain) if record.psd == "y" and name != domain else name
 
     def _walk(self, domain: str) -> list[tuple[str, DmarcRecord]]:
         """Return the records on the walk from *domain*, longest name first, stopping at a ``psd`` tag."""
@@ -124,14 +124,14 @@ class DmarcTree:
         return record
 
     def _fetch_records(self, names: Sequence[str]) -> DnsSteps[None]:
-        missing = [name for name in dict.fromkeys(names) if name not in self._records]
-        self._records.update(dict.fromkeys(missing))
-        queryable = [
-            name for name in missing if len(name) <= MAX_NAME_LENGTH - len("_dmarc.")
+        missing_names = [name for name in dict.fromkeys(names) if name not in self._records]
+        self._records.update(dict.fromkeys(missing_names))
+        queryable_names = [
+            name for name in missing_names if len(name) <= MAX_NAME_LENGTH - len("_dmarc.")
         ]  # longer ones cannot exist
-        if queryable:
-            answers = yield [DnsQuery(f"_dmarc.{name}", "TXT") for name in queryable]
-            self._records.update(zip(queryable, map(_parse_answer, queryable, answers), strict=True))
+        if queryable_names:
+            answers = yield [DnsQuery(f"_dmarc.{name}", "TXT") for name in queryable_names]
+            self._records.update(zip(queryable_names, map(_parse_answer, queryable_names, answers), strict=True))
 
 
 def _parse_answer(name: str, answer: DnsAnswer) -> DmarcRecord | DmarcLookupError | None:
@@ -140,7 +140,7 @@ def _parse_answer(name: str, answer: DnsAnswer) -> DmarcRecord | DmarcLookupErro
     return parse_records(answer.records)
 
 
-def _child_toward(suffix: str, domain: str) -> str:
+def _get_next_subdomain(suffix: str, domain: str) -> str:
     """Return the ancestor of *domain* that is one label longer than *suffix*."""
     return ".".join(domain.split(".")[-(suffix.count(".") + 2) :])
 

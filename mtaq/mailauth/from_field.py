@@ -30,7 +30,7 @@ _FROM = re.compile(rb"^from[ \t]*+:([^\n]*+(?:\n[ \t][^\n]*+)*+)", re.MULTILINE 
 #: The lowercase name as lenient parsers match it: followed by control characters, non-ASCII bytes or folding.
 _LENIENT_FROM = re.compile(rb"from(?:[^\n!-~]|\n[ \t])*+:")
 #: What lenient parsers skip before the name. A line that starts with whitespace continues the previous header.
-_BEFORE_NAME = re.compile(rb"(?:[^ \t!-~][^!-~]*+)?+")
+_JUNK_BEFORE_NAME = re.compile(rb"(?:[^ \t!-~][^!-~]*+)?+")
 #: Some parsers treat these as line endings too, and ignore other control characters.
 _OTHER_LINE_ENDS = bytes.maketrans(b"\r\x0b\x0c", b"\n\n\n")
 _IGNORED_CONTROLS = bytes({*range(32), 127} - {*b"\t\n\r\x0b\x0c"})
@@ -44,7 +44,7 @@ _TOKEN = re.compile(
     re.VERBOSE,
 )
 _COMMENT_MARK = re.compile(rb"\\[^\x00]|[()\x00]")
-_ENDS_DOMAIN = frozenset({b",", b";", b":", b"<", b">", b"@"})
+_DOMAIN_TERMINATORS = frozenset({b",", b";", b":", b"<", b">", b"@"})
 _LABEL = r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?"
 _DOMAIN = re.compile(rf"(?=.{{1,253}}\Z){_LABEL}(?:\.{_LABEL})*", re.IGNORECASE | re.ASCII)
 
@@ -62,7 +62,7 @@ class AuthorDomains:
     problem: str | None = None
 
 
-class _Malformed(ValueError):
+class _MalformedError(ValueError):
     """The From header is malformed."""
 
 
@@ -75,7 +75,7 @@ def find_author_domains(content: bytes) -> AuthorDomains:
     """Return the Author Domains in the headers of *content*."""
     try:
         value = _find_from_header(content)
-    except _Malformed as error:
+    except _MalformedError as error:
         return AuthorDomains((), str(error))
     return AuthorDomains((), "no From header") if value is None else parse_from_header(value)
 
@@ -90,15 +90,15 @@ def find_author_addresses(content: bytes) -> list[Address]:
     value = _find_from_header(content)
     if value is None:
         if _count_lenient_from(content[: header_end(content)]):
-            raise _Malformed("malformed header section")
+            raise _MalformedError("malformed header section")
         return []
     if len(value) > MAX_FIELD_BYTES:
-        raise _Malformed("the From header is too long")
+        raise _MalformedError("the From header is too long")
     tokens = list(_tokenize(value))
     _reject_disguised_address(tokens)
     addresses = list(_iter_addresses(tokens))
     if not addresses:
-        raise _Malformed("no domain in the From header")
+        raise _MalformedError("no domain in the From header")
     return addresses
 
 
@@ -106,12 +106,12 @@ def _find_from_header(content: bytes) -> bytes | None:
     """Return the unfolded value of the only From header, or ``None`` if there is none."""
     end = header_end(content, MAX_TRACE_BYTES)
     if end == MAX_TRACE_BYTES:
-        raise _Malformed("the header section is too long")
+        raise _MalformedError("the header section is too long")
     values = _FROM.findall(content, 0, end)
     if not values:
         return None
     if len(values) > 1 or _count_lenient_from(content[:end]) > 1:
-        raise _Malformed("multiple From headers")
+        raise _MalformedError("multiple From headers")
     return unfold(values[0])
 
 
@@ -123,7 +123,7 @@ def _count_lenient_from(section: bytes) -> int:
     for match in _LENIENT_FROM.finditer(lines):
         line_start = lines.rfind(b"\n", scanned_to, match.start()) + 1
         if line_start or not scanned_to:  # the first match on its line
-            count += _BEFORE_NAME.fullmatch(lines, line_start, match.start()) is not None
+            count += _JUNK_BEFORE_NAME.fullmatch(lines, line_start, match.start()) is not None
         scanned_to = match.end()
     return count
 
@@ -136,7 +136,7 @@ def parse_from_header(value: bytes) -> AuthorDomains:
         tokens = list(_tokenize(value))
         _reject_disguised_address(tokens)
         domains = tuple(dict.fromkeys(_iter_domains(tokens)))
-    except _Malformed as error:
+    except _MalformedError as error:
         return AuthorDomains((), str(error))
     if not domains:
         return AuthorDomains((), "no domain in the From header")
@@ -145,7 +145,7 @@ def parse_from_header(value: bytes) -> AuthorDomains:
     return AuthorDomains(domains)
 
 
-def a_label_domain(text: str) -> str | None:
+def to_a_label_domain(text: str) -> str | None:
     """Normalize *text* to lowercase A-labels with no trailing dot (RFC 9989 §5.3.1); ``None`` if it is invalid."""
     text = text.removesuffix(".")
     if not text.isascii():
@@ -164,13 +164,13 @@ def _tokenize(value: bytes) -> Iterator[_Token]:
             return
         match = _TOKEN.match(value, position)
         if match is None:
-            raise _Malformed("control character or unterminated quote in the From header")
+            raise _MalformedError("control character or unterminated quote in the From header")
         position, kind = match.end(), match.lastgroup or ""
         if kind == "comment":
             position = _skip_comment(value, position)
         elif kind != "blank":
             yield _Token(kind, match[0])
-    raise _Malformed("the From header is too long")
+    raise _MalformedError("the From header is too long")
 
 
 def _skip_comment(value: bytes, position: int) -> int:
@@ -182,7 +182,7 @@ def _skip_comment(value: bytes, position: int) -> int:
             return match.end()
         if match[0] == b"\x00":
             break
-    raise _Malformed("unterminated comment in the From header")
+    raise _MalformedError("unterminated comment in the From header")
 
 
 def _reject_disguised_address(tokens: list[_Token]) -> None:
@@ -190,19 +190,19 @@ def _reject_disguised_address(tokens: list[_Token]) -> None:
 
     Encoded-words are not valid inside quotes (RFC 2047 §5), but many mail clients decode them there.
     """
-    disguised, previous = "", b""
+    disguise_kind, previous_text = "", b""
     for kind, text in tokens:
-        if text == b"<" or (text == b"@" and disguised == "quoted"):
-            disguised = ""
-        elif disguised and kind == "special" and text != b".":
+        if text == b"<" or (text == b"@" and disguise_kind == "quoted"):
+            disguise_kind = ""
+        elif disguise_kind and kind == "special" and text != b".":
             break
         elif kind in ("word", "quoted") and "@" in decode_words(decode_header_bytes(text)):
-            disguised = "quoted" if kind == "quoted" and b"@" in text else "word"
-        if disguised == "word" and previous == b"<":
+            disguise_kind = "quoted" if kind == "quoted" and b"@" in text else "word"
+        if disguise_kind == "word" and previous_text == b"<":
             break
-        previous = text
-    if disguised:
-        raise _Malformed("a display name in the From header looks like an address")
+        previous_text = text
+    if disguise_kind:
+        raise _MalformedError("a display name in the From header looks like an address")
 
 
 def _iter_domains(tokens: list[_Token]) -> Iterator[str]:
@@ -228,14 +228,14 @@ def _iter_addresses(tokens: list[_Token]) -> Iterator[Address]:
             yield Address(_join_local_part(words), parse_domain(domain))
         elif token.text == b"<":
             position = _skip_route(tokens, position)
-        elif token.text not in _ENDS_DOMAIN:
+        elif token.text not in _DOMAIN_TERMINATORS:
             words.append(token)
             continue
         elif words and token.text != b":":  # only a group name may stand alone
             break
         words = []
     if words:
-        raise _Malformed("an address in the From header has no valid domain")
+        raise _MalformedError("an address in the From header has no valid domain")
 
 
 def _join_local_part(words: list[_Token]) -> str:
@@ -243,10 +243,10 @@ def _join_local_part(words: list[_Token]) -> str:
 
     Words that are not separated by a dot are joined with a space, so that the result cannot match a real mailbox.
     """
-    text, previous = b"", b"."
+    text, previous_text = b"", b"."
     for _, word in words:
-        text += word if b"." in (word, previous) else b" " + word
-        previous = word
+        text += word if b"." in (word, previous_text) else b" " + word
+        previous_text = word
     return text.decode("utf-8", "replace")
 
 
@@ -271,8 +271,8 @@ def _parse_domain(tokens: list[_Token], position: int) -> tuple[str, int]:
             break  # two adjacent words or dots are ambiguous
         text += tokens[position].text
         position += 1
-    is_terminated = position == len(tokens) or tokens[position].text in _ENDS_DOMAIN
-    domain = a_label_domain(text.decode("utf-8", "replace")) if is_terminated else None
+    is_terminated = position == len(tokens) or tokens[position].text in _DOMAIN_TERMINATORS
+    domain = to_a_label_domain(text.decode("utf-8", "replace")) if is_terminated else None
     if domain is None:
-        raise _Malformed("an address in the From header has no valid domain")
+        raise _MalformedError("an address in the From header has no valid domain")
     return domain, position

@@ -28,7 +28,7 @@ from mtaq.model.ip import parse_unmapped_ip
 
 #: Anything longer is not a valid hostname (RFC 1035 §2.3.4).
 MAX_HELO_LENGTH = 255
-_MAX_REASON = 200
+_MAX_REASON_LENGTH = 200
 
 _is_host_name = re.compile(r"(?:[a-z0-9_-]+\.)+(?![0-9]+\Z)[a-z0-9_-]+", re.IGNORECASE).fullmatch
 _find_unprintable = re.compile(r"[^ -~]")
@@ -72,7 +72,7 @@ class SpfResult:
     @property
     def explanation(self) -> str:
         """The domain's ``exp=`` text for a ``fail``, or else our own reason, as one line of printable ASCII."""
-        return self.identity.explanation or _sanitize(self.identity.reason, _MAX_REASON)
+        return self.identity.explanation or _sanitize(self.identity.reason, _MAX_REASON_LENGTH)
 
     @property
     def reply_text(self) -> str:
@@ -96,15 +96,19 @@ class SpfResult:
 
     def verdicts(self) -> Sequence[Verdict]:
         """Return the Authentication-Results entries, including HELO if it has a record (RFC 8601 §2.7.2)."""
-        helo = Verdict("spf", self.helo_identity.result, self._reason(self.helo_identity), (("smtp.helo", self.helo),))
+        helo = Verdict(
+            "spf", self.helo_identity.result, self._format_reason(self.helo_identity), (("smtp.helo", self.helo),)
+        )
         if self.mail_from is None:
             return [helo]
         domain = self.mail_from.domain or _sanitize(format_address(self.envelope), MAX_HELO_LENGTH)
-        mail_from = Verdict("spf", self.mail_from.result, self._reason(self.mail_from), (("smtp.mailfrom", domain),))
+        mail_from = Verdict(
+            "spf", self.mail_from.result, self._format_reason(self.mail_from), (("smtp.mailfrom", domain),)
+        )
         return [mail_from] if self.helo_identity.result == "none" else [mail_from, helo]
 
-    def _reason(self, identity: IdentityResult) -> str:
-        return _sanitize(identity.reason, _MAX_REASON)
+    def _format_reason(self, identity: IdentityResult) -> str:
+        return _sanitize(identity.reason, _MAX_REASON_LENGTH)
 
 
 def check_spf(

@@ -35,7 +35,7 @@ MAX_VOID_LOOKUPS = 2
 MAX_MX = 10
 MAX_PTR_NAMES = 10
 #: Fits on a reply line (RFC 5321 §4.5.3.1.5), with room for the domain's name.
-MAX_EXPLANATION = 400
+MAX_EXPLANATION_LENGTH = 400
 _MAX_NAME_LENGTH = 253
 
 _is_printable = re.compile(r"[ -~]+").fullmatch
@@ -129,9 +129,9 @@ class SpfEvaluator:
         explanation = None
         if match.result == "fail" and match.explanation is not None:
             explanation = yield from self._fetch_explanation(match.explanation, match.domain)
-        return IdentityResult(match.result, domain, match.text, explanation, self._reason(match))
+        return IdentityResult(match.result, domain, match.text, explanation, self._format_reason(match))
 
-    def _reason(self, match: _Match) -> str:
+    def _format_reason(self, match: _Match) -> str:
         if match.result == "none":
             return f"{self._domain} has no SPF record" if self._domain else "no valid domain to check"
         term = "no mechanism" if match.text is None else match.text
@@ -181,8 +181,8 @@ class SpfEvaluator:
         return None
 
     def _in_network(self, network: int, directive: Directive) -> bool:
-        shift = 32 - directive.bits4 if self._address_type == "A" else 128 - directive.bits6
-        return network >> shift == self._ip_int >> shift
+        host_bits = 32 - directive.bits4 if self._address_type == "A" else 128 - directive.bits6
+        return network >> host_bits == self._ip_int >> host_bits
 
     def _matches(self, directive: Directive, domain: str) -> DnsSteps[bool]:
         self._count_term()
@@ -204,7 +204,7 @@ class SpfEvaluator:
     def _matches_include(self, target: str) -> DnsSteps[bool]:
         match = yield from self._check_host(target)
         if match.result == "none":
-            raise _Permerror(f"included domain {_display_name(target)} has no SPF record")
+            raise _Permerror(f"included domain {_format_name(target)} has no SPF record")
         return match.result == "pass"
 
     def _matches_a(self, answer: DnsAnswer, directive: Directive) -> bool:
@@ -219,7 +219,7 @@ class SpfEvaluator:
         self._count_void(answer)
         hosts = [host for _, host in sorted(answer.records)]
         if len(hosts) > MAX_MX:
-            raise _Permerror(f"{_display_name(target)} has more than {MAX_MX} MX records")
+            raise _Permerror(f"{_format_name(target)} has more than {MAX_MX} MX records")
         answers = yield from self._query_all([DnsQuery(host, self._address_type) for host in hosts])
         is_void = False
         for host, addresses in zip(hosts, answers, strict=True):
@@ -256,7 +256,7 @@ class SpfEvaluator:
             text = yield from self._expand_macros(macro_string, domain)
         except (_Permerror, _Temperror, SpfSyntaxError):
             return None
-        return text[:MAX_EXPLANATION] if _is_printable(text) else None
+        return text[:MAX_EXPLANATION_LENGTH] if _is_printable(text) else None
 
     def _expand_domain(self, macro_string: MacroString, domain: str) -> DnsSteps[str]:
         """Expand a ``domain-spec`` (RFC 7208 §7.3); return an empty string if it has no valid expansion."""
@@ -326,12 +326,12 @@ class SpfEvaluator:
     def _query_all(self, queries: Sequence[DnsQuery]) -> DnsSteps[list[DnsAnswer]]:
         """Return the answers, including failures. Invalid names are not queried (RFC 7208 §4.8)."""
         dns_cache = self._dns_cache
-        missing = [query for query in queries if query not in dns_cache and is_valid_dns_name(query.name)]
-        if missing:
-            if len(dns_cache) + len(missing) > MAX_QUERIES:
+        missing_queries = [query for query in queries if query not in dns_cache and is_valid_dns_name(query.name)]
+        if missing_queries:
+            if len(dns_cache) + len(missing_queries) > MAX_QUERIES:
                 raise _Permerror("too many DNS queries")
-            missing = list(dict.fromkeys(missing))
-            dns_cache.update(zip(missing, (yield missing), strict=True))
+            missing_queries = list(dict.fromkeys(missing_queries))
+            dns_cache.update(zip(missing_queries, (yield missing_queries), strict=True))
         return [dns_cache.get(query, _NO_NAME) for query in queries]
 
 
@@ -344,9 +344,9 @@ def is_valid_dns_name(name: str) -> bool:
 
 def _require_answer(answer: DnsAnswer, name: str) -> DnsAnswer:
     if answer.status is DnsStatus.FAILED:
-        raise _Temperror(f"DNS lookup failed for {_display_name(name)}")
+        raise _Temperror(f"DNS lookup failed for {_format_name(name)}")
     return answer
 
 
-def _display_name(name: str) -> str:
+def _format_name(name: str) -> str:
     return name if len(name) <= 80 and _is_printable(name) else "(invalid name)"

@@ -11,14 +11,14 @@ from mtaq.mailauth.spf import MAX_HELO_LENGTH, SpfResult
 from mtaq.model.address import format_address
 
 #: In bytes. Even fully escaped, a value fits a 998-byte line (RFC 5322 §2.1.1).
-_MAX_VALUE = 450
-_MAX_COMMENT = 300
+_MAX_VALUE_LENGTH = 450
+_MAX_COMMENT_LENGTH = 300
 
 _is_dot_atom = re.compile(r"[A-Za-z0-9!#$%&'*+/=?^_`{|}~-]+(?:\.[A-Za-z0-9!#$%&'*+/=?^_`{|}~-]+)*").fullmatch
 # C0, DEL, C1, the line and paragraph separators, lone surrogates.
-_UNSAFE = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")
+_UNSAFE_CHARS = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")
 _UNSAFE_COMMENT = re.compile(r"[^ -~]|[()\\]")
-_ESCAPED = re.compile(r'(["\\])')
+_CHARS_TO_ESCAPE = re.compile(r'(["\\])')
 
 
 def format_received_spf(result: SpfResult) -> bytes:
@@ -35,15 +35,15 @@ def format_received_spf(result: SpfResult) -> bytes:
     ]
     if result.identity.mechanism is not None:
         pairs.append(("mechanism", result.identity.mechanism))
-    comment = _UNSAFE_COMMENT.sub("?", f"{result.receiver}: {result.explanation}"[:_MAX_COMMENT])
+    comment = _UNSAFE_COMMENT.sub("?", f"{result.receiver}: {result.explanation}"[:_MAX_COMMENT_LENGTH])
     lines = [f"Received-SPF: {result.result} ({comment})", *(f"{key}={_format_value(text)};" for key, text in pairs)]
     lines[-1] = lines[-1].removesuffix(";")
     return ("\r\n\t".join(lines) + "\r\n").encode()
 
 
 def _format_value(text: str) -> str:
-    text = _UNSAFE.sub("?", text).encode()[:_MAX_VALUE].decode("utf-8", "ignore")
+    text = _UNSAFE_CHARS.sub("?", text).encode()[:_MAX_VALUE_LENGTH].decode("utf-8", "ignore")
     if _is_dot_atom(text):
         return text
-    escaped = _ESCAPED.sub(r"\\\1", text)
-    return f'"{escaped}"'
+    escaped_text = _CHARS_TO_ESCAPE.sub(r"\\\1", text)
+    return f'"{escaped_text}"'

@@ -221,8 +221,8 @@ def _parse_domain(text: str) -> MacroString:
     pieces, ends_in_macro = _parse_macro_string(text, is_explanation=False)
     if ends_in_macro:
         return pieces
-    _, dot, top = text.removesuffix(".").rpartition(".")
-    if not dot or top.isdigit() or not _is_hyphenated(top):
+    _, dot, top_label = text.removesuffix(".").rpartition(".")
+    if not dot or top_label.isdigit() or not _is_hyphenated(top_label):
         raise SpfSyntaxError(f"{_truncate(text)} is not a valid domain")
     return pieces
 
@@ -258,9 +258,9 @@ def _check_literal(text: str) -> str:
 
 
 def _parse_macro(match: re.Match[str], is_explanation: bool) -> str | Macro:
-    sign, letter, digits, reverse, delimiters = match.groups()
-    if sign:
-        return {"%": "%", "_": " ", "-": "%20"}[sign]
+    escape, letter, digits, reverse, delimiters = match.groups()
+    if escape:
+        return {"%": "%", "_": " ", "-": "%20"}[escape]
     if letter in "crtCRT" and not is_explanation:
         raise SpfSyntaxError(f"macro {match[0]} is only allowed in exp= text")
     significant_digits = digits.lstrip("0")
@@ -270,18 +270,18 @@ def _parse_macro(match: re.Match[str], is_explanation: bool) -> str | Macro:
     return Macro(letter.lower(), parts, bool(reverse), delimiters or ".", letter.isupper())
 
 
-def expand(pieces: MacroString, value_of: Callable[[str], str]) -> str:
-    """Return *pieces* with every macro replaced by what *value_of* returns for its letter."""
+def expand(pieces: MacroString, get_macro_value: Callable[[str], str]) -> str:
+    """Return *pieces* with every macro replaced by what *get_macro_value* returns for its letter."""
     return "".join(
-        piece if isinstance(piece, str) else _expand_macro(piece, value_of(piece.letter)) for piece in pieces
+        piece if isinstance(piece, str) else _expand_macro(piece, get_macro_value(piece.letter)) for piece in pieces
     )
 
 
 def _expand_macro(macro: Macro, value: str) -> str:
-    first = macro.delimiters[0]
+    first_delimiter = macro.delimiters[0]
     for delimiter in macro.delimiters[1:]:
-        value = value.replace(delimiter, first)
-    parts = value.split(first)
+        value = value.replace(delimiter, first_delimiter)
+    parts = value.split(first_delimiter)
     if macro.is_reversed:
         parts.reverse()
     value = ".".join(parts if macro.parts is None else parts[-macro.parts :])

@@ -18,10 +18,10 @@ ADDRESS_TOKEN: Final = re.compile(
     r'|(?P<open>\()|(?P<close>\))|(?P<end>[,;])|(?P<group>:)|(?P<text>[^"<\[(),;:\\]++|[<\\])',
     re.DOTALL,
 )
-_CHARACTERS: Final = r"""[^"<>\[\](),;:\\@\s]+"""
+_ADDR_CHARS: Final = r"""[^"<>\[\](),;:\\@\s]+"""
 #: Fast path for a single address, with or without a display name.
 _match_one: Final = re.compile(
-    rf"""(?:[^"<>\[\](),;:\\@]*|"[^"\\]*"[ ]*)<({_CHARACTERS}@{_CHARACTERS})>|({_CHARACTERS}@{_CHARACTERS})"""
+    rf"""(?:[^"<>\[\](),;:\\@]*|"[^"\\]*"[ ]*)<({_ADDR_CHARS}@{_ADDR_CHARS})>|({_ADDR_CHARS}@{_ADDR_CHARS})"""
 ).fullmatch
 
 
@@ -33,7 +33,7 @@ def extract_addresses(value: str) -> list[str]:
 
 def _extract_address_list(value: str) -> list[str]:
     addresses: list[str] = []
-    text, angle, depth = "", "", 0
+    text, angle_address, depth = "", "", 0
     for match in ADDRESS_TOKEN.finditer(value):
         kind = match.lastgroup
         if kind == "open" or kind == "close":
@@ -41,17 +41,17 @@ def _extract_address_list(value: str) -> list[str]:
         elif depth:
             continue
         elif kind == "angle":
-            angle = match[0][1:-1].strip()
+            angle_address = match[0][1:-1].strip()
         elif kind == "group":
             text = ""
         elif kind == "end":
-            _add_address(addresses, angle or text)
-            text = angle = ""
+            _add_address(addresses, angle_address or text)
+            text = angle_address = ""
         else:
             text += match[0]
         if len(addresses) == MAX_ADDRESSES:
             return addresses
-    _add_address(addresses, angle or text)
+    _add_address(addresses, angle_address or text)
     return addresses
 
 

@@ -158,9 +158,9 @@ def decode(data: bytes, charset: str | None = None, *, fallback: str | None = No
     order mark, ISO-2022-JP and UTF-8. If none matches, *fallback* is used, or else Windows-1252.
     """
     codec = find_codec(charset) if charset else None
-    for mark, marked_codec in _BYTE_ORDER_MARKS:
-        if codec in (None, "ascii") and data.startswith(mark):
-            data, codec = data[len(mark) :], marked_codec
+    for bom, marked_codec in _BYTE_ORDER_MARKS:
+        if codec in (None, "ascii") and data.startswith(bom):
+            data, codec = data[len(bom) :], marked_codec
     if codec in (None, "ascii"):
         if b"\x1b" in data and data.isascii() and _find_jis_escape(data):
             codec = "iso2022-jp"

@@ -12,7 +12,7 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from mtaq.mime.charsets import decode, find_html_charset, find_message_charset
-from mtaq.mime.entity import MAX_DEPTH, MAX_PARTS, Entity, child_spans, parse_entity, parse_parameters
+from mtaq.mime.entity import MAX_DEPTH, MAX_PARTS, Entity, iter_child_spans, parse_entity, parse_parameters
 from mtaq.mime.tnef import is_tnef, unpack
 from mtaq.mime.transfer import decode_body
 
@@ -58,7 +58,7 @@ def iter_attachments(content: bytes) -> Iterator[Attachment]:
             data = decode_body(content[entity.body_start : entity.end], entity.encoding)
             yield Attachment(name[:_MAX_NAME_LENGTH], entity.media_type, data)
             if is_tnef(entity.media_type, data):
-                yield from (Attachment(*inner) for inner in unpack(data)[0])
+                yield from (Attachment(*embedded_file) for embedded_file in unpack(data)[0])
 
 
 def _classify_text_part(entity: Entity, disposition: str, name: str) -> str | None:
@@ -76,7 +76,7 @@ def _iter_leaves(content: bytes, summary: _BodySummary) -> Iterator[Entity]:
             return
         start, end, depth = stack.pop()
         entity = parse_entity(content, start, end)
-        children = list(child_spans(content, entity)) if entity.media_type.startswith("multipart/") else []
+        children = list(iter_child_spans(content, entity)) if entity.media_type.startswith("multipart/") else []
         if not children:
             yield entity
         elif depth == MAX_DEPTH:
@@ -109,19 +109,19 @@ class _BodySummary:
 
     def disposition(self, entity: Entity) -> tuple[str, str]:
         """Return the disposition (RFC 2183) and filename, each empty if absent."""
-        value = self._header(entity, b"content-disposition")
+        value = self._get_header(entity, b"content-disposition")
         disposition = value.partition(";")[0].strip().lower()
         name = parse_parameters(value).get("filename")
-        name = name or parse_parameters(self._header(entity, b"content-type")).get("name", "")
+        name = name or parse_parameters(self._get_header(entity, b"content-type")).get("name", "")
         return (disposition if disposition in ("attachment", "inline") else "attachment" if disposition else ""), name
 
-    def _header(self, entity: Entity, name: bytes) -> str:
+    def _get_header(self, entity: Entity, name: bytes) -> str:
         value = next(iter(entity.values(name)), b"")[:_MAX_HEADER_BYTES]
         return decode(value, fallback=None if value.isascii() else self._message_charset)
 
     def _add_text(self, kind: str, data: bytes, charset: str | None) -> None:
-        remaining = MAX_TEXT_LENGTH - sum(map(len, self._texts[kind]))
-        if remaining <= 0:
+        remaining_chars = MAX_TEXT_LENGTH - sum(map(len, self._texts[kind]))
+        if remaining_chars <= 0:
             self.truncated = self.truncated or bool(data)
             return
         if len(data) > _MAX_TEXT_BYTES:  # cut before an ASCII byte or a UTF-8 lead byte, so that UTF-8 stays valid
@@ -131,9 +131,9 @@ class _BodySummary:
         if not data.isascii():
             fallback = (find_html_charset(data) if kind == "html" else None) or self._message_charset
         text = decode(data, charset, fallback=fallback)
-        self.truncated = self.truncated or len(text) > remaining
+        self.truncated = self.truncated or len(text) > remaining_chars
         if text:
-            self._texts[kind].append(text[:remaining])
+            self._texts[kind].append(text[:remaining_chars])
 
     def _add_attachment(self, entity: Entity, data: bytes, disposition: str, name: str) -> None:
         attachment = _describe_attachment(name, entity.media_type, data)
@@ -143,10 +143,12 @@ class _BodySummary:
             attachment["cid"] = cid
         self._attachments.append(attachment)
         if is_tnef(entity.media_type, data):
-            embedded, complete = unpack(data)
-            self.truncated = self.truncated or not complete
+            embedded_files, is_complete = unpack(data)
+            self.truncated = self.truncated or not is_complete
             container = name or "winmail.dat"
-            self._attachments += [_describe_attachment(*inner) | {"container": container} for inner in embedded]
+            self._attachments += [
+                _describe_attachment(*embedded_file) | {"container": container} for embedded_file in embedded_files
+            ]
 
     def to_json(self) -> dict[str, Any]:
         result: dict[str, Any] = {kind: "\n".join(texts) for kind, texts in self._texts.items() if texts}

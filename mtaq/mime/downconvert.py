@@ -54,10 +54,10 @@ def downconvert(content: bytes, *, seven_bit: bool = False) -> bytes:
 
 def normalize_header_line_endings(content: bytes) -> bytes:
     """Convert LF to CRLF in the headers only."""
-    top = parse_entity(content, 0, len(content))
-    section = content[: top.body_start]
-    normalized = _LINE_END.sub(CRLF, section)
-    return content if normalized == section else normalized + content[top.body_start :]
+    root_entity = parse_entity(content, 0, len(content))
+    section = content[: root_entity.body_start]
+    normalized_section = _LINE_END.sub(CRLF, section)
+    return content if normalized_section == section else normalized_section + content[root_entity.body_start :]
 
 
 class _Converter:
@@ -89,7 +89,7 @@ class _Converter:
         if self._seven_bit and not body.isascii() and _has_mime_headers(entity) and _is_data_safe(body):
             is_text = entity.media_type.startswith("text/")
             yield from self._convert_header(entity, b"quoted-printable" if is_text else b"base64")
-            yield _encode_quoted_printable(body) if is_text else to_base64(body, CRLF) + self._final_crlf(entity)
+            yield _encode_quoted_printable(body) if is_text else to_base64(body, CRLF) + self._get_final_crlf(entity)
         elif _is_data_safe(body):
             encoding = entity.encoding
             new_encoding = None if encoding != "binary" else b"7bit" if body.isascii() else b"8bit"
@@ -97,16 +97,16 @@ class _Converter:
             yield body
         elif entity.encoding == "base64":
             yield from self._convert_header(entity, None)
-            yield to_base64(decode_body(body, "base64"), CRLF) + self._final_crlf(entity)
+            yield to_base64(decode_body(body, "base64"), CRLF) + self._get_final_crlf(entity)
         elif entity.encoding not in IDENTITY_ENCODINGS:
             raise ConversionError(
                 f"a part declares the encoding {entity.encoding[:40]!r} but contains binary data or overlong lines"
             )
         else:
             yield from self._convert_header(entity, b"base64")
-            yield to_base64(body, CRLF) + self._final_crlf(entity)
+            yield to_base64(body, CRLF) + self._get_final_crlf(entity)
 
-    def _final_crlf(self, entity: Entity) -> bytes:
+    def _get_final_crlf(self, entity: Entity) -> bytes:
         """Return CRLF if *entity* ends the message, otherwise empty bytes.
 
         The line break after any other part belongs to the next boundary delimiter.
@@ -129,16 +129,16 @@ class _Converter:
     def _convert_children(self, boundaries: Delimiters, entity: Entity, boundary: bytes, depth: int) -> Iterator[bytes]:
         preamble = self._content[entity.body_start : boundaries.lines[0][0]]
         yield preamble if _is_data_safe(preamble) else b""
-        for number, (_, part_start, is_closing) in enumerate(boundaries.lines):
-            stop = boundaries.lines[number + 1][0] if number + 1 < len(boundaries.lines) else entity.end
+        for index, (_, part_start, is_closing) in enumerate(boundaries.lines):
+            part_end = boundaries.lines[index + 1][0] if index + 1 < len(boundaries.lines) else entity.end
             yield b"--" + boundary + (b"--" if is_closing else b"") + CRLF
             if is_closing:
-                epilogue = self._content[part_start:stop]
+                epilogue = self._content[part_start:part_end]
                 yield epilogue if _is_data_safe(epilogue) else b""
                 continue
-            is_last = number + 1 == len(boundaries.lines)
+            is_last = index + 1 == len(boundaries.lines)
             yield from self.convert_entity(
-                part_start, stop if is_last else _trim_line_end(self._content, part_start, stop), depth + 1
+                part_start, part_end if is_last else _trim_line_end(self._content, part_start, part_end), depth + 1
             )
             if not is_last:
                 yield CRLF

@@ -60,8 +60,8 @@ class _HeaderSection:
         index = next((index for index, field in enumerate(self.fields) if field[0] == name), None)
         if index is None:
             return False
-        before, after = self.fields[:index], self.fields[index + 1 :]
-        self.fields = [*before, (name, raw), *(field for field in after if field[0] != name)]
+        fields_before, fields_after = self.fields[:index], self.fields[index + 1 :]
+        self.fields = [*fields_before, (name, raw), *(field for field in fields_after if field[0] != name)]
         return True
 
 
@@ -83,18 +83,18 @@ def edit_headers(content: bytes, edits: Mapping[str, Any], *, smtputf8: bool = F
             raise BadMessage(f"headers.{operation}: expected one of {', '.join(_OPERATIONS)}")
     end = header_end(content)
     section = _HeaderSection(content[:end])
-    for name in _names_to_remove(edits):
+    for name in _iter_names_to_remove(edits):
         section.remove(name)
     for operation in ("replace", "update"):
         for name, raw in _iter_new_fields(edits, operation, smtputf8, single=True):
             if not section.replace(name, raw) and operation == "replace":
                 section.fields.append((name, raw))
-    top = list(_iter_new_fields(edits, "prepend", smtputf8))
-    bottom = [*_iter_new_fields(edits, "append", smtputf8), *_iter_new_fields(edits, "add", smtputf8)]
-    return b"".join([*(raw for _, raw in (*top, *section.fields, *bottom)), content[end:]])
+    top_fields = list(_iter_new_fields(edits, "prepend", smtputf8))
+    bottom_fields = [*_iter_new_fields(edits, "append", smtputf8), *_iter_new_fields(edits, "add", smtputf8)]
+    return b"".join([*(raw for _, raw in (*top_fields, *section.fields, *bottom_fields)), content[end:]])
 
 
-def _names_to_remove(edits: Mapping[str, Any]) -> Iterator[bytes]:
+def _iter_names_to_remove(edits: Mapping[str, Any]) -> Iterator[bytes]:
     names = edits.get("remove")
     if names is None:
         return
@@ -153,8 +153,8 @@ def make_field(name: str, value: Any, *, location: str, smtputf8: bool) -> bytes
 def _fold(start: bytes, value: bytes) -> list[bytes]:
     """Fold before whitespace, so that unfolding restores *value*, but never before the first word."""
     lines = [start]
-    for number, token in enumerate(_TOKEN.findall(b" " + value)):
-        if number and len(lines[-1]) + len(token) > FOLD_LINE_BYTES:
+    for index, token in enumerate(_TOKEN.findall(b" " + value)):
+        if index and len(lines[-1]) + len(token) > FOLD_LINE_BYTES:
             lines.append(token)
         else:
             lines[-1] += token
@@ -164,10 +164,10 @@ def _fold(start: bytes, value: bytes) -> list[bytes]:
 def _encode_value(name: str, value: str, location: str) -> str:
     if name.lower().removeprefix("resent-") not in _ADDRESS_FIELDS:
         return _encode_runs(_WHITESPACE_OR_WORD.findall(value))
-    encoded = _encode_runs([_unquote(token) for token in _PHRASE_PIECE.findall(value)])
-    if not encoded.isascii() or _find_encoded_address(encoded):
+    encoded_phrase = _encode_runs([_unquote(token) for token in _PHRASE_PIECE.findall(value)])
+    if not encoded_phrase.isascii() or _find_encoded_address(encoded_phrase):
         raise BadMessage(f"{location}: a non-ASCII address needs smtputf8")
-    return encoded
+    return encoded_phrase
 
 
 def _unquote(token: str) -> str:

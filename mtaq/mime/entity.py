@@ -39,7 +39,7 @@ _BOUNDARY_PATTERN = re.compile(
 _PARAMETER_PATTERN = re.compile(
     r""";\s*([^\s=;*"]{1,60})(\*[0-9]{0,3}\*?)?\s*=\s*("(?:[^"\\]|\\.)*+"?|[^;]*)""", re.DOTALL
 )
-_ESCAPED = re.compile(r"\\(.)", re.DOTALL)
+_QUOTED_PAIR = re.compile(r"\\(.)", re.DOTALL)
 _PERCENT_ESCAPE_PATTERN = re.compile(rb"%([0-9A-Fa-f]{2})")
 
 
@@ -103,7 +103,7 @@ class Delimiters(NamedTuple):
 
 def parse_entity(content: bytes | bytearray, start: int, end: int) -> Entity:
     """Parse the part at ``content[start:end]``."""
-    header_end, body_start = _header_section(content, start, end)
+    header_end, body_start = _find_header_section(content, start, end)
     fields = tuple(
         ContentField(match[1].lower(), unfold(match[2]), match.start(), match.end())
         for match in _FIELD.finditer(content, start, header_end)
@@ -111,10 +111,10 @@ def parse_entity(content: bytes | bytearray, start: int, end: int) -> Entity:
     return Entity(start, header_end, body_start, end, fields)
 
 
-def _header_section(content: bytes | bytearray, start: int, end: int) -> tuple[int, int]:
-    for empty in (b"\r\n", b"\n"):
-        if content.startswith(empty, start, end):
-            return start, start + len(empty)
+def _find_header_section(content: bytes | bytearray, start: int, end: int) -> tuple[int, int]:
+    for empty_line in (b"\r\n", b"\n"):
+        if content.startswith(empty_line, start, end):
+            return start, start + len(empty_line)
     match = _EMPTY_LINE.search(content, start, end)
     return (match.start() + 1, match.end()) if match is not None else (end, end)
 
@@ -140,32 +140,32 @@ def find_delimiters(content: bytes | bytearray, boundary: bytes, start: int, end
     while position >= 0 and len(result.lines) <= MAX_PARTS and len(result.ambiguous) <= MAX_PARTS:
         next_position = position + len(dash_boundary)
         previous_byte = content[position - 1] if position > start else 0x0A
-        rest = _REST_OF_DELIMITER.match(content, next_position, end)
-        if previous_byte == 0x0A and rest is not None:
-            result.lines.append((position, rest.end(), rest[1] is not None))
-            next_position = rest.end()
+        rest_match = _REST_OF_DELIMITER.match(content, next_position, end)
+        if previous_byte == 0x0A and rest_match is not None:
+            result.lines.append((position, rest_match.end(), rest_match[1] is not None))
+            next_position = rest_match.end()
         elif previous_byte in b"\r\n":
             result.ambiguous.append(position)
         position = content.find(dash_boundary, next_position, end)
     return result
 
 
-def part_spans(content: bytes | bytearray, boundaries: Delimiters, end: int) -> Iterator[tuple[int, int]]:
+def iter_part_spans(content: bytes | bytearray, boundaries: Delimiters, end: int) -> Iterator[tuple[int, int]]:
     """Yield ``(start, end)`` of the part after each non-closing delimiter."""
-    for start, stop, is_closing in _spans_after_delimiters(content, boundaries, end):
+    for start, stop, is_closing in _iter_spans_after_delimiters(content, boundaries, end):
         if not is_closing:
             yield start, stop
 
 
-def child_spans(content: bytes | bytearray, entity: Entity) -> Iterator[tuple[int, int]]:
+def iter_child_spans(content: bytes | bytearray, entity: Entity) -> Iterator[tuple[int, int]]:
     """Yield ``(start, end)`` of each child of a multipart entity; nothing if it has no boundary."""
     boundary = parse_parameters(entity.text(b"content-type")).get("boundary", "").rstrip()
     if boundary:
         boundaries = find_delimiters(content, boundary.encode("utf-8", "replace"), entity.body_start, entity.end)
-        yield from part_spans(content, boundaries, entity.end)
+        yield from iter_part_spans(content, boundaries, entity.end)
 
 
-def preamble_and_epilogue_spans(
+def iter_preamble_and_epilogue_spans(
     content: bytes | bytearray, boundaries: Delimiters, entity: Entity
 ) -> Iterator[tuple[int, int]]:
     """Yield ``(start, end)`` of the preamble and any epilogues."""
@@ -173,12 +173,12 @@ def preamble_and_epilogue_spans(
         yield entity.body_start, _trim_line_end(content, entity.body_start, boundaries.lines[0][0])
     else:
         yield entity.body_start, entity.end
-    for start, stop, is_closing in _spans_after_delimiters(content, boundaries, entity.end):
+    for start, stop, is_closing in _iter_spans_after_delimiters(content, boundaries, entity.end):
         if is_closing:
             yield start, stop
 
 
-def _spans_after_delimiters(
+def _iter_spans_after_delimiters(
     content: bytes | bytearray, boundaries: Delimiters, end: int
 ) -> Iterator[tuple[int, int, bool]]:
     for (_, start, is_closing), next_boundary in zip(boundaries.lines, [*boundaries.lines[1:], None], strict=False):
@@ -194,30 +194,30 @@ def _trim_line_end(content: bytes | bytearray, start: int, end: int) -> int:
 
 def parse_parameters(value: str) -> dict[str, str]:
     """Return a header's parameters by lowercase name, decoding RFC 2231 and the common RFC 2047 form."""
-    plain: dict[str, str] = {}
+    plain_parameters: dict[str, str] = {}
     continuations: dict[str, list[tuple[str, str]]] = {}
-    for number, match in enumerate(_PARAMETER_PATTERN.finditer(value)):
-        if number == _MAX_PARAMETERS:
+    for index, match in enumerate(_PARAMETER_PATTERN.finditer(value)):
+        if index == _MAX_PARAMETERS:
             break
         name, section, text = match[1].lower(), match[2], match[3].strip()
         if text.startswith('"'):
-            text = _ESCAPED.sub(r"\1", text[1:].removesuffix('"'))
+            text = _QUOTED_PAIR.sub(r"\1", text[1:].removesuffix('"'))
         if section is None:
-            plain.setdefault(name, decode_words(text))
+            plain_parameters.setdefault(name, decode_words(text))
         else:
             continuations.setdefault(name, []).append((section, text))
-    return {name: _join_continuations(sections) for name, sections in continuations.items()} | plain
+    return {name: _join_continuations(sections) for name, sections in continuations.items()} | plain_parameters
 
 
 def _join_continuations(sections: list[tuple[str, str]]) -> str:
     """Join and decode parameter continuations (RFC 2231 §3, §4)."""
     sections.sort(key=lambda piece: int(piece[0].strip("*") or 0))
     charset, data = "", b""
-    for number, (section, text) in enumerate(sections):
+    for index, (section, text) in enumerate(sections):
         if not section.endswith("*"):
             data += text.encode("utf-8", "replace")
             continue
-        if number == 0 and text.count("'") >= 2:
+        if index == 0 and text.count("'") >= 2:
             charset, _, text = text.split("'", 2)
         data += _PERCENT_ESCAPE_PATTERN.sub(
             lambda match: bytes.fromhex(match[1].decode()), text.encode("utf-8", "replace")

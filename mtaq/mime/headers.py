@@ -22,16 +22,16 @@ MAX_TRACE_BYTES: Final = 2**20
 _EMPTY_LINE: Final = re.compile(rb"\n\r?\n")
 #: A name is printable ASCII except colon (RFC 5322 §2.2). Whitespace before the colon is obsolete but common (§4.5).
 _FIELD: Final = re.compile(rb"^([!-9;-~]++)[ \t]*+:([^\n]*+(?:\n[ \t][^\n]*+)*+)(?:\n|\Z)", re.MULTILINE)
-_FOLD: Final = re.compile(rb"\r?\n(?=[ \t])")
+_FOLD_PATTERN: Final = re.compile(rb"\r?\n(?=[ \t])")
 # Text versions, to avoid decoding each field separately.
 _TEXT_FIELD: Final = re.compile(_FIELD.pattern.decode("ascii"), re.MULTILINE)
-_TEXT_FOLD: Final = re.compile(_FOLD.pattern.decode("ascii"))
+_TEXT_FOLD: Final = re.compile(_FOLD_PATTERN.pattern.decode("ascii"))
 #: Matches lowercased headers. Starting with a literal newline is five times faster than ``^``.
 _SPECIAL_HEADERS: Final = re.compile(
     rb"\n(x-mq-|(?:received|date|message-id|dkim-signature|bcc|resent-bcc|content-length|return-path)(?=[ \t]*+:))"
 )
 #: Control characters that lenient parsers ignore inside a name.
-_CONTROLS: Final = bytes({*range(32), 127} - {*b"\t\n\r\x0b\x0c"})
+_CONTROL_BYTES: Final = bytes({*range(32), 127} - {*b"\t\n\r\x0b\x0c"})
 
 
 class Field(NamedTuple):
@@ -84,7 +84,7 @@ def find_special_headers(content: bytes) -> list[bytes]:
     section = b"\n" + content[: header_end(content, MAX_TRACE_BYTES)].lower()
     names: list[bytes] = _SPECIAL_HEADERS.findall(section)
     is_truncated = len(section) > MAX_TRACE_BYTES
-    if is_truncated or section.translate(None, _CONTROLS).find(b"authentication-results") >= 0:
+    if is_truncated or section.translate(None, _CONTROL_BYTES).find(b"authentication-results") >= 0:
         names.append(b"authentication-results")
     if is_truncated:
         names.append(b"x-mq-")
@@ -108,18 +108,18 @@ def headers_to_dict(content: bytes) -> dict[str, str | list[str]]:
         if not is_plain:
             text = decode(text.encode("utf-8", "surrogateescape"), fallback=fallback)
         name = name.lower()
-        existing = texts.get(name)
-        if existing is None:
+        existing_text = texts.get(name)
+        if existing_text is None:
             texts[name] = text
-        elif isinstance(existing, list):
-            existing.append(text)
+        elif isinstance(existing_text, list):
+            existing_text.append(text)
         else:
-            texts[name] = [existing, text]
+            texts[name] = [existing_text, text]
     return texts
 
 
 def unfold(value: bytes) -> bytes:
     """Unfold and strip *value* (RFC 5322 §2.2.3)."""
     if b"\n" in value:
-        value = _FOLD.sub(b"", value)
+        value = _FOLD_PATTERN.sub(b"", value)
     return value.strip(b" \t\r\n")

@@ -9,8 +9,8 @@ _LINE_BREAK_TAGS = ("br", "/p", "/div", "/tr", "/li", "/h")
 
 def text_of_html(markup: str) -> str:
     """Return the text of *markup*, without styles and scripts."""
-    first, *tags = markup.split("<")
-    parts, hidden_tag = [first], ""
+    leading_text, *tags = markup.split("<")
+    parts, hidden_tag = [leading_text], ""
     for tag in tags:
         name, _, text = tag.partition(">")
         name = name[:8].lower()

@@ -18,7 +18,7 @@ PREFIX = "x-mq-"
 _starts_with_prefix = re.compile(rb"[xX]-[mM][qQ]-").match
 #: Finds the end of the headers or the first x-mq header. The leading literal makes the search fast.
 _find_end_or_field = re.compile(rb"\n(?:(\r?\n)|[xX]-[mM][qQ]-)").search
-_LINES = re.compile(rb"^[xX]-[mM][qQ]-[^\n]*+(?:\n[ \t][^\n]*+)*+(?:\n|\Z)", re.MULTILINE)
+_MQ_FIELD_PATTERN = re.compile(rb"^[xX]-[mM][qQ]-[^\n]*+(?:\n[ \t][^\n]*+)*+(?:\n|\Z)", re.MULTILINE)
 _split_field = re.compile(rb"([!-9;-~]++)[ \t]*+:(.*)\Z", re.DOTALL).match
 
 
@@ -53,14 +53,14 @@ def split_mq_fields(content: bytes, max_fields: int | None = None) -> tuple[byte
     if not has_mq_fields(content):
         return content, []
     kept_chunks: list[bytes | memoryview] = []
-    removed: list[bytes] = []
+    removed_fields: list[bytes] = []
     view, position = memoryview(content), 0
-    for match in islice(_LINES.finditer(content, 0, header_end(content)), max_fields):
+    for match in islice(_MQ_FIELD_PATTERN.finditer(content, 0, header_end(content)), max_fields):
         kept_chunks.append(view[position : match.start()])
-        removed.append(match[0])
+        removed_fields.append(match[0])
         position = match.end()
     kept_chunks.append(view[position:])
-    return b"".join(kept_chunks), removed
+    return b"".join(kept_chunks), removed_fields
 
 
 def strip_mq_fields(content: bytes) -> bytes:
@@ -68,7 +68,7 @@ def strip_mq_fields(content: bytes) -> bytes:
     if not has_mq_fields(content):
         return content
     end = header_end(content)
-    return b"".join((_LINES.sub(b"", content[:end]), memoryview(content)[end:]))
+    return b"".join((_MQ_FIELD_PATTERN.sub(b"", content[:end]), memoryview(content)[end:]))
 
 
 def parse_mq_field(lines: bytes) -> MqField:

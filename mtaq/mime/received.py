@@ -20,7 +20,7 @@ from mtaq.model.message import TlsInfo
 
 _MAX_NAME_LENGTH: Final = 255  #: RFC 1035 §2.3.4
 _MAX_PATH_BYTES: Final = 900  #: fits a 998-byte line (RFC 5322 §2.1.1)
-_UNSAFE: Final = re.compile(r"[^A-Za-z0-9._:\[\]-]")
+_UNSAFE_CHARS: Final = re.compile(r"[^A-Za-z0-9._:\[\]-]")
 _UNSAFE_PATH: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff<>]")
 _SIGNATURES: Final = re.compile(rb"^dkim-signature[ \t]*+:([^\n]*+(?:\n[ \t][^\n]*+)*+)", re.MULTILINE)
 _find_signed_names: Final = re.compile(rb"(?:^|;)h=([^;]*)").search
@@ -59,7 +59,7 @@ def build_received_header(
     if recipient and is_encodable and not _UNSAFE_PATH.search(recipient) and len(recipient.encode()) <= _MAX_PATH_BYTES:
         lines.append(f"for <{recipient}>")
     if tls is not None:
-        lines.append(f"tls {_UNSAFE.sub('?', tls.cipher)}")  # RFC 8314 §4.3
+        lines.append(f"tls {_UNSAFE_CHARS.sub('?', tls.cipher)}")  # RFC 8314 §4.3
     lines[-1] += ";"
     lines.append(format_header_date(now))
     return ("\r\n\t".join(lines) + "\r\n").encode("utf-8")
@@ -68,11 +68,11 @@ def build_received_header(
 @lru_cache(maxsize=256)
 def _format_from_by(helo: str, remote_ip: str, hostname: str, protocol: str, tls_version: str) -> str:
     """Format the ``from`` and ``by`` lines of ``Received``, which are the same for every message in a session."""
-    client = _UNSAFE.sub("?", helo[:_MAX_NAME_LENGTH]) or "unknown"
-    version = f" ({_UNSAFE.sub('?', tls_version)})" if tls_version else ""
+    client = _UNSAFE_CHARS.sub("?", helo[:_MAX_NAME_LENGTH]) or "unknown"
+    version = f" ({_UNSAFE_CHARS.sub('?', tls_version)})" if tls_version else ""
     return (
-        f"Received: from {client} ({_address_literal(remote_ip)})\r\n\tby "
-        f"{_UNSAFE.sub('?', hostname)} with {protocol}{version}"
+        f"Received: from {client} ({_format_address_literal(remote_ip)})\r\n\tby "
+        f"{_UNSAFE_CHARS.sub('?', hostname)} with {protocol}{version}"
     )
 
 
@@ -92,12 +92,12 @@ def _format_timestamp(seconds: int, zone: tzinfo | None) -> str:
     return format_datetime(datetime.fromtimestamp(seconds, zone))
 
 
-def _address_literal(ip: str) -> str:
+def _format_address_literal(ip: str) -> str:
     """Return the address literal of *ip* (RFC 5321 §4.1.3)."""
     try:
         return f"[IPv6:{ip}]" if ipaddress.ip_address(ip).version == 6 else f"[{ip}]"
     except ValueError:
-        return f"[{_UNSAFE.sub('?', ip)}]"
+        return f"[{_UNSAFE_CHARS.sub('?', ip)}]"
 
 
 def build_missing_headers(
@@ -111,18 +111,18 @@ def build_missing_headers(
     Args:
         names: The result of ``find_special_headers``.
     """
-    missing = {}
+    missing_headers = {}
     if b"date" not in names:
-        missing["date"] = f"Date: {format_header_date(now)}\r\n".encode("ascii")
+        missing_headers["date"] = f"Date: {format_header_date(now)}\r\n".encode("ascii")
     if b"message-id" not in names:
-        missing["message-id"] = f"Message-ID: <{message_id}>\r\n".encode()
-    if missing and b"dkim-signature" in names:
-        for name in _signed_names(content):
-            missing.pop(name, None)
-    return missing
+        missing_headers["message-id"] = f"Message-ID: <{message_id}>\r\n".encode()
+    if missing_headers and b"dkim-signature" in names:
+        for name in _find_signed_header_names(content):
+            missing_headers.pop(name, None)
+    return missing_headers
 
 
-def _signed_names(content: bytes) -> set[str]:
+def _find_signed_header_names(content: bytes) -> set[str]:
     """Return the lowercase header names in the ``h=`` tags of all DKIM signatures."""
     names: set[str] = set()
     for match in _SIGNATURES.finditer(content[: header_end(content)].lower()):

@@ -27,9 +27,9 @@ def extract_recipients(content: bytes) -> list[str]:
         ValueError: A header is ambiguous.
     """
     headers = list(iter_fields(content, unlimited=True))
-    resent = [field for field in headers if field.name.lower().startswith(_RESENT_PREFIX)]
+    resent_fields = [field for field in headers if field.name.lower().startswith(_RESENT_PREFIX)]
     return recipients_from_headers(
-        [field._replace(name=field.name[len(_RESENT_PREFIX) :]) for field in resent] or headers
+        [field._replace(name=field.name[len(_RESENT_PREFIX) :]) for field in resent_fields] or headers
     )
 
 

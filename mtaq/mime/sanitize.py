@@ -29,11 +29,11 @@ from mtaq.mime.entity import (
     MAX_PARTS,
     Entity,
     find_delimiters,
+    iter_part_spans,
+    iter_preamble_and_epilogue_spans,
     parse_boundary,
     parse_entity,
     parse_parameters,
-    part_spans,
-    preamble_and_epilogue_spans,
 )
 from mtaq.mime.transfer import IDENTITY_ENCODINGS, decode_body, fits_unencoded, to_base64, to_quoted_printable
 
@@ -55,7 +55,7 @@ _TYPE, _ENCODING = b"content-type", b"content-transfer-encoding"
 #: Bytes that only some clients treat as a line break, or ignore.
 _AMBIGUOUS_BYTE = re.compile(rb"\r(?!\n)|\0")
 #: A line that is not a header; some clients start the body there.
-_JUNK = re.compile(rb"^(?![ \t]|[!-9;-~]++(?>(?:[ \t]|\r?\n[ \t])*):|\r?(?:\n|\Z))", re.MULTILINE)
+_INVALID_HEADER_LINE = re.compile(rb"^(?![ \t]|[!-9;-~]++(?>(?:[ \t]|\r?\n[ \t])*):|\r?(?:\n|\Z))", re.MULTILINE)
 _MBOX_LINE = re.compile(rb">?From [^\n]*\n")
 _CHARSET_WORD = re.compile(rb"charset", re.IGNORECASE)
 #: Charsets in which bytes below 128 are always ASCII. Others are converted to UTF-8.
@@ -110,7 +110,10 @@ def sanitize_html(content: bytes, level: Level = "basic") -> bytes:
 
 @cache
 def _get_html_cleaner(level: Level) -> nh3.Cleaner:
-    tags, attributes = set(_STRUCTURAL_TAGS), {name: set(allowed) for name, allowed in _TABLE_ATTRIBUTES.items()}
+    tags, attributes = (
+        set(_STRUCTURAL_TAGS),
+        {name: set(allowed_names) for name, allowed_names in _TABLE_ATTRIBUTES.items()},
+    )
     if level != "strict":
         tags |= {"a", "img"}
         attributes |= {"a": {"href", "title", "name"}, "img": set(_IMAGE_ATTRIBUTES)}
@@ -143,7 +146,7 @@ class _Sanitizer:
     """Walks a message once to collect edits, then applies them."""
 
     def __init__(self, content: bytes, cleaner: nh3.Cleaner, *, depth: int, part_count: list[int]) -> None:
-        self._original = content
+        self._original_content = content
         self._content = bytearray(content)
         self._get_html_cleaner = cleaner
         self._depth = depth
@@ -153,23 +156,25 @@ class _Sanitizer:
     def run(self) -> bytes:
         self._walk(0, len(self._content), self._depth, ())
         if not self._edits:
-            return self._original if self._content == self._original else bytes(self._content)
-        top = parse_entity(self._content, 0, len(self._content))
-        self._remove_headers(top, b"content-length", b"lines")
+            return self._original_content if self._content == self._original_content else bytes(self._content)
+        root_entity = parse_entity(self._content, 0, len(self._content))
+        self._remove_headers(root_entity, b"content-length", b"lines")
         pieces, position = list[bytes | bytearray](), 0
-        for start, end, new in sorted(dict.fromkeys(self._edits), key=lambda edit: edit[:2]):
-            pieces += [self._content[position:start], new]
+        for start, end, replacement in sorted(dict.fromkeys(self._edits), key=lambda edit: edit[:2]):
+            pieces += [self._content[position:start], replacement]
             position = end
         return b"".join([*pieces, self._content[position:]])
 
     # Classifying parts
 
-    def _walk(self, start: int, end: int, depth: int, ambiguous: tuple[int, ...], *, in_digest: bool = False) -> None:
+    def _walk(
+        self, start: int, end: int, depth: int, ambiguous_offsets: tuple[int, ...], *, in_digest: bool = False
+    ) -> None:
         entity = self._parse_entity(start, end)
         self._part_count[0] += 1
         types = entity.values(_TYPE)
         media_types = [_normalize_media_type(value.partition(b";")[0]) for value in types]
-        ambiguous_in_part = tuple(offset for offset in ambiguous if start <= offset < end)
+        ambiguous_in_part = tuple(offset for offset in ambiguous_offsets if start <= offset < end)
         if self._part_count[0] > MAX_PARTS or depth > MAX_DEPTH:
             self._make_text(entity, ambiguous_in_part)
         elif any(media_type.startswith((b"multipart/", b"message/")) for media_type in media_types) or (
@@ -197,52 +202,58 @@ class _Sanitizer:
         if mbox := _MBOX_LINE.match(self._content, start, entity.header_end):
             start = mbox.end()
         return self._content.startswith((b" ", b"\t"), start, entity.header_end) or bool(
-            _JUNK.search(self._content, start, entity.header_end)
+            _INVALID_HEADER_LINE.search(self._content, start, entity.header_end)
         )
 
-    def _walk_composite(self, entity: Entity, types: list[bytes], depth: int, ambiguous: tuple[int, ...]) -> None:
+    def _walk_composite(
+        self, entity: Entity, types: list[bytes], depth: int, ambiguous_offsets: tuple[int, ...]
+    ) -> None:
         media_type = types[0].partition(b";")[0].strip().lower() if types else b"message/rfc822"
-        if len(types) > 1 or any(offset < entity.body_start for offset in ambiguous) or self._has_junk(entity):
-            self._make_text(entity, ambiguous)
+        if len(types) > 1 or any(offset < entity.body_start for offset in ambiguous_offsets) or self._has_junk(entity):
+            self._make_text(entity, ambiguous_offsets)
         elif media_type in _REPORT_TYPES:
-            if ambiguous:
+            if ambiguous_offsets:
                 self._make_base64(entity)
         elif media_type.startswith(b"message/") and b"partial" not in media_type:
-            self._walk_message(entity, depth, ambiguous)
+            self._walk_message(entity, depth, ambiguous_offsets)
         else:
             boundary = parse_boundary(types[0]) if media_type.startswith(b"multipart/") else None
             if boundary is None:
-                self._make_text(entity, ambiguous)
+                self._make_text(entity, ambiguous_offsets)
             else:
-                self._walk_parts(entity, boundary, depth, ambiguous, in_digest=media_type == b"multipart/digest")
+                self._walk_parts(
+                    entity, boundary, depth, ambiguous_offsets, in_digest=media_type == b"multipart/digest"
+                )
 
     def _walk_parts(
-        self, entity: Entity, boundary: bytes, depth: int, ambiguous: tuple[int, ...], *, in_digest: bool
+        self, entity: Entity, boundary: bytes, depth: int, ambiguous_offsets: tuple[int, ...], *, in_digest: bool
     ) -> None:
         boundaries = find_delimiters(self._content, boundary, entity.body_start, entity.end)
         if len(boundaries.lines) > MAX_PARTS or len(boundaries.ambiguous) > MAX_PARTS:
-            self._make_text(entity, ambiguous)
+            self._make_text(entity, ambiguous_offsets)
             return
         if entity.encoding not in IDENTITY_ENCODINGS:  # forbidden by RFC 2045 §6.4, but some clients decode it
             self._remove_headers(entity, _ENCODING)
-        ambiguous += tuple(boundaries.ambiguous)
-        for start, end in part_spans(self._content, boundaries, entity.end):
-            self._walk(start, end, depth + 1, ambiguous, in_digest=in_digest)
-        for start, end in preamble_and_epilogue_spans(
+        ambiguous_offsets += tuple(boundaries.ambiguous)
+        for start, end in iter_part_spans(self._content, boundaries, entity.end):
+            self._walk(start, end, depth + 1, ambiguous_offsets, in_digest=in_digest)
+        for start, end in iter_preamble_and_epilogue_spans(
             self._content, boundaries, entity
         ):  # preamble and epilogue, usually hidden
-            self._walk(start, end, depth + 1, ambiguous)
+            self._walk(start, end, depth + 1, ambiguous_offsets)
 
-    def _walk_message(self, entity: Entity, depth: int, ambiguous: tuple[int, ...]) -> None:
+    def _walk_message(self, entity: Entity, depth: int, ambiguous_offsets: tuple[int, ...]) -> None:
         encoding = entity.encoding
         if len(entity.values(_ENCODING)) <= 1 and encoding in IDENTITY_ENCODINGS:
-            self._walk(entity.body_start, entity.end, depth + 1, ambiguous)
+            self._walk(entity.body_start, entity.end, depth + 1, ambiguous_offsets)
         elif encoding in ("base64", "quoted-printable"):
-            inner = decode_body(bytes(self._content[entity.body_start : entity.end]), encoding)
-            inner = _Sanitizer(inner, self._get_html_cleaner, depth=depth + 1, part_count=self._part_count).run()
-            self._put_base64(entity, inner)
+            inner_content = decode_body(bytes(self._content[entity.body_start : entity.end]), encoding)
+            inner_content = _Sanitizer(
+                inner_content, self._get_html_cleaner, depth=depth + 1, part_count=self._part_count
+            ).run()
+            self._put_base64(entity, inner_content)
         else:
-            self._make_text(entity, ambiguous)
+            self._make_text(entity, ambiguous_offsets)
 
     # Rewriting parts
 
@@ -278,12 +289,12 @@ class _Sanitizer:
                 self._add_header(entity, b"Content-Transfer-Encoding: quoted-printable")
             self._edits.append((entity.body_start, entity.end, to_quoted_printable(data, newline)))
 
-    def _make_text(self, entity: Entity, ambiguous: tuple[int, ...]) -> None:
+    def _make_text(self, entity: Entity, ambiguous_offsets: tuple[int, ...]) -> None:
         """Relabel the part as plain text, so that every client shows its source."""
         body = bytes(self._content[entity.body_start : entity.end])
         self._remove_headers(entity, _TYPE, _ENCODING, b"content-md5")
         self._add_header(entity, b"Content-Type: text/plain; charset=utf-8")
-        if any(entity.body_start <= offset < entity.end for offset in ambiguous):
+        if any(entity.body_start <= offset < entity.end for offset in ambiguous_offsets):
             self._put_base64(entity, body)
         elif not body.isascii():
             self._add_header(entity, b"Content-Transfer-Encoding: 8bit")

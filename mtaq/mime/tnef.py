@@ -52,24 +52,24 @@ def unpack(data: bytes, depth: int = 0) -> tuple[list[TnefAttachment], bool]:
     """Return the attachments, including those of embedded messages, and whether the list is complete."""
     if len(data) > MAX_BYTES or depth == MAX_DEPTH:
         return [], False
-    codepage, raw, complete = "cp1252", list[dict[str, Any]](), True
+    codepage, raw_attachments, is_complete = "cp1252", list[dict[str, Any]](), True
     try:
         for item in _iter_objects(data):
             if item.name == TNEF.ATTOEMCODEPAGE:
                 codepage = Codepage(int.from_bytes(item.data[:4], "little")).best_guess() or codepage
             elif item.name == TNEF.ATTATTACHRENDDATA:
-                raw.append({})
-            elif item.level == TNEF.LVL_ATTACHMENT and raw:
-                raw[-1] |= _read_attachment_properties(item, codepage)
+                raw_attachments.append({})
+            elif item.level == TNEF.LVL_ATTACHMENT and raw_attachments:
+                raw_attachments[-1] |= _read_attachment_properties(item, codepage)
     except Exception:  # tnefparse raises arbitrary errors on malformed input
-        complete = False
+        is_complete = False
     attachments: list[TnefAttachment] = []
-    complete = complete and len(raw) <= MAX_ATTACHMENTS
-    for attachment in raw[:MAX_ATTACHMENTS]:
-        inner, inner_complete = _expand_attachment(attachment, depth)
-        attachments += inner
-        complete = complete and inner_complete
-    return attachments[:MAX_ATTACHMENTS], complete and len(attachments) <= MAX_ATTACHMENTS
+    is_complete = is_complete and len(raw_attachments) <= MAX_ATTACHMENTS
+    for attachment in raw_attachments[:MAX_ATTACHMENTS]:
+        inner_files, inner_complete = _expand_attachment(attachment, depth)
+        attachments += inner_files
+        is_complete = is_complete and inner_complete
+    return attachments[:MAX_ATTACHMENTS], is_complete and len(attachments) <= MAX_ATTACHMENTS
 
 
 class _GuardedBytes(bytes):
@@ -127,8 +127,8 @@ def _expand_attachment(properties: dict[str, Any], depth: int) -> tuple[list[Tne
     data = properties.get("octets", b"")
     name = _clean_name(properties.get("long name")) or _clean_name(properties.get("title"))
     if data.startswith(IMESSAGE_SIG):
-        inner, complete = unpack(data[len(IMESSAGE_SIG) :], depth + 1)
-        return [TnefAttachment(name, "application/ms-tnef", data[len(IMESSAGE_SIG) :]), *inner], complete
+        inner_files, is_complete = unpack(data[len(IMESSAGE_SIG) :], depth + 1)
+        return [TnefAttachment(name, "application/ms-tnef", data[len(IMESSAGE_SIG) :]), *inner_files], is_complete
     media_type = _clean_name(properties.get("type")).lower()
     return [TnefAttachment(name, media_type if _is_media_type(media_type) else "application/octet-stream", data)], True
 

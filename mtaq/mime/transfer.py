@@ -44,11 +44,13 @@ def to_base64(data: bytes, newline: bytes) -> bytes:
 
 def to_quoted_printable(data: bytes, newline: bytes) -> bytes:
     """Encode *data*, whose lines end in *newline*, as quoted-printable. No output line starts with ``--``."""
-    encoded = binascii.b2a_qp(data, istext=True)
-    if not encoded.startswith(b"--") and b"\n--" not in encoded:
-        return encoded
+    encoded_data = binascii.b2a_qp(data, istext=True)
+    if not encoded_data.startswith(b"--") and b"\n--" not in encoded_data:
+        return encoded_data
     # Such a line could be mistaken for a MIME delimiter.
-    return re.sub(rb"^--[^\r\n]*", lambda match: _escape_leading_dashes(match[0], newline), encoded, flags=re.MULTILINE)
+    return re.sub(
+        rb"^--[^\r\n]*", lambda match: _escape_leading_dashes(match[0], newline), encoded_data, flags=re.MULTILINE
+    )
 
 
 def _escape_leading_dashes(line: bytes, newline: bytes) -> bytes:
@@ -57,10 +59,10 @@ def _escape_leading_dashes(line: bytes, newline: bytes) -> bytes:
         return line
     if len(line) <= _MAX_QP_LINE_LENGTH - 2:
         return b"=2D" + line[1:]
-    cut = _MAX_QP_LINE_LENGTH // 2
-    while b"=" in line[cut - 2 : cut]:
-        cut -= 1
-    return b"=2D" + line[1:cut] + b"=" + newline + _escape_leading_dashes(line[cut:], newline)
+    cut_position = _MAX_QP_LINE_LENGTH // 2
+    while b"=" in line[cut_position - 2 : cut_position]:
+        cut_position -= 1
+    return b"=2D" + line[1:cut_position] + b"=" + newline + _escape_leading_dashes(line[cut_position:], newline)
 
 
 def fits_unencoded(data: bytes, *, eight_bit: bool) -> bool:

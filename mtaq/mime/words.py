@@ -61,11 +61,11 @@ def encode_words(text: str) -> str:
     words: list[str] = []
     payload = b""
     for character in text:
-        encoded = character.encode("utf-8", "replace")
-        if len(payload) + len(encoded) > _BYTES_PER_WORD:
+        char_bytes = character.encode("utf-8", "replace")
+        if len(payload) + len(char_bytes) > _BYTES_PER_WORD:
             words.append(_encode_word(payload))
             payload = b""
-        payload += encoded
+        payload += char_bytes
     return " ".join([*words, _encode_word(payload)])
 
 

@@ -47,8 +47,12 @@ def get_stored_header(properties: Mapping[str, Any]) -> bytes | None:
     Raises:
         BadMessage: The property is malformed.
     """
-    text, encoded = (properties.get(name) for name in HEADER_PROPERTIES)
-    return None if text is None and encoded is None else decode_content({"mime": text, "mime-base64": encoded})
+    text, base64_content = (properties.get(name) for name in HEADER_PROPERTIES)
+    return (
+        None
+        if text is None and base64_content is None
+        else decode_content({"mime": text, "mime-base64": base64_content})
+    )
 
 
 def get_inline_content(properties: Mapping[str, Any]) -> bytes:
@@ -62,8 +66,8 @@ def get_inline_content(properties: Mapping[str, Any]) -> bytes:
 
 def set_inline_content(properties: MutableMapping[str, Any], content: bytes) -> None:
     """Replace the content returned by ``get_inline_content``."""
-    stored = stored_properties(content, properties["key"]) if is_stored(properties) else None
-    updates = stored or dict([encode_content(content)])
+    storage_properties = stored_properties(content, properties["key"]) if is_stored(properties) else None
+    updates = storage_properties or dict([encode_content(content)])
     for name in content_property_names(properties):
         properties.pop(name, None)
     properties.update(updates)
@@ -84,17 +88,17 @@ def decode_content(properties: Mapping[str, Any]) -> bytes:
         if not isinstance(text, str):
             raise BadMessage(f"mime: expected a string, not {describe_json_type(text)}")
         return text.encode()
-    encoded = properties.get("mime-base64")
-    if encoded is None:
+    base64_content = properties.get("mime-base64")
+    if base64_content is None:
         raise BadMessage("no content: set mime or mime-base64")
-    if not isinstance(encoded, str):
-        raise BadMessage(f"mime-base64: expected a string, not {describe_json_type(encoded)}")
+    if not isinstance(base64_content, str):
+        raise BadMessage(f"mime-base64: expected a string, not {describe_json_type(base64_content)}")
     try:
-        return base64.b64decode(encoded, validate=True)
+        return base64.b64decode(base64_content, validate=True)
     except (binascii.Error, ValueError):
         pass
     try:
-        return base64.b64decode("".join(encoded.split()), validate=True)  # allow line breaks (RFC 2045 §6.8)
+        return base64.b64decode("".join(base64_content.split()), validate=True)  # allow line breaks (RFC 2045 §6.8)
     except (binascii.Error, ValueError) as error:
         raise BadMessage(f"mime-base64: {error}") from error
 

@@ -50,9 +50,9 @@ def _make_object_coercer(coercers: Mapping[str, _Coercer]) -> _Coercer:
         result = {}
         for name, part in value.items():
             coercer = coercers.get(name)
-            coerced = part if coercer is None or part is None else coercer(part)
-            if coerced is not None or part is None:
-                result[name] = coerced
+            coerced_value = part if coercer is None or part is None else coercer(part)
+            if coerced_value is not None or part is None:
+                result[name] = coerced_value
         return result or None
 
     return read
@@ -94,8 +94,8 @@ def _coerce_integer(value: Any) -> Any:
 
 
 def _coerce_keyword(value: Any) -> Any:
-    coerced = _coerce_string(value)
-    return coerced.strip().lower() or None if isinstance(coerced, str) else coerced
+    coerced_value = _coerce_string(value)
+    return coerced_value.strip().lower() or None if isinstance(coerced_value, str) else coerced_value
 
 
 def _coerce_timestamp(value: Any) -> Any:
@@ -235,8 +235,8 @@ def _coerce_data(value: Any) -> Any:
 
 
 def _coerce_oversign(value: Any) -> Any:
-    coerced = _coerce_boolean(value)
-    return coerced if isinstance(coerced, bool) else _make_array_coercer(_coerce_string, r"[\s,:]+")(value)
+    coerced_value = _coerce_boolean(value)
+    return coerced_value if isinstance(coerced_value, bool) else _make_array_coercer(_coerce_string, r"[\s,:]+")(value)
 
 
 _SMARTHOST_COERCERS: dict[str, _Coercer] = {

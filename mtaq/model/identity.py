@@ -17,10 +17,10 @@ _DIGITS: Final = "0123456789abcdefghijklmnopqrstuv"
 #: Lookup table of base32 digit pairs; the standard encoder costs three times as much as the rest of the ID.
 _PAIRS: Final = [high + low for high in _DIGITS for low in _DIGITS]
 #: Maps a random byte to a base32 digit.
-_TO_DIGIT: Final = bytes(ord(_DIGITS[octet & 31]) for octet in range(256))
+_BYTE_TO_DIGIT: Final = bytes(ord(_DIGITS[octet & 31]) for octet in range(256))
 
 
-def transaction_id(server_id: str, *, now: datetime, random: bytes) -> str:
+def transaction_id(server_id: str, *, now: datetime, random_bytes: bytes) -> str:
     """Return the message ID prefix shared by all recipients of a transaction.
 
     It encodes a 48-bit timestamp and 80 random bits in base32hex (RFC 4648 §7), so a server's IDs sort by time.
@@ -28,28 +28,29 @@ def transaction_id(server_id: str, *, now: datetime, random: bytes) -> str:
     Args:
         server_id: At most ``MAX_SERVER_ID_LENGTH`` characters.
         now: When the message was received.
-        random: ``RANDOM_BYTES`` random bytes.
+        random_bytes: ``RANDOM_BYTES`` random bytes.
     """
-    time = int(now.timestamp() * 1000) << 2 & 0x3_FFFF_FFFF_FFFF
-    high, middle, low = _PAIRS[time >> 40], _PAIRS[time >> 30 & 1023], _PAIRS[time >> 20 & 1023]
-    entropy = random.translate(_TO_DIGIT).decode("ascii")
-    return f"{server_id}.{high}{middle}{low}{_PAIRS[time >> 10 & 1023]}{_PAIRS[time & 1023]}{entropy}"
+    time_bits = int(now.timestamp() * 1000) << 2 & 0x3_FFFF_FFFF_FFFF
+    high, middle, low = _PAIRS[time_bits >> 40], _PAIRS[time_bits >> 30 & 1023], _PAIRS[time_bits >> 20 & 1023]
+    entropy = random_bytes.translate(_BYTE_TO_DIGIT).decode("ascii")
+    return f"{server_id}.{high}{middle}{low}{_PAIRS[time_bits >> 10 & 1023]}{_PAIRS[time_bits & 1023]}{entropy}"
 
 
-def recipient_id(transaction: str, number: int) -> str:
-    """Return the message-id of the *number*-th recipient (from 1) of *transaction*."""
-    return f"{transaction}.{number}"
+def recipient_id(transaction: str, recipient_number: int) -> str:
+    """Return the message-id of the *recipient_number*-th recipient (from 1) of *transaction*."""
+    return f"{transaction}.{recipient_number}"
 
 
-#: Random bytes needed by ``trace_parent``: 16 for the trace ID and 8 for the first span ID.
+#: Random bytes needed by ``make_traceparent``: 16 for the trace ID and 8 for the first span ID.
 TRACE_RANDOM_BYTES: Final = 24
 
 
-def trace_parent(random: bytes, *, sample_threshold: int = 0) -> str:
+def make_traceparent(random_bytes: bytes, *, sample_threshold: int = 0) -> str:
     """Return the ``traceparent`` of a new trace (W3C Trace Context §3.2).
 
     Args:
-        random: ``TRACE_RANDOM_BYTES`` random bytes.
+        random_bytes: ``TRACE_RANDOM_BYTES`` random bytes.
         sample_threshold: How many of every 256 traces are sampled.
     """
-    return f"00-{random[:16].hex()}-{random[16:].hex()}-{'01' if random[15] < sample_threshold else '00'}"
+    flags = "01" if random_bytes[15] < sample_threshold else "00"
+    return f"00-{random_bytes[:16].hex()}-{random_bytes[16:].hex()}-{flags}"

@@ -12,5 +12,5 @@ def parse_unmapped_ip(ip: str | IPv4Address | IPv6Address) -> IPv4Address | IPv6
         ValueError: *ip* is not an IP address.
     """
     address = ip_address(ip)
-    mapped = address.ipv4_mapped if isinstance(address, IPv6Address) else None
-    return mapped or address
+    mapped_ipv4 = address.ipv4_mapped if isinstance(address, IPv6Address) else None
+    return mapped_ipv4 or address

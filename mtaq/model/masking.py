@@ -35,8 +35,8 @@ def mask_invalid_json(text: str) -> str:
     return _JSON_PASSWORD.sub(rf'\1"{MASK}"', text)
 
 
-def unmask_properties(properties: Mapping[str, Any], stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Replace masked values, which an editor sends back, with the *stored* originals.
+def unmask_properties(properties: Mapping[str, Any], stored_properties: Mapping[str, Any]) -> dict[str, Any]:
+    """Replace masked values, which an editor sends back, with the *stored_properties* originals.
 
     Raises:
         ValueError: A property is new or was edited, but still contains the mask. Restoring the secret could then send
@@ -45,9 +45,9 @@ def unmask_properties(properties: Mapping[str, Any], stored: Mapping[str, Any]) 
     result = dict(properties)
     for name in _SECRET_PROPERTIES:
         if _contains_mask(result.get(name)):
-            if _mask(stored.get(name)) != result[name]:
+            if _mask(stored_properties.get(name)) != result[name]:
                 raise ValueError(f"{name} is new or has changed; enter the real secret instead of {MASK}")
-            result[name] = stored[name]
+            result[name] = stored_properties[name]
     return result
 
 

@@ -130,8 +130,8 @@ def apply_outbox_changes(
         properties["envelope"] = envelope
     if recipient is not None:
         properties["recipient"] = recipient
-    changed = _parse_message(properties, message.content, message.template, message.key)
-    return changed if message.stored is None else replace(changed, stored=message.stored)
+    changed_message = _parse_message(properties, message.content, message.template, message.key)
+    return changed_message if message.stored is None else replace(changed_message, stored=message.stored)
 
 
 _Template = bytes | Mapping[str, Any] | None
@@ -175,10 +175,10 @@ def _parse_canonical_message(
 
 def encode_outbox(message: OutboxMessage, changes: Mapping[str, Any]) -> bytes:
     """Encode *message* for republishing to the outbox, with *changes* applied."""
-    return orjson.dumps({**message.properties, **changes, **_original_content_properties(message)})
+    return orjson.dumps({**message.properties, **changes, **_get_original_content_properties(message)})
 
 
-def _original_content_properties(message: OutboxMessage) -> dict[str, Any]:
+def _get_original_content_properties(message: OutboxMessage) -> dict[str, Any]:
     """Return the content properties, keeping templates unrendered so that values are never expanded twice."""
     template, key = message.template, message.key
     if isinstance(template, Mapping):
@@ -202,7 +202,7 @@ def encode_result(
     if extracted is not None:
         properties["extracted"] = extracted
     if message.keep_content:
-        properties |= _original_content_properties(message)
+        properties |= _get_original_content_properties(message)
     return orjson.dumps(properties)
 
 
@@ -212,7 +212,7 @@ def _parse_count(name: str, value: object) -> int:
     return value
 
 
-def _one_of(choices: tuple[str, ...]) -> Callable[[str, object], object]:
+def _make_choice_parser(choices: tuple[str, ...]) -> Callable[[str, object], object]:
     def read(name: str, value: object) -> object:
         if value not in choices:
             raise BadMessage(f"{name}: expected one of {', '.join(choices)}")
@@ -221,7 +221,7 @@ def _one_of(choices: tuple[str, ...]) -> Callable[[str, object], object]:
     return read
 
 
-_parse_security: Final = _one_of(get_args(Security))
+_parse_security: Final = _make_choice_parser(get_args(Security))
 
 
 def _parse_timestamp(name: str, value: Any) -> datetime:
@@ -349,7 +349,7 @@ _FIELDS: Final[Mapping[str, tuple[str, type, Callable[[str, Any], Any] | None]]]
     "route": ("route", object, lambda _, name: name if name and isinstance(name, str) else None),
     "tags": ("tags", list, _parse_strings),
     "connection": ("local_ip", dict, _parse_local_ip),
-    "body": ("body", object, _one_of(get_args(Body))),
+    "body": ("body", object, _make_choice_parser(get_args(Body))),
     "smtputf8": ("smtputf8", bool, None),
     "requiretls": ("requiretls", bool, None),
     "security": ("security", object, _parse_security),

@@ -55,7 +55,7 @@ def new_object_name(store_id: str, digest: str | None = None) -> str:
     return f"{(digest or secrets.token_hex())[:18]}{_NAME_TAG}{store_id}"
 
 
-def origin_store_id(name: str) -> str | None:
+def get_origin_store_id(name: str) -> str | None:
     """Return the ID of the store that an object was first written to, or ``None`` if its name doesn't say."""
     match = _match_tagged_name(name)
     return match[1] if match else None
@@ -73,7 +73,7 @@ def parse_key(text: str) -> StoredKey:
         return StoredKey(name, int(copies), int(header_bytes), int(size_bytes), sha256)
     if not _is_external_name(text):
         raise ValueError("expected the name of an object in the message store")
-    encoded = text.encode()
-    if len(encoded) > _MAX_NAME_BYTES or max(map(len, encoded.split(b"/"))) > _MAX_SEGMENT_BYTES:
+    key_bytes = text.encode()
+    if len(key_bytes) > _MAX_NAME_BYTES or max(map(len, key_bytes.split(b"/"))) > _MAX_SEGMENT_BYTES:
         raise ValueError(f"the name is too long (at most {_MAX_SEGMENT_BYTES} bytes per path segment)")
     return StoredKey(text)

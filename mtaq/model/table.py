@@ -172,11 +172,11 @@ class Table:
             TableError: A different header appears partway through the file.
         """
         empty_cells = ("",) * len(self._columns)
-        for skipped in self._preamble:
+        for skipped_line in self._preamble:
             yield Row(
-                skipped.number,
+                skipped_line.number,
                 empty_cells,
-                f"{skipped.text!r} is neither data nor a known header; expected a column {self._key_name}",
+                f"{skipped_line.text!r} is neither data nor a known header; expected a column {self._key_name}",
             )
         while (line := self._next_line()) is not None:
             try:
@@ -231,32 +231,34 @@ class Table:
                 f"{','.join(names)} (a cell with commas needs quotes)"
             )
         if self._column_indexes:
-            ordered = tuple(
+            ordered_cells = tuple(
                 cells[position] if position is not None and position < cell_count else ""
                 for position in self._column_indexes
             )
         else:
-            ordered = (*cells[: len(names)], *[""] * (len(names) - cell_count))
-            if "@" in ordered[1] and self._is_key(ordered[1].strip()):
+            ordered_cells = (*cells[: len(names)], *[""] * (len(names) - cell_count))
+            if "@" in ordered_cells[1] and self._is_key(ordered_cells[1].strip()):
                 raise ValueError(
-                    f"found {ordered[1]!r} in the {names[1]} column; "
+                    f"found {ordered_cells[1]!r} in the {names[1]} column; "
                     f"put one {self._key_name} on each line, or add a header"
                 )
         if self._all_columns:
             _check_encoding(line)
-            ordered = (*ordered, *cells)
-        if (line.is_encoding_guessed and not ordered[0].isascii()) or "\ufffd" in ordered[0]:
+            ordered_cells = (*ordered_cells, *cells)
+        if (line.is_encoding_guessed and not ordered_cells[0].isascii()) or "\ufffd" in ordered_cells[0]:
             raise ValueError(
-                f"{ordered[0]!r} is not valid UTF-8 and may be misread; save the file as UTF-8, or use --encoding"
+                f"{ordered_cells[0]!r} is not valid UTF-8 and may be misread; save the file as UTF-8, or use --encoding"
             )
-        return ordered
+        return ordered_cells
 
     def _repeats_header(self, line: _Line, cells: list[str]) -> bool:
         """Return whether this row repeats the header, as in concatenated files."""
         if "@" in cells[0] or "." in cells[0]:
             return False
-        names = [normalized for cell in cells if (normalized := _normalize_name(cell))]
-        if self._header and names == [normalized for cell in self._header if (normalized := _normalize_name(cell))]:
+        names = [normalized_name for cell in cells if (normalized_name := _normalize_name(cell))]
+        if self._header and names == [
+            normalized_name for cell in self._header if (normalized_name := _normalize_name(cell))
+        ]:
             return True
         if len(names) > (1 if self._header else 0) and all(self._find_column(name) is not None for name in names):
             raise TableError(
@@ -273,9 +275,9 @@ class Table:
             if number == 1 and (match := re.fullmatch('"?sep=(.)"?', text, re.IGNORECASE)):
                 self._separator = match[1]  # Excel's delimiter hint
                 continue
-            stripped = text.strip()
+            stripped_text = text.strip()
             is_verbatim = self._all_columns and bool(self._header)
-            if not is_verbatim and (not stripped or (stripped.startswith("#") and not self._all_columns)):
+            if not is_verbatim and (not stripped_text or (stripped_text.startswith("#") and not self._all_columns)):
                 continue
             if is_encoding_guessed and not self._warned_about_encoding:
                 self._warned_about_encoding = True
@@ -283,16 +285,16 @@ class Table:
                     f"line {number} is not valid UTF-8 and was read as Windows-1252; use --encoding to override"
                 )
             if not is_verbatim:
-                text = text.rstrip() if text.startswith("\t") else stripped
+                text = text.rstrip() if text.startswith("\t") else stripped_text
             yield _Line(number, text, is_encoding_guessed)
 
     _warned_about_encoding = False
 
     def _read_utf8_blocks(self, file: IO[bytes]) -> Iterator[bytes]:
         """Yield blocks of the file, converted to UTF-8 if the encoding is known."""
-        first = file.read(_BLOCK_BYTES)
-        encoding = encoding_of(first) or self._encoding
-        blocks = chain([first], iter(lambda: file.read(_BLOCK_BYTES), b""))
+        first_block = file.read(_BLOCK_BYTES)
+        encoding = encoding_of(first_block) or self._encoding
+        blocks = chain([first_block], iter(lambda: file.read(_BLOCK_BYTES), b""))
         if encoding in (None, "utf-8-sig"):
             yield from blocks
             return
@@ -364,16 +366,16 @@ class Table:
         if not self._header:
             raise TableError(1, f"expected a header with a column named {self._key_name}")
         names = [name.casefold() for name in self._header if name]
-        if repeated := [name for name in names if names.count(name) > 1]:
-            raise TableError(1, f"there are several columns named {repeated[0]!r}")
+        if duplicate_names := [name for name in names if names.count(name) > 1]:
+            raise TableError(1, f"there are several columns named {duplicate_names[0]!r}")
 
     def _start_without_header(self, preamble: list[_Line], position: _KeyPosition) -> None:
-        *preamble, first = preamble
+        *preamble, first_line = preamble
         preamble = [line for line in preamble if _normalize_name(line.text)]
         if position.column > 0 or (
             preamble and position.separator and "@" not in preamble[-1].text and position.separator in preamble[-1].text
         ):
-            line = preamble[-1] if preamble else first
+            line = preamble[-1] if preamble else first_line
             expected_names = ", ".join(column.name for column in self._columns)
             raise TableError(
                 line.number,
@@ -381,7 +383,7 @@ class Table:
                 f"add a header with these names: {expected_names}",
             )
         self._preamble = preamble
-        self._pending_lines.append(first)
+        self._pending_lines.append(first_line)
 
     def _try_parse_header(self, line: _Line) -> bool:
         """Map the columns if *line* is the header; return whether it is."""
@@ -397,18 +399,20 @@ class Table:
         self._column_indexes = [self._find_column_index(column, line) for column in self._columns]
         if self._all_columns:
             return True
-        ignored = [cell for position, cell in enumerate(self._header) if cell and position not in self._column_indexes]
-        for name in ignored:
+        ignored_columns = [
+            cell for position, cell in enumerate(self._header) if cell and position not in self._column_indexes
+        ]
+        for name in ignored_columns:
             self._check_ignored_column(name, line)
-        if ignored:
-            self.warnings.append(f"ignored columns: {', '.join(ignored)}")
+        if ignored_columns:
+            self.warnings.append(f"ignored columns: {', '.join(ignored_columns)}")
         return True
 
     def _find_column_index(self, column: Column, line: _Line) -> int | None:
-        normalized = [_normalize_name(cell) for cell in self._header]
+        normalized_names = [_normalize_name(cell) for cell in self._header]
         for names in ((column.name, *column.synonyms), column.fallback_names):
             wanted_names = {_normalize_name(name) for name in names}
-            positions = [position for position, name in enumerate(normalized) if name in wanted_names]
+            positions = [position for position, name in enumerate(normalized_names) if name in wanted_names]
             if len(positions) > 1:
                 candidates = " and ".join(repr(self._header[position]) for position in positions)
                 raise TableError(
@@ -419,20 +423,21 @@ class Table:
         return None
 
     def _check_ignored_column(self, name: str, line: _Line) -> None:
-        normalized = _normalize_name(name)
+        normalized_name = _normalize_name(name)
         for column in self._columns:
             names = [_normalize_name(alias) for alias in (column.name, *column.synonyms)]
-            is_fallback = normalized in {_normalize_name(alias) for alias in column.fallback_names}
+            is_fallback = normalized_name in {_normalize_name(alias) for alias in column.fallback_names}
             if not is_fallback and (
-                re.search(column.ambiguous_pattern, normalized) or get_close_matches(normalized, names, 1, 0.85)
+                re.search(column.ambiguous_pattern, normalized_name)
+                or get_close_matches(normalized_name, names, 1, 0.85)
             ):
                 raise TableError(
                     line.number,
                     f"unknown column {name!r}; rename it to {column.name} or remove it",
                 )
 
-    def _find_column(self, normalized: str) -> Column | None:
-        return self._columns_by_name.get(normalized)
+    def _find_column(self, normalized_name: str) -> Column | None:
+        return self._columns_by_name.get(normalized_name)
 
     @cached_property
     def _columns_by_name(self) -> dict[str, Column]:
@@ -489,8 +494,8 @@ def _split_cells(text: str, separator: str) -> list[str]:
         return text.split(separator)
     try:
         # Hand-typed lists often have a space before the quote.
-        skip = f'{separator} "' in text
-        return next(csv.reader([text], delimiter=separator, strict=True, skipinitialspace=skip))
+        skip_initial_space = f'{separator} "' in text
+        return next(csv.reader([text], delimiter=separator, strict=True, skipinitialspace=skip_initial_space))
     except csv.Error as error:
         raise ValueError(f"invalid CSV: {error}; enclose the cell in quotes and double any quotes inside it") from None
 

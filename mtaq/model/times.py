@@ -11,10 +11,10 @@ from typing import Final
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
-def format_time(moment: datetime) -> str:
-    """Format a timezone-aware *moment* in UTC, truncated to the second."""
+def format_time(timestamp: datetime) -> str:
+    """Format a timezone-aware *timestamp* in UTC, truncated to the second."""
     # Far from 1970, a float loses microsecond precision and may round up to the next second.
-    return _format_unix_time(floor(moment.timestamp() - moment.microsecond / 1e6 + 0.5))
+    return _format_unix_time(floor(timestamp.timestamp() - timestamp.microsecond / 1e6 + 0.5))
 
 
 @lru_cache(maxsize=4)
@@ -29,9 +29,9 @@ def parse_time(text: str) -> datetime:
     Raises:
         ValueError: *text* is not a valid timestamp.
     """
-    moment = datetime.fromisoformat(text.strip())
+    timestamp = datetime.fromisoformat(text.strip())
     try:
-        return moment.replace(tzinfo=UTC) if moment.tzinfo is None else moment.astimezone(UTC)
+        return timestamp.replace(tzinfo=UTC) if timestamp.tzinfo is None else timestamp.astimezone(UTC)
     except OverflowError as error:
         raise ValueError(f"{text} is outside the years 1 to 9999 in UTC") from error
 
@@ -42,12 +42,12 @@ def humanize_duration(seconds: float) -> str:
         return f"{seconds * 1000:.0f} ms" if seconds else "0 s"
     if seconds < 9.95:
         return f"{seconds:.1f} s".replace(".0 s", " s")
-    remaining = round(seconds)
+    remaining_s = round(seconds)
     units = (("d", 86_400), ("h", 3600), ("min", 60), ("s", 1))
-    first = next(index for index, (_, unit_s) in enumerate(units) if remaining >= unit_s)
+    largest_unit_index = next(index for index, (_, unit_s) in enumerate(units) if remaining_s >= unit_s)
     parts = []
-    for name, unit_s in units[first : first + 2]:
-        count, remaining = divmod(remaining, unit_s)
+    for name, unit_s in units[largest_unit_index : largest_unit_index + 2]:
+        count, remaining_s = divmod(remaining_s, unit_s)
         if count:
             parts.append(f"{count} {name}")
     return " ".join(parts)

@@ -273,8 +273,8 @@ async def connect_by_name(host: str, port: int) -> TcpStream:
 
 
 def _create_socket(address: str, source: str | None) -> socket.socket:
-    family = _family(address)
-    if source is not None and _family(source) != family:
+    family = _get_address_family(address)
+    if source is not None and _get_address_family(source) != family:
         raise OSError(errno.EAFNOSUPPORT, f"cannot connect from {source} to {address}: the address family differs")
     sock = socket.socket(family, socket.SOCK_STREAM)
     try:
@@ -299,7 +299,7 @@ def _bind(sock: socket.socket, source: str) -> None:
         raise SourceUnusable(error.errno, f"cannot send from {source}: {error.strerror}") from error
 
 
-def _family(ip: str) -> socket.AddressFamily:
+def _get_address_family(ip: str) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in ip else socket.AF_INET
 
 

@@ -18,7 +18,7 @@ def create_memfd(name: str) -> BinaryIO:
     if hasattr(os, "memfd_create"):
         descriptor = os.memfd_create(name)
     else:
-        descriptor = _check_result(_libc().memfd_create(name.encode(), _CLOEXEC))
+        descriptor = _check_result(_load_libc().memfd_create(name.encode(), _CLOEXEC))
     return open(descriptor, "w+b", buffering=0)
 
 
@@ -26,10 +26,10 @@ def open_pidfd(pid: int) -> int:
     """Return a descriptor that becomes readable when the process exits. Raises OSError if it does not exist."""
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
-    return _check_result(_libc().syscall(_PIDFD_OPEN, pid, 0))
+    return _check_result(_load_libc().syscall(_PIDFD_OPEN, pid, 0))
 
 
-def _libc() -> ctypes.CDLL:
+def _load_libc() -> ctypes.CDLL:
     return ctypes.CDLL(None, use_errno=True)
 
 

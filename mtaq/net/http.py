@@ -105,8 +105,8 @@ def _encode_request(
     target = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
     try:
         lines = [(name.encode("ascii"), value.encode("latin-1")) for name, value in fields.items()]
-        head = http.send(h11.Request(method=method, target=target, headers=lines))
-        return (head or b"") + (http.send(h11.Data(data=body)) or b"") + (http.send(h11.EndOfMessage()) or b"")
+        request_head = http.send(h11.Request(method=method, target=target, headers=lines))
+        return (request_head or b"") + (http.send(h11.Data(data=body)) or b"") + (http.send(h11.EndOfMessage()) or b"")
     except (h11.LocalProtocolError, UnicodeEncodeError) as error:
         raise ValueError(f"invalid URL or header: {error}") from error
 
@@ -123,9 +123,9 @@ async def read_response(reader: asyncio.StreamReader, http: h11.Connection, *, m
         BadResponse: The response is malformed, truncated or larger than *max_bytes*.
         OSError: The connection failed.
     """
-    head: h11.Response | None = None
+    response_head: h11.Response | None = None
     body = bytearray()
-    interim = 0
+    interim_count = 0
     while True:
         try:
             event = http.next_event()
@@ -135,22 +135,22 @@ async def read_response(reader: asyncio.StreamReader, http: h11.Connection, *, m
         except h11.RemoteProtocolError as error:
             raise BadResponse(f"invalid HTTP/1.1 response: {error}") from error
         if isinstance(event, h11.Response):
-            head = event
+            response_head = event
         elif isinstance(event, h11.Data):
             body += event.data
             if len(body) > max_bytes:
                 raise BadResponse(f"the response has more than {max_bytes} bytes")
-        elif isinstance(event, h11.EndOfMessage) and head is not None:
-            return HttpResponse(head.status_code, _merge_headers(head), bytes(body))
-        elif interim == _MAX_INTERIM_RESPONSES or not isinstance(event, h11.InformationalResponse):
+        elif isinstance(event, h11.EndOfMessage) and response_head is not None:
+            return HttpResponse(response_head.status_code, _merge_headers(response_head), bytes(body))
+        elif interim_count == _MAX_INTERIM_RESPONSES or not isinstance(event, h11.InformationalResponse):
             raise BadResponse("the server sent no final HTTP response")
         else:
-            interim += 1
+            interim_count += 1
 
 
-def _merge_headers(head: h11.Response) -> dict[str, str]:
+def _merge_headers(response_head: h11.Response) -> dict[str, str]:
     headers: dict[str, str] = {}
-    for raw_name, raw_value in head.headers:
+    for raw_name, raw_value in response_head.headers:
         name, value = raw_name.decode(), raw_value.decode("latin-1")
         headers[name] = f"{headers[name]}, {value}" if name in headers else value
     return headers

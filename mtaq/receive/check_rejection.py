@@ -20,7 +20,7 @@ from mtaq.smtp import codes
 
 _is_domain_name = re.compile(r"(?=.{1,253}\Z)[a-z0-9_-]{1,63}(?:\.[a-z0-9_-]{1,63})*", re.IGNORECASE).fullmatch
 
-_SKIPPED_IF_AUTHENTICATED = frozenset(("spf", "dmarc"))
+_CHECKS_SKIPPED_IF_AUTHENTICATED = frozenset(("spf", "dmarc"))
 
 
 def find_check_rejection(
@@ -28,7 +28,7 @@ def find_check_rejection(
 ) -> tuple[Reply, str] | None:
     """Return the SMTP reply and the reason to log, or ``None`` if the message passes."""
     for check in enforced_checks:
-        if check in _SKIPPED_IF_AUTHENTICATED and origin.user is not None:
+        if check in _CHECKS_SKIPPED_IF_AUTHENTICATED and origin.user is not None:
             continue
         rejection = _find_rejection(report.results.get(check))
         if rejection is not None:

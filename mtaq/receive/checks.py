@@ -18,7 +18,7 @@ from mtaq.mailauth.arc import check_arc
 from mtaq.mailauth.arc_chain import ArcChain, find_chain
 from mtaq.mailauth.dkim import DkimResult, DkimSignatures, check_dkim, find_signatures
 from mtaq.mailauth.dkim_message import SignedMessage, is_large
-from mtaq.mailauth.dmarc import evaluate_dmarc, find_policy, invalid_author_result
+from mtaq.mailauth.dmarc import evaluate_dmarc, find_policy, make_invalid_author_result
 from mtaq.mailauth.dmarc_walk import DmarcTree
 from mtaq.mailauth.from_field import find_author_domains
 from mtaq.mailauth.iprev import check_iprev
@@ -71,31 +71,35 @@ class CheckRunner:
         self,
         content: bytes,
         origin: Origin,
-        requested: Collection[Check],
+        requested_checks: Collection[Check],
         *,
         spam: SpamFilter | None = None,
         stored: StoredBody | None = None,
     ) -> CheckReport:
         """Check the unmodified *content*. Never raises.
 
-        DMARC also runs SPF and DKIM, but only the *requested* checks are reported.
+        DMARC also runs SPF and DKIM, but only the *requested_checks* checks are reported.
 
         Args:
             spam: The spam filter; without one the spam check is skipped.
             stored: The body, if it is in the message store.
         """
         new_lookup = partial(self._resolver.bounded_lookup, timeout_s=self._timeout_s * DNS_TIMEOUT_FRACTION)
-        applicable = [check for check in CHECKS if check in requested and _is_applicable(check, origin, spam)]
+        applicable_checks = [
+            check for check in CHECKS if check in requested_checks and _is_applicable(check, origin, spam)
+        ]
         message_checks = _MessageChecks(self, content, origin, new_lookup, spam, stored)
-        tasks = message_checks.start({*applicable, "spf", "dkim"} if "dmarc" in applicable else {*applicable})
+        tasks = message_checks.start(
+            {*applicable_checks, "spf", "dkim"} if "dmarc" in applicable_checks else {*applicable_checks}
+        )
         try:
             if tasks:
                 await asyncio.wait(tasks.values(), timeout=self._timeout_s)
         finally:
-            unfinished = [task for task in tasks.values() if not task.done() and task.cancel()]
-        if unfinished:
-            await asyncio.gather(*unfinished, return_exceptions=True)
-        report = CheckReport({check: self._get_task_result(check, tasks[check]) for check in applicable})
+            cancelled_tasks = [task for task in tasks.values() if not task.done() and task.cancel()]
+        if cancelled_tasks:
+            await asyncio.gather(*cancelled_tasks, return_exceptions=True)
+        report = CheckReport({check: self._get_task_result(check, tasks[check]) for check in applicable_checks})
         self._record_results(report, origin)
         return report
 
@@ -130,10 +134,10 @@ class CheckRunner:
         finally:
             _duration_histogram(check).observe(loop.time() - started_at)
 
-    async def run_in_thread(self, work: Callable[[], T]) -> T:
-        """Run *work* in a thread, holding its slot until it finishes even if the caller is cancelled."""
+    async def run_in_thread(self, function: Callable[[], T]) -> T:
+        """Run *function* in a thread, holding its slot until it finishes even if the caller is cancelled."""
         await self._thread_slots.acquire()
-        future = asyncio.ensure_future(asyncio.to_thread(work))
+        future = asyncio.ensure_future(asyncio.to_thread(function))
         future.add_done_callback(lambda _: self._thread_slots.release())
         return await asyncio.shield(future)
 
@@ -153,18 +157,18 @@ class _MessageChecks:
         origin: Origin,
         new_lookup: Callable[[], DnsLookup],
         spam: SpamFilter | None,
-        stored: StoredBody | None,
+        stored_body: StoredBody | None,
     ) -> None:
         self._runner = runner
         self._content = content
         self._origin = origin
         self._new_lookup = new_lookup
         self._spam = spam
-        self._stored = stored
+        self._stored_body = stored_body
         self._tasks: dict[Check, asyncio.Task[CheckResult]] = {}
         self._parse_task: asyncio.Task[_ParsedSignatures] | None = None
 
-    def start(self, needed: Collection[Check]) -> dict[Check, asyncio.Task[CheckResult]]:
+    def start(self, needed_checks: Collection[Check]) -> dict[Check, asyncio.Task[CheckResult]]:
         """Start the given checks, which must include SPF and DKIM if they include DMARC."""
         check_functions: dict[Check, Callable[[], Coroutine[Any, Any, CheckResult]]] = {
             "spf": self._check_spf,
@@ -174,17 +178,17 @@ class _MessageChecks:
             "spam": self._check_spam,
             "dmarc": self._check_dmarc,
         }
-        if "dkim" in needed or "arc" in needed:
-            self._parse_task = asyncio.create_task(self._parse("dkim" in needed, "arc" in needed))
+        if "dkim" in needed_checks or "arc" in needed_checks:
+            self._parse_task = asyncio.create_task(self._parse("dkim" in needed_checks, "arc" in needed_checks))
         for check, function in check_functions.items():
-            if check in needed:
+            if check in needed_checks:
                 self._tasks[check] = asyncio.create_task(self._runner.run_guarded(check, self._origin, function()))
         return self._tasks
 
     async def _parse(self, dkim: bool, arc: bool) -> _ParsedSignatures:
-        work = partial(_parse_signatures, self._content, self._stored, dkim=dkim, arc=arc)
-        is_slow = self._stored is not None or is_large(self._content)
-        return await self._runner.run_in_thread(work) if is_slow else work()
+        function = partial(_parse_signatures, self._content, self._stored_body, dkim=dkim, arc=arc)
+        is_slow = self._stored_body is not None or is_large(self._content)
+        return await self._runner.run_in_thread(function) if is_slow else function()
 
     async def _check_spf(self) -> SpfResult:
         origin = self._origin
@@ -214,14 +218,14 @@ class _MessageChecks:
 
     async def _check_spam(self) -> CheckResult:
         assert self._spam is not None
-        if self._stored is None:
+        if self._stored_body is None:
             return await self._spam.scan(self._content, self._origin)
-        return await self._spam.scan_stored(self._content, self._stored, self._origin)
+        return await self._spam.scan_stored(self._content, self._stored_body, self._origin)
 
     async def _check_dmarc(self) -> CheckResult:
         author_domains = find_author_domains(self._content)
         if author_domains.problem is not None:
-            return invalid_author_result(author_domains.problem)
+            return make_invalid_author_result(author_domains.problem)
         # Fetch each author's policy immediately and with its own DNS budget. Otherwise a sender could evade DMARC by
         # exhausting the budget with slow SPF or DKIM domains.
         lookup = self._new_lookup()
@@ -252,8 +256,8 @@ class _ParsedSignatures(NamedTuple):
     chain: ArcChain
 
 
-def _parse_signatures(content: bytes, stored: StoredBody | None, *, dkim: bool, arc: bool) -> _ParsedSignatures:
-    message = SignedMessage(content, stored)
+def _parse_signatures(content: bytes, stored_body: StoredBody | None, *, dkim: bool, arc: bool) -> _ParsedSignatures:
+    message = SignedMessage(content, stored_body)
     return _ParsedSignatures(
         find_signatures(message) if dkim else DkimSignatures(), find_chain(message) if arc else ArcChain()
     )

@@ -97,7 +97,7 @@ class SmtpConnection(asyncio.Protocol):
         self._context_key: tuple[Any, ...] = ()  # inputs of the cached context
         self._hook = policy.hook.for_session() if policy.hook is not None else None
         self._lease = Lease(service.memory)
-        self._incoming: StreamedMessage | None = None  # content being streamed to the message store
+        self._incoming_message: StreamedMessage | None = None  # content being streamed to the message store
         self._task: asyncio.Task[None] | None = None
         self._final_reply: Reply | None = None  # sent when the running task finishes
         self._read_paused = False
@@ -118,7 +118,7 @@ class SmtpConnection(asyncio.Protocol):
         self._record_tls()
         if self._proxy_header is not None:
             endpoints.apply_proxy_header(self._proxy_header)
-        self.session = ServerSession(self._session_options(), secure=endpoints.tls is not None)
+        self.session = ServerSession(self._get_session_options(), secure=endpoints.tls is not None)
         self._service.on_opened(self)
         is_proxy = self._proxy_header is not None and self._proxy_header.is_local
         rejection = self._service.check_connection(self.policy, endpoints.remote[0], self._slot, is_proxy=is_proxy)
@@ -194,9 +194,11 @@ class SmtpConnection(asyncio.Protocol):
             assert self._context is not None
             reply = self._service.envelopes.handle_rcpt(event, self.session.transaction, self._context)
         elif isinstance(event, Mail):
-            reply = self._service.envelopes.handle_mail(event, self._session_context())  # context is fixed from here
+            reply = self._service.envelopes.handle_mail(
+                event, self._get_session_context()
+            )  # context is fixed from here
         elif isinstance(event, Command):
-            reply = call_command_hook(event, self._session_context())
+            reply = call_command_hook(event, self._get_session_context())
         elif isinstance(event, StartTls):
             reply = self._start_tls()
         else:
@@ -243,7 +245,7 @@ class SmtpConnection(asyncio.Protocol):
         """Reserve memory for a complete message, pass it to intake, and return the reply."""
         if len(event.transaction.forward_paths) > 1:
             merge_recipients(event.transaction)
-        if self._incoming is not None and self._incoming.transaction is event.transaction:
+        if self._incoming_message is not None and self._incoming_message.transaction is event.transaction:
             return await self._accept_stored_message(event, context)
         size_bytes = len(event.content)
         try:
@@ -261,11 +263,11 @@ class SmtpConnection(asyncio.Protocol):
 
     async def _stream_to_store(self, content: IncomingContent, transaction: MailTransaction) -> None:
         """Move the content received so far to the message store."""
-        if self._incoming is None or self._incoming.transaction is not transaction:
+        if self._incoming_message is None or self._incoming_message.transaction is not transaction:
             self._abort_incoming()
-            self._incoming = self._service.start_streaming(self.session, content, transaction)
+            self._incoming_message = self._service.start_streaming(self.session, content, transaction)
         try:
-            rejection = await self._incoming.write_chunk(content.drain())
+            rejection = await self._incoming_message.write_chunk(content.drain())
         except StoreError as error:
             rejection = self._service.handle_store_error(error, self.session_id)
         if rejection is not None:
@@ -274,38 +276,38 @@ class SmtpConnection(asyncio.Protocol):
 
     async def _accept_stored_message(self, event: MessageComplete, context: SessionContext) -> Reply:
         """Write the last chunk of a streamed message, pass it to intake, and return the reply."""
-        incoming = self._incoming
-        assert incoming is not None
+        incoming_message = self._incoming_message
+        assert incoming_message is not None
         try:
-            stored = await incoming.finish(event.content)
+            store_result = await incoming_message.finish(event.content)
         except StoreError as error:
-            stored = self._service.handle_store_error(error, self.session_id)
-        if isinstance(stored, Reply):
+            store_result = self._service.handle_store_error(error, self.session_id)
+        if isinstance(store_result, Reply):
             self._abort_incoming()
-            return stored
-        self._incoming = None
-        reply = await self._service.intake.accept(event.transaction, stored.header, context, stored.key)
+            return store_result
+        self._incoming_message = None
+        reply = await self._service.intake.accept(event.transaction, store_result.header, context, store_result.key)
         self.messages += reply.is_positive
         self._lease.release()
         return reply
 
     def _abort_incoming(self) -> None:
-        incoming, self._incoming = self._incoming, None
-        if incoming is not None:
-            self._service.track_task(self._loop.create_task(incoming.abort()))
+        incoming_message, self._incoming_message = self._incoming_message, None
+        if incoming_message is not None:
+            self._service.track_task(self._loop.create_task(incoming_message.abort()))
 
     async def _handle_auth(self, event: PasswordLogin | ScramKeysRequest | ScramFinished) -> None:
         authenticator, endpoints = self.policy.authenticator, self._endpoints
         assert authenticator is not None  # otherwise AUTH is not advertised
         assert endpoints is not None
-        reply = await self._service.logins.respond(event, authenticator, self._session_context())
+        reply = await self._service.logins.respond(event, authenticator, self._get_session_context())
         if isinstance(reply, Reply):
             self.session.answer(reply)
         else:
             self.session.provide_scram_keys(reply)
         if self.session.user is not None:
             endpoints.user = self.session.user
-            self.session.reconfigure(self._session_options())
+            self.session.reconfigure(self._get_session_options())
 
     async def _start_tls(self) -> None:
         """Reply to STARTTLS and perform the handshake; a failure closes the connection."""
@@ -336,7 +338,7 @@ class SmtpConnection(asyncio.Protocol):
         if self.transport is not None:  # still connected
             self.transport = cast(asyncio.Transport, tls_transport)
             self._record_tls()
-            self.session.reconfigure(self._session_options())
+            self.session.reconfigure(self._get_session_options())
 
     # Memory budget (``smtp-memory``). A message needs an initial reservation, which grows as content arrives. If memory
     # is not available in time, the message gets a transient rejection.
@@ -351,7 +353,7 @@ class SmtpConnection(asyncio.Protocol):
     def _reserve_memory(self) -> None:
         """Match the memory reservation to the buffered content, spilling to the store above the threshold."""
         session, lease = self.session, self._lease
-        if self._incoming is not None and self._incoming.transaction is not session.transaction:
+        if self._incoming_message is not None and self._incoming_message.transaction is not session.transaction:
             self._abort_incoming()  # the transaction was rejected or reset
         size_bytes = 0 if session.content is None else session.content.size_bytes
         if (
@@ -458,7 +460,7 @@ class SmtpConnection(asyncio.Protocol):
             "tls": info.tls.version if info.tls else None,
         }
 
-    def _session_context(self) -> SessionContext:
+    def _get_session_context(self) -> SessionContext:
         """Return the session context, rebuilding it if the session state has changed."""
         session, endpoints = self.session, self._endpoints
         assert endpoints is not None
@@ -476,7 +478,7 @@ class SmtpConnection(asyncio.Protocol):
             )
         return context
 
-    def _session_options(self) -> SessionOptions:
+    def _get_session_options(self) -> SessionOptions:
         endpoints = self._endpoints
         assert endpoints is not None
         return self.policy.session_options(

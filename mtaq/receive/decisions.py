@@ -25,12 +25,12 @@ async def call_command_hook(command: Command, context: SessionContext) -> Reply:
     return codes.OK if decision == accept() else decision.reply
 
 
-async def call_sender_hook(mail: Mail, context: SessionContext) -> Reply | None:
+async def call_sender_hook(mail_command: Mail, context: SessionContext) -> Reply | None:
     """Return the hook's rejection of the envelope sender, or ``None``."""
     if context.hook is None:
         return None
     session = _build_hook_input(
-        context, "sender", _format_mail_parameters(mail), envelope=format_address(mail.reverse_path)
+        context, "sender", _format_mail_parameters(mail_command), envelope=format_address(mail_command.reverse_path)
     )
     return _build_rejection_reply(await context.hook.sender(session))
 
@@ -53,12 +53,12 @@ async def call_message_hooks(message: ReceivedMessage, context: SessionContext) 
         MessageRejected: One of them rejected the message or failed.
         MessageDropped: One of them asked to accept and discard it.
     """
-    before = message.content, message.envelope
+    original_values = message.content, message.envelope
     if context.hook is not None:
         _apply_decision(await context.hook.message(message.to_json()), message, "message")
     if context.policy.pipeline is not None:
         _apply_decision(await context.policy.pipeline.run(message.to_json()), message, "pipeline")
-    return (message.content, message.envelope) != before
+    return (message.content, message.envelope) != original_values
 
 
 def _apply_decision(decision: Decision, message: ReceivedMessage, point: Literal["message", "pipeline"]) -> None:
@@ -81,11 +81,16 @@ def _build_rejection_reply(decision: Decision) -> Reply | None:
     return decision.reply if decision.action in ("reject", "defer") else None
 
 
-def _format_mail_parameters(mail: Mail) -> list[str]:
+def _format_mail_parameters(mail_command: Mail) -> list[str]:
     """Return the MAIL parameters, omitting the default BODY=7BIT."""
-    values = (("SIZE", mail.size), ("BODY", mail.body.upper()), ("RET", mail.ret), ("ENVID", mail.envid))
+    values = (
+        ("SIZE", mail_command.size),
+        ("BODY", mail_command.body.upper()),
+        ("RET", mail_command.ret),
+        ("ENVID", mail_command.envid),
+    )
     parameters = [f"{name}={value}" for name, value in values if value not in (None, "7BIT")]
-    return parameters + ["SMTPUTF8"] * mail.smtputf8 + ["REQUIRETLS"] * mail.requiretls
+    return parameters + ["SMTPUTF8"] * mail_command.smtputf8 + ["REQUIRETLS"] * mail_command.requiretls
 
 
 def _format_rcpt_parameters(rcpt: Rcpt) -> list[str]:

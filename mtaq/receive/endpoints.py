@@ -30,9 +30,9 @@ class Endpoints:
 
     __slots__ = ("local", "proxy", "remote", "tls", "user")
 
-    def __init__(self, remote: tuple[str, int], local: tuple[str, int]) -> None:
-        self.remote = remote
-        self.local = local
+    def __init__(self, remote_address: tuple[str, int], local_address: tuple[str, int]) -> None:
+        self.remote = remote_address
+        self.local = local_address
         self.proxy: tuple[str, int] | None = None
         self.tls: TlsInfo | None = None
         self.user: str | None = None
@@ -65,10 +65,12 @@ class Endpoints:
 
 def get_endpoints(transport: asyncio.BaseTransport) -> Endpoints | None:
     """Return the endpoints of *transport*, or ``None`` if the client has already disconnected."""
-    remote, local = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
-    if not remote or not local:
+    remote_address, local_address = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
+    if not remote_address or not local_address:
         return None
-    return Endpoints((normalize_ip(remote[0]), remote[1]), (normalize_ip(local[0]), local[1]))
+    return Endpoints(
+        (normalize_ip(remote_address[0]), remote_address[1]), (normalize_ip(local_address[0]), local_address[1])
+    )
 
 
 @lru_cache(maxsize=1024)  # the same clients reconnect often

@@ -55,21 +55,21 @@ class EnvelopeHandler:
         self._events = events
         self._now = now
 
-    def handle_mail(self, mail: Mail, context: SessionContext) -> ReplyOrCoroutine:
+    def handle_mail(self, mail_command: Mail, context: SessionContext) -> ReplyOrCoroutine:
         """Return the reply to MAIL, or a coroutine that produces it."""
         policy, user = context.policy, context.connection.user
         if policy.options.smtp_auth_required and user is None:
-            return self._reject(codes.AUTH_REQUIRED, context, mail.reverse_path)
+            return self._reject(codes.AUTH_REQUIRED, context, mail_command.reverse_path)
         if user is not None and self._senders is not None:
-            forbidden = self._senders.check_sender(user, mail.reverse_path)
-            if forbidden is not None:
-                return self._reject(forbidden.reply, context, mail.reverse_path)
+            sender_rejection = self._senders.check_sender(user, mail_command.reverse_path)
+            if sender_rejection is not None:
+                return self._reject(sender_rejection.reply, context, mail_command.reverse_path)
         limit = policy.options.smtp_rate_per_ip
         if limit is not None and self._is_rate_limited(limit, context.connection.remote_ip):
-            return self._reject(codes.RATE_EXCEEDED, context, mail.reverse_path)
-        if policy.hook is None and _passes_without_lookup(mail.reverse_path, policy.options.smtp_sender_domain):
+            return self._reject(codes.RATE_EXCEEDED, context, mail_command.reverse_path)
+        if policy.hook is None and _passes_without_lookup(mail_command.reverse_path, policy.options.smtp_sender_domain):
             return codes.SENDER_OK
-        return self._check_sender(mail, context)
+        return self._check_sender(mail_command, context)
 
     def handle_rcpt(self, rcpt: Rcpt, transaction: MailTransaction, context: SessionContext) -> ReplyOrCoroutine:
         """Return the reply to RCPT, or a coroutine that produces it."""
@@ -90,10 +90,10 @@ class EnvelopeHandler:
     def _is_rate_limited(self, limit: int, ip: str) -> bool:
         return self._rates.acquire(b"rate " + client_key(ip), limit=limit, now=self._now()) > 0
 
-    async def _check_sender(self, mail: Mail, context: SessionContext) -> Reply:
-        rejection = await self._domains.check_sender(mail.reverse_path, context.policy.options)
-        rejection = rejection or await call_sender_hook(mail, context)
-        return codes.SENDER_OK if rejection is None else self._reject(rejection, context, mail.reverse_path)
+    async def _check_sender(self, mail_command: Mail, context: SessionContext) -> Reply:
+        rejection = await self._domains.check_sender(mail_command.reverse_path, context.policy.options)
+        rejection = rejection or await call_sender_hook(mail_command, context)
+        return codes.SENDER_OK if rejection is None else self._reject(rejection, context, mail_command.reverse_path)
 
     async def _check_quota(
         self, quota: Quota, rcpt: Rcpt, transaction: MailTransaction, context: SessionContext, *, is_local: bool

@@ -20,7 +20,7 @@ from mtaq.mime.headers import body_start, find_special_headers
 from mtaq.mime.tidy import HIDDEN_HEADERS, remove_hidden_headers
 from mtaq.model.codec import STORED_PROPERTIES
 from mtaq.model.errors import BrokerError, QueueFull, StoreError, TooLarge
-from mtaq.model.identity import RANDOM_BYTES, TRACE_RANDOM_BYTES, trace_parent, transaction_id
+from mtaq.model.identity import RANDOM_BYTES, TRACE_RANDOM_BYTES, make_traceparent, transaction_id
 from mtaq.model.queue_message import INBOX_TYPE, REPORT_TYPE, TRACE_HEADER, QueueMessage
 from mtaq.model.reply import Reply
 from mtaq.model.stored_key import StoredKey
@@ -144,7 +144,7 @@ class Intake:
         self._senders = senders
         self._events = events
         self._clock = clock
-        self._accepted = BatchedCounter(ACCEPTED)
+        self._accepted_counter = BatchedCounter(ACCEPTED)
         self._reports = ReportReader(events=events, broker_max_bytes=options.broker_max_bytes)
 
     async def accept(
@@ -156,7 +156,7 @@ class Intake:
         """
         now, policy, options = self._clock(), context.policy, context.policy.options
         entropy = os.urandom(RANDOM_BYTES + TRACE_RANDOM_BYTES)
-        message_id = transaction_id(self._options.server_id, now=now, random=entropy[:RANDOM_BYTES])
+        message_id = transaction_id(self._options.server_id, now=now, random_bytes=entropy[:RANDOM_BYTES])
         message = ReceivedMessage.from_transaction(transaction, content, context, transaction_id=message_id, now=now)
         content = b""  # drop the reference so that large content can be freed early
         if key is not None:
@@ -193,7 +193,7 @@ class Intake:
             if message.key is not None or len(message.content) > self._options.store_threshold:
                 await self._store_content(message, destinations)
             headers: Headers = {
-                TRACE_HEADER: trace_parent(entropy[RANDOM_BYTES:], sample_threshold=self._options.trace_share)
+                TRACE_HEADER: make_traceparent(entropy[RANDOM_BYTES:], sample_threshold=self._options.trace_share)
             }
             await publish_all(self._broker, self._build_copies(message, destinations, context, headers))
             self._log_accepted(message, destinations, context, headers)
@@ -266,14 +266,14 @@ class Intake:
     ) -> list[QueueRoute]:
         """Route mail for local recipients. An archive copy is never treated as a report."""
         local, reports = self._options.local or self._options.inbox or "", self._options.reports
-        addressed = [recipient for recipient in recipients if recipient in message.recipients]
-        report = await self._reports.read(message, addressed, context)
+        original_recipients = [recipient for recipient in recipients if recipient in message.recipients]
+        report = await self._reports.read(message, original_recipients, context)
         if report is None or not reports:
             routes = [QueueRoute(local, recipients, True, report)]
         else:
-            archive_recipients = [recipient for recipient in recipients if recipient not in addressed]
+            archive_recipients = [recipient for recipient in recipients if recipient not in original_recipients]
             routes = [
-                QueueRoute(reports, addressed, True, report, REPORT_TYPE),
+                QueueRoute(reports, original_recipients, True, report, REPORT_TYPE),
                 QueueRoute(local, archive_recipients, True),
             ]
         return [destination for destination in routes if destination.queue and destination.recipients]
@@ -294,9 +294,9 @@ class Intake:
             if destination is destinations[-1]:
                 message.content = b""  # free large content before publishing
             properties = message.properties if report is None else message.properties | {"report": report}
-            encoded = encode_inbox(properties, destination.recipients, content, message.key)
+            encoded_message = encode_inbox(properties, destination.recipients, content, message.key)
             del content
-            for recipient, body in encoded:
+            for recipient, body in encoded_message:
                 if max_bytes is not None and len(body) > max_bytes:
                     raise TooLarge(f"the message JSON is {len(body)} bytes; the broker's limit is {max_bytes}")
                 queue_message = QueueMessage(
@@ -316,7 +316,7 @@ class Intake:
         context: SessionContext,
         headers: Headers,
     ) -> None:
-        self._accepted.inc(len(message.recipients))
+        self._accepted_counter.inc(len(message.recipients))
         fields = message_log_fields(message, context)
         fields["message_id"] = message.transaction_id
         fields["queue"] = " ".join([destination.queue for destination in destinations]) or None
@@ -329,10 +329,10 @@ class Intake:
             detail.header_id = extracted.get("message-id")
         self._events.write(MESSAGE_ACCEPTED, detail, **fields)
 
-    def _log_dropped(self, drop: MessageDropped, message: ReceivedMessage, context: SessionContext) -> None:
+    def _log_dropped(self, drop_error: MessageDropped, message: ReceivedMessage, context: SessionContext) -> None:
         DROPPED.inc()
         fields = message_log_fields(message, context)
-        fields |= {"message_id": message.transaction_id, "hook": drop.hook, "point": drop.point}
+        fields |= {"message_id": message.transaction_id, "hook": drop_error.hook, "point": drop_error.point}
         self._events.write(MESSAGE_DROPPED, **fields)
 
     def _reject(self, error: MessageRejected | BrokerError, message: ReceivedMessage, context: SessionContext) -> Reply:

@@ -140,24 +140,24 @@ class Acceptor:
         self._waiting_client: WaitingClient | None = None
         self._retry_timer: asyncio.TimerHandle | None = None
         self._setup_tasks: set[asyncio.Task[None]] = set()
-        self._listening = False
+        self._is_listening = False
 
     def start(self) -> None:
         """Start accepting connections."""
-        self._listening = True
+        self._is_listening = True
         self._loop.add_reader(self._sock.fileno(), self._on_readable)
 
     def stop(self) -> None:
         """Stop accepting, leaving the backlog to other processes that share the socket."""
-        if self._listening:
+        if self._is_listening:
             self._loop.remove_reader(self._sock.fileno())
             self._sock.close()
-        self._listening = False
+        self._is_listening = False
         if self._retry_timer is not None:
             self._retry_timer.cancel()
         if self._waiting_client is not None:
-            waiting, self._waiting_client = self._waiting_client, None
-            self._serve(waiting.client, waiting.address, None)
+            waiting_client, self._waiting_client = self._waiting_client, None
+            self._serve(waiting_client.client, waiting_client.address, None)
 
     def _on_readable(self) -> None:
         # Clients accepted together share broker writes, but taking the whole backlog would leave the other processes
@@ -206,9 +206,9 @@ class Acceptor:
             if slot is None and self._loop.time() < self._waiting_client.deadline:
                 self._retry_timer = self._loop.call_later(RETRY_INTERVAL_S, self._resume)
                 return
-            waiting, self._waiting_client = self._waiting_client, None
-            self._serve(waiting.client, waiting.address, slot)
-        if self._listening:
+            waiting_client, self._waiting_client = self._waiting_client, None
+            self._serve(waiting_client.client, waiting_client.address, slot)
+        if self._is_listening:
             self._loop.add_reader(self._sock.fileno(), self._on_readable)
 
     def _release_slot(self, slot: int | None) -> None:

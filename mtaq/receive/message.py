@@ -153,7 +153,7 @@ class ReceivedMessage:
             "envelope": format_address(transaction.reverse_path),
             "received": format_time(now),
             "hostname": context.hostname,
-            "connection" if context.spool is None else "spool": _origin_json(context),
+            "connection" if context.spool is None else "spool": _build_origin_json(context),
             "size": len(content),
             "body": transaction.body,
         }
@@ -169,14 +169,14 @@ class ReceivedMessage:
         if transaction.envid:
             mail_dsn["envid"] = transaction.envid
         recipients = []
-        for number, address in enumerate(transaction.forward_paths, 1):
-            dsn, rcpt_dsn = mail_dsn, transaction.dsn.get(number - 1)  # RFC 3461
+        for recipient_number, address in enumerate(transaction.forward_paths, 1):
+            dsn, rcpt_dsn = mail_dsn, transaction.dsn.get(recipient_number - 1)  # RFC 3461
             if rcpt_dsn is not None and rcpt_dsn.notify:
                 dsn = dsn | {"notify": ",".join(rcpt_dsn.notify)}
             if rcpt_dsn is not None and rcpt_dsn.orcpt:
                 dsn = dsn | {"orcpt": rcpt_dsn.orcpt}
             recipients.append(
-                InboxRecipient(recipient_id(transaction_id, number), address, {"dsn": dsn} if dsn else {})
+                InboxRecipient(recipient_id(transaction_id, recipient_number), address, {"dsn": dsn} if dsn else {})
             )
         return cls(
             transaction_id,
@@ -235,29 +235,29 @@ class ReceivedMessage:
         Raises:
             BadMessage: The content is missing or invalid.
         """
-        excluded = _NOT_SHARED if self.key is None else _NOT_SHARED.union(STORED_PROPERTIES)
+        excluded_names = _UNSHARED_PROPERTIES if self.key is None else _UNSHARED_PROPERTIES.union(STORED_PROPERTIES)
         if self.key is not None and message.get("key") == str(self.key):
             self.content = get_stored_header(message) or b""
         else:
             self.content, self.key, self.stored = decode_content(message), None, None
         read_only = {name: self.properties[name] for name in READ_ONLY_PROPERTIES if name in self.properties}
-        changed = {name: value for name, value in message.items() if name not in excluded}
-        self.properties = {**changed, **read_only}
+        changed_properties = {name: value for name, value in message.items() if name not in excluded_names}
+        self.properties = {**changed_properties, **read_only}
         self.recipients = self._assign_ids(recipients)
 
     def _assign_ids(self, recipients: Sequence[Address]) -> list[InboxRecipient]:
         """Keep the IDs of existing recipients and assign unused ones to new recipients."""
-        existing = {recipient.address: recipient for recipient in self.recipients[::-1]}
+        existing_recipients = {recipient.address: recipient for recipient in self.recipients[::-1]}
         result = []
         for address in recipients:
-            recipient = existing.pop(address, None)
+            recipient = existing_recipients.pop(address, None)
             if recipient is None:
                 recipient = InboxRecipient(self._next_id(), address)
             result.append(recipient)
         return result
 
 
-_NOT_SHARED: Final = frozenset(("message-id", "recipient", "recipients", *CONTENT_PROPERTIES))
+_UNSHARED_PROPERTIES: Final = frozenset(("message-id", "recipient", "recipients", *CONTENT_PROPERTIES))
 
 
 def merge_recipients(transaction: MailTransaction) -> None:
@@ -269,10 +269,10 @@ def merge_recipients(transaction: MailTransaction) -> None:
     if len(first_index) == len(addresses):
         return
     transaction.forward_paths = [addresses[index] for index in first_index.values()]
-    transaction.dsn = {number: dsn[index] for number, index in enumerate(first_index.values()) if index in dsn}
+    transaction.dsn = {position: dsn[index] for position, index in enumerate(first_index.values()) if index in dsn}
 
 
-def _origin_json(context: SessionContext) -> dict[str, Any]:
+def _build_origin_json(context: SessionContext) -> dict[str, Any]:
     """Build the ``connection`` or ``spool`` property."""
     if (spool := context.spool) is not None:
         return {"directory": spool.directory, "file": spool.file, "user": spool.user, "size": spool.size_bytes}
@@ -312,37 +312,37 @@ def encode_inbox(
         key: The message store key; if given, *content* holds only the headers.
     """
     content_parts = (
-        _content_json(content) if key is None else [b"," + orjson.dumps(stored_properties(content, str(key)))[1:]]
+        _build_content_json(content) if key is None else [b"," + orjson.dumps(stored_properties(content, str(key)))[1:]]
     )
     content = b""
-    shared, defaults = dict(properties), {}
+    shared_properties, defaults = dict(properties), {}
     for recipient in recipients:
         for name in recipient.properties:
-            if name in shared:
-                defaults[name] = shared.pop(name)
+            if name in shared_properties:
+                defaults[name] = shared_properties.pop(name)
     extracted_json = b""  # the shared remainder of ``extracted``
-    if isinstance(extracted := shared.pop("extracted", None), dict):
+    if isinstance(extracted := shared_properties.pop("extracted", None), dict):
         if "recipient" in extracted:
             extracted = {name: value for name, value in extracted.items() if name != "recipient"}
         extracted_json = b"," + orjson.dumps(extracted)[1:] if extracted else b"}"
     elif extracted is not None:
-        shared["extracted"] = extracted
-    shared_json = extracted_json + b"," + orjson.dumps(shared)[1:-1]
+        shared_properties["extracted"] = extracted
+    shared_json = extracted_json + b"," + orjson.dumps(shared_properties)[1:-1]
     for recipient in recipients:
         address = recipient.address
-        per_recipient: dict[str, Any] = {"message-id": recipient.message_id, "recipient": str(address)}
+        recipient_properties: dict[str, Any] = {"message-id": recipient.message_id, "recipient": str(address)}
         if defaults or recipient.properties:
-            per_recipient |= {**defaults, **recipient.properties}
+            recipient_properties |= {**defaults, **recipient.properties}
         if extracted_json:
-            per_recipient["extracted"] = {"recipient": {"local": address.local_part, "domain": address.domain}}
-        parts = [orjson.dumps(per_recipient)[: -2 if extracted_json else -1], shared_json, *content_parts]
+            recipient_properties["extracted"] = {"recipient": {"local": address.local_part, "domain": address.domain}}
+        parts = [orjson.dumps(recipient_properties)[: -2 if extracted_json else -1], shared_json, *content_parts]
         if recipient is recipients[-1]:
             content_parts = []
         parts = [b"".join(parts)]
         yield recipient, parts.pop()  # pop, so that the generator holds no reference
 
 
-def _content_json(content: bytes) -> list[bytes]:
+def _build_content_json(content: bytes) -> list[bytes]:
     """Return JSON fragments for the content property (see ``codec.content_property``) and the closing brace."""
     try:
         if len(content) <= _CHUNK_BYTES:

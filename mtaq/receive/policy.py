@@ -84,7 +84,7 @@ class PortPolicy:
         )
         self.checks = checks
         self.spam = spam
-        self._relay = options.relay
+        self._relay_policy = options.relay
         self._local_authserv_ids = frozenset(local_authserv_ids)
         self.scram_secret = scram_secret
         self._hostnames = hostnames
@@ -120,10 +120,10 @@ class PortPolicy:
 
     def check_relay(self, *, is_local: bool, authenticated: bool) -> Reply | None:
         """Return a rejection if relaying to the recipient is not allowed, otherwise ``None``."""
-        relay = self._relay
-        if is_local or relay == "range" or (relay == "authenticated" and authenticated):
+        relay_policy = self._relay_policy
+        if is_local or relay_policy == "range" or (relay_policy == "authenticated" and authenticated):
             return None
-        return codes.AUTH_REQUIRED if relay == "authenticated" else codes.RELAY_DENIED
+        return codes.AUTH_REQUIRED if relay_policy == "authenticated" else codes.RELAY_DENIED
 
     def may_relay(self, *, authenticated: bool) -> bool:
         """Return whether a client within ``smtp-range`` may send to non-local addresses."""
@@ -142,7 +142,7 @@ class PortPolicy:
 
         An open relay trusts only clients on private networks.
         """
-        return authenticated or self._range_is_trusted or (self._relay == "range" and is_internal(remote_ip))
+        return authenticated or self._range_is_trusted or (self._relay_policy == "range" and is_internal(remote_ip))
 
     def hostname(self, local_ip: str) -> str:
         """Return our hostname on *local_ip*: the IP's configured name, else the port's, else the detected one."""
@@ -164,11 +164,11 @@ class PortPolicy:
         """Return the extensions and limits for a session with this client."""
         plaintext_auth = self._has_plaintext_auth and self.options.smtp_auth_plaintext_range.contains(remote_ip)
         key = self.hostname(local_ip), self.is_internal_client(remote_ip, authenticated=authenticated), plaintext_auth
-        cached = self._session_options.get(key)
-        if cached is None:
+        cached_options = self._session_options.get(key)
+        if cached_options is None:
             hostname, is_internal_client, _ = key
             options = self.options
-            cached = self._session_options[key] = SessionOptions(
+            cached_options = self._session_options[key] = SessionOptions(
                 hostname=hostname,
                 max_size_bytes=self._max_size_bytes,
                 max_recipients=self.options.smtp_max_recipients,
@@ -188,7 +188,7 @@ class PortPolicy:
                 intercepted_commands=self.hook.commands if self.hook is not None else frozenset(),
                 scram_secret=self.scram_secret,
             )
-        return cached
+        return cached_options
 
     def _list_auth_mechanisms(self) -> tuple[str, ...]:
         if self.authenticator is None:

@@ -116,30 +116,30 @@ def extract_properties(content: bytes, *, now: datetime, strict: bool = True) ->
     Raises:
         BadField: The headers are malformed, too numerous, or contradictory.
     """
-    remaining, fields = split_mq_fields(content, MAX_HEADERS + 1)
+    stripped_content, fields = split_mq_fields(content, MAX_HEADERS + 1)
     if not fields:
         return Extraction(content, {})
     builder = _PropertyBuilder(now, strict)
     for lines in fields:
         builder.add_header(lines)
-    return Extraction(remaining, builder.build(), tuple(dict.fromkeys(builder.ignored)))
+    return Extraction(stripped_content, builder.build(), tuple(dict.fromkeys(builder.ignored)))
 
 
 def merge_properties(
-    shared: Mapping[str, Any], recipients: Iterable[InboxRecipient], properties: Mapping[str, Any]
+    shared_properties: Mapping[str, Any], recipients: Iterable[InboxRecipient], properties: Mapping[str, Any]
 ) -> tuple[dict[str, Any], list[InboxRecipient]]:
     """Merge *properties* from headers into the shared and per-recipient properties.
 
     Tags are appended. ``ips`` or ``pool`` replaces the mapped IP. Each ``dsn`` item overrides the MAIL or RCPT
     parameter and is stored per recipient.
     """
-    merged = {**shared, **{name: value for name, value in properties.items() if name != "dsn"}}
+    merged_properties = {**shared_properties, **{name: value for name, value in properties.items() if name != "dsn"}}
     if "pool" in properties and "ips" not in properties:
-        merged.pop("ips", None)
+        merged_properties.pop("ips", None)
     if "tags" in properties:
-        merged["tags"] = list(dict.fromkeys([*shared.get("tags", ()), *properties["tags"]]))
+        merged_properties["tags"] = list(dict.fromkeys([*shared_properties.get("tags", ()), *properties["tags"]]))
     dsn = properties.get("dsn", {})
-    return merged, [_with_dsn(recipient, dsn) if dsn else recipient for recipient in recipients]
+    return merged_properties, [_with_dsn(recipient, dsn) if dsn else recipient for recipient in recipients]
 
 
 def _with_dsn(recipient: InboxRecipient, dsn: Mapping[str, Any]) -> InboxRecipient:
@@ -155,7 +155,7 @@ class _PropertyBuilder:
         self._now = now
         self._strict = strict
         self._properties: dict[str, Any] = {}
-        self._seen: set[str] = set()
+        self._seen_names: set[str] = set()
         self._header_count = 0
         self._total_bytes = 0
         self.ignored: list[str] = []
@@ -180,9 +180,9 @@ class _PropertyBuilder:
         if name in _INDIRECT_PROPERTIES:
             raise BadField(safe_name, _INDIRECT_PROPERTIES[name])
         spec = HEADER_SPECS.get(name) or _HeaderSpec((name,), lambda text, _: text, "")
-        if name in self._seen and not spec.repeatable:
+        if name in self._seen_names and not spec.repeatable:
             raise BadField(safe_name, "given more than once")
-        self._seen.add(name)
+        self._seen_names.add(name)
         self._set_property(spec, self._parse_value(spec, safe_name, field.value))
 
     def _parse_value(self, spec: _HeaderSpec, safe_name: str, value: bytes) -> Any:

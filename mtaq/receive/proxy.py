@@ -29,7 +29,7 @@ MAX_BYTES = V2_FIXED_BYTES + V2_MAX_PAYLOAD_BYTES
 
 _V1_START = b"PROXY "
 _V2_SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
-_LOCAL, _PROXY = 0x20, 0x21
+_COMMAND_LOCAL, _COMMAND_PROXY = 0x20, 0x21
 _UNSPEC, _TCP4, _TCP6, _UNIX = 0x00, 0x11, 0x21, 0x31
 #: Address block size for each family and transport.
 _ADDRESS_BYTES = {_UNSPEC: 0, _TCP4: 12, _TCP6: 36, _UNIX: 216}
@@ -114,7 +114,7 @@ def _parse_v1_length(data: bytearray) -> int | None:
 
 
 def _parse_v2_length(data: bytearray) -> int | None:
-    if len(data) > 12 and data[12] not in (_LOCAL, _PROXY):
+    if len(data) > 12 and data[12] not in (_COMMAND_LOCAL, _COMMAND_PROXY):
         raise MalformedHeader(f"unknown PROXY version and command {data[12]:#04x}")
     if len(data) < V2_FIXED_BYTES:
         return None
@@ -147,7 +147,7 @@ def _parse_v1_header(line: bytes) -> ProxyHeader:
 
 
 def _parse_v2_header(header: bytes) -> ProxyHeader:
-    if header[12] == _LOCAL:  # all other fields of a LOCAL header must be ignored
+    if header[12] == _COMMAND_LOCAL:  # all other fields of a LOCAL header must be ignored
         return ProxyHeader(is_local=True)
     family = header[13]
     if family not in _ADDRESS_BYTES:
@@ -195,20 +195,20 @@ def _iter_tlvs(block: bytes, position: int) -> Iterator[tuple[int, int, bytes]]:
 def _parse_tls_tlv(block: bytes) -> tuple[TlsInfo | None, str | None]:
     if len(block) < 5:
         raise MalformedHeader("truncated TLS TLV")
-    client, verify = struct.unpack_from("!BI", block)
+    client_flags, verify_result = struct.unpack_from("!BI", block)
     values = {
         tlv_type: _decode_text(value)
         for tlv_type, _, value in _iter_tlvs(block, 5)
         if tlv_type in (_SSL_VERSION, _SSL_CN, _SSL_CIPHER)
     }
-    if not client & _CLIENT_SSL:
+    if not client_flags & _CLIENT_SSL:
         return None, None
     version, cipher = values.get(_SSL_VERSION, ""), values.get(_SSL_CIPHER, "")
     if not _is_token(version) or (cipher and not _is_token(cipher)):
         raise MalformedHeader("invalid TLS version or cipher")
     # ``verify`` is also 0 when the client sent no certificate.
-    verified = client & _CLIENT_CERT and verify == 0
-    return TlsInfo(version=version, cipher=cipher), values.get(_SSL_CN) if verified else None
+    is_verified = client_flags & _CLIENT_CERT and verify_result == 0
+    return TlsInfo(version=version, cipher=cipher), values.get(_SSL_CN) if is_verified else None
 
 
 def _decode_text(value: bytes) -> str:

@@ -41,14 +41,14 @@ async def _peek(loop: asyncio.AbstractEventLoop, client: socket.socket) -> bytes
 
 
 async def _wait_readable(loop: asyncio.AbstractEventLoop, client: socket.socket) -> None:
-    readable: asyncio.Future[None] = loop.create_future()
-    loop.add_reader(client.fileno(), _set_readable, readable)
+    readable_future: asyncio.Future[None] = loop.create_future()
+    loop.add_reader(client.fileno(), _set_readable, readable_future)
     try:
-        await readable
+        await readable_future
     finally:
         loop.remove_reader(client.fileno())
 
 
-def _set_readable(readable: asyncio.Future[None]) -> None:
-    if not readable.done():  # the callback repeats until the socket is read
-        readable.set_result(None)
+def _set_readable(readable_future: asyncio.Future[None]) -> None:
+    if not readable_future.done():  # the callback repeats until the socket is read
+        readable_future.set_result(None)

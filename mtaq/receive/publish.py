@@ -31,16 +31,16 @@ async def publish_all(broker: Broker, copies: Iterator[tuple[str, QueueMessage]]
         UnconfirmedPublish: The broker rejected a copy.
         BrokerUnavailable: The broker is down or did not confirm in time.
     """
-    first, second = next(copies, None), next(copies, None)
-    if first is None:
+    first_copy, second_copy = next(copies, None), next(copies, None)
+    if first_copy is None:
         return
-    if second is None:  # common case: the broker enforces the timeout, so skip the task and timer
-        await broker.publish(*first, timeout_s=TIMEOUT_S)
+    if second_copy is None:  # common case: the broker enforces the timeout, so skip the task and timer
+        await broker.publish(*first_copy, timeout_s=TIMEOUT_S)
         return
     pending: set[asyncio.Task[None]] = set()
     pending_bytes = 0
-    copies = chain((first, second), copies)
-    del first, second
+    copies = chain((first_copy, second_copy), copies)
+    del first_copy, second_copy
     try:
         async with asyncio.timeout(TIMEOUT_S):
             for queue, message in copies:

@@ -78,7 +78,7 @@ class RejectedMailSaver:
             return
         transaction = MailTransaction(reverse_path=sender, forward_paths=[recipient or Address("", "")])
         now = self._clock()
-        message_id = transaction_id(self._server_id, now=now, random=os.urandom(RANDOM_BYTES))
+        message_id = transaction_id(self._server_id, now=now, random_bytes=os.urandom(RANDOM_BYTES))
         self.save(
             ReceivedMessage.from_transaction(transaction, b"", context, transaction_id=message_id, now=now), rejection
         )
@@ -92,13 +92,13 @@ class RejectedMailSaver:
             "stage": rejection.stage,
         }
         # For content in the message store, only the headers are saved.
-        encoded = encode_inbox(message.properties | {"refused": details}, message.recipients, message.content)
+        encoded_message = encode_inbox(message.properties | {"refused": details}, message.recipients, message.content)
         try:
             await publish_all(
                 self._broker,
                 (
                     (queue, QueueMessage(body=body, type=INBOX_TYPE, correlation_id=recipient.message_id))
-                    for recipient, body in encoded
+                    for recipient, body in encoded_message
                 ),
             )
         except BrokerError:

@@ -56,13 +56,13 @@ class ReportReader:
         except Exception as error:  # on a parser bug, treat the report as ordinary mail
             self._events.bug(error, message_id=message.transaction_id)
             return None
-        available_bytes = self._available_bytes(len(message.content))
+        available_bytes = self._compute_available_bytes(len(message.content))
         if report is None or available_bytes < MIN_REPORT_BYTES:
             return None
         self._log_report(report, message, recipients, context)
         return report.to_json(available_bytes)
 
-    def _available_bytes(self, content_bytes: int) -> int:
+    def _compute_available_bytes(self, content_bytes: int) -> int:
         """Return the space left for the property, assuming base64-encoded content."""
         if self._broker_max_bytes is None:
             return MAX_REPORT_BYTES
@@ -84,13 +84,13 @@ class ReportReader:
         )
 
 
-async def _read_first_block(stored: StoredBody | None) -> bytes:
+async def _read_first_block(stored_body: StoredBody | None) -> bytes:
     """Return the first block of a stored body.
 
     One block is enough, because the report part comes before any returned message.
     """
-    if stored is None:
+    if stored_body is None:
         return b""
-    async for block in stored.stream():
+    async for block in stored_body.stream():
         return block
     return b""

@@ -141,43 +141,46 @@ class SmtpServer:
     """
 
     def __init__(self, options: IntakeOptions, resources: ServerResources, *, slot_wait_s: float) -> None:
-        shared = resources
+        shared_resources = resources
         self.loop = asyncio.get_running_loop()
         self.stopping = False
-        self.memory = shared.memory
+        self.memory = shared_resources.memory
         self.store_threshold = options.store_threshold
-        self._store = shared.store
-        self._broker_watch = shared.broker_watch
-        self._slots = shared.slots
-        self._state = shared.state
+        self._store = shared_resources.store
+        self._broker_watch = shared_resources.broker_watch
+        self._slots = shared_resources.slots
+        self._state = shared_resources.state
         self._slot_wait_s = slot_wait_s
-        self.events = shared.events
+        self.events = shared_resources.events
         self._abuse_tracker = AbuseTracker(
-            counts=shared.abuse_counts, state=shared.state, now=shared.now, shared=shared.shared_login_failures
+            counts=shared_resources.abuse_counts,
+            state=shared_resources.state,
+            now=shared_resources.now,
+            shared=shared_resources.shared_login_failures,
         )
-        self.logins = AuthHandler(abuse_tracker=self._abuse_tracker, events=shared.events)
+        self.logins = AuthHandler(abuse_tracker=self._abuse_tracker, events=shared_resources.events)
         rejected_mail = RejectedMailSaver(
-            options.refused, broker=shared.broker, track_task=self.track_task, server_id=options.server_id,
-            clock=shared.clock,
+            options.refused, broker=shared_resources.broker, track_task=self.track_task, server_id=options.server_id,
+            clock=shared_resources.clock,
         )  # fmt: skip
         self.envelopes = EnvelopeHandler(
-            state=shared.state,
-            rates=shared.rates,
-            domains=shared.domains,
+            state=shared_resources.state,
+            rates=shared_resources.rates,
+            domains=shared_resources.domains,
             rejected_mail=rejected_mail,
-            senders=shared.senders,
-            events=shared.events,
-            now=shared.now,
+            senders=shared_resources.senders,
+            events=shared_resources.events,
+            now=shared_resources.now,
         )
         self.intake = Intake(
             options,
-            broker=shared.broker,
-            state=shared.state,
+            broker=shared_resources.broker,
+            state=shared_resources.state,
             rejected_mail=rejected_mail,
-            store=shared.store,
-            senders=shared.senders,
-            events=shared.events,
-            clock=shared.clock,
+            store=shared_resources.store,
+            senders=shared_resources.senders,
+            events=shared_resources.events,
+            clock=shared_resources.clock,
         )
         self._acceptors: list[Acceptor] = []
         self._policies: dict[int, PortPolicy] = {}
@@ -185,7 +188,7 @@ class SmtpServer:
         self._connections: set[SmtpConnection] = set()
         self.tasks: set[asyncio.Task[Any]] = set()
         self._session_numbers = itertools.count(1)
-        self._session_prefix = f"{int(shared.clock().timestamp()):x}"
+        self._session_prefix = f"{int(shared_resources.clock().timestamp()):x}"
         self._sweep_timer: asyncio.TimerHandle | None = None
         self._new_sessions = 0
         self._pending_replies: list[SmtpConnection] = []
@@ -194,7 +197,9 @@ class SmtpServer:
 
     def start(self, ports: list[ListeningPort]) -> None:
         """Accept connections on *ports*."""
-        self.configure({port.number: port.policy for port in ports}, {p.number: p.tls for p in ports if p.tls})
+        self.configure(
+            {port.number: port.policy for port in ports}, {port.number: port.tls for port in ports if port.tls}
+        )
         for port in ports:
             acceptor = Acceptor(
                 port.sock,
@@ -203,7 +208,7 @@ class SmtpServer:
                 is_proxy=partial(self._is_proxy, port.number),
                 is_allowed=partial(self._is_allowed, port.number),
                 on_bad_header=self._on_bad_proxy_header,
-                handshake=partial(self._handshake_options, port.number) if port.implicit_tls else None,
+                handshake=partial(self._get_handshake_options, port.number) if port.implicit_tls else None,
                 wait_s=self._slot_wait_s,
                 close_idle=self._close_idle,
             )
@@ -261,18 +266,18 @@ class SmtpServer:
     def _close_idle(self) -> None:
         """Close the longest-idle connections to free file descriptors."""
         cutoff = self.loop.time() - MIN_IDLE_S
-        idle = [
+        idle_connections = [
             candidate
             for candidate in self._connections
             if not candidate.is_busy and candidate.progress.last_activity_at < cutoff
         ]
         for connection in heapq.nsmallest(
-            IDLE_CLOSE_BATCH, idle, key=lambda candidate: candidate.progress.last_activity_at
+            IDLE_CLOSE_BATCH, idle_connections, key=lambda candidate: candidate.progress.last_activity_at
         ):
             connection.close_reason = "out of file descriptors"
             connection.finish(codes.TIMEOUT)
 
-    def _handshake_options(self, port: int) -> HandshakeOptions:
+    def _get_handshake_options(self, port: int) -> HandshakeOptions:
         return HandshakeOptions(self._tls[port].context, self._policies[port].handshake_timeout_s)
 
     def _create_connection(

@@ -126,11 +126,11 @@ class SpoolWatcher:
         files = await asyncio.to_thread(
             self._spool_directory.list_pending, now, MAX_FILES_PER_SCAN + len(self._retries)
         )
-        present = {file.path for file in files}
-        self._retries = {path: retry for path, retry in self._retries.items() if path in present}
-        due = [file for file in files if self._is_due(file, now)]
-        await self._process_files(due)
-        return bool(due)
+        present_paths = {file.path for file in files}
+        self._retries = {path: retry for path, retry in self._retries.items() if path in present_paths}
+        due_files = [file for file in files if self._is_due(file, now)]
+        await self._process_files(due_files)
+        return bool(due_files)
 
     def _is_due(self, file: SpoolFile, now: float) -> bool:
         retry_at, delay_s = self._retries.get(file.path, (now, 0.0))
@@ -153,15 +153,15 @@ class SpoolWatcher:
                 await self._wait_for_any(tasks)
 
     async def _wait_for_any(self, tasks: dict[asyncio.Task[None], int]) -> None:
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        for task in done:
+        done_tasks, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in done_tasks:
             del tasks[task]
 
     async def _process_file(self, file: SpoolFile) -> None:
         try:
-            claimed = await asyncio.to_thread(self._spool_directory.claim, file)
-            if claimed is not None:
-                await self._submit(claimed)
+            claimed_file = await asyncio.to_thread(self._spool_directory.claim, file)
+            if claimed_file is not None:
+                await self._submit(claimed_file)
         except OSError as error:
             self._log_os_error(error)
             self._schedule_retry(file.path)
@@ -169,29 +169,29 @@ class SpoolWatcher:
             self._events.bug(error)
             self._schedule_retry(file.path)
 
-    async def _submit(self, claimed: SpoolFile) -> None:
+    async def _submit(self, claimed_file: SpoolFile) -> None:
         try:
-            message = await asyncio.to_thread(self._spool_directory.read, claimed)
+            message = await asyncio.to_thread(self._spool_directory.read, claimed_file)
         except FileStillChanging:
-            self._schedule_retry(claimed.path)
+            self._schedule_retry(claimed_file.path)
             return
         except InvalidSpoolFile as error:
-            await self._reject(claimed, str(error))
+            await self._reject(claimed_file, str(error))
             return
         reply = await self._accept(message)
         del message
         if reply.is_positive:
-            await asyncio.to_thread(self._spool_directory.finish, claimed)
-            self._retries.pop(claimed.path, None)
+            await asyncio.to_thread(self._spool_directory.finish, claimed_file)
+            self._retries.pop(claimed_file.path, None)
             FILES.labels("taken").inc()
         elif reply.is_permanent:
-            await self._reject(claimed, str(reply))
+            await self._reject(claimed_file, str(reply))
         else:
-            self._schedule_retry(claimed.path)
+            self._schedule_retry(claimed_file.path)
 
-    async def _reject(self, claimed: SpoolFile, reason: str) -> None:
-        await asyncio.to_thread(self._spool_directory.reject, claimed, reason)
-        self._retries.pop(claimed.path, None)
+    async def _reject(self, claimed_file: SpoolFile, reason: str) -> None:
+        await asyncio.to_thread(self._spool_directory.reject, claimed_file, reason)
+        self._retries.pop(claimed_file.path, None)
         FILES.labels("refused").inc()
 
     def _schedule_retry(self, path: Path) -> None:

@@ -54,8 +54,8 @@ class LineEndingConverter:
         """Return *block* with CRLF line endings, buffering a trailing CR until the next block."""
         block = self._pending_cr + block
         self._pending_cr = b"\r" if block.endswith(b"\r") else b""
-        complete = block[: len(block) - len(self._pending_cr)]
-        return complete.replace(b"\r\n", b"\n").replace(b"\r", b"\n").replace(b"\n", b"\r\n")
+        complete_lines = block[: len(block) - len(self._pending_cr)]
+        return complete_lines.replace(b"\r\n", b"\n").replace(b"\r", b"\n").replace(b"\n", b"\r\n")
 
     def finish(self) -> bytes:
         """Flush any buffered line ending."""

@@ -92,7 +92,7 @@ class SpoolDirectory:
         self._strict = strict
         self._report = report
         self._lock_fd: int | None = None
-        self._ignored: dict[str, tuple[int, ...]] = {}  # ignored until they change
+        self._ignored_files: dict[str, tuple[int, ...]] = {}  # ignored until they change
 
     def acquire(self) -> bool:
         """Lock the directory; return ``False`` if another process holds the lock."""
@@ -119,26 +119,28 @@ class SpoolDirectory:
 
     def list_pending(self, now: float, limit: int) -> list[SpoolFile]:
         """Return up to *limit* files: previously claimed ones, then those ready at *now*, oldest first."""
-        claimed = [
+        claimed_files = [
             SpoolFile(Path(entry.path), entry.name.partition(".")[2], entry.stat(follow_symlinks=False).st_size, True)
             for entry in islice(_iter_visible_entries(self._claimed_directory), limit)
         ]
-        ready = []
-        present = set()
+        ready_files = []
+        present_names = set()
         for entry in _iter_visible_entries(self._directory):
-            present.add(entry.name)
+            present_names.add(entry.name)
             with contextlib.suppress(FileNotFoundError):
                 file_stat = entry.stat(follow_symlinks=False)
                 if self._is_ready(entry, file_stat, now):
-                    ready.append(
+                    ready_files.append(
                         (file_stat.st_mtime_ns, SpoolFile(Path(entry.path), entry.name, file_stat.st_size, False))
                     )
-        self._ignored = {name: signature for name, signature in self._ignored.items() if name in present}
-        ready.sort(key=lambda item: item[0])
-        return claimed + [file for _, file in ready[: limit - len(claimed)]]
+        self._ignored_files = {
+            name: signature for name, signature in self._ignored_files.items() if name in present_names
+        }
+        ready_files.sort(key=lambda item: item[0])
+        return claimed_files + [file for _, file in ready_files[: limit - len(claimed_files)]]
 
     def _is_ready(self, entry: os.DirEntry[str], file_stat: os.stat_result, now: float) -> bool:
-        if stat.S_ISDIR(file_stat.st_mode) or self._ignored.get(entry.name) == _stat_signature(file_stat):
+        if stat.S_ISDIR(file_stat.st_mode) or self._ignored_files.get(entry.name) == _stat_signature(file_stat):
             return False
         if not stat.S_ISREG(file_stat.st_mode):
             self._ignore_file(Path(entry.path), file_stat, "is not a regular file")
@@ -147,8 +149,8 @@ class SpoolDirectory:
         return not 0 <= now - file_stat.st_ctime < wait_s  # a future ctime means that the clock was set back
 
     def _ignore_file(self, path: Path, file_stat: os.stat_result, reason: str) -> None:
-        self._ignored[path.name] = _stat_signature(file_stat)
-        self._report(_display_name(str(path)), reason)
+        self._ignored_files[path.name] = _stat_signature(file_stat)
+        self._report(_to_display_name(str(path)), reason)
 
     def claim(self, file: SpoolFile) -> SpoolFile | None:
         """Move a file into ``.taken``; return ``None`` if it has disappeared or cannot be moved."""
@@ -165,7 +167,7 @@ class SpoolDirectory:
             return None
         return file._replace(path=claimed_path, is_claimed=True)
 
-    def read(self, claimed: SpoolFile) -> SpooledMessage:
+    def read(self, claimed_file: SpoolFile) -> SpooledMessage:
         """Read and parse a claimed file.
 
         Raises:
@@ -173,7 +175,7 @@ class SpoolDirectory:
             FileStillChanging: The file changed while it was being read.
         """
         try:
-            fd = os.open(claimed.path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+            fd = os.open(claimed_file.path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
         except PermissionError as error:
             raise InvalidSpoolFile(f"the file cannot be read: {error.strerror}") from error
         except OSError as error:
@@ -181,18 +183,18 @@ class SpoolDirectory:
                 raise InvalidSpoolFile("the path is not a regular file") from error
             raise
         try:
-            before = os.fstat(fd)
-            content = self._read_content(fd, before)
-            if _stat_signature(os.fstat(fd)) != _stat_signature(before):
+            initial_stat = os.fstat(fd)
+            content = self._read_content(fd, initial_stat)
+            if _stat_signature(os.fstat(fd)) != _stat_signature(initial_stat):
                 raise FileStillChanging
         finally:
             os.close(fd)
         return SpooledMessage(
             parsed_content=parse_spool_file(content, extract=self._options.spool_extract, strict=self._strict),
             directory=str(self._directory),
-            file=_display_name(claimed.name),
-            user=_lookup_username(before.st_uid),
-            size_bytes=before.st_size,
+            file=_to_display_name(claimed_file.name),
+            user=_lookup_username(initial_stat.st_uid),
+            size_bytes=initial_stat.st_size,
         )
 
     def _read_content(self, fd: int, file_stat: os.stat_result) -> bytes:
@@ -214,23 +216,23 @@ class SpoolDirectory:
             raise InvalidSpoolFile(f"the file is larger than {self._max_bytes} bytes with CRLF line endings")
         return content
 
-    def finish(self, claimed: SpoolFile) -> None:
+    def finish(self, claimed_file: SpoolFile) -> None:
         """Delete or archive a file whose message is safely queued."""
         if self._options.spool_remove:
-            claimed.path.unlink(missing_ok=True)
+            claimed_file.path.unlink(missing_ok=True)
         else:
             done_directory = self._directory / DONE_DIRECTORY
             done_directory.mkdir(exist_ok=True)
-            _move(claimed.path, done_directory, claimed.name)
+            _move(claimed_file.path, done_directory, claimed_file.name)
 
-    def reject(self, claimed: SpoolFile, reason: str) -> None:
+    def reject(self, claimed_file: SpoolFile, reason: str) -> None:
         """Move a rejected file to the failure directory with a ``.reason`` file, or else back to the spool."""
         if self._options.spool_fail_directory is None:
-            path = _move(claimed.path, self._directory, claimed.name)
+            path = _move(claimed_file.path, self._directory, claimed_file.name)
             self._ignore_file(path, path.lstat(), reason)
             return
-        path = _move(claimed.path, Path(self._options.spool_fail_directory), claimed.name)
-        self._report(_display_name(str(path)), reason)
+        path = _move(claimed_file.path, Path(self._options.spool_fail_directory), claimed_file.name)
+        self._report(_to_display_name(str(path)), reason)
         reason_file = path.with_name(os.fsdecode(os.fsencode(path.name)[:240]) + ".reason")
         reason_file.write_text(f"{reason}\n", "utf-8", errors="replace")
 
@@ -245,7 +247,7 @@ def _stat_signature(file_stat: os.stat_result) -> tuple[int, ...]:
     return file_stat.st_ino, file_stat.st_size, file_stat.st_mtime_ns, file_stat.st_mode
 
 
-def _display_name(name: str) -> str:
+def _to_display_name(name: str) -> str:
     """Convert a file name, which can hold arbitrary bytes, to valid Unicode."""
     return os.fsencode(name).decode("utf-8", "replace")
 
@@ -272,8 +274,8 @@ def _move(source: Path, directory: Path, name: str) -> Path:
 
 
 def _reserve_name(directory: Path, name: str) -> Path:
-    for number in range(1_000_000):
-        target = directory / (f"{os.fsdecode(os.fsencode(name)[:240])}.{number}" if number else name)
+    for suffix in range(1_000_000):
+        target = directory / (f"{os.fsdecode(os.fsencode(name)[:240])}.{suffix}" if suffix else name)
         with contextlib.suppress(FileExistsError):
             os.close(os.open(target, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600))
             return target

@@ -81,8 +81,8 @@ async def drop_forged_results(message: ReceivedMessage, context: SessionContext)
     """Remove Authentication-Results headers that use our authserv-id (RFC 8601 §5)."""
     is_large = header_end(message.content, THREAD_THRESHOLD_BYTES) == THREAD_THRESHOLD_BYTES
     for authserv_id in context.policy.authserv_ids(context.hostname):
-        clean = partial(remove_forged_results, message.content, authserv_id)
-        message.content = await asyncio.to_thread(clean) if is_large else clean()
+        remove_forged = partial(remove_forged_results, message.content, authserv_id)
+        message.content = await asyncio.to_thread(remove_forged) if is_large else remove_forged()
 
 
 async def update_extracted(message: ReceivedMessage, parse_mode: str) -> None:
@@ -91,16 +91,18 @@ async def update_extracted(message: ReceivedMessage, parse_mode: str) -> None:
     Args:
         parse_mode: ``smtp-parse``.
     """
-    previous = message.properties.get("extracted")
-    if parse_mode == "none" and previous is None:
+    previous_extracted = message.properties.get("extracted")
+    if parse_mode == "none" and previous_extracted is None:
         return
-    full = message.key is None and (parse_mode == "full" or (isinstance(previous, dict) and "attachments" in previous))
-    if full and len(message.content) > THREAD_THRESHOLD_BYTES:
+    parse_fully = message.key is None and (
+        parse_mode == "full" or (isinstance(previous_extracted, dict) and "attachments" in previous_extracted)
+    )
+    if parse_fully and len(message.content) > THREAD_THRESHOLD_BYTES:
         extracted = await asyncio.to_thread(extracted_shared, message.content, message.envelope, full=True)
     else:
-        extracted = extracted_shared(message.content, message.envelope, full=full)
-    if isinstance(previous, dict):
-        extracted |= {name: value for name, value in previous.items() if name not in EXTRACTED_NAMES}
+        extracted = extracted_shared(message.content, message.envelope, full=parse_fully)
+    if isinstance(previous_extracted, dict):
+        extracted |= {name: value for name, value in previous_extracted.items() if name not in EXTRACTED_NAMES}
     message.properties["extracted"] = extracted
 
 
@@ -115,8 +117,8 @@ def add_missing_headers(message: ReceivedMessage, context: SessionContext, names
     ):
         return
     message_id = f"{message.transaction_id}@{context.hostname}"
-    missing = build_missing_headers(message.content, names, now=message.received_at, message_id=message_id)
-    for name, line in missing.items():
+    missing_headers = build_missing_headers(message.content, names, now=message.received_at, message_id=message_id)
+    for name, line in missing_headers.items():
         if name in policy.options.smtp_repair:
             message.added_headers += line
             message.repaired += (name,)

@@ -50,11 +50,11 @@ class _Element:
 
     def add(self, name: str, value: Any) -> None:
         """Add a child element."""
-        existing = self.children.get(name)
-        if isinstance(existing, list):
-            existing.append(value)
-        elif existing is not None:
-            self.children[name] = [existing, value]
+        existing_value = self.children.get(name)
+        if isinstance(existing_value, list):
+            existing_value.append(value)
+        elif existing_value is not None:
+            self.children[name] = [existing_value, value]
         else:
             is_array = name in _ARRAY_ELEMENTS or (self.name == "auth_results" and name in _AUTH_RESULT_ELEMENTS)
             self.children[name] = [value] if is_array else value
@@ -78,8 +78,8 @@ class _FeedbackHandler:
         self._elements = 0
         self._records = 0
 
-    def start(self, qualified: str, _: Any) -> None:
-        name = qualified.rpartition(" ")[2]
+    def start(self, qualified_name: str, _: Any) -> None:
+        name = qualified_name.rpartition(" ")[2]
         self._elements += 1
         if len(self._stack) == MAX_DEPTH or len(name) > _MAX_NAME_CHARS:
             raise NotAReport("elements are nested too deeply")

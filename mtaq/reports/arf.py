@@ -60,8 +60,8 @@ def parse_arf(feedback: ReportPart, parts: Sequence[ReportPart]) -> Report:
 
 
 def _parse_field_value(name: str, values: list[str]) -> Any:
-    cleaned = [_normalize_value(name, value) for value in values[:_MAX_VALUES]]
-    return cleaned if name in REPEATABLE_FIELDS else cleaned[0]
+    normalized_values = [_normalize_value(name, value) for value in values[:_MAX_VALUES]]
+    return normalized_values if name in REPEATABLE_FIELDS else normalized_values[0]
 
 
 def _normalize_value(name: str, value: str) -> str:

@@ -52,16 +52,16 @@ def count_by_domain(report: Mapping[str, Any]) -> list[DomainCount]:
 def _iter_dmarc_rows(report: Mapping[str, Any]) -> Iterator[tuple[str, int, int, str]]:
     for record in report["feedback"].get("record", ()):
         row, count = record["row"], max(0, int(record["row"]["count"]))
-        evaluated = row["policy_evaluated"]
-        passed = "pass" in (evaluated.get("dkim"), evaluated.get("spf"))
+        policy_evaluated = row["policy_evaluated"]
+        passed = "pass" in (policy_evaluated.get("dkim"), policy_evaluated.get("spf"))
         yield record["identifiers"]["header_from"], count * passed, count * (not passed), str(row.get("source_ip", ""))
 
 
 def _iter_tls_rows(report: Mapping[str, Any]) -> Iterator[tuple[str, int, int, str]]:
     for policy in report["tls-report"]["policies"]:
         summary, failures = policy["summary"], policy.get("failure-details") or [{}]
-        worst = max(failures, key=lambda item: int(item.get("failed-session-count", 0)))
+        top_failure = max(failures, key=lambda item: int(item.get("failed-session-count", 0)))
         passed, failed = (
             int(summary.get(f"total-{outcome}-session-count", 0)) for outcome in ("successful", "failure")
         )
-        yield policy["policy"]["policy-domain"], max(0, passed), max(0, failed), str(worst.get("result-type", ""))
+        yield policy["policy"]["policy-domain"], max(0, passed), max(0, failed), str(top_failure.get("result-type", ""))

@@ -12,7 +12,7 @@ from mtaq.reports.fields import (
     MAX_GROUPS,
     MAX_GROUPS_BYTES,
     FieldGroup,
-    first_value,
+    get_first_value,
     parse_groups,
     parse_keyword,
     parse_typed_address,
@@ -72,6 +72,6 @@ def parse_dsn(status: ReportPart, parts: Sequence[ReportPart], *, allow_no_recip
 
 
 def _parse_fields(group: FieldGroup, parsers: dict[str, Any]) -> dict[str, str]:
-    values = ((name, first_value(group, name), parse) for name, parse in parsers.items())
+    values = ((name, get_first_value(group, name), parse) for name, parse in parsers.items())
     parsed = ((name, parse(value)) for name, value, parse in values if value is not None)
     return {name: value for name, value in parsed if value}

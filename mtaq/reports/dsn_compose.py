@@ -15,8 +15,8 @@ from typing import NamedTuple
 from mtaq.mime.headers import header_end
 from mtaq.mime.transfer import to_quoted_printable
 from mtaq.reports.dsn_input import DsnAction, DsnType, OriginalMessage, RecipientStatus
-from mtaq.reports.dsn_text import dsn_subject, dsn_text, sanitize_text
-from mtaq.reports.fields import first_value, parse_group
+from mtaq.reports.dsn_text import format_dsn_subject, format_dsn_text, sanitize_text
+from mtaq.reports.fields import get_first_value, parse_group
 
 #: For larger messages only the headers are returned, regardless of RET (RFC 3461 §4.3).
 MAX_RETURN_BYTES = 2**20
@@ -92,12 +92,12 @@ def compose_dsn(
         )
     utf8 = needs_smtputf8(original, recipients)
     parts = [
-        _build_text_part(dsn_text(dsn_type, original, recipients, hostname)),
+        _build_text_part(format_dsn_text(dsn_type, original, recipients, hostname)),
         _build_status_part(original, recipients, hostname, utf8=utf8),
         _build_returned_part(dsn_type, original, max_return_bytes, utf8=utf8),
     ]
     boundary = _choose_boundary(unique_id, parts)
-    subject = dsn_subject(dsn_type, recipients)
+    subject = format_dsn_subject(dsn_type, recipients)
     header = _build_headers(original, subject, hostname=hostname, sender=sender, unique_id=unique_id, now=now)
     eight_bit = any(part.encoding == "8bit" for part in parts)
     return b"".join(
@@ -113,7 +113,7 @@ def _build_headers(
     yield _format_field("Subject", subject)
     yield _format_field("Date", format_datetime(now.replace(microsecond=0)))
     yield _format_field("Message-ID", f"<{sanitize_text(unique_id)}@{sanitize_text(hostname)}>")
-    original_id = first_value(parse_group(original.content), "message-id")
+    original_id = get_first_value(parse_group(original.content), "message-id")
     if original_id is not None and _is_message_id(original_id):
         yield _format_field("In-Reply-To", original_id)
         yield _format_field("References", original_id)
@@ -217,16 +217,16 @@ def _build_returned_part(dsn_type: DsnType, original: OriginalMessage, max_bytes
     ):
         data, media_type = content, "message/global" if utf8 else "message/rfc822"
     else:
-        data, media_type = _header_section(content), "message/global-headers" if utf8 else "text/rfc822-headers"
+        data, media_type = _extract_header_section(content), "message/global-headers" if utf8 else "text/rfc822-headers"
     data = _LINE_END.sub(b"\r\n", data)
     return _Part(media_type, data, "" if data.isascii() else "8bit")
 
 
-def _header_section(content: bytes) -> bytes:
+def _extract_header_section(content: bytes) -> bytes:
     """Return the headers, stopping before the first one that is invalid or exceeds the size limit."""
     section = content[: header_end(content)]
-    broken = _INVALID_LINE.search(section)
-    end = min(broken.start() if broken else len(section), MAX_RETURN_HEADER_BYTES)
+    invalid_match = _INVALID_LINE.search(section)
+    end = min(invalid_match.start() if invalid_match else len(section), MAX_RETURN_HEADER_BYTES)
     if end == len(section):
         return section
     lines = section[:end].splitlines(keepends=True)

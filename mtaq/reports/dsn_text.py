@@ -13,14 +13,14 @@ from datetime import datetime
 
 from mtaq.mime.words import decode_words
 from mtaq.reports.dsn_input import DsnType, OriginalMessage, RecipientStatus
-from mtaq.reports.fields import first_value, parse_group
+from mtaq.reports.fields import get_first_value, parse_group
 
 _WIDTH = 72
 _MAX_QUOTED_CHARS = 600
 _MAX_SUBJECT_CHARS = 150
 
 #: Whitespace, control characters, Unicode line separators, bidirectional overrides and lone surrogates.
-_UNPRINTABLE = re.compile("[\\s\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]+")
+_UNPRINTABLE_CHARS = re.compile("[\\s\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]+")
 
 _SUBJECTS: dict[DsnType, str] = {
     "failure": "Your message could not be delivered",
@@ -63,7 +63,7 @@ _SUCCESS_TEXTS = {
 }
 
 
-def dsn_subject(dsn_type: DsnType, recipients: Sequence[RecipientStatus]) -> str:
+def format_dsn_subject(dsn_type: DsnType, recipients: Sequence[RecipientStatus]) -> str:
     """Return the subject, which says "delivered" only if the message reached every mailbox."""
     if dsn_type == "success" and any(recipient.action != "delivered" for recipient in recipients):
         return "Your message was relayed"
@@ -72,11 +72,13 @@ def dsn_subject(dsn_type: DsnType, recipients: Sequence[RecipientStatus]) -> str
 
 def sanitize_text(text: str, limit: int = _MAX_QUOTED_CHARS) -> str:
     """Flatten *text* to one line, remove invisible characters, and truncate it to *limit*."""
-    line = _UNPRINTABLE.sub(" ", text).strip()
+    line = _UNPRINTABLE_CHARS.sub(" ", text).strip()
     return line if len(line) <= limit else line[: limit - 1] + "…"
 
 
-def dsn_text(dsn_type: DsnType, original: OriginalMessage, recipients: Sequence[RecipientStatus], hostname: str) -> str:
+def format_dsn_text(
+    dsn_type: DsnType, original: OriginalMessage, recipients: Sequence[RecipientStatus], hostname: str
+) -> str:
     """Return the human-readable text, with LF line endings."""
     addressee = "the recipient" if len(recipients) == 1 else "the recipients"
     paragraphs = [
@@ -116,7 +118,7 @@ def _describe_original(original: OriginalMessage) -> Iterator[str]:
     """Identify the original message by the headers that its sender will recognize."""
     header = parse_group(original.content)
     rows = [("Subject", "subject"), ("Date", "date"), ("Message-ID", "message-id"), ("To", "to")]
-    values = [(label, first_value(header, name)) for label, name in rows]
+    values = [(label, get_first_value(header, name)) for label, name in rows]
     lines = [f"  {label}: {sanitize_text(decode_words(value), _MAX_SUBJECT_CHARS)}" for label, value in values if value]
     if original.arrived_at is not None:
         lines.append(f"  Received: {_format_time(original.arrived_at)}")

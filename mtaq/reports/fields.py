@@ -49,7 +49,7 @@ def parse_group(data: bytes) -> FieldGroup:
     return group
 
 
-def first_value(group: FieldGroup, name: str) -> str | None:
+def get_first_value(group: FieldGroup, name: str) -> str | None:
     """Return the first value of a field, or ``None``."""
     values = group.get(name)
     return values[0] if values else None

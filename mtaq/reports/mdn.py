@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from mtaq.reports.fields import first_value, parse_groups, parse_typed_address, strip_type
+from mtaq.reports.fields import get_first_value, parse_groups, parse_typed_address, strip_type
 from mtaq.reports.original import summarize_original
 from mtaq.reports.parts import ReportPart
 from mtaq.reports.report import NotAReport, Report
@@ -34,12 +34,12 @@ def parse_mdn(disposition: ReportPart, parts: Sequence[ReportPart]) -> Report:
     group = next(iter(parse_groups(disposition.decode_body())), {})
     properties: dict[str, Any] = {}
     for name, parse in _FIELD_PARSERS.items():
-        value = first_value(group, name)
+        value = get_first_value(group, name)
         if value is not None and parse(value):
             properties[name] = parse(value)
     if "disposition" not in group and "final-recipient" not in properties:
         raise NotAReport("disposition notification has no disposition or recipient")
-    properties |= _parse_disposition(first_value(group, "disposition") or "")
+    properties |= _parse_disposition(get_first_value(group, "disposition") or "")
     properties |= {name: group[name] for name in _ERROR_FIELDS if name in group}
     original = summarize_original(parts)
     if original is not None:
@@ -52,11 +52,11 @@ def _parse_disposition(value: str) -> dict[str, Any]:
     match = _DISPOSITION_PATTERN.fullmatch(value)
     if match is None:
         return {"disposition": value} if value else {}
-    action, sending, disposition_type, modifiers = match.groups()
+    action, sending_mode, disposition_type, modifiers = match.groups()
     properties: dict[str, Any] = {
         "disposition": disposition_type.strip().lower(),
         "action-mode": action.strip().lower(),
-        "sending-mode": sending.strip().lower(),
+        "sending-mode": sending_mode.strip().lower(),
     }
     if modifiers:
         properties["modifiers"] = [word.strip().lower() for word in modifiers.split(",") if word.strip()]

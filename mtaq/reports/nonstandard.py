@@ -18,7 +18,7 @@ from mtaq.model.address import Address
 from mtaq.reports.original import summarize_original
 from mtaq.reports.parts import ReportPart
 from mtaq.reports.report import NotAReport, Report
-from mtaq.reports.verp import verp_recipient
+from mtaq.reports.verp import decode_verp_recipient
 
 #: Input limits for flufl.bounce, some of whose patterns are quadratic in the line length.
 MAX_SCAN_BYTES = 32 * 1024
@@ -66,9 +66,9 @@ def parse_nonstandard_bounce(content: bytes, parts: Iterable[ReportPart], recipi
     Raises:
         NotAReport: The format is not recognized.
     """
-    temporary, permanent = _scan_failures(content)
-    recipients = [_make_recipient_entry(address, "delayed") for address in temporary]
-    recipients += [_make_recipient_entry(address, "failed") for address in permanent]
+    temporary_failures, permanent_failures = _scan_failures(content)
+    recipients = [_make_recipient_entry(address, "delayed") for address in temporary_failures]
+    recipients += [_make_recipient_entry(address, "failed") for address in permanent_failures]
     properties: dict[str, Any] = {"recipients": recipients, "recognised-by": "flufl.bounce"}
     if not recipients:
         verp_address = _recipient_from_verp(content, recipient)
@@ -86,7 +86,7 @@ def _make_recipient_entry(address: str, action: str) -> dict[str, str]:
 def _recipient_from_verp(content: bytes, recipient: Address | None) -> str:
     """Return the recipient encoded in the VERP address, if the message is from a mailer daemon."""
     header = lowercase_header(content)
-    verp_address = verp_recipient(recipient)
+    verp_address = decode_verp_recipient(recipient)
     if verp_address is None or not _is_from_daemon(header) or _is_auto_reply(header):
         raise NotAReport("unrecognized bounce format")
     return verp_address
@@ -98,10 +98,10 @@ def _scan_failures(content: bytes) -> tuple[list[str], list[str]]:
         return [], []
     excerpt = _LONG_LINE.sub(rb"\1", content[:MAX_SCAN_BYTES])
     try:
-        temporary, permanent = scan(email.message_from_bytes(excerpt))
+        temporary_failures, permanent_failures = scan(email.message_from_bytes(excerpt))
     except Exception as error:  # third-party parsers can raise anything on malformed mail
         raise NotAReport(f"flufl.bounce: {error}") from error
-    return _filter_valid_addresses(temporary), _filter_valid_addresses(permanent)
+    return _filter_valid_addresses(temporary_failures), _filter_valid_addresses(permanent_failures)
 
 
 def _filter_valid_addresses(candidates: Iterable[bytes]) -> list[str]:

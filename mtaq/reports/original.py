@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from mtaq.mime.words import decode_words
-from mtaq.reports.fields import FieldGroup, first_value, parse_group
+from mtaq.reports.fields import FieldGroup, get_first_value, parse_group
 from mtaq.reports.parts import ReportPart
 
 RETURNED_TYPES = frozenset(
@@ -37,7 +37,7 @@ def _summarize_headers(header: FieldGroup) -> dict[str, Any]:
     """Return the identifying headers and the mtaq ID, where present."""
     summary: dict[str, Any] = {}
     for name in ("message-id", "from", "to", "subject", "date"):
-        value = first_value(header, name)
+        value = get_first_value(header, name)
         if value is not None:
             summary[name] = decode_words(value)
     matches = (_MTAQ_ID.search(value) for value in header.get("received", ()))

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from mtaq.mime.entity import Entity, child_spans, parse_entity, parse_parameters
+from mtaq.mime.entity import Entity, iter_child_spans, parse_entity, parse_parameters
 from mtaq.mime.transfer import decode_body
 from mtaq.reports.report import NotAReport
 
@@ -63,7 +63,7 @@ def walk_parts(content: bytes) -> Iterator[ReportPart]:
         start, end, depth = stack.pop()
         entity = parse_entity(content, start, end)
         media_type = entity.media_type
-        children = list(child_spans(content, entity)) if media_type.startswith("multipart/") else []
+        children = list(iter_child_spans(content, entity)) if media_type.startswith("multipart/") else []
         if not children:
             yield ReportPart(content, entity, media_type)
         elif depth == MAX_DEPTH:

@@ -19,7 +19,7 @@ from mtaq.reports.parts import ReportPart, walk_parts
 from mtaq.reports.report import NotAReport, Report
 from mtaq.reports.tlsrpt import parse_tlsrpt
 from mtaq.reports.unpack import UnpackBudget, decompress, is_compressed
-from mtaq.reports.verp import verp_recipient
+from mtaq.reports.verp import decode_verp_recipient
 
 #: Larger multipart messages are too slow to walk on the event loop and are left to ``parse_report``.
 MAX_INLINE_BYTES = 64 * 1024
@@ -27,7 +27,7 @@ MAX_INLINE_BYTES = 64 * 1024
 #: Maximum attachments tried per message.
 MAX_ATTACHMENTS = 10
 
-_MACHINE_READABLE = frozenset((*STATUS_TYPES, *DISPOSITION_TYPES, FEEDBACK_TYPE))
+_MACHINE_READABLE_TYPES = frozenset((*STATUS_TYPES, *DISPOSITION_TYPES, FEEDBACK_TYPE))
 _ATTACHMENT_TYPES = frozenset(
     (
         "application/gzip", "application/x-gzip", "application/gzip-compressed", "application/x-gunzip",
@@ -81,7 +81,7 @@ def parse_report(content: bytes, *, envelope: str, recipient: Address | None = N
         report = _parse_parts(content, list(walk_parts(content)), envelope, recipient)
     except NotAReport:
         return None
-    verp_address = verp_recipient(recipient) if report.type == "dsn" else None
+    verp_address = decode_verp_recipient(recipient) if report.type == "dsn" else None
     return (
         report
         if verp_address is None
@@ -91,7 +91,7 @@ def parse_report(content: bytes, *, envelope: str, recipient: Address | None = N
 
 def _parse_parts(content: bytes, all_parts: list[ReportPart], envelope: str, recipient: Address | None) -> Report:
     for part in all_parts:
-        if part.media_type in _MACHINE_READABLE:
+        if part.media_type in _MACHINE_READABLE_TYPES:
             try:
                 return _parse_machine_readable(part, all_parts)
             except NotAReport:
@@ -130,7 +130,7 @@ def _parse_wrapped_dsn(all_parts: list[ReportPart]) -> Report | None:
 
 def _is_candidate(part: ReportPart) -> bool:
     """Return whether *part* is machine-readable or may contain a report document."""
-    if part.media_type in _MACHINE_READABLE:
+    if part.media_type in _MACHINE_READABLE_TYPES:
         return True
     if part.media_type not in _ATTACHMENT_TYPES and not part.filename.endswith(_ATTACHMENT_SUFFIXES):
         return False
@@ -145,7 +145,7 @@ def _is_candidate(part: ReportPart) -> bool:
 
 
 def _parse_attachment(part: ReportPart, budget: UnpackBudget) -> Report:
-    if part.media_type in _MACHINE_READABLE:
+    if part.media_type in _MACHINE_READABLE_TYPES:
         raise NotAReport("this MIME part has already failed to parse")
     chunks: Any = decompress(part.decode_body(), budget)
     head = next(chunks, b"")

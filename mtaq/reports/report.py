@@ -55,11 +55,11 @@ class Report:
 
     def _truncate(self, document: dict[str, Any], path: tuple[str, ...], spare_bytes: int) -> dict[str, Any]:
         """Drop items from the end of the list at *path* until the report fits."""
-        *outer, last = path
+        *parent_keys, last_key = path
         container = document
-        for name in outer:
+        for name in parent_keys:
             container[name] = container = dict(container[name])
-        items = container[last] = list(container[last])
+        items = container[last_key] = list(container[last_key])
         while items and spare_bytes < 0:
             spare_bytes += len(orjson.dumps(items.pop())) + 1
         return document if spare_bytes >= 0 else _build_minimal_report(self.type)

@@ -77,10 +77,10 @@ class PolicyCount:
             policy["policy-string"] = list(self.strings)
         if self.patterns:
             policy["mx-host"] = list(self.patterns)
-        failed = sum(self.failures.values())
+        failed_count = sum(self.failures.values())
         item: dict[str, Any] = {
             "policy": policy,
-            "summary": {"total-successful-session-count": self.successes, "total-failure-session-count": failed},
+            "summary": {"total-successful-session-count": self.successes, "total-failure-session-count": failed_count},
         }
         if self.failures:
             item["failure-details"] = [failure.to_json(count) for failure, count in sorted(self.failures.items())]
@@ -176,13 +176,13 @@ def compose_mail(
 
 
 def _render_attachment(report: Mapping[str, Any], name: str) -> list[str]:
-    compressed = gzip.compress(orjson.dumps(report), mtime=0)
+    compressed_report = gzip.compress(orjson.dumps(report), mtime=0)
     return [
         "Content-Type: application/tlsrpt+gzip",
         "Content-Transfer-Encoding: base64",
         f'Content-Disposition: attachment;\r\n filename="{name}"',
         "",
-        base64.encodebytes(compressed).decode().rstrip("\n").replace("\n", "\r\n"),
+        base64.encodebytes(compressed_report).decode().rstrip("\n").replace("\n", "\r\n"),
     ]
 
 

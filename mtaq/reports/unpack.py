@@ -29,7 +29,7 @@ _CENTRAL_HEADER = struct.Struct("<4s6H3L5H2L")
 _CENTRAL_MAGIC = b"PK\x01\x02"
 _LOCAL_HEADER = struct.Struct("<4s5H3L2H")
 _MAX_COMMENT_BYTES = 65_535
-_STORED, _DEFLATED = 0, 8
+_METHOD_STORED, _METHOD_DEFLATED = 0, 8
 _ZIP_ENCRYPTED_FLAGS = 0x0001 | 0x0040
 
 
@@ -120,9 +120,9 @@ def _unzip(archive: bytes) -> Iterator[bytes]:
     data = archive[start : start + entry.size]
     if header[0] != _ZIP_MAGIC or len(data) != entry.size:
         raise NotAReport("corrupt archive")
-    if entry.method == _DEFLATED:
+    if entry.method == _METHOD_DEFLATED:
         yield from _inflate(zlib.decompressobj(-zlib.MAX_WBITS), data, 0)
-    elif entry.method == _STORED:
+    elif entry.method == _METHOD_STORED:
         yield data
     else:
         raise NotAReport("unsupported compression method")
@@ -154,11 +154,11 @@ def _read_central_directory(data: bytes) -> list[_ZipEntry]:
 
 def _parse_entry(data: bytes, position: int) -> tuple[_ZipEntry, int]:
     """Parse the central directory entry at *position*; return it and the next entry's offset."""
-    (magic, _, _, flags, method, _, _, _, size, _, name_length, extra, comment, _, _, _, offset) = (
+    (magic, _, _, flags, method, _, _, _, size, _, name_length, extra_length, comment_length, _, _, _, offset) = (
         _CENTRAL_HEADER.unpack_from(data, position)
     )
     if magic != _CENTRAL_MAGIC:
         raise NotAReport("corrupt archive")
     start = position + _CENTRAL_HEADER.size
     name = data[start : start + name_length].lower()
-    return _ZipEntry(name, flags, method, size, offset), start + name_length + extra + comment
+    return _ZipEntry(name, flags, method, size, offset), start + name_length + extra_length + comment_length

@@ -14,7 +14,7 @@ _match_verp = re.compile(
 ).fullmatch
 
 
-def verp_recipient(address: Address | None) -> str | None:
+def decode_verp_recipient(address: Address | None) -> str | None:
     """Return the original recipient encoded in *address*, or ``None`` if it is not a VERP address."""
     match = _match_verp(address.local_part) if address is not None else None
     return f"{match[1]}@{match[2]}" if match else None

@@ -61,8 +61,8 @@ class SinkAuthority:
             .add_extension(x509.SubjectAlternativeName([x509.DNSName(name)]), critical=False)
             .sign(signer, hashes.SHA256())
         )
-        private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-        return certificate.public_bytes(Encoding.PEM) + private
+        private_key_pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+        return certificate.public_bytes(Encoding.PEM) + private_key_pem
 
 
 def build_tls_context(profile: Profile, authority: SinkAuthority) -> ssl.SSLContext | None:

@@ -35,14 +35,16 @@ def filter_ehlo_reply(ehlo_reply: bytes, disabled: frozenset[str]) -> bytes:
     """Remove the *disabled* extensions from a positive EHLO reply."""
     if not disabled:
         return ehlo_reply
-    unavailable = _add_dependent_extensions(disabled)
+    unavailable_extensions = _add_dependent_extensions(disabled)
     lines = [line[4:] for line in ehlo_reply.splitlines()]
     kept_lines = [
         lines[0],
-        *(line for line in lines[1:] if line.partition(b" ")[0].decode("latin-1") not in unavailable),
+        *(line for line in lines[1:] if line.partition(b" ")[0].decode("latin-1") not in unavailable_extensions),
     ]
-    last = len(kept_lines) - 1
-    return b"".join(b"250%b%b\r\n" % (b" " if number == last else b"-", line) for number, line in enumerate(kept_lines))
+    last_index = len(kept_lines) - 1
+    return b"".join(
+        b"250%b%b\r\n" % (b" " if index == last_index else b"-", line) for index, line in enumerate(kept_lines)
+    )
 
 
 def check_disabled_extensions(line: bytes, disabled: frozenset[str]) -> Reply | None:
@@ -50,12 +52,12 @@ def check_disabled_extensions(line: bytes, disabled: frozenset[str]) -> Reply | 
     if not disabled:
         return None
     verb = line[:8].split(b" ", 1)[0].strip().upper()
-    unavailable = _add_dependent_extensions(disabled)
-    if any(verb in EXTENSIONS[name] for name in unavailable):
+    unavailable_extensions = _add_dependent_extensions(disabled)
+    if any(verb in EXTENSIONS[name] for name in unavailable_extensions):
         return codes.UNKNOWN_COMMAND
     return (
         codes.UNKNOWN_PARAMETER
-        if any(_find_extension(parameter) in unavailable for parameter in _parameters(line))
+        if any(_find_extension(parameter) in unavailable_extensions for parameter in _split_parameters(line))
         else None
     )
 
@@ -64,7 +66,7 @@ def _add_dependent_extensions(disabled: frozenset[str]) -> frozenset[str]:
     return disabled | {"BINARYMIME"} if "CHUNKING" in disabled else disabled  # RFC 3030 §3: BINARYMIME requires BDAT
 
 
-def _parameters(line: bytes) -> list[bytes]:
+def _split_parameters(line: bytes) -> list[bytes]:
     match = _split_path(line)
     return match[1].split() if match is not None else []
 

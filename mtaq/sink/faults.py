@@ -165,7 +165,7 @@ class _RuleCounter:
 # Conditions
 
 
-def address_matcher(pattern: str) -> Callable[[str], bool]:
+def make_address_matcher(pattern: str) -> Callable[[str], bool]:
     """Return a case-insensitive predicate for a shell-style *pattern*. Without ``@`` it matches the domain."""
     match = re.compile(fnmatch.translate(pattern.lower())).match
     if "@" in pattern or pattern == "<>":

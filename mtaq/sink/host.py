@@ -93,7 +93,7 @@ class SinkHost:
         self.faults = faults
         self.context = context
         self.implicit_tls = implicit_tls
-        self.options = _session_options(profile, offers_tls=context is not None)
+        self.options = _build_session_options(profile, offers_tls=context is not None)
         self.limits = ClientLimits(profile)
         self.connections: set[Callable[[], None]] = set()
 
@@ -112,7 +112,7 @@ class SinkHost:
         return codes.ACCEPTED
 
 
-def _session_options(profile: Profile, *, offers_tls: bool) -> SessionOptions:
+def _build_session_options(profile: Profile, *, offers_tls: bool) -> SessionOptions:
     return SessionOptions(
         hostname=profile.hostname,
         max_size_bytes=profile.max_size_bytes,
@@ -127,12 +127,12 @@ def _session_options(profile: Profile, *, offers_tls: bool) -> SessionOptions:
 
 def build_session_info(connection: str, sockname: Any, peername: Any) -> SinkSessionInfo:
     """Describe a connection by its socket addresses. *peername* is ``None`` if the client has already left."""
-    (local_ip, local_port), (remote_ip, remote_port) = socket_address(sockname), socket_address(peername)
+    (local_ip, local_port), (remote_ip, remote_port) = to_socket_address(sockname), to_socket_address(peername)
     return SinkSessionInfo(
         connection=connection, local_ip=local_ip, local_port=local_port, remote_ip=remote_ip, remote_port=remote_port
     )
 
 
-def socket_address(name: Any) -> SinkAddress:
+def to_socket_address(name: Any) -> SinkAddress:
     """Convert a socket name to an address, unwrapping IPv4-mapped IPv6 addresses."""
     return SinkAddress(str(parse_unmapped_ip(name[0])), name[1]) if name else SinkAddress("", 0)

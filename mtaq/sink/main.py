@@ -24,7 +24,7 @@ from mtaq.sink.faults import STAGES
 from mtaq.sink.host import SinkHost
 from mtaq.sink.profile import Profile
 from mtaq.sink.record import SinkRecorder
-from mtaq.sink.script import Script, expand_shorthand_options, parse_line, parse_script, provider_rule
+from mtaq.sink.script import Script, expand_shorthand_options, get_provider_rule, parse_line, parse_script
 from mtaq.sink.server import SinkBuilder, start, stop
 
 _STAGES = ", ".join(STAGES)
@@ -34,7 +34,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``sink`` command."""
     summary = "run a test SMTP server that accepts all mail and can simulate failures"
     parser = subparsers.add_parser("sink", help=summary, description=summary)
-    parser.set_defaults(func=_sink)
+    parser.set_defaults(func=_run_sink)
     _add_basic_arguments(parser)
     _add_fault_arguments(
         parser.add_argument_group("fault injection", f"STAGE is one of {_STAGES}; see docs/guide/test-server.md")
@@ -42,52 +42,62 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
 
 
 def _add_basic_arguments(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument
+    add_argument = parser.add_argument
     listen_help = "address to listen on, or a range such as 127.0.0.2-9:PORT; may be repeated; default: 127.0.0.1:2526"
-    add("--listen", metavar="IP:PORT", action="append", default=[], help=listen_help)
-    add("--listen-tls", metavar="IP:PORT", action="append", default=[], help="like --listen, with implicit TLS")
-    add(
+    add_argument("--listen", metavar="IP:PORT", action="append", default=[], help=listen_help)
+    add_argument(
+        "--listen-tls", metavar="IP:PORT", action="append", default=[], help="like --listen, with implicit TLS"
+    )
+    add_argument(
         "--hostname", metavar="NAME", default="sink.localhost", help="hostname in the greeting; default: sink.localhost"
     )
-    add("--maxsize", metavar="SIZE", default="512MB", help="maximum message size; default: 512MB")
-    add("--maildir", metavar="DIR", type=Path, help="store each message unchanged as a file in DIR/new")
-    add("--log", metavar="FILE", type=Path, help="append a JSON line for each message to this file")
-    add("--log-all", action="store_true", help="also log connections, rejections and faults")
-    add("--discard", action="store_true", help="do not store or print messages")
-    add("--certificate", metavar="FILE", type=Path, help="offer STARTTLS with this PEM certificate")
-    add("--key", metavar="FILE", type=Path, help="the certificate's private key, if it is in a separate PEM file")
-    add("--ca", metavar="FILE", type=Path, help="write the CA certificate for the generated certificates to this file")
+    add_argument("--maxsize", metavar="SIZE", default="512MB", help="maximum message size; default: 512MB")
+    add_argument("--maildir", metavar="DIR", type=Path, help="store each message unchanged as a file in DIR/new")
+    add_argument("--log", metavar="FILE", type=Path, help="append a JSON line for each message to this file")
+    add_argument("--log-all", action="store_true", help="also log connections, rejections and faults")
+    add_argument("--discard", action="store_true", help="do not store or print messages")
+    add_argument("--certificate", metavar="FILE", type=Path, help="offer STARTTLS with this PEM certificate")
+    add_argument(
+        "--key", metavar="FILE", type=Path, help="the certificate's private key, if it is in a separate PEM file"
+    )
+    add_argument(
+        "--ca", metavar="FILE", type=Path, help="write the CA certificate for the generated certificates to this file"
+    )
 
 
 def _add_fault_arguments(faults: argparse._ArgumentGroup) -> None:
-    add = faults.add_argument
+    add_argument = faults.add_argument
     summary = "a file of rules and settings, one per line; may be repeated"
-    add("--script", metavar="FILE", type=Path, action="append", default=[], help=summary)
-    add(
+    add_argument("--script", metavar="FILE", type=Path, action="append", default=[], help=summary)
+    add_argument(
         "--rule",
         metavar="LINE",
         action="append",
         default=[],
         help="a single rule or setting, applied after any --script files; may be repeated",
     )
-    add(
+    add_argument(
         "--texts",
         metavar="NAME",
         action="append",
         default=[],
         help="reject with a mailbox provider's reply, such as gmail:rate",
     )
-    add("--reply", metavar="STAGE=ANSWER", action="append", default=[], help="short for --rule 'STAGE: ANSWER'")
-    add("--drop", metavar="STAGE", action="append", default=[], help="short for --rule 'STAGE: drop'")
-    add("--delay", metavar="STAGE=SECONDS", action="append", default=[], help="short for --rule 'STAGE: wait SECONDS'")
-    add(
+    add_argument(
+        "--reply", metavar="STAGE=ANSWER", action="append", default=[], help="short for --rule 'STAGE: ANSWER'"
+    )
+    add_argument("--drop", metavar="STAGE", action="append", default=[], help="short for --rule 'STAGE: drop'")
+    add_argument(
+        "--delay", metavar="STAGE=SECONDS", action="append", default=[], help="short for --rule 'STAGE: wait SECONDS'"
+    )
+    add_argument(
         "--percent",
         metavar="N",
         type=float,
         default=100.0,
         help="apply each fault to N percent of its matches; default: 100",
     )
-    add(
+    add_argument(
         "--seed",
         metavar="N",
         type=int,
@@ -95,10 +105,10 @@ def _add_fault_arguments(faults: argparse._ArgumentGroup) -> None:
     )
 
 
-def _sink(args: argparse.Namespace) -> int:
+def _run_sink(args: argparse.Namespace) -> int:
     try:
         _validate_arguments(args)
-        plain, secure = (
+        plain_addresses, secure_addresses = (
             _parse_listen_option("--listen", args.listen),
             _parse_listen_option("--listen-tls", args.listen_tls),
         )
@@ -113,7 +123,7 @@ def _sink(args: argparse.Namespace) -> int:
             script = parse_script(decode(path.read_bytes()), str(path)) + script
     except (OSError, ValueError) as error:
         return _print_error(error, exits.CONFIG)
-    addresses = [(address, False) for address in plain] + [(address, True) for address in secure]
+    addresses = [(address, False) for address in plain_addresses] + [(address, True) for address in secure_addresses]
     return _listen_and_run(args, addresses or [(SinkAddress("127.0.0.1", 2526), False)], profile, script)
 
 
@@ -141,7 +151,7 @@ def _script_from_arguments(args: argparse.Namespace) -> Script:
             script += parse_line(line)
         except ValueError as error:
             raise ValueError(f"--rule {line!r}: {error}") from error
-    script += Script(tuple(map(provider_rule, args.texts)))
+    script += Script(tuple(map(get_provider_rule, args.texts)))
     return sum(map(parse_line, expand_shorthand_options(args.reply, args.drop, args.delay)), script)
 
 

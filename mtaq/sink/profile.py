@@ -78,7 +78,7 @@ class Setting(NamedTuple):
     addresses: tuple[SinkAddressRange, ...] = ()
 
 
-def profile_for(address: SinkAddress, profile: Profile, settings: Iterable[Setting]) -> Profile:
+def resolve_profile(address: SinkAddress, profile: Profile, settings: Iterable[Setting]) -> Profile:
     """Apply the *settings* that match *address* to *profile*. Later settings override earlier ones."""
     for setting in settings:
         if not setting.addresses or any(address in address_range for address_range in setting.addresses):

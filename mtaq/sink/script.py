@@ -24,7 +24,7 @@ from mtaq.sink.faults import (
     CountRange,
     Fault,
     FaultRule,
-    address_matcher,
+    make_address_matcher,
     parse_reply,
     parse_seconds,
 )
@@ -66,14 +66,14 @@ def parse_script(text: str, name: str) -> Script:
         ScriptError: One or more lines are invalid.
     """
     script, errors = Script(), []
-    for number, line in enumerate(text.splitlines(), 1):
-        stripped = line.strip()
-        if not stripped or stripped.startswith("#"):
+    for line_number, line in enumerate(text.splitlines(), 1):
+        stripped_line = line.strip()
+        if not stripped_line or stripped_line.startswith("#"):
             continue
         try:
-            script += parse_line(stripped)
+            script += parse_line(stripped_line)
         except ValueError as error:
-            errors.append(f"{name}:{number}: {error}")
+            errors.append(f"{name}:{line_number}: {error}")
     if errors:
         raise ScriptError("\n".join(errors))
     return script
@@ -95,7 +95,7 @@ def parse_line(line: str) -> Script:
     return Script(rules=(FaultRule(name, _parse_fault(name, value), tuple(predicates), percent),))
 
 
-def provider_rule(name: str) -> FaultRule:
+def get_provider_rule(name: str) -> FaultRule:
     """Return the rule for a provider reply such as ``gmail:rate``.
 
     Raises:
@@ -117,8 +117,8 @@ def expand_shorthand_options(replies: Sequence[str], drops: Sequence[str], delay
         dict(map(_split_stage_option, replies)) | dict.fromkeys(drops, "drop"),
     )
     for stage in waits | answers:
-        wait = f"wait {waits[stage]}, " if stage in waits else ""
-        yield f"{stage}: {wait}{answers.get(stage, 'ok')}"
+        wait_text = f"wait {waits[stage]}, " if stage in waits else ""
+        yield f"{stage}: {wait_text}{answers.get(stage, 'ok')}"
 
 
 def _split_stage_option(text: str) -> tuple[str, str]:
@@ -187,24 +187,24 @@ def _parse_client_condition(text: str) -> Condition:
 
 
 def _parse_helo_condition(text: str) -> Condition:
-    match = address_matcher(f"@{text}")
+    match = make_address_matcher(f"@{text}")
     return lambda context: match(f"@{context.helo}")
 
 
 def _parse_from_condition(text: str) -> Condition:
-    match = address_matcher(text)
+    match = make_address_matcher(text)
     return lambda context: match(context.sender)
 
 
 def _to_condition(text: str) -> Condition:
     """Build a condition that matches any recipient of the transaction."""
-    match = address_matcher(text)
+    match = make_address_matcher(text)
     return lambda context: any(match(recipient) for recipient in context.recipients)
 
 
 def _parse_current_recipient_condition(text: str) -> Condition:
     """Match only the recipient of the current RCPT command."""
-    match = address_matcher(text)
+    match = make_address_matcher(text)
     return lambda context: match(context.recipients[-1])
 
 
@@ -274,8 +274,8 @@ def _parse_answer(stage: str, text: str, has_modifier: bool) -> dict[str, Any]:
         return {}
     if not text[:1].isdigit():
         names = ", ".join(_ACTIONS)
-        expected = f"a reply such as 450 4.2.0 later, ok, {names}, or a provider reply such as gmail:rate"
-        raise ValueError(f"{text!r}: expected {expected}; optional modifiers: {', '.join(MODIFIERS)}")
+        expected_text = f"a reply such as 450 4.2.0 later, ok, {names}, or a provider reply such as gmail:rate"
+        raise ValueError(f"{text!r}: expected {expected_text}; optional modifiers: {', '.join(MODIFIERS)}")
     return {"reply": parse_reply(text)}
 
 

@@ -24,7 +24,7 @@ from mtaq.sink.extensions import (
     parse_auth_parameter,
 )
 from mtaq.sink.faults import Fault, FaultContext
-from mtaq.sink.host import SinkHost, build_session_info, socket_address
+from mtaq.sink.host import SinkHost, build_session_info, to_socket_address
 from mtaq.sink.record import SinkSessionInfo
 from mtaq.sink.wire import READ_BYTES, SessionEnded, SinkWire
 from mtaq.smtp import codes
@@ -42,7 +42,7 @@ _SUCCESS_CODES = {"ehlo": 250, "auth": 0, "data": 354, "rset": 250, "noop": 250,
 _match_chunk = re.compile(rb"(?i:BDAT) +([0-9]{1,20})").match
 
 
-def content_size(buffer: bytes | bytearray, *, at_start: bool) -> int:
+def measure_content_size(buffer: bytes | bytearray, *, at_start: bool) -> int:
     """Return how many leading bytes of *buffer* are certainly DATA content, including the terminator.
 
     Args:
@@ -63,13 +63,13 @@ class ScriptedConnection:
         self._session = ServerSession(sink.options)
         socket_names = writer.get_extra_info("sockname"), writer.get_extra_info("peername")
         self._info = build_session_info(sink.record.next_connection_id(), *socket_names)
-        self._context = FaultContext(socket_address(socket_names[0]), self._info.remote_ip)
+        self._context = FaultContext(to_socket_address(socket_names[0]), self._info.remote_ip)
         self._in_auth = False
         self._chunk_remaining: int | None = None  # bytes left in the BDAT chunk; None for DATA
         self._content_fault: Fault | None = None
         self._content_bytes = 0
         self._idle_fault: Fault | None = None
-        self._stored = False
+        self._is_stored = False
         self._submitter: str | None = None
         self._task = asyncio.current_task()
 
@@ -154,7 +154,7 @@ class ScriptedConnection:
     def _get_content_size(self) -> int:
         if self._chunk_remaining is not None:
             return min(self._chunk_remaining, len(self._wire.buffer))
-        return content_size(self._wire.buffer, at_start=not self._content_bytes)
+        return measure_content_size(self._wire.buffer, at_start=not self._content_bytes)
 
     async def _receive(self) -> None:
         """Flush pending replies and wait for more input. A fault may limit the read rate of message data."""
@@ -286,22 +286,22 @@ class ScriptedConnection:
 
     async def _on_message(self, event: MessageComplete) -> None:
         fault = self._next_fault("message")
-        self._stored = (
+        self._is_stored = (
             fault is not None and fault.keep and self._sink.accept_message(self._session_info, event).is_positive
         )
         await self._apply_fault("message", fault, partial(self._respond_to_message, event))
 
     async def _respond_to_message(self, event: MessageComplete, reply: Reply | None) -> None:
         if reply is None or reply.is_positive:
-            store_reply = codes.ACCEPTED if self._stored else self._sink.accept_message(self._session_info, event)
+            store_reply = codes.ACCEPTED if self._is_stored else self._sink.accept_message(self._session_info, event)
             reply = reply if reply is not None and store_reply.is_positive else store_reply
         self._session.answer(reply)
 
     def _authenticate(self, event: Event) -> Reply:
         assert isinstance(event, PasswordLogin), "no other mechanism is offered"
-        expected = (self._sink.profile.logins or {}).get(event.user, "")
-        matches = hmac.compare_digest(expected.encode(), event.password.encode())
-        return codes.AUTH_SUCCEEDED if expected and matches else codes.LOGIN_FAILED
+        expected_password = (self._sink.profile.logins or {}).get(event.user, "")
+        matches = hmac.compare_digest(expected_password.encode(), event.password.encode())
+        return codes.AUTH_SUCCEEDED if expected_password and matches else codes.LOGIN_FAILED
 
     # Faults
 

@@ -14,7 +14,7 @@ from mtaq.sink.certificates import SinkAuthority, build_tls_context
 from mtaq.sink.connection import SinkConnection
 from mtaq.sink.faults import FaultInjector
 from mtaq.sink.host import SinkHost
-from mtaq.sink.profile import Profile, profile_for
+from mtaq.sink.profile import Profile, resolve_profile
 from mtaq.sink.record import SinkRecorder
 from mtaq.sink.script import Script
 from mtaq.sink.scripted import ScriptedConnection
@@ -43,7 +43,7 @@ class SinkBuilder:
         Raises:
             ConfigError: Its certificate cannot be loaded.
         """
-        profile = profile_for(address, self._profile, self._script.settings)
+        profile = resolve_profile(address, self._profile, self._script.settings)
         if profile.certificate is None and (implicit_tls or self._faults.has_rules_for("starttls", "handshake")):
             profile = replace(profile, certificate="self-signed")
         context = build_tls_context(profile, self.authority)

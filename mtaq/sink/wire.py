@@ -51,7 +51,7 @@ class SinkWire:
         self.buffer = bytearray()
         self.reader = reader
         self.writer = writer
-        self._outgoing: list[bytes] = []
+        self._outgoing_chunks: list[bytes] = []
 
     def consume(self, size: int) -> bytes:
         """Remove and return the first *size* bytes of the input buffer."""
@@ -71,12 +71,12 @@ class SinkWire:
 
     def write(self, data: bytes) -> None:
         """Buffer *data* until the next ``flush``."""
-        self._outgoing.append(data)
+        self._outgoing_chunks.append(data)
 
     async def flush(self, *, pause_s: float = 0.0) -> None:
         """Send the buffered output in one write (RFC 2920 §3.2), or with a pause of *pause_s* after each byte."""
-        data = b"".join(self._outgoing)
-        self._outgoing.clear()
+        data = b"".join(self._outgoing_chunks)
+        self._outgoing_chunks.clear()
         if pause_s:
             for byte in data:
                 self.writer.write(bytes((byte,)))

@@ -20,12 +20,12 @@ MAX_LINE_BYTES: Final = 4096
 #: Bounds memory use if a server never finishes its reply.
 MAX_LINES: Final = 100
 
-_TOO_LONG: Final = f"a reply line is longer than {MAX_LINE_BYTES} bytes"
+_LINE_TOO_LONG_ERROR: Final = f"a reply line is longer than {MAX_LINE_BYTES} bytes"
 
 _match_line: Final = re.compile(rb"([2-5][0-9][0-9])(?:([ -])(.*))?", re.DOTALL).fullmatch
 _match_status: Final = re.compile(r"([245])\.[0-9]{1,3}\.[0-9]{1,3}(?= |$)").match
 # C0, DEL and C1, which could inject terminal escapes or log lines.
-_CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f]+")
+_CONTROL_CHARS: Final = re.compile("[\x00-\x1f\x7f-\x9f]+")
 
 
 class ReplyParser:
@@ -50,10 +50,10 @@ class ReplyParser:
             RemoteProtocolError: A reply is malformed or too long.
         """
         *lines, self._buffer = (self._buffer + data).split(b"\n")
-        for raw in lines:
-            if len(raw) > MAX_LINE_BYTES + 1:
-                raise RemoteProtocolError(_TOO_LONG)
-            line = _parse_line(raw.rstrip(b"\r"))
+        for raw_line in lines:
+            if len(raw_line) > MAX_LINE_BYTES + 1:
+                raise RemoteProtocolError(_LINE_TOO_LONG_ERROR)
+            line = _parse_line(raw_line.rstrip(b"\r"))
             if not self._lines:
                 self._status = line.status
             # A status code that differs from the first line's is kept as text.
@@ -65,7 +65,7 @@ class ReplyParser:
             elif len(self._lines) >= MAX_LINES:
                 raise RemoteProtocolError(f"a reply has more than {MAX_LINES} lines")
         if len(self._buffer) > MAX_LINE_BYTES + 1:  # + 1 for a pending CR
-            raise RemoteProtocolError(_TOO_LONG)
+            raise RemoteProtocolError(_LINE_TOO_LONG_ERROR)
 
 
 class _ReplyLine(NamedTuple):
@@ -85,10 +85,10 @@ class _ReplyLine(NamedTuple):
 
 
 @lru_cache(maxsize=256)  # most reply lines repeat
-def _parse_line(raw: bytes) -> _ReplyLine:
-    match = _match_line(raw)
+def _parse_line(raw_line: bytes) -> _ReplyLine:
+    match = _match_line(raw_line)
     if match is None:
-        raise RemoteProtocolError(f"not an SMTP reply: {sanitize_text(raw[:80])!r}")
+        raise RemoteProtocolError(f"not an SMTP reply: {sanitize_text(raw_line[:80])!r}")
     digits, separator, rest = match.groups()
     code, text = int(digits), sanitize_text(rest or b"")
     status = _match_status(text)
@@ -99,4 +99,4 @@ def _parse_line(raw: bytes) -> _ReplyLine:
 
 def sanitize_text(text: bytes) -> str:
     """Decode *text* for logs and JSON, replacing invalid UTF-8 and control characters."""
-    return _CONTROL.sub(" ", text.decode("utf-8", "replace")).strip()
+    return _CONTROL_CHARS.sub(" ", text.decode("utf-8", "replace")).strip()

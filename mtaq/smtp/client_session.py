@@ -182,8 +182,8 @@ class ClientSession:
         if self._needs_reset:
             self._unsent.append((_RSET, b"RSET\r\n"))
         self._needs_reset = True
-        mail, recipients = build_envelope_commands(transaction, self.extensions)
-        self._unsent.append((_MAIL, mail))
+        mail_command, recipients = build_envelope_commands(transaction, self.extensions)
+        self._unsent.append((_MAIL, mail_command))
         self._unsent.extend(zip(repeat(_RCPT), recipients))
         self._use_bdat = should_use_bdat(transaction, self.extensions)
         if not self._use_bdat:
@@ -370,12 +370,12 @@ class ClientSession:
 
     def _skip_remaining_recipients(self, reply: Reply) -> None:
         """Drop the unsent RCPT commands and continue with the accepted recipients."""
-        kept = [entry for entry in self._unsent if entry[0] is not _RCPT]
-        skipped = len(self._unsent) - len(kept)
-        if skipped:
-            self._unsent = deque(kept)
-            self._recipients_queued -= skipped
-            self.replies[-skipped:] = [HostReply("rcptto", reply)] * skipped
+        kept_commands = [entry for entry in self._unsent if entry[0] is not _RCPT]
+        skipped_count = len(self._unsent) - len(kept_commands)
+        if skipped_count:
+            self._unsent = deque(kept_commands)
+            self._recipients_queued -= skipped_count
+            self.replies[-skipped_count:] = [HostReply("rcptto", reply)] * skipped_count
 
     def _on_data(self, reply: Reply) -> None:
         if reply.code >= 400:
@@ -415,7 +415,7 @@ class ClientSession:
     def _fill_missing_replies(self, state: State, reply: Reply) -> None:
         """Record *reply* for every recipient that has no reply yet."""
         host_reply = HostReply(state, reply)
-        self.replies = [host_reply if existing is None else existing for existing in self.replies]
+        self.replies = [host_reply if existing_reply is None else existing_reply for existing_reply in self.replies]
 
 
 _UNSOLICITED_REPLY: Final = "the remote server sent an unsolicited reply"

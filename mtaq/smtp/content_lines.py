@@ -38,26 +38,26 @@ class ContentDecoder:
         self._repairs = repairs
         self._dot_stuffed = dot_stuffed
         self._binary = binary
-        self._pending = b""
+        self._pending_bytes = b""
         self._is_first = self._at_line_start = True
 
     def feed(self, octets: bytes) -> bytes:
         """Consume *octets* and return the content decoded so far."""
         if self._binary or self.rejection is not None:
             return octets if self.rejection is None else b""
-        joined = self._pending + octets
-        end = joined.rfind(b"\n") + 1
-        if not end and len(joined) > _MAX_PENDING_BYTES:
-            end = len(joined) - joined.endswith(b"\r")
-        self._pending = joined[end:]
-        return self._decode_block(joined[:end])
+        data = self._pending_bytes + octets
+        end = data.rfind(b"\n") + 1
+        if not end and len(data) > _MAX_PENDING_BYTES:
+            end = len(data) - data.endswith(b"\r")
+        self._pending_bytes = data[end:]
+        return self._decode_block(data[:end])
 
     def finish(self, octets: bytes) -> bytes:
         """Consume the last octets, excluding the final dot, and return the remaining content."""
         if self._binary:
             return octets
-        last, self._pending = self._pending + octets, b""
-        return self._decode_block(last)
+        final_bytes, self._pending_bytes = self._pending_bytes + octets, b""
+        return self._decode_block(final_bytes)
 
     def _decode_block(self, block: bytes) -> bytes:
         if not block or self.rejection is not None:

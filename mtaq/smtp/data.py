@@ -92,11 +92,11 @@ def stuff_dots(content: bytes) -> bytes:
     Args:
         content: Must have CRLF line endings; see ``normalize_line_endings``.
     """
-    stuffed = content.replace(b"\r\n.", b"\r\n..")
+    stuffed_content = content.replace(b"\r\n.", b"\r\n..")
     first_dot = b"." if content.startswith(b".") else b""
     # Empty content is just the final dot, which is already at the start of a line (RFC 5321 §4.1.1.4).
     end = b".\r\n" if not content or content.endswith(b"\r\n") else b"\r\n.\r\n"
-    return b"".join((first_dot, stuffed, end))
+    return b"".join((first_dot, stuffed_content, end))
 
 
 class DotStuffer:
@@ -108,9 +108,9 @@ class DotStuffer:
     def feed(self, block: bytes) -> bytes:
         """Return *block*, dot-stuffed."""
         tail_bytes = len(self._tail)
-        joined = self._tail + block
-        self._tail = joined[-2:]
-        return joined.replace(b"\r\n.", b"\r\n..")[tail_bytes:]
+        window = self._tail + block
+        self._tail = window[-2:]
+        return window.replace(b"\r\n.", b"\r\n..")[tail_bytes:]
 
     def finish(self) -> bytes:
         """Return the end-of-data marker."""
@@ -212,11 +212,11 @@ class DataContent(IncomingContent):
 
         The search starts at the first line that begins with a dot, which is usually the terminator itself.
         """
-        dot = data.find(b"\r\n.", start)
-        if dot < 0:
+        dot_position = data.find(b"\r\n.", start)
+        if dot_position < 0:
             return -1
-        end = data.find(_END_OF_DATA, dot)
-        self._dot_stuffed = self._dot_stuffed or end != dot
+        end = data.find(_END_OF_DATA, dot_position)
+        self._dot_stuffed = self._dot_stuffed or end != dot_position
         return end if end < 0 else end + len(_END_OF_DATA)
 
     def take(self) -> bytes | None:

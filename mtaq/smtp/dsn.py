@@ -58,8 +58,8 @@ def encode_orcpt(text: str) -> bytes:
     """Encode an ORCPT value as ASCII for the wire (RFC 6533 §3)."""
     address_type, _, address = text.partition(";")
     if address_type.lower() == "utf-8":
-        escaped = _NOT_QCHAR.sub(lambda match: f"\\x{{{ord(match[0]):X}}}", address)
-        return f"{address_type};{escaped}".encode("ascii")
+        escaped_address = _NOT_QCHAR.sub(lambda match: f"\\x{{{ord(match[0]):X}}}", address)
+        return f"{address_type};{escaped_address}".encode("ascii")
     return address_type.encode("ascii") + b";" + encode_xtext(address)
 
 

@@ -21,7 +21,7 @@ from mtaq.smtp.server_options import SessionOptions
 #: Values of MAIL's BODY parameter (RFC 6152 §2, RFC 3030 §3), in lowercase as in the JSON.
 Body = Literal["7bit", "8bitmime", "binarymime"]
 
-_BODIES: Final[dict[bytes, Body]] = {b"7BIT": "7bit", b"8BITMIME": "8bitmime", b"BINARYMIME": "binarymime"}
+_BODY_TYPES: Final[dict[bytes, Body]] = {b"7BIT": "7bit", b"8BITMIME": "8bitmime", b"BINARYMIME": "binarymime"}
 # esmtp-param of RFC 5321 §4.1.2, its value widened to UTF-8 by RFC 6531 §3.3.
 _match_parameter: Final = re.compile(rb"([A-Za-z0-9][A-Za-z0-9-]*)(?:=([!-<>-~\x80-\xff]+))?").fullmatch
 _is_size: Final = re.compile(rb"[0-9]{1,20}").fullmatch  # RFC 1870 §6.1
@@ -110,7 +110,7 @@ def _parse(text: bytes, definitions: dict[bytes, _Parameter], options: SessionOp
         try:
             values[parameter.name] = parameter.parse(value)
         except ValueError as error:
-            raise _malformed() from error
+            raise _make_syntax_error() from error
     values.pop("auth", None)  # RFC 4954 §5: no client is trusted to assert the original submitter
     if values.get("requiretls") and not secure:
         raise BadParameter("REQUIRETLS without TLS", codes.NEED_TLS)  # RFC 8689 §2
@@ -122,12 +122,12 @@ def _split_parameters(text: bytes) -> dict[bytes, bytes | None]:
     for token in text.split():
         match = _match_parameter(token)
         if match is None or (keyword := match[1].upper()) in parameters:
-            raise _malformed()
+            raise _make_syntax_error()
         parameters[keyword] = match[2]
     return parameters
 
 
-def _malformed() -> BadParameter:
+def _make_syntax_error() -> BadParameter:
     return BadParameter("malformed or repeated parameter", codes.BAD_PARAMETER)
 
 
@@ -138,7 +138,7 @@ def _parse_size(value: bytes | None) -> int:
 
 
 def _parse_body(value: bytes | None) -> Body:
-    body = _BODIES.get((value or b"").upper())
+    body = _BODY_TYPES.get((value or b"").upper())
     if body is None:
         raise ValueError("unknown BODY type")
     return body

@@ -63,7 +63,7 @@ def split_reverse_path(argument: bytes, *, strict: bool) -> tuple[bytes, bytes]:
     Raises:
         ValueError: The argument is not ``FROM:<path> [parameters]``.
     """
-    return _path_and_parameters(_match_from(argument), strict)
+    return _split_path_and_parameters(_match_from(argument), strict)
 
 
 def split_forward_path(argument: bytes, *, strict: bool) -> tuple[bytes, bytes]:
@@ -72,17 +72,17 @@ def split_forward_path(argument: bytes, *, strict: bool) -> tuple[bytes, bytes]:
     Raises:
         ValueError: The argument is not ``TO:<path> [parameters]``.
     """
-    return _path_and_parameters(_match_to(argument), strict)
+    return _split_path_and_parameters(_match_to(argument), strict)
 
 
-def _path_and_parameters(match: re.Match[bytes] | None, strict: bool) -> tuple[bytes, bytes]:
+def _split_path_and_parameters(match: re.Match[bytes] | None, strict: bool) -> tuple[bytes, bytes]:
     if match is None:
         raise ValueError("expected a path in angle brackets after the colon")
-    path, unbracketed, parameters = match.groups()
+    path, unbracketed_path, parameters = match.groups()
     if path is None:
         if strict:
             raise ValueError("the path must be enclosed in angle brackets")
-        path = unbracketed
+        path = unbracketed_path
     return path, parameters or b""
 
 
@@ -155,8 +155,8 @@ def _parse_unusual_mailbox(text: str, strict: bool, smtputf8: bool) -> Address:
         raise ValueError("the address contains a control character or an angle bracket")
     if not smtputf8 and not text.isascii():
         raise NeedsSmtputf8("the address is not ASCII, which requires SMTPUTF8")
-    local_part, at, domain = text.rpartition("@")
-    if not at or not local_part:
+    local_part, at_sign, domain = text.rpartition("@")
+    if not at_sign or not local_part:
         raise ValueError("the address must have the form local-part@domain")
     if strict:
         if domain.endswith("."):

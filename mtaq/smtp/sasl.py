@@ -52,7 +52,7 @@ class PlainMechanism:
             return b""
         parts = response.split(b"\0")
         if len(parts) != 3:
-            raise _malformed()
+            raise _make_syntax_error()
         authorization, user, password = parts
         if authorization not in (b"", user):
             raise SaslError("authorization identity differs from the username", codes.LOGIN_FAILED)
@@ -80,7 +80,7 @@ class ScramSha256:
 
     def __init__(self) -> None:
         self._exchange: scram.ServerExchange | None = None
-        self._verified = False
+        self._is_verified = False
 
     def respond(self, response: bytes | None) -> SaslStep:
         """See ``Mechanism``."""
@@ -95,7 +95,7 @@ class ScramSha256:
         except scram.ChannelBindingRequired as error:
             raise SaslError(str(error), codes.NO_CHANNEL_BINDING) from error
         except ValueError as error:
-            raise _malformed() from error
+            raise _make_syntax_error() from error
 
     def provide_keys(self, keys: scram.ScramKeys, *, nonce: str) -> bytes:
         """Supply the keys for a ``ScramKeysRequest`` and return the next challenge."""
@@ -109,14 +109,14 @@ class ScramSha256:
         return ScramKeysRequest(scram.MECHANISM, exchange.user)
 
     def _handle_client_final(self, exchange: scram.ServerExchange, response: bytes) -> bytes | ScramFinished:
-        if self._verified:
+        if self._is_verified:
             if response:
-                raise _malformed()
+                raise _make_syntax_error()
             return ScramFinished(scram.MECHANISM, exchange.user, ok=True)
         signature = exchange.server_final(response)
         if signature is None:
             return ScramFinished(scram.MECHANISM, exchange.user, ok=False)
-        self._verified = True
+        self._is_verified = True
         return signature
 
 
@@ -130,24 +130,24 @@ MECHANISMS: dict[str, Callable[[], Mechanism]] = {
 
 def _build_login(mechanism: str, user: bytes, password: bytes) -> PasswordLogin:
     try:
-        login = PasswordLogin(mechanism, user.decode("utf-8"), password.decode("utf-8"))
+        password_login = PasswordLogin(mechanism, user.decode("utf-8"), password.decode("utf-8"))
     except UnicodeDecodeError:
-        raise _malformed() from None
-    if _find_control(login.password):
-        raise _malformed()
-    _check_user(login.user)
+        raise _make_syntax_error() from None
+    if _find_control(password_login.password):
+        raise _make_syntax_error()
+    _check_user(password_login.user)
     if not password:
         # Some LDAP servers treat an empty password as a successful anonymous bind (RFC 4513 §5.1.2).
         raise SaslError("empty password", codes.LOGIN_FAILED)
-    return login
+    return password_login
 
 
 def _check_user(user: str) -> None:
     if _find_control(user):
-        raise _malformed()
+        raise _make_syntax_error()
     if not user or len(user.encode()) > MAX_USER_BYTES:
         raise SaslError("username is empty or too long", codes.LOGIN_FAILED)
 
 
-def _malformed() -> SaslError:
+def _make_syntax_error() -> SaslError:
     return SaslError("malformed SASL response", codes.BAD_RESPONSE)

@@ -30,12 +30,12 @@ def saslprep(text: str) -> str:
     """
     if text.isascii() and text.isprintable():
         return text
-    mapped = (" " if stringprep.in_table_c12(char) else char for char in text if not stringprep.in_table_b1(char))
-    prepared = unicode_3_2.normalize("NFKC", "".join(mapped))
-    if any(prohibited(char) for char in prepared for prohibited in _PROHIBITED_TABLES):
+    mapped_chars = (" " if stringprep.in_table_c12(char) else char for char in text if not stringprep.in_table_b1(char))
+    prepared_text = unicode_3_2.normalize("NFKC", "".join(mapped_chars))
+    if any(is_prohibited(char) for char in prepared_text for is_prohibited in _PROHIBITED_TABLES):
         raise ValueError("prohibited character in username or password")
-    _check_direction(prepared)
-    return prepared
+    _check_direction(prepared_text)
+    return prepared_text
 
 
 def _check_direction(text: str) -> None:

@@ -63,20 +63,20 @@ def derive_keys(password: str, *, salt: bytes, iterations: int = ITERATIONS) -> 
     Raises:
         ValueError: SASLprep rejects the password.
     """
-    salted = hashlib.pbkdf2_hmac("sha256", saslprep(password).encode(), salt, iterations)
-    stored_key = hashlib.sha256(_hmac(salted, b"Client Key")).digest()
-    return ScramKeys(salt, iterations, stored_key, _hmac(salted, b"Server Key"))
+    salted_password = hashlib.pbkdf2_hmac("sha256", saslprep(password).encode(), salt, iterations)
+    stored_key = hashlib.sha256(_hmac(salted_password, b"Client Key")).digest()
+    return ScramKeys(salt, iterations, stored_key, _hmac(salted_password, b"Server Key"))
 
 
-def salt_for(user: str, *, secret: bytes) -> bytes:
+def derive_salt(user: str, *, secret: bytes) -> bytes:
     """Derive a stable salt for a user without stored keys. It is unpredictable without *secret*."""
     return _hmac(secret, b"salt\0" + user.encode())[:_SALT_BYTES]
 
 
-def fake_keys(user: str, *, secret: bytes) -> ScramKeys:
+def make_fake_keys(user: str, *, secret: bytes) -> ScramKeys:
     """Return stable, plausible keys for an unknown user. No password matches them."""
     stored_key, server_key = (_hmac(secret, label + user.encode()) for label in (b"stored\0", b"server\0"))
-    return ScramKeys(salt_for(user, secret=secret), ITERATIONS, stored_key, server_key)
+    return ScramKeys(derive_salt(user, secret=secret), ITERATIONS, stored_key, server_key)
 
 
 def new_nonce() -> str:
@@ -91,7 +91,7 @@ class ServerExchange:
         user: The username, normalized with SASLprep.
     """
 
-    __slots__ = ("_auth_message", "_bare_first", "_gs2_header", "_keys", "_nonce", "user")
+    __slots__ = ("_auth_message", "_client_first_bare", "_gs2_header", "_keys", "_nonce", "user")
 
     def __init__(self, client_first: bytes) -> None:
         """Parse the client-first-message (RFC 5802 §7).
@@ -103,7 +103,7 @@ class ServerExchange:
         match = _match_client_first(client_first)
         if match is None:
             raise ValueError("malformed SCRAM client-first-message")
-        self._gs2_header, flag, authzid, self._bare_first, name, self._nonce = match.groups()
+        self._gs2_header, flag, authzid, self._client_first_bare, name, self._nonce = match.groups()
         if flag.startswith(b"p"):
             raise ChannelBindingRequired("channel binding is not offered")
         if authzid is not None and authzid != name:
@@ -117,7 +117,7 @@ class ServerExchange:
         self._keys = keys
         self._nonce += nonce.encode("ascii")
         message = b"r=%b,s=%b,i=%d" % (self._nonce, _b64encode(keys.salt), keys.iterations)
-        self._auth_message = b"%b,%b," % (self._bare_first, message)
+        self._auth_message = b"%b,%b," % (self._client_first_bare, message)
         return message
 
     def server_final(self, client_final: bytes) -> bytes | None:
@@ -133,8 +133,8 @@ class ServerExchange:
         if match is None:
             raise ValueError("malformed SCRAM client-final-message")
         without_proof, binding, nonce, proof = match.groups()
-        bound = _b64decode(binding) == self._gs2_header and nonce == self._nonce
-        return self._verify_proof(self._auth_message + without_proof, _b64decode(proof)) if bound else None
+        is_bound = _b64decode(binding) == self._gs2_header and nonce == self._nonce
+        return self._verify_proof(self._auth_message + without_proof, _b64decode(proof)) if is_bound else None
 
     def _verify_proof(self, auth_message: bytes, proof: bytes) -> bytes | None:
         keys = self._keys

@@ -28,11 +28,13 @@ class AuthExchange:
     def __init__(self, mechanism: str) -> None:
         self._mechanism = MECHANISMS[mechanism]()
 
-    def begin(self, initial: bytes) -> AuthStep:
+    def begin(self, initial_response: bytes) -> AuthStep:
         """Start the exchange with the AUTH command's optional initial response."""
-        if not initial:
+        if not initial_response:
             return self._process_response(None)
-        return self._decode(b"" if initial == b"=" else initial)  # RFC 4954 §4: "=" is an empty response
+        return self._decode(
+            b"" if initial_response == b"=" else initial_response
+        )  # RFC 4954 §4: "=" is an empty response
 
     def respond(self, line: bytes) -> AuthStep:
         """Process the client's next line."""

@@ -106,7 +106,7 @@ class ServerSession:
         self._ignore_pipelined_errors = False  # commands pipelined after a rejection are not errors
         self._invalid_helo = False  # the EHLO name was not a valid hostname
         self._mail_repaired = False  # MAIL was accepted only because of lenient mode
-        self._auth: AuthExchange | None = None  # the exchange in progress
+        self._auth_exchange: AuthExchange | None = None  # the exchange in progress
         self._chunk: _Chunk | None = None  # the BDAT chunk being received
 
     # Public interface
@@ -145,12 +145,16 @@ class ServerSession:
             elif self.state != "command" and self.state != "login":
                 return None
             elif (line := buffer.take_line()) is not None:
-                result = self._dispatch(line) if self._auth is None else self._continue_auth(self._auth.respond(line))
+                result = (
+                    self._dispatch(line)
+                    if self._auth_exchange is None
+                    else self._continue_auth(self._auth_exchange.respond(line))
+                )
             elif self.options.lenient and buffer.data.endswith(b"\n"):  # the client expects a reply
                 buffer.clear()
                 result = (
                     self._count_error(codes.BARE_LF_IN_COMMAND)
-                    if self._auth is None
+                    if self._auth_exchange is None
                     else self._continue_auth(codes.BARE_LF_IN_COMMAND)
                 )
             else:
@@ -175,7 +179,7 @@ class ServerSession:
             raise LocalProtocolError("there is no pending event to answer")
         if answer.code == 421:
             self.reject(answer)
-        elif self._auth is not None:
+        elif self._auth_exchange is not None:
             assert isinstance(event, PasswordLogin | ScramKeysRequest | ScramFinished)
             self._end_auth(event, answer)
         elif isinstance(event, Command):
@@ -212,10 +216,10 @@ class ServerSession:
             LocalProtocolError: No keys were requested.
         """
         event = self.pending_event
-        if not isinstance(event, ScramKeysRequest) or self._auth is None:
+        if not isinstance(event, ScramKeysRequest) or self._auth_exchange is None:
             raise LocalProtocolError("SCRAM keys were not requested")
-        fake = scram.fake_keys(event.user, secret=self.options.scram_secret)  # always, to equalize timing
-        self._queue_reply(self._auth.provide_keys(keys or fake, nonce=nonce))
+        fake_keys = scram.make_fake_keys(event.user, secret=self.options.scram_secret)  # always, to equalize timing
+        self._queue_reply(self._auth_exchange.provide_keys(keys or fake_keys, nonce=nonce))
         self.pending_event = None
 
     def reject(self, answer: Reply) -> None:
@@ -276,7 +280,7 @@ class ServerSession:
         """End the session with *answer* as its final reply."""
         self.final_reply = answer
         self.state = "finished"
-        self.pending_event = self._auth = self._chunk = None
+        self.pending_event = self._auth_exchange = self._chunk = None
         self._input.clear()
         self._end_transaction()
         return answer
@@ -315,10 +319,10 @@ class ServerSession:
 
     # The client: EHLO, HELO, STARTTLS, AUTH
 
-    def _ehlo(self, name: bytes) -> Reply:
+    def _handle_ehlo(self, name: bytes) -> Reply:
         return self._handle_greeting(name, ehlo_reply(self.options, secure=self.secure), esmtp=True)
 
-    def _helo(self, name: bytes) -> Reply:
+    def _handle_helo(self, name: bytes) -> Reply:
         return self._handle_greeting(name, codes.helo_reply(self.options.hostname), esmtp=False)
 
     def _handle_greeting(self, name: bytes, reply: Reply, *, esmtp: bool) -> Reply:
@@ -332,21 +336,21 @@ class ServerSession:
         self._end_transaction()
         return reply
 
-    def _starttls(self, _argument: bytes) -> StartTls | Reply:
+    def _handle_starttls(self, _argument: bytes) -> StartTls | Reply:
         if self.options.offers_starttls(self.secure):
             return StartTls()
         return self._count_error(codes.TLS_ALREADY_ACTIVE if self.secure else codes.NOT_IMPLEMENTED)
 
     def _begin_auth(self, argument: bytes) -> Event | Reply:
-        name, _, initial = argument.partition(b" ")
+        name, _, initial_response = argument.partition(b" ")
         mechanism = name.upper().decode("ascii", "replace")
         rejection = self._check_auth_allowed(mechanism)
         if rejection is not None:
             return self._count_error(rejection)
         self.state = "login"
         self._input.max_line_bytes = MAX_RESPONSE_BYTES
-        self._auth = AuthExchange(mechanism)
-        return self._continue_auth(self._auth.begin(initial.strip()))
+        self._auth_exchange = AuthExchange(mechanism)
+        return self._continue_auth(self._auth_exchange.begin(initial_response.strip()))
 
     def _check_auth_allowed(self, mechanism: str) -> Reply | None:
         if not self.options.auth_mechanisms:
@@ -378,12 +382,12 @@ class ServerSession:
 
     def _reset_auth(self) -> None:
         self.state = "command"
-        self._auth = None
+        self._auth_exchange = None
         self._input.max_line_bytes = self.options.max_line_bytes
 
     # The envelope: MAIL, RCPT
 
-    def _mail(self, argument: bytes) -> Mail | Reply:
+    def _handle_mail(self, argument: bytes) -> Mail | Reply:
         self._ignore_pipelined_errors = True  # until MAIL is accepted
         options = self.options
         try:
@@ -417,7 +421,7 @@ class ServerSession:
         size_bytes, body, smtputf8, ret, envid, requiretls = parameters
         return Mail(reverse_path, size_bytes, body, smtputf8, ret, envid, requiretls)
 
-    def _rcpt(self, argument: bytes) -> Rcpt | Reply:
+    def _handle_rcpt(self, argument: bytes) -> Rcpt | Reply:
         options, transaction = self.options, self.transaction
         assert transaction is not None
         transaction.rcpt_seen = True
@@ -457,7 +461,7 @@ class ServerSession:
 
     # The content: DATA, BDAT
 
-    def _data(self, _argument: bytes) -> Reply:
+    def _handle_data(self, _argument: bytes) -> Reply:
         transaction = self.transaction
         assert transaction is not None
         if transaction.body == "binarymime":
@@ -471,7 +475,7 @@ class ServerSession:
         self.state = "content"
         return codes.START_INPUT
 
-    def _bdat(self, argument: bytes) -> Event | Reply | None:
+    def _handle_bdat(self, argument: bytes) -> Event | Reply | None:
         """Start receiving a chunk. Even a rejected chunk must be read (RFC 3030 §2)."""
         match = _match_chunk_size(argument)
         if match is None:
@@ -541,23 +545,23 @@ class ServerSession:
 
     # Commands allowed at any time
 
-    def _rset(self, _argument: bytes) -> Reply:
+    def _handle_rset(self, _argument: bytes) -> Reply:
         self._end_transaction()
         return codes.RESET
 
-    def _noop(self, _argument: bytes) -> Reply:
+    def _handle_noop(self, _argument: bytes) -> Reply:
         return codes.OK
 
-    def _quit(self, _argument: bytes) -> Reply:
+    def _handle_quit(self, _argument: bytes) -> Reply:
         return self._finish(codes.GOODBYE)
 
-    def _help(self, _argument: bytes) -> Reply:
+    def _handle_help(self, _argument: bytes) -> Reply:
         return codes.HELP_TEXT
 
-    def _vrfy(self, _argument: bytes) -> Reply:
+    def _handle_vrfy(self, _argument: bytes) -> Reply:
         return codes.CANNOT_VERIFY  # RFC 5321 §3.5.3, §7.3
 
-    def _expn(self, _argument: bytes) -> Reply:
+    def _handle_expn(self, _argument: bytes) -> Reply:
         return self._count_error(codes.NOT_IMPLEMENTED)
 
 
@@ -600,20 +604,20 @@ _ALL_STEPS: Final[tuple[Step, ...]] = ("opened", "introduced", "transaction", "c
 
 #: The command sequence of RFC 5321 §4.1.4. BDAT is always dispatched, because its chunk must be read.
 _COMMANDS: Final[dict[bytes, _CommandSpec]] = {
-    b"EHLO": _CommandSpec(ServerSession._ehlo, _ALL_STEPS, argument=True, syntax_error=codes.BAD_HELO),
-    b"HELO": _CommandSpec(ServerSession._helo, _ALL_STEPS, argument=True, syntax_error=codes.BAD_HELO),
-    b"STARTTLS": _CommandSpec(ServerSession._starttls, ("introduced", "transaction"), argument=False),
+    b"EHLO": _CommandSpec(ServerSession._handle_ehlo, _ALL_STEPS, argument=True, syntax_error=codes.BAD_HELO),
+    b"HELO": _CommandSpec(ServerSession._handle_helo, _ALL_STEPS, argument=True, syntax_error=codes.BAD_HELO),
+    b"STARTTLS": _CommandSpec(ServerSession._handle_starttls, ("introduced", "transaction"), argument=False),
     b"AUTH": _CommandSpec(ServerSession._begin_auth, ("introduced",), argument=True),
-    b"MAIL": _CommandSpec(ServerSession._mail, ("introduced",), argument=True, helo_optional=True),
-    b"RCPT": _CommandSpec(ServerSession._rcpt, ("transaction",), argument=True, may_be_pipelined=True),
-    b"DATA": _CommandSpec(ServerSession._data, ("transaction",), argument=False, may_be_pipelined=True),
-    b"BDAT": _CommandSpec(ServerSession._bdat, _ALL_STEPS),
-    b"RSET": _CommandSpec(ServerSession._rset, _ALL_STEPS, argument=False),
-    b"NOOP": _CommandSpec(ServerSession._noop, _ALL_STEPS),
-    b"QUIT": _CommandSpec(ServerSession._quit, _ALL_STEPS),
-    b"HELP": _CommandSpec(ServerSession._help, _ALL_STEPS),
-    b"VRFY": _CommandSpec(ServerSession._vrfy, _ALL_STEPS, argument=True),
-    b"EXPN": _CommandSpec(ServerSession._expn, _ALL_STEPS),
+    b"MAIL": _CommandSpec(ServerSession._handle_mail, ("introduced",), argument=True, helo_optional=True),
+    b"RCPT": _CommandSpec(ServerSession._handle_rcpt, ("transaction",), argument=True, may_be_pipelined=True),
+    b"DATA": _CommandSpec(ServerSession._handle_data, ("transaction",), argument=False, may_be_pipelined=True),
+    b"BDAT": _CommandSpec(ServerSession._handle_bdat, _ALL_STEPS),
+    b"RSET": _CommandSpec(ServerSession._handle_rset, _ALL_STEPS, argument=False),
+    b"NOOP": _CommandSpec(ServerSession._handle_noop, _ALL_STEPS),
+    b"QUIT": _CommandSpec(ServerSession._handle_quit, _ALL_STEPS),
+    b"HELP": _CommandSpec(ServerSession._handle_help, _ALL_STEPS),
+    b"VRFY": _CommandSpec(ServerSession._handle_vrfy, _ALL_STEPS, argument=True),
+    b"EXPN": _CommandSpec(ServerSession._handle_expn, _ALL_STEPS),
 }
 _OUT_OF_SEQUENCE_REPLIES: Final[dict[Step, Reply]] = {
     "opened": codes.NEED_HELO,

@@ -82,7 +82,7 @@ class Authenticator:
             cache_ttl_s: How long a successful login is cached.
         """
         self.backends = tuple(LimitedBackend(backend, timeout_s=timeout_s) for backend in backends)
-        self._hardcoded = [backend for backend in backends if isinstance(backend, HardcodedBackend)]
+        self._hardcoded_backends = [backend for backend in backends if isinstance(backend, HardcodedBackend)]
         self._cache = LoginCache(ttl_s=cache_ttl_s, max_entries=_MAX_CACHE_ENTRIES)
         self._clock = clock
         self._on_unavailable = on_unavailable
@@ -94,7 +94,7 @@ class Authenticator:
         Clients pick the strongest advertised mechanism and do not fall back, so partial support would lock out the
         other backends' users.
         """
-        return len(self._hardcoded) == len(self.backends) > 0
+        return len(self._hardcoded_backends) == len(self.backends) > 0
 
     async def check(self, user: str, password: str, *, client_ip: str) -> AuthVerdict:
         """Verify credentials, rejecting malformed ones without calling a backend. Never raises."""
@@ -116,7 +116,9 @@ class Authenticator:
 
     async def scram_keys(self, user: str) -> ScramKeys | None:
         """Return the SCRAM keys for the SASLprep-normalized *user*, or ``None`` if unknown."""
-        results = [await backend.scram_keys(user) for backend in self._hardcoded]  # query all, to equalize timing
+        results = [
+            await backend.scram_keys(user) for backend in self._hardcoded_backends
+        ]  # query all, to equalize timing
         return next((keys for keys in results if keys is not None), None)
 
     async def close(self) -> None:

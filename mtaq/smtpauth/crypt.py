@@ -40,7 +40,7 @@ def is_usable(hash_text: str) -> bool:
     return _match_usable(hash_text) is not None
 
 
-def unusable_reason(hash_text: str) -> str:
+def explain_unusable_hash(hash_text: str) -> str:
     """Explain why a hash is unusable without revealing it; return an empty string if it is usable."""
     if is_usable(hash_text):
         return ""
@@ -58,8 +58,8 @@ def verify_password(password: str, hash_text: str) -> bool:
     """
     if not is_usable(hash_text):
         return False
-    computed = _crypt(password, hash_text)
-    return computed is not None and hmac.compare_digest(computed, hash_text.encode("ascii"))
+    computed_hash = _crypt(password, hash_text)
+    return computed_hash is not None and hmac.compare_digest(computed_hash, hash_text.encode("ascii"))
 
 
 def hash_password(password: str) -> str:

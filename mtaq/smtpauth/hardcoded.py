@@ -15,7 +15,7 @@ from collections.abc import Mapping
 
 from mtaq.model.login import AuthVerdict
 from mtaq.smtp.saslprep import saslprep
-from mtaq.smtp.scram import ScramKeys, derive_keys, salt_for
+from mtaq.smtp.scram import ScramKeys, derive_keys, derive_salt
 
 
 class HardcodedBackend:
@@ -24,10 +24,10 @@ class HardcodedBackend:
     max_concurrency = 1000
 
     def __init__(self, passwords: Mapping[str, str], *, scram_secret: bytes) -> None:
-        """Store *passwords* by user. *scram_secret* must be the one passed to ``mtaq.smtp.scram.fake_keys``."""
+        """Store *passwords* by user. *scram_secret* must be the one passed to ``mtaq.smtp.scram.make_fake_keys``."""
         self._secret = secrets.token_bytes(32)
         self._scram_secret = scram_secret
-        self._digests = {user: self._digest(password) for user, password in passwords.items()}
+        self._digests = {user: self._compute_digest(password) for user, password in passwords.items()}
         self._scram_passwords = {
             name: password for user, password in passwords.items() if (name := _normalize_user(user))
         }
@@ -40,8 +40,8 @@ class HardcodedBackend:
 
     async def check(self, user: str, password: str, client_ip: str) -> AuthVerdict:
         """Verify the password, taking the same time for unknown users."""
-        expected = self._digests.get(user, self._secret)
-        matches = hmac.compare_digest(self._digest(password), expected)
+        expected_digest = self._digests.get(user, self._secret)
+        matches = hmac.compare_digest(self._compute_digest(password), expected_digest)
         return AuthVerdict.ACCEPTED if matches else AuthVerdict.REFUSED
 
     async def scram_keys(self, user: str) -> ScramKeys | None:
@@ -59,10 +59,10 @@ class HardcodedBackend:
         keys = {}
         for user, password in self._scram_passwords.items():
             with contextlib.suppress(ValueError):
-                keys[user] = derive_keys(password, salt=salt_for(user, secret=self._scram_secret))
+                keys[user] = derive_keys(password, salt=derive_salt(user, secret=self._scram_secret))
         return keys
 
-    def _digest(self, password: str) -> bytes:
+    def _compute_digest(self, password: str) -> bytes:
         return hmac.digest(self._secret, password.encode(), "sha256")
 
 

@@ -20,7 +20,7 @@ from mtaq.smtpauth.backend import TIMEOUT_S
 
 _SEQUENCE, _INTEGER, _ENUMERATED, _OCTET_STRING = 0x30, 0x02, 0x0A, 0x04
 _BIND_REQUEST, _BIND_RESPONSE, _UNBIND_REQUEST = 0x60, 0x61, 0x42
-_SIMPLE, _REFERRAL, _SASL_CREDENTIALS, _CONTROLS = 0x80, 0xA3, 0x87, 0xA0
+_SIMPLE_AUTH, _REFERRAL, _SASL_CREDENTIALS, _CONTROLS = 0x80, 0xA3, 0x87, 0xA0
 _MESSAGE_ID = 1
 _MAX_MESSAGE_BYTES = 65_536
 
@@ -88,9 +88,9 @@ def build_bind_request(dn: str, password: str) -> bytes:
     bind = (
         _encode_tlv(_INTEGER, b"\x03")
         + _encode_tlv(_OCTET_STRING, dn.encode())
-        + _encode_tlv(_SIMPLE, password.encode())
+        + _encode_tlv(_SIMPLE_AUTH, password.encode())
     )
-    return _message(_encode_tlv(_BIND_REQUEST, bind))
+    return _encode_message(_encode_tlv(_BIND_REQUEST, bind))
 
 
 def parse_bind_result(message: bytes) -> int:
@@ -158,7 +158,7 @@ def _encode_tlv(tag: int, content: bytes) -> bytes:
     return bytes((tag, 0x80 + len(length_bytes))) + length_bytes + content
 
 
-def _message(operation: bytes) -> bytes:
+def _encode_message(operation: bytes) -> bytes:
     return _encode_tlv(_SEQUENCE, _encode_tlv(_INTEGER, bytes((_MESSAGE_ID,))) + operation)
 
 

@@ -23,7 +23,7 @@ _SERVICE_NAME = b"mtaq"
 _SUCCESS, _CONV_ERR = 0, 19
 _PROMPT_ECHO_OFF = 1
 _RHOST, _FAIL_DELAY = 4, 10
-_SILENT, _DISALLOW_NULL_AUTHTOK = 0x8000, 0x1
+_PAM_SILENT, _DISALLOW_NULL_AUTHTOK = 0x8000, 0x1
 #: PERM_DENIED, AUTH_ERR, USER_UNKNOWN, MAXTRIES, NEW_AUTHTOK_REQD, ACCT_EXPIRED, CRED_EXPIRED, AUTHTOK_EXPIRED.
 _REJECTION_CODES = {6, 7, 10, 11, 12, 13, 16, 27}
 _MAX_MESSAGES = 32
@@ -37,19 +37,19 @@ class _Response(ctypes.Structure):
     _fields_ = (("text", ctypes.c_void_p), ("code", ctypes.c_int))
 
 
-_Converse = ctypes.CFUNCTYPE(
+_ConversationCallback = ctypes.CFUNCTYPE(
     ctypes.c_int,
     ctypes.c_int,
     ctypes.POINTER(ctypes.POINTER(_Message)),
     ctypes.POINTER(ctypes.POINTER(_Response)),
     ctypes.c_void_p,
 )
-_Delay = ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_uint, ctypes.c_void_p)
-_no_delay = _Delay(lambda _status, _microseconds, _data: None)
+_DelayCallback = ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_uint, ctypes.c_void_p)
+_no_delay = _DelayCallback(lambda _status, _microseconds, _data: None)
 
 
 class _Conversation(ctypes.Structure):
-    _fields_ = (("converse", _Converse), ("data", ctypes.c_void_p))
+    _fields_ = (("converse", _ConversationCallback), ("data", ctypes.c_void_p))
 
 
 class PamBackend:
@@ -90,7 +90,7 @@ def authenticate(user: str, password: str, client_ip: str) -> int:
         OSError: This system has no PAM.
     """
     pam = _load_libpam()
-    converse = _Converse(_make_conversation(password.encode()))
+    converse = _ConversationCallback(_make_conversation(password.encode()))
     conversation = _Conversation(converse, None)
     handle = ctypes.c_void_p()
     status: int = pam.pam_start(_SERVICE_NAME, user.encode(), ctypes.byref(conversation), ctypes.byref(handle))
@@ -99,9 +99,9 @@ def authenticate(user: str, password: str, client_ip: str) -> int:
     try:
         pam.pam_set_item(handle, _RHOST, ctypes.c_char_p(client_ip.encode()))
         pam.pam_set_item(handle, _FAIL_DELAY, ctypes.cast(_no_delay, ctypes.c_void_p))
-        status = pam.pam_authenticate(handle, _SILENT | _DISALLOW_NULL_AUTHTOK)
+        status = pam.pam_authenticate(handle, _PAM_SILENT | _DISALLOW_NULL_AUTHTOK)
         if status == _SUCCESS:
-            status = pam.pam_acct_mgmt(handle, _SILENT | _DISALLOW_NULL_AUTHTOK)
+            status = pam.pam_acct_mgmt(handle, _PAM_SILENT | _DISALLOW_NULL_AUTHTOK)
     finally:
         pam.pam_end(handle, status)
     return status
@@ -113,14 +113,14 @@ def _make_conversation(password: bytes) -> Any:
     def converse(count: int, messages: Any, responses: Any, _data: Any) -> int:
         if not 0 < count <= _MAX_MESSAGES:
             return _CONV_ERR
-        libc = _libc()
+        libc = _load_libc()
         array = libc.calloc(count, ctypes.sizeof(_Response))  # PAM frees the array and its strings
         if not array:
             return _CONV_ERR
         answers = ctypes.cast(array, ctypes.POINTER(_Response))
-        for number in range(count):
-            if messages[number].contents.style == _PROMPT_ECHO_OFF:
-                answers[number].text = libc.strdup(password)
+        for index in range(count):
+            if messages[index].contents.style == _PROMPT_ECHO_OFF:
+                answers[index].text = libc.strdup(password)
         responses[0] = answers
         return _SUCCESS
 
@@ -143,7 +143,7 @@ def _load_libpam() -> ctypes.CDLL:
 
 
 @cache
-def _libc() -> ctypes.CDLL:
+def _load_libc() -> ctypes.CDLL:
     libc = ctypes.CDLL(None)
     libc.calloc.argtypes, libc.calloc.restype = (ctypes.c_size_t, ctypes.c_size_t), ctypes.c_void_p
     libc.strdup.argtypes, libc.strdup.restype = (ctypes.c_char_p,), ctypes.c_void_p

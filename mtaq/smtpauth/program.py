@@ -48,7 +48,7 @@ class ProgramBackend:
         except asyncio.CancelledError:
             await asyncio.to_thread(_kill, process)
             raise
-        return _verdict(process.wait())
+        return _verdict_from_exit_status(process.wait())
 
     async def close(self) -> None:
         """Do nothing; there are no resources to release."""
@@ -70,11 +70,11 @@ class ProgramBackend:
 
 async def _wait_for_exit(process: subprocess.Popen[bytes]) -> None:
     """Wait for the process to exit, without reaping it."""
-    loop, exited = asyncio.get_running_loop(), asyncio.Event()
+    loop, exit_event = asyncio.get_running_loop(), asyncio.Event()
     descriptor = open_pidfd(process.pid)
-    loop.add_reader(descriptor, exited.set)
+    loop.add_reader(descriptor, exit_event.set)
     try:
-        await exited.wait()
+        await exit_event.wait()
     finally:
         loop.remove_reader(descriptor)
         os.close(descriptor)
@@ -93,7 +93,7 @@ def _kill_when_started(start_future: asyncio.Future[subprocess.Popen[bytes]]) ->
         _kill(start_future.result())
 
 
-def _verdict(status: int) -> AuthVerdict:
+def _verdict_from_exit_status(status: int) -> AuthVerdict:
     if status == 0:
         return AuthVerdict.ACCEPTED
     if 1 <= status <= _MAX_REJECT_STATUS:

@@ -95,9 +95,13 @@ class AccessRequest:
             (_CALLING_STATION, client_ip.encode()),
         ]
         body = b"".join(bytes((attribute_type, 2 + len(value))) + value for attribute_type, value in attributes)
-        unsigned = _HEADER.pack(_ACCESS_REQUEST, self._packet_id, _HEADER.size + len(body), self._authenticator) + body
+        unsigned_packet = (
+            _HEADER.pack(_ACCESS_REQUEST, self._packet_id, _HEADER.size + len(body), self._authenticator) + body
+        )
         start = _HEADER.size + 2
-        self.packet = unsigned[:start] + hmac.digest(secret, unsigned, "md5") + unsigned[start + 16 :]
+        self.packet = (
+            unsigned_packet[:start] + hmac.digest(secret, unsigned_packet, "md5") + unsigned_packet[start + 16 :]
+        )
 
     def is_valid_reply(self, datagram: bytes) -> bool:
         """Return whether *datagram* is a complete, authentic reply.
@@ -124,27 +128,29 @@ class AccessRequest:
 
     def _is_authentic(self, reply: bytes, authenticator: bytes) -> bool:
         head, body = reply[:4], reply[_HEADER.size :]
-        expected = hashlib.md5(head + self._authenticator + body + self._secret, usedforsecurity=False).digest()
+        expected_authenticator = hashlib.md5(
+            head + self._authenticator + body + self._secret, usedforsecurity=False
+        ).digest()
         offsets = [
             start
             for attribute_type, start, end in _iter_attributes(body)
             if attribute_type == _MESSAGE_AUTHENTICATOR and end - start == 16
         ]
-        if not hmac.compare_digest(authenticator, expected) or len(offsets) != 1:
+        if not hmac.compare_digest(authenticator, expected_authenticator) or len(offsets) != 1:
             return False
         start, end = offsets[0], offsets[0] + 16
-        unsigned = head + self._authenticator + body[:start] + bytes(16) + body[end:]
-        return hmac.compare_digest(body[start:end], hmac.digest(self._secret, unsigned, "md5"))
+        unsigned_packet = head + self._authenticator + body[:start] + bytes(16) + body[end:]
+        return hmac.compare_digest(body[start:end], hmac.digest(self._secret, unsigned_packet, "md5"))
 
 
 def hide_password(password: bytes, secret: bytes, authenticator: bytes) -> bytes:
     """Obfuscate a password of 1 to 128 bytes (RFC 2865 §5.2)."""
-    padded = password + bytes(-len(password) % 16)
-    result, previous = b"", authenticator
-    for start in range(0, len(padded), 16):
-        mask = hashlib.md5(secret + previous, usedforsecurity=False).digest()
-        previous = bytes(a ^ b for a, b in zip(padded[start : start + 16], mask, strict=True))
-        result += previous
+    padded_password = password + bytes(-len(password) % 16)
+    result, previous_block = b"", authenticator
+    for start in range(0, len(padded_password), 16):
+        mask = hashlib.md5(secret + previous_block, usedforsecurity=False).digest()
+        previous_block = bytes(a ^ b for a, b in zip(padded_password[start : start + 16], mask, strict=True))
+        result += previous_block
     return result
 
 

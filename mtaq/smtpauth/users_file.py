@@ -16,7 +16,7 @@ from typing import BinaryIO, NamedTuple
 
 from mtaq.model.login import AuthVerdict
 from mtaq.model.table import decode
-from mtaq.smtpauth.crypt import is_usable, unusable_reason, verify_password
+from mtaq.smtpauth.crypt import explain_unusable_hash, is_usable, verify_password
 
 _MAX_FILE_BYTES = 64 * 1024 * 1024
 #: Used to equalize timing when the file has no usable hash. No password matches it.
@@ -74,7 +74,7 @@ class PasswordFileBackend:
         hashes = self.read_hashes()
         if user not in hashes:
             return "no such user"
-        reason = unusable_reason(hashes[user])
+        reason = explain_unusable_hash(hashes[user])
         return f"this user's hash is {reason}" if reason else "wrong password"
 
     def read_hashes(self) -> dict[str, str]:
@@ -105,12 +105,12 @@ def parse_password_file(content: bytes) -> dict[str, str]:
 
 def _iter_entries(content: bytes) -> Iterator[tuple[int, str, str]]:
     """Yield the line number, user and hash of each entry. The user is empty for malformed lines."""
-    for number, line in enumerate(re.split("\r\n|\r|\n", decode(content)), 1):
+    for line_number, line in enumerate(re.split("\r\n|\r|\n", decode(content)), 1):
         user, colon, rest = line.strip().partition(":")
         if user and not user.startswith("#"):
             hash_text = rest.partition(":")[0].strip()
             scheme = _match_scheme(hash_text)
-            yield number, user.strip() if colon else "", hash_text[scheme.end() :] if scheme else hash_text
+            yield line_number, user.strip() if colon else "", hash_text[scheme.end() :] if scheme else hash_text
 
 
 class PasswordFileReport(NamedTuple):
@@ -130,16 +130,16 @@ def check_password_file(path: str) -> PasswordFileReport:
     with open(path, "rb") as file:
         content = _read(file, path)
     usable: set[str] = set()
-    seen: set[str] = set()
+    seen_users: set[str] = set()
     unusable = []
-    for number, user, hash_text in _iter_entries(content):
+    for line_number, user, hash_text in _iter_entries(content):
         if not user:
-            unusable.append((number, "expected user:hash"))
-        elif user in seen:
-            unusable.append((number, "duplicate user; only the first line is used"))
-        elif reason := unusable_reason(hash_text):
-            unusable.append((number, f"the hash is {reason}"))
+            unusable.append((line_number, "expected user:hash"))
+        elif user in seen_users:
+            unusable.append((line_number, "duplicate user; only the first line is used"))
+        elif reason := explain_unusable_hash(hash_text):
+            unusable.append((line_number, f"the hash is {reason}"))
         else:
             usable.add(user)
-        seen.add(user)
+        seen_users.add(user)
     return PasswordFileReport(len(usable), unusable)

@@ -62,18 +62,20 @@ def build_request_headers(origin: Origin) -> dict[str, str]:
         "Queue-Id": origin.queue_id,
         "MTA-Name": origin.receiver,
     }
-    encoded = {name: text.encode("utf-8", "replace").decode("latin-1") for name, text in headers.items() if text}
-    return {name: text for name, text in encoded.items() if _is_valid_header_value(text)}
+    encoded_headers = {
+        name: text.encode("utf-8", "replace").decode("latin-1") for name, text in headers.items() if text
+    }
+    return {name: text for name, text in encoded_headers.items() if _is_valid_header_value(text)}
 
 
 def _format_recipients(recipients: tuple[str, ...]) -> str:
-    formatted, size = [], 0
+    formatted_symbols, size = [], 0
     for recipient in recipients:
         size += len(recipient.encode("utf-8", "replace")) + 4
         if size > _MAX_RECIPIENTS_BYTES:
             break
-        formatted.append(f"<{recipient}>")
-    return ", ".join(formatted)
+        formatted_symbols.append(f"<{recipient}>")
+    return ", ".join(formatted_symbols)
 
 
 def _is_valid_header_value(text: str) -> bool:

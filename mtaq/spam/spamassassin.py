@@ -40,9 +40,9 @@ class SpamAssassin:
     async def scan(self, content: bytes, origin: Origin, *, timeout_s: float) -> SpamResult:
         """Scan *content*. Raises ``OSError`` if the request fails or the response is invalid."""
         message = build_trace_headers(origin) + content
-        head = f"SYMBOLS SPAMC/1.5\r\nContent-length: {len(message)}\r\n\r\n".encode("ascii")
+        header = f"SYMBOLS SPAMC/1.5\r\nContent-length: {len(message)}\r\n\r\n".encode("ascii")
         async with open_stream(self._host, self._port, tls=False, timeout_s=timeout_s) as (reader, writer):
-            writer.write(head)
+            writer.write(header)
             writer.write(message)
             writer.write_eof()  # otherwise spamd waits for the last line to end
             with contextlib.suppress(ConnectionError):  # spamd may send an error and close early
@@ -81,8 +81,8 @@ async def _read_to_end(reader: asyncio.StreamReader) -> bytes:
 
 def parse_response(response: bytes) -> SpamResult:
     """Parse spamd's complete response to SYMBOLS. Raises ``OSError`` if it is invalid."""
-    head, _, body = response.decode("latin-1").partition("\r\n\r\n")
-    status_line, *fields = head.split("\r\n")
+    header, _, body = response.decode("latin-1").partition("\r\n\r\n")
+    status_line, *fields = header.split("\r\n")
     status = _STATUS.fullmatch(status_line)
     if status is None:
         raise OSError("invalid response from spamd")

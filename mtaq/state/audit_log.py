@@ -105,8 +105,10 @@ def record_changes(
         for index, (subject, before, after) in enumerate(rows)
     ]  # fmt: skip
     connection.execute(insert(change_log), values)
-    oldest = select(change_log.c.id).order_by(change_log.c.id.desc()).offset(MAX_RECORDS).limit(1).scalar_subquery()
-    connection.execute(delete(change_log).where(change_log.c.id <= oldest))
+    oldest_id_query = (
+        select(change_log.c.id).order_by(change_log.c.id.desc()).offset(MAX_RECORDS).limit(1).scalar_subquery()
+    )
+    connection.execute(delete(change_log).where(change_log.c.id <= oldest_id_query))
 
 
 def read(connection: Connection, *, before_id: str, limit: int) -> list[AuditRecord]:

@@ -16,14 +16,16 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-def start_in_thread(work: Callable[[], T]) -> asyncio.Future[T]:
-    """Run *work* in a thread and return a future for its result. Cancelling the future does not stop the thread.
+def start_in_thread(function: Callable[[], T]) -> asyncio.Future[T]:
+    """Run *function* in a thread and return a future for its result. Cancelling the future does not stop the thread.
 
     The thread inherits the caller's context variables.
     """
     loop, context = asyncio.get_running_loop(), contextvars.copy_context()
     future: asyncio.Future[T] = loop.create_future()
-    future.add_done_callback(lambda done: done.cancelled() or done.exception())  # the future may never be awaited
+    future.add_done_callback(
+        lambda done_future: done_future.cancelled() or done_future.exception()
+    )  # the future may never be awaited
 
     def complete(set_outcome: Callable[[], None]) -> None:
         with contextlib.suppress(RuntimeError):  # the loop is already closed
@@ -31,7 +33,7 @@ def start_in_thread(work: Callable[[], T]) -> asyncio.Future[T]:
 
     def run() -> None:
         try:
-            result = context.run(work)
+            result = context.run(function)
         except BaseException as error:  # re-raised in the awaiting task
             failure = error
             complete(lambda: future.set_exception(failure))
@@ -42,13 +44,13 @@ def start_in_thread(work: Callable[[], T]) -> asyncio.Future[T]:
     return future
 
 
-async def run_in_thread(work: Callable[[], T], *, timeout_s: float) -> T:
-    """Run *work* in a thread and return its result.
+async def run_in_thread(function: Callable[[], T], *, timeout_s: float) -> T:
+    """Run *function* in a thread and return its result.
 
     Raises:
         TimeoutError: The call timed out. The thread keeps running and its result is discarded.
     """
-    future = start_in_thread(work)
+    future = start_in_thread(function)
     await asyncio.wait([future], timeout=timeout_s)
     if not future.done():
         raise TimeoutError

@@ -38,7 +38,7 @@ _COPIES_LIFETIME = timedelta(hours=1)
 
 _TABLE = "mtaq_cancellations"
 _ADVISORY_LOCK = 0x6D746171  # the same advisory lock that migrations take
-_CREATE = (
+_CREATE_TABLES = (
     "CREATE TABLE IF NOT EXISTS mtaq_cancellations (message TEXT NOT NULL, recipient TEXT NOT NULL,"
     " bounce BOOLEAN NOT NULL, copies INTEGER NOT NULL, request BIGINT NOT NULL, expires_at VARCHAR(19) NOT NULL,"
     " seen_before VARCHAR(19), PRIMARY KEY (message, recipient))"
@@ -48,7 +48,7 @@ _INSERT = (
     " ON CONFLICT (message, recipient) DO UPDATE SET bounce = excluded.bounce, copies = excluded.copies,"
     " request = excluded.request, expires_at = excluded.expires_at, seen_before = NULL"
 )
-_COUNT_DOWN = (
+_DECREMENT_COPIES = (
     "UPDATE mtaq_cancellations SET copies = copies - :copies, expires_at = coalesce(:expires_at, expires_at)"
     " WHERE message = :message AND recipient = :recipient"
 )
@@ -128,7 +128,7 @@ def _create_table(connection: Connection) -> None:
     if not inspect(connection).has_table(_TABLE):
         if connection.dialect.name == "postgresql":  # two instances could create the table concurrently
             connection.execute(select(func.pg_advisory_xact_lock(_ADVISORY_LOCK)))
-        connection.execute(text(_CREATE))
+        connection.execute(text(_CREATE_TABLES))
 
 
 class CancellationSync:
@@ -153,24 +153,24 @@ class CancellationSync:
             with database.versioned_transaction(CANCELLATIONS) as connection:
                 _create_table(connection)
                 if counts := [_count_down(key, copies, now) for key, copies in progress.completed.items()]:
-                    connection.execute(text(_COUNT_DOWN), counts)
+                    connection.execute(text(_DECREMENT_COPIES), counts)
                 connection.execute(text(_DELETE_FINISHED), {"now": format_time(now)})
-                for request, at in progress.drained.items():
-                    connection.execute(text(_CLOSE), {"request": request, "at": format_time(at)})
+                for request, drained_at in progress.drained.items():
+                    connection.execute(text(_CLOSE), {"request": request, "at": format_time(drained_at)})
         with database.transaction() as connection:
             exists = inspect(connection).has_table(_TABLE)
             rows = connection.execute(text(_SELECT), {"now": format_time(now)}).all() if exists else []
         bounces, seen_before, latest_request = {}, {}, 0
-        for message, recipient, bounce, request, before in rows:
+        for message, recipient, bounce, request, cutoff in rows:
             bounces[message, recipient], latest_request = bool(bounce), max(latest_request, request)
-            if before is not None:
-                seen_before[message, recipient] = before
+            if cutoff is not None:
+                seen_before[message, recipient] = cutoff
         return CancellationTable(bounces, seen_before, latest_request, self._progress)
 
-    def install(self, table: CancellationTable, saved: Progress) -> None:
-        """Apply the result of ``exchange``, which was called with *saved*, and announce any new cancellations."""
-        self._progress.completed -= saved.completed
-        for request in saved.drained:
+    def install(self, table: CancellationTable, progress: Progress) -> None:
+        """Apply the result of ``exchange``, which was called with *progress*, and announce any new cancellations."""
+        self._progress.completed -= progress.completed
+        for request in progress.drained:
             del self._progress.drained[request]
         if table.bounces:
             self._rules.tables[CANCELLATIONS] = table

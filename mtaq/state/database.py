@@ -139,12 +139,12 @@ class Database:
         with self.transaction() as connection:
             # Read the counters first, so that a concurrent change is loaded twice rather than missed.
             versions = {row.name: row.version for row in connection.execute(select(tables.changes))}
-            changed = [
+            changed_types = [
                 rule_type
                 for rule_type in rule_types
                 if known_versions is None or known_versions.get(rule_type) != versions.get(rule_type)
             ]
-            return versions, {rule_type: store.read(connection, RULE_TYPES[rule_type]) for rule_type in changed}
+            return versions, {rule_type: store.read(connection, RULE_TYPES[rule_type]) for rule_type in changed_types}
 
     def list_rules(self, rule_type: str) -> list[Any]:
         """Return all rules of one type, including expired ones."""
@@ -166,12 +166,15 @@ class Database:
         new_rules: list[Rule] = []
         for rule_type, group in by_type.items():
             with self.versioned_transaction(rule_type) as connection:
-                before = self._load_rules_before_change(connection, rule_type, [rule.id for rule in group], now)
+                previous_rules = self._load_rules_before_change(connection, rule_type, [rule.id for rule in group], now)
                 new_rules += store.put(connection, RULE_TYPES[rule_type], group, now=now)
                 self.audit_changes(
                     connection,
                     rule_type,
-                    [RuleChange(grouped_rule.id, before.get(grouped_rule.id), grouped_rule) for grouped_rule in group],
+                    [
+                        RuleChange(grouped_rule.id, previous_rules.get(grouped_rule.id), grouped_rule)
+                        for grouped_rule in group
+                    ],
                     now,
                 )
         return new_rules
@@ -184,10 +187,12 @@ class Database:
         """
         ids = list(ids)
         with self.versioned_transaction(rule_type) as connection:
-            before = self._load_rules_before_change(connection, rule_type, ids, now)
-            removed = store.remove(connection, RULE_TYPES[rule_type], ids, now=now)
-            self.audit_changes(connection, rule_type, [RuleChange(id, before.get(id)) for id in removed], now)
-            return removed
+            previous_rules = self._load_rules_before_change(connection, rule_type, ids, now)
+            removed_ids = store.remove(connection, RULE_TYPES[rule_type], ids, now=now)
+            self.audit_changes(
+                connection, rule_type, [RuleChange(id, previous_rules.get(id)) for id in removed_ids], now
+            )
+            return removed_ids
 
     def _load_rules_before_change(
         self, connection: Connection, rule_type: str, ids: Iterable[str], now: datetime
@@ -196,8 +201,8 @@ class Database:
         if self.author is None:
             return {}
         wanted_ids = set(ids)
-        stored: list[Rule] = store.read(connection, RULE_TYPES[rule_type])
-        return {rule.id: rule for rule in stored if rule.id in wanted_ids and not rule.is_expired(now)}
+        stored_rules: list[Rule] = store.read(connection, RULE_TYPES[rule_type])
+        return {rule.id: rule for rule in stored_rules if rule.id in wanted_ids and not rule.is_expired(now)}
 
     def audit_changes(
         self, connection: Connection, rule_type: str, changes: Sequence[RuleChange], now: datetime

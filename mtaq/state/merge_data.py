@@ -39,15 +39,18 @@ def merge_data_directory(source: Path, target: Path) -> list[str]:
     """
     report: list[str] = []
     if (source / _DATABASE_FILE_NAME).exists():
-        with tempfile.TemporaryDirectory(dir=target) as scratch:
+        with tempfile.TemporaryDirectory(dir=target) as temp_directory:
             for path in source.glob(
                 f"{_DATABASE_FILE_NAME}*"
             ):  # opening a database may recover or migrate it, so use a copy
-                shutil.copy(path, scratch)
-            with closing(_open_database(Path(scratch))) as old, closing(_open_database(target)) as new:
-                report += _merge_rules(old, new)
-                report.append(f"imported suppressions: {_merge_suppressions(old, new)}")
-                _merge_change_log(old, new)
+                shutil.copy(path, temp_directory)
+            with (
+                closing(_open_database(Path(temp_directory))) as old_database,
+                closing(_open_database(target)) as new_database,
+            ):
+                report += _merge_rules(old_database, new_database)
+                report.append(f"imported suppressions: {_merge_suppressions(old_database, new_database)}")
+                _merge_change_log(old_database, new_database)
     report.append(f"imported files: {_copy_missing_files(source, target)}")
     return report
 
@@ -58,34 +61,34 @@ def _open_database(directory: Path) -> Database:
     return database
 
 
-def _merge_rules(old: Database, new: Database) -> Iterator[str]:
+def _merge_rules(old_database: Database, new_database: Database) -> Iterator[str]:
     now = utc_now()
     for rule_type in RULE_TYPES:
-        rules = {rule.id: rule for rule in old.list_rules(rule_type) if not rule.is_expired(now)}
-        for rule in new.list_rules(rule_type):
+        rules = {rule.id: rule for rule in old_database.list_rules(rule_type) if not rule.is_expired(now)}
+        for rule in new_database.list_rules(rule_type):
             if rule_type not in _INBOUND_RULES and rule.id in rules and not rule.is_expired(now):
                 del rules[rule.id]
                 yield f"{rule_type}: {rule.id} is in both databases; kept the version of deliver"
         if rules:
-            new.put(rules.values(), now=now)
+            new_database.put(rules.values(), now=now)
             yield f"imported {rule_type}: {len(rules)}"
 
 
-def _merge_suppressions(old: Database, new: Database) -> int:
-    now, store, count = utc_now(), SuppressionStore(new), 0
-    suppressions = SuppressionStore(old).all(now)
+def _merge_suppressions(old_database: Database, new_database: Database) -> int:
+    now, store, count = utc_now(), SuppressionStore(new_database), 0
+    suppressions = SuppressionStore(old_database).all(now)
     while batch := list(itertools.islice(suppressions, _BATCH_SIZE)):
-        existing = {
+        existing_keys = {
             (item.pattern, item.sender_domain, item.tag) for item in store.find_unchanged(batch, now, store.version())
         }
         count += store.put(
-            (item for item in batch if (item.pattern, item.sender_domain, item.tag) not in existing), now=now
+            (item for item in batch if (item.pattern, item.sender_domain, item.tag) not in existing_keys), now=now
         )
     return count
 
 
-def _merge_change_log(old: Database, new: Database) -> None:
-    with old.transaction() as reader, new.transaction(writes=True) as writer:
+def _merge_change_log(old_database: Database, new_database: Database) -> None:
+    with old_database.transaction() as reader, new_database.transaction(writes=True) as writer:
         if inspect(reader).has_table(tables.change_log.name):
             writer.execute(text(tables.CREATE_CHANGE_LOG))
             for row in reader.execute(select(tables.change_log)).mappings():
@@ -102,10 +105,10 @@ def _copy_missing_files(source: Path, target: Path) -> int:
             copy.mkdir(parents=True, exist_ok=True)
         elif path.is_file() and not copy.exists() and not is_foreign_journal:
             copy.parent.mkdir(parents=True, exist_ok=True)
-            temporary = target / ".importing"
-            shutil.copy2(path, temporary)
-            with temporary.open("rb") as file:
+            marker_path = target / ".importing"
+            shutil.copy2(path, marker_path)
+            with marker_path.open("rb") as file:
                 os.fsync(file)
-            temporary.replace(copy)
+            marker_path.replace(copy)
             count += 1
     return count

@@ -42,14 +42,14 @@ def compile_pattern(pattern: str, kind: PatternKind, *, captures: bool = False) 
         ValueError: The pattern is invalid or too large.
     """
     try:
-        matcher = re2.compile(_to_regex(pattern, kind), _options(_MAX_PATTERN_MEMORY, captures=captures))
+        matcher = re2.compile(_to_regex(pattern, kind), _make_re2_options(_MAX_PATTERN_MEMORY, captures=captures))
     except re2.error as error:
         reason = error.args[0].decode("utf-8", "replace") if isinstance(error.args[0], bytes) else str(error)
         raise ValueError(f"{pattern!r} is not a regular expression: {reason}; expected RE2 syntax") from None
     return matcher
 
 
-def _options(max_bytes: int, *, captures: bool) -> re2.Options:
+def _make_re2_options(max_bytes: int, *, captures: bool) -> re2.Options:
     options = re2.Options()
     options.max_mem = max_bytes
     options.log_errors = False
@@ -70,10 +70,10 @@ def _to_regex(pattern: str, kind: PatternKind) -> str:
 def covering_domains(domain: str) -> tuple[str, ...]:
     """Return *domain* followed by the ``*.`` wildcards of its parent domains, most specific first."""
     domains = [domain]
-    dot = domain.find(".")
-    while dot >= 0:
-        domains.append("*" + domain[dot:])
-        dot = domain.find(".", dot + 1)
+    dot_position = domain.find(".")
+    while dot_position >= 0:
+        domains.append("*" + domain[dot_position:])
+        dot_position = domain.find(".", dot_position + 1)
     return tuple(domains)
 
 
@@ -94,24 +94,24 @@ class PatternSet:
         """
         self._patterns = patterns
         self._full_match = full_match
-        valid = [index for index, pattern in enumerate(patterns) if self._compile_matcher(*pattern) is not None]
-        self._sets = list(self._build_sets(valid)) if valid else []
+        valid_indexes = [index for index, pattern in enumerate(patterns) if self._compile_matcher(*pattern) is not None]
+        self._sets = list(self._build_sets(valid_indexes)) if valid_indexes else []
 
-    def matching(self, encoded: bytes) -> list[int]:
+    def matching(self, encoded_text: bytes) -> list[int]:
         """Return the indexes of the matching patterns in ascending order."""
         matches: list[int] = []
         for automaton, indexes in self._sets:
-            hits = automaton.Match(encoded) or ()
+            hits = automaton.Match(encoded_text) or ()
             # The last pattern matches everything. If it is missing, the automaton ran out of memory and the patterns
             # must be tried one by one.
             if len(indexes) in hits:
                 matches += [indexes[hit] for hit in hits if hit < len(indexes)]
             else:
-                matches += [index for index in indexes if self._matches(index, encoded)]
+                matches += [index for index in indexes if self._matches(index, encoded_text)]
         return sorted(matches)
 
     def _build_sets(self, indexes: list[int]) -> Iterator[tuple[Any, list[int]]]:
-        options = _options(_MAX_SET_MEMORY, captures=False)
+        options = _make_re2_options(_MAX_SET_MEMORY, captures=False)
         automaton = re2.Set.FullMatchSet(options) if self._full_match else re2.Set.SearchSet(options)
         try:
             for index in indexes:
@@ -131,10 +131,10 @@ class PatternSet:
         except ValueError:
             return None
 
-    def _matches(self, index: int, encoded: bytes) -> bool:
+    def _matches(self, index: int, encoded_text: bytes) -> bool:
         matcher = self._compile_matcher(*self._patterns[index])
         assert matcher is not None
-        return (matcher.fullmatch(encoded) if self._full_match else matcher.search(encoded)) is not None
+        return (matcher.fullmatch(encoded_text) if self._full_match else matcher.search(encoded_text)) is not None
 
 
 class AddressPatterns:
@@ -144,36 +144,38 @@ class AddressPatterns:
     """
 
     def __init__(self, patterns: Sequence[tuple[str, PatternKind]]) -> None:
-        self._exact: dict[str, list[int]] = {}
+        self._exact_patterns: dict[str, list[int]] = {}
         self._by_domain: dict[str, list[tuple[int, Matcher]]] = {}
-        unindexed: list[int] = []
+        unindexed_positions: list[int] = []
         for index, (pattern, kind) in enumerate(patterns):
-            local_part, at, domain = pattern.rpartition("@")
+            local_part, at_sign, domain = pattern.rpartition("@")
             has_fixed_domain = not _WILDCARD_CHARS & set(domain.removeprefix("*."))
-            if kind == "exact" or (kind == "wildcard" and has_fixed_domain and (local_part == "*" or not at)):
-                self._exact.setdefault(pattern if kind == "exact" and at else domain, []).append(index)
+            if kind == "exact" or (kind == "wildcard" and has_fixed_domain and (local_part == "*" or not at_sign)):
+                self._exact_patterns.setdefault(pattern if kind == "exact" and at_sign else domain, []).append(index)
             elif kind == "wildcard" and has_fixed_domain:
                 self._by_domain.setdefault(domain, []).append((index, compile_pattern(pattern, kind)))
             else:
-                unindexed.append(index)
-        self._unindexed_positions = unindexed
-        self._unindexed = PatternSet([_to_address_pattern(*patterns[index]) for index in unindexed], full_match=True)
+                unindexed_positions.append(index)
+        self._unindexed_positions = unindexed_positions
+        self._unindexed_patterns = PatternSet(
+            [_to_address_pattern(*patterns[index]) for index in unindexed_positions], full_match=True
+        )
 
     def matching(self, address: str) -> list[int]:
         """Return the sorted indexes of the patterns that match *address*, whose domain must be lowercase."""
-        encoded = b""
-        matches = list(self._exact.get(address, ()))
+        encoded_text = b""
+        matches = list(self._exact_patterns.get(address, ()))
         domain = address.rpartition("@")[2]
-        if self._exact or self._by_domain:
+        if self._exact_patterns or self._by_domain:
             for key in covering_domains(domain):
-                matches += self._exact.get(key, ())
+                matches += self._exact_patterns.get(key, ())
                 for index, matcher in self._by_domain.get(key, ()):
-                    encoded = encoded or address.encode("utf-8", "replace")
-                    if matcher.fullmatch(encoded) is not None:
+                    encoded_text = encoded_text or address.encode("utf-8", "replace")
+                    if matcher.fullmatch(encoded_text) is not None:
                         matches.append(index)
         if self._unindexed_positions:
-            encoded = encoded or address.encode("utf-8", "replace")
-            matches += [self._unindexed_positions[index] for index in self._unindexed.matching(encoded)]
+            encoded_text = encoded_text or address.encode("utf-8", "replace")
+            matches += [self._unindexed_positions[index] for index in self._unindexed_patterns.matching(encoded_text)]
         return sorted(matches)
 
 

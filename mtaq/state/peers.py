@@ -106,16 +106,16 @@ async def find_peers(settings: Settings) -> set[Peer]:
     peers: set[Peer] = set()
     if exchange is None:
         return peers
-    subscribed = asyncio.Event()
+    subscribed_event = asyncio.Event()
 
     def on_message(body: bytes) -> None:
-        subscribed.set()
+        subscribed_event.set()
         if (peer := _parse_announcement(body)) is not None:
             peers.add(peer)
 
     async with connection(settings) as broker:
         broker.subscribe(exchange, on_message)
-        await asyncio.wait_for(subscribed.wait(), _TIMEOUT_S)
+        await asyncio.wait_for(subscribed_event.wait(), _TIMEOUT_S)
         await broker.broadcast(exchange, _PEER_QUERY, timeout_s=_TIMEOUT_S)
         await asyncio.sleep(REPLY_WAIT_S)
     return peers
@@ -129,9 +129,9 @@ class PeerWatch:
         self._broker = broker
         self._events = events
         self._role = role
-        self._own: Peer | None = None
+        self._own_info: Peer | None = None
         self._peers: set[Peer] = set()
-        self._reported: set[Peer] = set()
+        self._reported_peers: set[Peer] = set()
         self._wake = asyncio.Event()
 
     async def run(self) -> None:
@@ -167,13 +167,13 @@ class PeerWatch:
     async def _build_announcement(self) -> bytes:
         own_info = await describe_self(self._settings, self._role)
         # After a change such as a restore from backup, the peers' IDs are outdated too.
-        if self._own is not None and own_info != self._own:
+        if self._own_info is not None and own_info != self._own_info:
             self._peers.clear()
-        self._own = own_info
+        self._own_info = own_info
         return _PREFIX + json.dumps(own_info._asdict()).encode()
 
     async def _wait(self) -> None:
-        is_complete = self._own is not None and self._own.is_complete
+        is_complete = self._own_info is not None and self._own_info.is_complete
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(ANNOUNCE_INTERVAL_S if is_complete else _TIMEOUT_S):
                 await self._wake.wait()
@@ -187,9 +187,9 @@ class PeerWatch:
             self._wake.set()
 
     def _log_mismatches(self) -> None:
-        for peer in self._peers - self._reported:
-            if self._own is not None and (keys := self._own.mismatched_keys(peer)):
-                self._reported.add(peer)
+        for peer in self._peers - self._reported_peers:
+            if self._own_info is not None and (keys := self._own_info.mismatched_keys(peer)):
+                self._reported_peers.add(peer)
                 self._events.write(CLUSTER_MISMATCH, peer_node=peer.node, role=peer.role, mismatch=", ".join(keys))
 
 

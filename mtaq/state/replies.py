@@ -82,24 +82,24 @@ class ReplyRules(Generic[R]):
 
     def find(self, code: int | None, status: str | None, text: str, path: DeliveryPath) -> list[R]:
         """Return the rules that match a reply or connection failure, ordered by position."""
-        encoded = text[:MAX_TEXT_BYTES].encode("utf-8", "replace")[:MAX_TEXT_BYTES]
+        encoded_text = text[:MAX_TEXT_BYTES].encode("utf-8", "replace")[:MAX_TEXT_BYTES]
         matches = [
             rule
             for group in self._groups.find(path)
-            for rule in (group.rules[index] for index in group.texts.matching(encoded))
+            for rule in (group.rules[index] for index in group.texts.matching(encoded_text))
             if _code_matches(rule.reply.code, "" if code is None else str(code))
             and _status_matches(rule.reply.status, status)
         ]
         return sorted(matches, key=lambda rule: (rule.position, rule.id))
 
 
-def _code_matches(prefix: str | None, actual: str) -> bool:
-    return prefix is None or actual.startswith(prefix)
+def _code_matches(prefix: str | None, actual_value: str) -> bool:
+    return prefix is None or actual_value.startswith(prefix)
 
 
-def _status_matches(prefix: str | None, actual: str | None) -> bool:
+def _status_matches(prefix: str | None, actual_value: str | None) -> bool:
     # Compare whole components: 4.7 must not match 4.71.1.
-    return prefix is None or (actual is not None and f"{actual}.".startswith(f"{prefix}."))
+    return prefix is None or (actual_value is not None and f"{actual_value}.".startswith(f"{prefix}."))
 
 
 def find_reply_rules(
@@ -123,5 +123,5 @@ def build_reply_test(rule_type: str) -> RuleTestCommand:
         "code": argument("--code", "CODE", parse_count, "the reply code"),
         "status": argument("--status", "STATUS", None, "the enhanced status code"),
     }
-    words = "list the patterns that match a reply (the first one applies); exits with 1 if none matches"
-    return RuleTestCommand(words, "", arguments | path_arguments(needs_domain=False), run)
+    help_text = "list the patterns that match a reply (the first one applies); exits with 1 if none matches"
+    return RuleTestCommand(help_text, "", arguments | path_arguments(needs_domain=False), run)

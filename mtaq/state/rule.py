@@ -59,9 +59,10 @@ def argument(flags: str, metavar: str, parse: Callable[[str], Any] | None, help:
         help: One line of help.
         options: Passed on to ``ArgumentParser.add_argument``.
     """
-    optional = {"metavar": metavar or None, "type": parse}
+    optional_keywords = {"metavar": metavar or None, "type": parse}
     return Argument(
-        tuple(flags.split()), {name: value for name, value in optional.items() if value} | {"help": help} | options
+        tuple(flags.split()),
+        {name: value for name, value in optional_keywords.items() if value} | {"help": help} | options,
     )
 
 
@@ -226,12 +227,12 @@ class Rule:
         masks: dict[str, Any] = {name: MASK for name in secret_fields(type(self)) if getattr(self, name) is not None}
         return replace(self, **masks) if masks else self
 
-    def may_inherit_secrets(self, previous: Rule) -> bool:
+    def may_inherit_secrets(self, previous_rule: Rule) -> bool:
         """Return whether masked secret fields may be filled in from the rule that this one replaces."""
         return False
 
 
-def restore_secrets(rule: Any, previous: Rule | None) -> Any:
+def restore_secrets(rule: Any, previous_rule: Rule | None) -> Any:
     """Return *rule* with its masked credentials taken from the rule that it replaces.
 
     Raises:
@@ -239,13 +240,17 @@ def restore_secrets(rule: Any, previous: Rule | None) -> Any:
     """
     for name in secret_fields(type(rule)):
         if getattr(rule, name) == MASK:
-            if previous is None or getattr(previous, name) is None or not rule.may_inherit_secrets(previous):
+            if (
+                previous_rule is None
+                or getattr(previous_rule, name) is None
+                or not rule.may_inherit_secrets(previous_rule)
+            ):
                 label = name.replace("_", " ")
                 raise ValueError(f"the destination is new or has changed; enter the real {label} instead of {MASK}")
-            rule = replace(rule, **{name: getattr(previous, name)})
+            rule = replace(rule, **{name: getattr(previous_rule, name)})
     if not getattr(rule, "properties", None):
         return rule
-    return replace(rule, properties=unmask_properties(rule.properties, getattr(previous, "properties", {})))
+    return replace(rule, properties=unmask_properties(rule.properties, getattr(previous_rule, "properties", {})))
 
 
 def hash_rule_id(*parts: object) -> str:

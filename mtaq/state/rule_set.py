@@ -92,11 +92,11 @@ class LiveRules:
         Return ``False`` if the rule already exists with about the same expiry, or too many rules are unsaved.
         """
         rule_type = rule_type_of(rule).name
-        existing = self._rules.get(rule_type, {}).get(rule.id)
-        if existing is not None and rule.expires_at is not None:
+        existing_rule = self._rules.get(rule_type, {}).get(rule.id)
+        if existing_rule is not None and rule.expires_at is not None:
             duration = rule.expires_at - rule.created_at
-            slack = max(timedelta(seconds=1), duration * _EXTEND_AFTER_FRACTION)
-            if existing.expires_at is None or existing.expires_at + slack > rule.expires_at:
+            min_extension = max(timedelta(seconds=1), duration * _EXTEND_AFTER_FRACTION)
+            if existing_rule.expires_at is None or existing_rule.expires_at + min_extension > rule.expires_at:
                 return False
         if len(self.unsaved) >= MAX_UNSAVED:
             return False
@@ -110,8 +110,8 @@ class LiveRules:
         rule_type = rule_type_of(rule).name
         self.unsaved.pop((rule_type, rule.id), None)
         self.unremoved.add((rule_type, rule.id))
-        remaining = [other for other in self.list_rules(rule_type) if other.id != rule.id]
-        self.replace(rule_type, build_index(rule_type, remaining))
+        remaining_rules = [other_rule for other_rule in self.list_rules(rule_type) if other_rule.id != rule.id]
+        self.replace(rule_type, build_index(rule_type, remaining_rules))
         self._on_add()
 
     def _insert(self, rule_type: str, rule: Rule) -> None:
@@ -121,9 +121,9 @@ class LiveRules:
         else:
             self.tables[rule_type] = RULE_TYPES[rule_type].table([rule])
 
-    def mark_saved(self, saved: Iterable[Rule]) -> None:
-        """Remove the *saved* rules, and any expired ones, from ``unsaved``."""
-        ids = {id(rule) for rule in saved}
+    def mark_saved(self, saved_rules: Iterable[Rule]) -> None:
+        """Remove the *saved_rules* rules, and any expired ones, from ``unsaved``."""
+        ids = {id(rule) for rule in saved_rules}
         self.unsaved = {
             key: rule for key, rule in self.unsaved.items() if id(rule) not in ids and not rule.is_expired(self.now())
         }
@@ -134,14 +134,14 @@ class LiveRules:
 
     def notify_changed(self, rule_types: Iterable[str]) -> None:
         """Run the change callbacks, unless *rule_types* is empty."""
-        changed = frozenset(rule_types)
-        for callback in self._callbacks if changed else ():
-            callback(changed)
+        changed_types = frozenset(rule_types)
+        for callback in self._callbacks if changed_types else ():
+            callback(changed_types)
 
 
 def build_live_rules(rules_by_type: Mapping[str, Sequence[Rule]], clock: Callable[[], datetime]) -> LiveRules:
     """Build a standalone ``LiveRules`` from rules grouped by type."""
-    live = LiveRules(clock, lambda: None)
+    live_rules = LiveRules(clock, lambda: None)
     for rule_type, rules in rules_by_type.items():
-        live.replace(rule_type, build_index(rule_type, rules))
-    return live
+        live_rules.replace(rule_type, build_index(rule_type, rules))
+    return live_rules

@@ -123,14 +123,14 @@ class ScopeTable(Generic[E]):
         source = f"@{scope.pool}" if scope.pool is not None else scope.source or ""
         key = (source, getattr(rule, "tag", None), getattr(rule, "sender_domain", None))
         table = self._by_destination.setdefault(_make_destination_key(scope), {})
-        table[key] = [*(other for other in table.get(key, ()) if other.id != rule.id), rule]
-        for used, part in zip(self._used_values, key, strict=True):
-            used.add(part)
+        table[key] = [*(other_rule for other_rule in table.get(key, ()) if other_rule.id != rule.id), rule]
+        for used_values, part in zip(self._used_values, key, strict=True):
+            used_values.add(part)
         self._cache.clear()
 
     def find(self, path: DeliveryPath, tags: Sequence[str] = (), sender_domain: str | None = None) -> list[E]:
         """Return all matching rules, including expired ones, most specific first."""
-        tables = self._tables(path.domain, path.site)
+        tables = self._find_tables(path.domain, path.site)
         if not tables:
             return []
         used_sources, used_tags, used_senders = self._used_values
@@ -146,7 +146,7 @@ class ScopeTable(Generic[E]):
             for rule in table.get((key or "", tag, sender), ())
         ]
 
-    def _tables(self, domain: str, site: str | None) -> list[dict[_Key, list[E]]]:
+    def _find_tables(self, domain: str, site: str | None) -> list[dict[_Key, list[E]]]:
         cache_key = (domain, site)
         tables = self._cache.get(cache_key)
         if tables is None:

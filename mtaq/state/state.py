@@ -92,7 +92,7 @@ class State:
         self._rule_types = [name for name, rule_type in RULE_TYPES.items() if for_delivery or rule_type.used_inbound]
         self._versions: Versions = {}
         self._last_full_load = 0.0
-        self._unavailable = False
+        self._is_unavailable = False
         self._wake = asyncio.Event()
         self.rules = LiveRules(clock, self._wake.set)
         self._suppressions = SuppressionReader(self.rules)
@@ -193,12 +193,12 @@ class State:
             await self._save_pending()
             await self._load_changes()
         except StateUnavailable as error:
-            if not self._unavailable:
-                self._unavailable = True
+            if not self._is_unavailable:
+                self._is_unavailable = True
                 self._events.write(STATE_LOST, reason=str(error))
             return False
-        if self._unavailable:
-            self._unavailable = False
+        if self._is_unavailable:
+            self._is_unavailable = False
             self._events.write(STATE_RESTORED)
         return True
 
@@ -217,20 +217,20 @@ class State:
 
     async def _load_changes(self) -> None:
         now_s = asyncio.get_running_loop().time()
-        is_stale = self._unavailable or now_s - self._last_full_load >= self._ttl_s
+        is_stale = self._is_unavailable or now_s - self._last_full_load >= self._ttl_s
         known_versions = None if is_stale or not self._versions else self._versions
         versions, indexes = await self._call(lambda: self._load_indexes(known_versions))
         if is_stale:
             self._last_full_load = now_s
-        changed = {name for name, version in versions.items() if self._versions.get(name) != version}
+        changed_types = {name for name, version in versions.items() if self._versions.get(name) != version}
         self._versions = versions
         for rule_type, index in indexes.items():
             self.rules.replace(rule_type, index)
         if self._for_delivery:
-            self.rules.notify_changed(changed - {"suppressions", CANCELLATIONS})
-            await self._sync_cancellations(has_changed=is_stale or CANCELLATIONS in changed)
+            self.rules.notify_changed(changed_types - {"suppressions", CANCELLATIONS})
+            await self._sync_cancellations(has_changed=is_stale or CANCELLATIONS in changed_types)
             await self._read_suppressions(is_stale=is_stale)
-            self.rules.notify_changed(changed & {"suppressions"})
+            self.rules.notify_changed(changed_types & {"suppressions"})
 
     def _load_indexes(self, known_versions: Versions | None) -> tuple[Versions, dict[str, RuleIndex]]:
         """Load and index the changed rule types. This call blocks."""
@@ -238,10 +238,10 @@ class State:
         return versions, {rule_type: build_index(rule_type, rules) for rule_type, rules in rules_by_type.items()}
 
     async def _sync_cancellations(self, *, has_changed: bool = False) -> None:
-        completed, now = self._cancellations.unsaved(), self._clock()
-        if completed or (has_changed and CANCELLATIONS in self._versions):
-            table = await self._call(lambda: self._cancellations.exchange(self._database, completed, now))
-            self._cancellations.install(table, completed)
+        unsaved_progress, now = self._cancellations.unsaved(), self._clock()
+        if unsaved_progress or (has_changed and CANCELLATIONS in self._versions):
+            table = await self._call(lambda: self._cancellations.exchange(self._database, unsaved_progress, now))
+            self._cancellations.install(table, unsaved_progress)
 
     async def _read_suppressions(self, *, is_stale: bool) -> None:
         reader = self._suppressions
@@ -256,9 +256,9 @@ class State:
             count = await self._call(lambda: SuppressionStore(self._database).count(now))
             await self._call(lambda: reader.verify_count(count, now))
 
-    async def _call(self, work: Callable[[], T]) -> T:
+    async def _call(self, function: Callable[[], T]) -> T:
         """Run one database call in a thread, with a timeout."""
-        self._pending_call = call = start_in_thread(work)
+        self._pending_call = call = start_in_thread(function)
         await asyncio.wait([call], timeout=CALL_TIMEOUT_S)
         if not call.done():  # abandon the hung thread and its connection
             self._database = self._database.clone()

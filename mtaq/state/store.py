@@ -31,7 +31,7 @@ class TooManyRules(MtaqError):
 def read(connection: Connection, rule_type: RuleType) -> list[Any]:
     """Return all rules of a type, including expired ones. Invalid rows are skipped."""
     rules = []
-    for row in connection.execute(select(_table(rule_type)).where(*_build_type_filter(rule_type))).mappings():
+    for row in connection.execute(select(_get_table(rule_type)).where(*_build_type_filter(rule_type))).mappings():
         try:
             rules.append(
                 from_json(
@@ -51,26 +51,26 @@ def put(connection: Connection, rule_type: RuleType, rules: Iterable[Rule], *, n
     """
     _delete_expired(connection, rule_type, now)
     by_id = {rule.id: rule for rule in rules}
-    existing = _read_expiries(connection, rule_type, by_id)
-    for id in [id for id, expires_at in existing.items() if _is_redundant(expires_at, by_id[id])]:
+    existing_expiries = _read_expiries(connection, rule_type, by_id)
+    for id in [id for id, expires_at in existing_expiries.items() if _is_redundant(expires_at, by_id[id])]:
         del by_id[id]
-    _remove(connection, rule_type, by_id.keys() & existing.keys())
+    _remove(connection, rule_type, by_id.keys() & existing_expiries.keys())
     if by_id:
-        connection.execute(insert(_table(rule_type)), [_to_row(rule_type, rule) for rule in by_id.values()])
+        connection.execute(insert(_get_table(rule_type)), [_to_row(rule_type, rule) for rule in by_id.values()])
     _enforce_limits(connection, rule_type)
-    return [rule for id, rule in by_id.items() if id not in existing]
+    return [rule for id, rule in by_id.items() if id not in existing_expiries]
 
 
 def remove(connection: Connection, rule_type: RuleType, ids: Iterable[str], *, now: datetime) -> list[str]:
     """Remove rules and return the IDs of those that existed and had not expired."""
     _delete_expired(connection, rule_type, now)
     id_list = list(dict.fromkeys(ids))
-    existing = _read_expiries(connection, rule_type, id_list)
-    _remove(connection, rule_type, existing)
-    return [id for id in id_list if id in existing]
+    existing_expiries = _read_expiries(connection, rule_type, id_list)
+    _remove(connection, rule_type, existing_expiries)
+    return [id for id in id_list if id in existing_expiries]
 
 
-def _table(rule_type: RuleType) -> Table:
+def _get_table(rule_type: RuleType) -> Table:
     return DEDICATED_TABLES.get(rule_type.name, shared_rules)
 
 
@@ -79,9 +79,9 @@ def _build_type_filter(rule_type: RuleType) -> list[ColumnElement[bool]]:
     return [] if rule_type.name in DEDICATED_TABLES else [shared_rules.c.kind == rule_type.name]
 
 
-def _key(rule_type: RuleType, id: str) -> dict[str, str]:
+def _make_primary_key(rule_type: RuleType, id: str) -> dict[str, str]:
     """Return the primary key of a rule."""
-    names = [column.name for column in _table(rule_type).primary_key]
+    names = [column.name for column in _get_table(rule_type).primary_key]
     return dict(
         zip(
             names,
@@ -96,19 +96,19 @@ def _to_row(rule_type: RuleType, rule: Rule) -> dict[str, object]:
         data = to_json(rule, complete=True)
         return {column.name: data[column.name] for column in DEDICATED_TABLES[rule_type.name].c}
     expires_at = None if rule.expires_at is None else format_time(rule.expires_at)
-    return _key(rule_type, rule.id) | {
+    return _make_primary_key(rule_type, rule.id) | {
         "entry": json.dumps(to_json(rule)), "expires_at": expires_at, "automatic": rule.automatic
     }  # fmt: skip
 
 
 def _read_expiries(connection: Connection, rule_type: RuleType, ids: Iterable[str]) -> dict[str, str | None]:
     """Return the expiry of each existing rule among *ids*."""
-    table, id_list = _table(rule_type), list(ids)
+    table, id_list = _get_table(rule_type), list(ids)
     expires_at = table.c.expires_at if "expires_at" in table.c else null()
     keys = list(table.primary_key) if rule_type.name in DEDICATED_TABLES else [table.c.id]
     expiries: dict[str, str | None] = {}
     for offset in range(0, len(id_list), _BATCH_SIZE):
-        key_values = [_key(rule_type, id)[keys[-1].name] for id in id_list[offset : offset + _BATCH_SIZE]]
+        key_values = [_make_primary_key(rule_type, id)[keys[-1].name] for id in id_list[offset : offset + _BATCH_SIZE]]
         for *key, expiry in connection.execute(
             select(*keys, expires_at).where(*_build_type_filter(rule_type), keys[-1].in_(key_values))
         ):
@@ -125,28 +125,28 @@ def _is_redundant(expires_at: str | None, rule: Rule) -> bool:
 
 def _delete_expired(connection: Connection, rule_type: RuleType, now: datetime) -> None:
     """Delete expired rules."""
-    table = _table(rule_type)
+    table = _get_table(rule_type)
     if "expires_at" in table.c:
         connection.execute(delete(table).where(*_build_type_filter(rule_type), table.c.expires_at <= format_time(now)))
 
 
 def _remove(connection: Connection, rule_type: RuleType, ids: Iterable[str]) -> None:
-    table = _table(rule_type)
+    table = _get_table(rule_type)
     key_conditions = [column == bindparam(f"the_{column.name}") for column in table.primary_key]
-    keys = [{f"the_{name}": value for name, value in _key(rule_type, id).items()} for id in ids]
+    keys = [{f"the_{name}": value for name, value in _make_primary_key(rule_type, id).items()} for id in ids]
     if keys:
         connection.execute(delete(table).where(*key_conditions), keys)
 
 
 def _enforce_limits(connection: Connection, rule_type: RuleType) -> None:
     """Reject too many manual rules and evict surplus automatic ones."""
-    table = _table(rule_type)
+    table = _get_table(rule_type)
     if "automatic" not in table.c:
         return
     manual_count = select(func.count()).select_from(table).where(*_build_type_filter(rule_type), ~table.c.automatic)
     if rule_type.is_bounded and connection.execute(manual_count).scalar_one() > MAX_RULES:
         label = rule_type.name.replace("_", " ")
         raise TooManyRules(f"there would be more than {MAX_RULES} {label}; remove some, or use wildcards")
-    automatic = select(list(table.primary_key)[-1]).where(*_build_type_filter(rule_type), table.c.automatic)
-    surplus = automatic.order_by(table.c.expires_at.desc()).offset(MAX_AUTOMATIC_RULES)
-    _remove(connection, rule_type, connection.execute(surplus).scalars().all())
+    automatic_query = select(list(table.primary_key)[-1]).where(*_build_type_filter(rule_type), table.c.automatic)
+    surplus_query = automatic_query.order_by(table.c.expires_at.desc()).offset(MAX_AUTOMATIC_RULES)
+    _remove(connection, rule_type, connection.execute(surplus_query).scalars().all())

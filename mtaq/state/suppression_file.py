@@ -45,10 +45,10 @@ _OPTIONAL_FIELDS = ("reason", "expires_at", "sender_domain", "tag")
 
 _is_number = re.compile(r"\d+(?:[.,]\d+)?").fullmatch
 _is_plain = re.compile(r"[\w.+=*-]+(?:@[\w.*-]+)?", re.ASCII).fullmatch
-_INVISIBLE = re.compile("[\u00a0\u00ad\u200b-\u200f\u202a-\u202e\u2060\u2066-\u2069\ufeff]")
+_INVISIBLE_CHARS = re.compile("[\u00a0\u00ad\u200b-\u200f\u202a-\u202e\u2060\u2066-\u2069\ufeff]")
 _NAME_ADDR = re.compile(r"[^<>@]*<([^<>]*)>")
 _SCHEME_PREFIX_PATTERN = re.compile(r"(?:mailto|smtp):\s*", re.IGNORECASE)
-_NEEDS_QUOTES = re.compile(r'[\s()<>\[\]:;,\\"]')
+_CHARS_NEEDING_QUOTES = re.compile(r'[\s()<>\[\]:;,\\"]')
 #: Matches the apostrophe that stops spreadsheets from treating a cell as a formula.
 _strip_formula_guard = re.compile(r"^'(?=[=+@\t\r-])").sub
 
@@ -111,10 +111,10 @@ def _parse_expiry(text: str) -> datetime:
     if not _is_number(text):  # a bare number is an Excel date here, not seconds
         with suppress(ValueError):
             return parse_future_time(text)
-    moment = parse_human_date(text)
-    if moment <= utc_now():
+    timestamp = parse_human_date(text)
+    if timestamp <= utc_now():
         raise ValueError(f"{text} is in the past")
-    return moment
+    return timestamp
 
 
 def _looks_like_pattern(text: str) -> bool:
@@ -135,7 +135,7 @@ def _parse_pasted_pattern(text: str) -> str:
         ValueError: *text* does not contain exactly one pattern.
     """
     if not _is_plain(text):
-        text = _INVISIBLE.sub(" ", text).strip()
+        text = _INVISIBLE_CHARS.sub(" ", text).strip()
         if match := _NAME_ADDR.fullmatch(text):
             text = match[1].strip()
         if match := _SCHEME_PREFIX_PATTERN.match(text):
@@ -144,18 +144,18 @@ def _parse_pasted_pattern(text: str) -> str:
         if text.startswith("@"):
             text = text[1:]
         local_part = text.rpartition("@")[0]
-        if not local_part.startswith('"') and _NEEDS_QUOTES.search(local_part):
+        if not local_part.startswith('"') and _CHARS_NEEDING_QUOTES.search(local_part):
             raise ValueError(f"{text!r} is not a single address; expected one like ann@example.com")
     return parse_recipients(text)
 
 
 def export_row(suppression: Suppression) -> dict[str, str]:
     """Return a suppression as a row that can be imported again."""
-    expires = "" if suppression.expires_at is None else format_time(suppression.expires_at)
+    expiry_text = "" if suppression.expires_at is None else format_time(suppression.expires_at)
     cells = (
         _quote_pattern(suppression.pattern),
         suppression.reason,
-        expires,
+        expiry_text,
         format_sender(suppression.sender_domain) or "",
         suppression.tag or "",
     )
@@ -170,5 +170,5 @@ def _quote_pattern(pattern: str) -> str:
     except ValueError:
         pass
     local_part, _, domain = pattern.rpartition("@")
-    escaped = re.sub(r'(["\\])', r"\\\1", local_part)
-    return f'"{escaped}"@{domain}'
+    escaped_local_part = re.sub(r'(["\\])', r"\\\1", local_part)
+    return f'"{escaped_local_part}"@{domain}'

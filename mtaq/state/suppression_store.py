@@ -73,9 +73,9 @@ class SuppressionStore:
         # The rows of the last version may extend beyond this page, so leave them for the next one.
         version = versions[_COUNTER] if is_last else rows[-1].version - 1
         rows = [row for row in rows if row.version <= version]
-        added = [_from_row(row) for row in rows if not row.removed]
-        removed = [_from_row(row) for row in rows if row.removed]
-        return Page(added, removed, version, is_last, is_full_reload)
+        added_entries = [_from_row(row) for row in rows if not row.removed]
+        removed_entries = [_from_row(row) for row in rows if row.removed]
+        return Page(added_entries, removed_entries, version, is_last, is_full_reload)
 
     def count(self, now: datetime) -> int:
         """Return the number of unexpired suppressions."""
@@ -96,9 +96,9 @@ class SuppressionStore:
                     for row in connection.execute(select(suppressions).where(*_build_active_conditions(now), condition))
                 ]
 
-            exact, wildcards = fetch(pattern.in_([address, address.rpartition("@")[2]])), fetch(is_wildcard)
+            exact_matches, wildcards = fetch(pattern.in_([address, address.rpartition("@")[2]])), fetch(is_wildcard)
         patterns = AddressPatterns([(suppression.pattern, "wildcard") for suppression in wildcards])
-        return [*exact, *(wildcards[index] for index in patterns.matching(address))]
+        return [*exact_matches, *(wildcards[index] for index in patterns.matching(address))]
 
     def find(self, key: Suppression, now: datetime) -> Suppression | None:
         """Return the entry with the pattern, sender and tag of *key*, or ``None``."""
@@ -120,7 +120,7 @@ class SuppressionStore:
 
     def all(self, now: datetime, after: Suppression | None = None) -> Iterator[Suppression]:
         """Yield all suppressions in pattern order, optionally starting after *after*. Rows are fetched in pages."""
-        columns, last = suppressions.c, None if after is None else _Key(**_key(after))
+        columns, last_key = suppressions.c, None if after is None else _Key(**_make_primary_key(after))
         query = (
             select(suppressions)
             .where(*_build_active_conditions(now))
@@ -129,51 +129,54 @@ class SuppressionStore:
         )
         while True:
             page_query = query
-            if last is not None:
+            if last_key is not None:
                 # Expanded by hand, because some SQLite versions don't use the index for row-value comparisons.
-                later_tag = and_(columns.sender_domain == last.sender_domain, columns.tag > last.tag)
-                later_sender = or_(columns.sender_domain > last.sender_domain, later_tag)
+                later_tag = and_(columns.sender_domain == last_key.sender_domain, columns.tag > last_key.tag)
+                later_sender = or_(columns.sender_domain > last_key.sender_domain, later_tag)
                 page_query = query.where(
-                    columns.pattern >= last.pattern, or_(columns.pattern > last.pattern, later_sender)
+                    columns.pattern >= last_key.pattern, or_(columns.pattern > last_key.pattern, later_sender)
                 )
             with self._database.transaction() as connection:
                 rows = connection.execute(page_query).all()
             yield from map(_from_row_with_date, rows)
             if len(rows) < PAGE_SIZE:
                 return
-            last = _Key(rows[-1].pattern, rows[-1].sender_domain, rows[-1].tag)
+            last_key = _Key(rows[-1].pattern, rows[-1].sender_domain, rows[-1].tag)
 
     def put(
-        self, entries: Iterable[Suppression], *, now: datetime, on_stored: Callable[[int], None] = lambda number: None
+        self, entries: Iterable[Suppression], *, now: datetime, on_stored: Callable[[int], None] = lambda count: None
     ) -> int:
         """Add or replace suppressions and return their count.
 
         *on_stored* is called after each transaction with the number stored so far.
         """
-        count, remaining = 0, iter(entries)
-        while batch := list(itertools.islice(remaining, WRITE_BATCH_SIZE)):
+        count, remaining_entries = 0, iter(entries)
+        while batch := list(itertools.islice(remaining_entries, WRITE_BATCH_SIZE)):
             with self._write_transaction(now) as (connection, version):
-                before = self._find_replaced(connection, batch, now)
-                rows = {tuple(_key(suppression).values()): _to_row(suppression, version) for suppression in batch}
+                previous_entries = self._find_replaced(connection, batch, now)
+                rows = {
+                    tuple(_make_primary_key(suppression).values()): _to_row(suppression, version)
+                    for suppression in batch
+                }
                 connection.execute(_build_upsert(connection), list(rows.values()))
-                changed = [
-                    RuleChange(suppression.pattern, before.get(suppression.pattern), suppression)
+                changed_entries = [
+                    RuleChange(suppression.pattern, previous_entries.get(suppression.pattern), suppression)
                     for suppression in batch
                 ]
-                self._database.audit_changes(connection, _COUNTER, changed, now)
+                self._database.audit_changes(connection, _COUNTER, changed_entries, now)
             count += len(batch)
             on_stored(count)
         return count
 
     def remove(self, keys: Iterable[Suppression], *, now: datetime) -> list[Suppression]:
         """Remove the suppressions identified by *keys* and return those that existed."""
-        removed: list[Suppression] = []
-        remaining = iter(keys)
-        while batch := list(itertools.islice(remaining, WRITE_BATCH_SIZE)):
+        removed_entries: list[Suppression] = []
+        remaining_keys = iter(keys)
+        while batch := list(itertools.islice(remaining_keys, WRITE_BATCH_SIZE)):
             with self._write_transaction(now) as (connection, version):
-                wanted_keys = {tuple(_key(key).values()): key for key in batch}
-                existing = {
-                    tuple(_key(stored_suppression).values()): stored_suppression
+                wanted_keys = {tuple(_make_primary_key(key).values()): key for key in batch}
+                existing_entries = {
+                    tuple(_make_primary_key(stored_suppression).values()): stored_suppression
                     for stored_suppression in _find(connection, batch, ~suppressions.c.removed)
                 }
                 tombstone = {
@@ -183,14 +186,16 @@ class SuppressionStore:
                     "expires_at": format_time(now + _TOMBSTONE_TTL),
                 }
                 key_conditions = [column == bindparam(f"the_{column.name}") for column in suppressions.primary_key]
-                if existing:
+                if existing_entries:
                     names = [f"the_{column.name}" for column in suppressions.primary_key]
-                    rows = [dict(zip(names, key, strict=True)) for key in existing]
+                    rows = [dict(zip(names, key, strict=True)) for key in existing_entries]
                     connection.execute(update(suppressions).where(*key_conditions).values(tombstone), rows)
-                removed += [wanted_keys[key] for key in existing]
-                changed = [RuleChange(suppression.pattern, suppression) for suppression in existing.values()]
-                self._database.audit_changes(connection, _COUNTER, changed, now)
-        return removed
+                removed_entries += [wanted_keys[key] for key in existing_entries]
+                changed_entries = [
+                    RuleChange(suppression.pattern, suppression) for suppression in existing_entries.values()
+                ]
+                self._database.audit_changes(connection, _COUNTER, changed_entries, now)
+        return removed_entries
 
     def _find_replaced(
         self, connection: Connection, batch: Sequence[Suppression], now: datetime
@@ -213,21 +218,21 @@ class SuppressionStore:
 
 def _find(connection: Connection, keys: Iterable[Suppression], *conditions: Any) -> list[Suppression]:
     """Return the suppressions identified by *keys* that satisfy *conditions*."""
-    wanted_keys = {tuple(_key(key).values()) for key in keys}
+    wanted_keys = {tuple(_make_primary_key(key).values()) for key in keys}
     patterns = sorted({pattern for pattern, _, _ in wanted_keys})
     matches: list[Suppression] = []
     for offset in range(0, len(patterns), _QUERY_BATCH_SIZE):
         in_batch = suppressions.c.pattern.in_(patterns[offset : offset + _QUERY_BATCH_SIZE])
         matches += map(_from_row_with_date, connection.execute(select(suppressions).where(*conditions, in_batch)))
-    return [suppression for suppression in matches if tuple(_key(suppression).values()) in wanted_keys]
+    return [suppression for suppression in matches if tuple(_make_primary_key(suppression).values()) in wanted_keys]
 
 
 def _build_upsert(connection: Connection) -> Insert:
     dialect: Any = import_module(f"sqlalchemy.dialects.{connection.dialect.name}")  # already imported by the engine
     statement = dialect.insert(suppressions)
     keys = list(suppressions.primary_key)
-    replaced = {column.name: statement.excluded[column.name] for column in suppressions.c if column not in keys}
-    upsert: Insert = statement.on_conflict_do_update(index_elements=keys, set_=replaced)
+    updated_columns = {column.name: statement.excluded[column.name] for column in suppressions.c if column not in keys}
+    upsert: Insert = statement.on_conflict_do_update(index_elements=keys, set_=updated_columns)
     return upsert
 
 
@@ -235,9 +240,9 @@ def _delete_expired(connection: Connection, now: datetime) -> None:
     """Delete old tombstones and expired rows. Expired rows need no tombstone, as readers check expiry themselves."""
     is_expired = suppressions.c.expires_at <= format_time(now)
     max_purged_query = select(func.max(suppressions.c.version)).where(is_expired, suppressions.c.removed)
-    last = connection.execute(max_purged_query).scalar_one()
-    if last is not None:
-        connection.execute(update(changes).where(changes.c.name == _PURGED_COUNTER).values(version=last))
+    last_purged_version = connection.execute(max_purged_query).scalar_one()
+    if last_purged_version is not None:
+        connection.execute(update(changes).where(changes.c.name == _PURGED_COUNTER).values(version=last_purged_version))
     connection.execute(delete(suppressions).where(is_expired))
 
 
@@ -247,14 +252,14 @@ def _build_active_conditions(now: datetime) -> tuple[Any, ...]:
     return ~suppressions.c.removed, or_(expires_at.is_(None), expires_at > format_time(now))
 
 
-def _key(suppression: Suppression) -> dict[str, str]:
+def _make_primary_key(suppression: Suppression) -> dict[str, str]:
     sender_domain = _ANY if suppression.sender_domain is None else suppression.sender_domain
     return {"pattern": suppression.pattern, "sender_domain": sender_domain, "tag": suppression.tag or ""}
 
 
 def _to_row(suppression: Suppression, version: int) -> dict[str, object]:
     assert suppression.created_at is not None
-    return _key(suppression) | {
+    return _make_primary_key(suppression) | {
         "reason": suppression.reason,
         "expires_at": None if suppression.expires_at is None else format_time(suppression.expires_at),
         "created_at": format_time(suppression.created_at),

@@ -62,7 +62,7 @@ class Suppressions:
     """An index of suppressions. One thread may write while others read, because each update step is atomic."""
 
     def __init__(self) -> None:
-        self._packed: dict[str, int] = {}
+        self._packed_entries: dict[str, int] = {}
         self._wildcards: dict[str, Suppression] = {}
         self._patterns: tuple[AddressPatterns, Sequence[Suppression]] = (AddressPatterns([]), ())
         self._reasons: list[str] = [""]
@@ -71,18 +71,18 @@ class Suppressions:
         self._tags: set[str] = set()
 
     def __len__(self) -> int:
-        return len(self._packed) + len(self._wildcards)
+        return len(self._packed_entries) + len(self._wildcards)
 
     def update(self, added: Iterable[Suppression], removed: Iterable[Suppression]) -> None:
         """Add, replace and remove suppressions."""
-        before = self._wildcards.copy()
+        previous_wildcards = self._wildcards.copy()
         for suppression in removed:
-            key = _key(suppression.pattern, suppression.sender_domain, suppression.tag)
-            self._packed.pop(key, None)
+            key = _make_key(suppression.pattern, suppression.sender_domain, suppression.tag)
+            self._packed_entries.pop(key, None)
             self._wildcards.pop(key, None)
         for suppression in added:
             self._add(suppression)
-        if before != self._wildcards:
+        if previous_wildcards != self._wildcards:
             wildcards = list(self._wildcards.values())
             self._patterns = (
                 AddressPatterns([(suppression.pattern, "wildcard") for suppression in wildcards]),
@@ -92,8 +92,10 @@ class Suppressions:
     def remove_expired(self, now: datetime) -> None:
         """Remove expired suppressions."""
         limit = _to_epoch_seconds(now)
-        for key in [key for key, packed in self._packed.items() if 0 < packed >> _REASON_BITS <= limit]:
-            del self._packed[key]
+        for key in [
+            key for key, packed_entry in self._packed_entries.items() if 0 < packed_entry >> _REASON_BITS <= limit
+        ]:
+            del self._packed_entries[key]
         self.update(
             (),
             [
@@ -107,13 +109,13 @@ class Suppressions:
         self, address: str, sender_domain: str, tags: Sequence[str], clock: Callable[[], datetime]
     ) -> Suppression | None:
         """Return an active suppression for the normalized *address*, or ``None``."""
-        if self._packed:
+        if self._packed_entries:
             domain = address.rpartition("@")[2]
             for pattern in (address, domain):
                 for sender, tag in self._iter_sender_tag_pairs(sender_domain, tags):
-                    packed = self._packed.get(_key(pattern, sender, tag))
-                    if packed is not None and not _is_expired(packed, clock):
-                        return self._unpack(pattern, sender, tag, packed)
+                    packed_entry = self._packed_entries.get(_make_key(pattern, sender, tag))
+                    if packed_entry is not None and not _is_expired(packed_entry, clock):
+                        return self._unpack(pattern, sender, tag, packed_entry)
         patterns, wildcards = self._patterns
         for suppression in (wildcards[index] for index in patterns.matching(address)) if wildcards else ():
             if (
@@ -136,12 +138,12 @@ class Suppressions:
             self._senders.add(suppression.sender_domain)
         if suppression.tag is not None:
             self._tags.add(suppression.tag)
-        key = _key(suppression.pattern, suppression.sender_domain, suppression.tag)
+        key = _make_key(suppression.pattern, suppression.sender_domain, suppression.tag)
         if recipient_pattern_kind(suppression.pattern) == "wildcard":
             self._wildcards[key] = suppression
         else:
             expires_at = 0 if suppression.expires_at is None else _to_epoch_seconds(suppression.expires_at)
-            self._packed[key] = expires_at << _REASON_BITS | self._get_reason_index(suppression.reason)
+            self._packed_entries[key] = expires_at << _REASON_BITS | self._get_reason_index(suppression.reason)
 
     def _get_reason_index(self, reason: str) -> int:
         index = self._reason_indexes.get(reason)
@@ -152,29 +154,29 @@ class Suppressions:
             self._reasons.append(reason)
         return index
 
-    def _unpack(self, pattern: str, sender_domain: str | None, tag: str | None, packed: int) -> Suppression:
-        expires_at = packed >> _REASON_BITS
+    def _unpack(self, pattern: str, sender_domain: str | None, tag: str | None, packed_entry: int) -> Suppression:
+        expires_at = packed_entry >> _REASON_BITS
         return Suppression(
             pattern=pattern,
             sender_domain=sender_domain,
             tag=tag,
-            reason=self._reasons[packed & _REASON_MASK],
+            reason=self._reasons[packed_entry & _REASON_MASK],
             expires_at=datetime.fromtimestamp(expires_at, UTC) if expires_at else None,
         )
 
 
-def _key(pattern: str, sender_domain: str | None, tag: str | None) -> str:
+def _make_key(pattern: str, sender_domain: str | None, tag: str | None) -> str:
     if sender_domain is None and tag is None:
         return pattern
     return _KEY_SEPARATOR.join((pattern, "*" if sender_domain is None else sender_domain, tag or ""))
 
 
-def _to_epoch_seconds(moment: datetime) -> int:
-    return int(moment.timestamp())
+def _to_epoch_seconds(timestamp: datetime) -> int:
+    return int(timestamp.timestamp())
 
 
-def _is_expired(packed: int, clock: Callable[[], datetime]) -> bool:
-    expires_at = packed >> _REASON_BITS
+def _is_expired(packed_entry: int, clock: Callable[[], datetime]) -> bool:
+    expires_at = packed_entry >> _REASON_BITS
     return expires_at > 0 and expires_at <= clock().timestamp()
 
 
@@ -206,7 +208,7 @@ class SuppressionReader:
     def __init__(self, rules: LiveRules) -> None:
         self.version = 0
         self._rules = rules
-        self._current = Suppressions()
+        self._current_index = Suppressions()
         self._reloading: Suppressions | None = None
 
     @property
@@ -218,24 +220,24 @@ class SuppressionReader:
         """Apply the next page and return whether it was the last. Takes up to 0.1 s."""
         if page.is_full_reload:
             self._reloading = Suppressions()
-        (self._current if self._reloading is None else self._reloading).update(page.added, page.removed)
+        (self._current_index if self._reloading is None else self._reloading).update(page.added, page.removed)
         self.version = page.version
         if page.is_last:
             if self._reloading is not None:
-                self._current, self._reloading = self._reloading, None
+                self._current_index, self._reloading = self._reloading, None
             self._publish()
         return page.is_last
 
     def verify_count(self, expected_count: int, now: datetime) -> None:
         """Drop expired suppressions, then force a full reload if the number left differs from *expected_count*."""
-        self._current.remove_expired(now)
+        self._current_index.remove_expired(now)
         self._publish()
-        if len(self._current) != expected_count:
+        if len(self._current_index) != expected_count:
             self.version = 0
 
     def _publish(self) -> None:
         """Make the current list visible to lookups, or remove the table if the list is empty."""
-        if len(self._current):
-            self._rules.tables["suppressions"] = self._current
+        if len(self._current_index):
+            self._rules.tables["suppressions"] = self._current_index
         else:
             self._rules.tables.pop("suppressions", None)

@@ -32,10 +32,10 @@ MAX_ITEMS = 1000
 #: Automatic blocks cover an IPv6 client's whole network, as the per-client limits do.
 IPV6_CLIENT_PREFIX = 64
 
-_UNPRINTABLE = r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]"
-_find_unprintable = re.compile(_UNPRINTABLE).search
+_UNPRINTABLE_CHARS = r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]"
+_find_unprintable = re.compile(_UNPRINTABLE_CHARS).search
 #: ANSI escapes (``ESC [32m``), line breaks and tabs, as pasted from terminals and spreadsheets.
-_CONTROL_SEQUENCES = re.compile(r"\x1b\[[0-9;]*[A-Za-z]|" + _UNPRINTABLE)
+_CONTROL_SEQUENCES = re.compile(r"\x1b\[[0-9;]*[A-Za-z]|" + _UNPRINTABLE_CHARS)
 _is_wildcard = re.compile("[*?]").search
 _NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,62}[A-Za-z0-9])?", re.ASCII)
 _PROPERTY = re.compile(r"[a-z][a-z0-9_-]{0,63}", re.ASCII)
@@ -111,12 +111,12 @@ def parse_future_time(text: str) -> datetime:
     except (ValueError, OverflowError):
         pass
     try:
-        moment = parse_time(text)
+        timestamp = parse_time(text)
     except ValueError:
         raise ValueError(f"{text!r} is not a time; expected seconds, 10m, 2h, 1d, or 2026-12-31 18:00:00") from None
-    if moment <= now:
+    if timestamp <= now:
         raise ValueError(f"{text} is in the past")
-    return moment.replace(microsecond=0)
+    return timestamp.replace(microsecond=0)
 
 
 def expiry_after(now: datetime, duration_s: float) -> datetime:
@@ -177,8 +177,8 @@ def _parse_exact(text: str) -> str:
 
 
 def _parse_wildcard(text: str) -> str:
-    local_part, at, domain = text.rpartition("@")
-    if not at or not local_part or not domain:
+    local_part, at_sign, domain = text.rpartition("@")
+    if not at_sign or not local_part or not domain:
         raise ValueError(f"{text!r} needs a local part and a domain; expected a wildcard like *@example.com")
     if domain.startswith("["):
         return f"{local_part.lower()}@{parse_address_literal(domain)}"

@@ -16,7 +16,7 @@ from urllib.parse import quote
 from mtaq.config.storage import StorageAddress
 from mtaq.model.errors import ConfigError, ContentLost, StoreError, StoreUnavailable
 from mtaq.model.extras import describe_missing_extra
-from mtaq.model.stored_key import origin_store_id
+from mtaq.model.stored_key import get_origin_store_id
 from mtaq.store.objects import MARKER_NAME, StoredObject, is_managed_name
 
 if TYPE_CHECKING:
@@ -80,7 +80,9 @@ class BucketBackend:
         """Start an upload."""
         with _translate_errors(name):
             return BucketUpload(
-                self._obstore.open_writer(self._store, _path(name), buffer_size=self._part_bytes, max_concurrency=1)
+                self._obstore.open_writer(
+                    self._store, _to_object_path(name), buffer_size=self._part_bytes, max_concurrency=1
+                )
             )
 
     def read(self, name: str, start: int, size_bytes: int) -> bytes:
@@ -99,9 +101,9 @@ class BucketBackend:
 
     def delete(self, names: Iterable[str]) -> None:
         """Delete objects in batches, ignoring missing ones."""
-        remaining = [_path(name) for name in names]
-        while remaining:
-            batch, remaining = remaining[:_BATCH_SIZE], remaining[_BATCH_SIZE:]
+        remaining_paths = [_to_object_path(name) for name in names]
+        while remaining_paths:
+            batch, remaining_paths = remaining_paths[:_BATCH_SIZE], remaining_paths[_BATCH_SIZE:]
             with _translate_errors(batch[0]), contextlib.suppress(FileNotFoundError):
                 self._store.delete(batch)
 
@@ -140,18 +142,18 @@ class BucketUpload:
             self._file.__exit__(RuntimeError, RuntimeError("upload aborted"), None)
 
 
-def _path(name: str) -> str:
+def _to_object_path(name: str) -> str:
     return f"{_PREFIX}/{name}" if is_managed_name(name) else name
 
 
 def _request(name: str, send: Callable[[str], T]) -> T:
     """Call *send* with the path of the object *name*, trying mtaq's layout first and then a script's plain name."""
-    if origin_store_id(name) is not None:
+    if get_origin_store_id(name) is not None:
         with _translate_errors(name):
-            return send(_path(name))
+            return send(_to_object_path(name))
     if is_managed_name(name):
         with contextlib.suppress(ContentLost), _translate_errors(name):
-            return send(_path(name))
+            return send(_to_object_path(name))
     with _translate_errors(name):
         return send(name)
 
@@ -159,11 +161,11 @@ def _request(name: str, send: Callable[[str], T]) -> T:
 @contextlib.contextmanager
 def _without_cloud_variables() -> Iterator[None]:
     """Hide the cloud SDKs' environment variables; obstore has no option to ignore them."""
-    hidden = {name: os.environ.pop(name) for name in list(os.environ) if name.startswith(_CLOUD_VARIABLES)}
+    hidden_variables = {name: os.environ.pop(name) for name in list(os.environ) if name.startswith(_CLOUD_VARIABLES)}
     try:
         yield
     finally:
-        os.environ.update(hidden)
+        os.environ.update(hidden_variables)
 
 
 def _open_store(address: StorageAddress, timeout_s: float) -> Any:
@@ -214,5 +216,5 @@ def _translate_errors(name: str) -> Iterator[None]:
 def _summarize_error(error: Exception) -> str:
     """Return the first line of an error, without the request URL."""
     line = str(error).strip().partition("\n")[0]
-    before, separator, after = line.partition("Error performing ")
-    return (before + after.partition(" - ")[2] if separator and " - " in after else line)[:300]
+    prefix, separator, detail = line.partition("Error performing ")
+    return (prefix + detail.partition(" - ")[2] if separator and " - " in detail else line)[:300]

@@ -18,7 +18,7 @@ from mtaq.config.storage import StorageAddress, StorageOptions
 from mtaq.mime.headers import MAX_HEADER_BYTES, body_start
 from mtaq.model.errors import ContentLost, StoreError, StoreUnavailable
 from mtaq.model.message import StoredBody
-from mtaq.model.stored_key import StoredKey, new_object_name, origin_store_id
+from mtaq.model.stored_key import StoredKey, get_origin_store_id, new_object_name
 from mtaq.store.directory import DirectoryBackend
 from mtaq.store.objects import StorageBackend, Upload
 
@@ -123,7 +123,7 @@ class MessageStore:
         try:
             return self.backend.read(name, start, size_bytes)
         except ContentLost:
-            origin = origin_store_id(name)
+            origin = get_origin_store_id(name)
             if origin is None or origin == (own_id := self.read_id()):
                 raise
             raise StoreUnavailable(

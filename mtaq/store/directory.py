@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from mtaq.model.errors import ContentLost, StoreFull, StoreUnavailable
-from mtaq.model.stored_key import origin_store_id
+from mtaq.model.stored_key import get_origin_store_id
 from mtaq.store.objects import MARKER_NAME, StoredObject, is_managed_name
 
 #: Temporary files older than this were left by a crashed process.
@@ -71,7 +71,7 @@ class DirectoryBackend:
 
     def begin_upload(self, name: str) -> FileUpload:
         """Start writing a file."""
-        path = self._path(name)
+        path = self._get_path(name)
         if not self._has_marker():
             raise self._make_missing_file_error(name)
         try:
@@ -104,7 +104,7 @@ class DirectoryBackend:
         """Delete files, ignoring missing ones."""
         try:
             for name in names:
-                self._path(name).unlink(missing_ok=True)
+                self._get_path(name).unlink(missing_ok=True)
         except OSError as error:
             raise _to_store_error(error) from error
 
@@ -135,16 +135,16 @@ class DirectoryBackend:
 
         The name alone is not enough, because a script may also name a file with 32 hex digits.
         """
-        if not is_managed_name(name) or self._path(name).parent != Path(directory):
+        if not is_managed_name(name) or self._get_path(name).parent != Path(directory):
             return False
-        return self._depth > 0 or "~" in name or origin_store_id(name) is not None
+        return self._depth > 0 or "~" in name or get_origin_store_id(name) is not None
 
     def _locate(self, name: str) -> Path:
         """Return the path of the object *name*: in mtaq's subdirectories, or else as a file that a script wrote."""
-        path = self._path(name)
+        path = self._get_path(name)
         return path if path.exists() else Path(self._directory, name)
 
-    def _path(self, name: str) -> Path:
+    def _get_path(self, name: str) -> Path:
         shards = [name[2 * level : 2 * level + 2] for level in range(self._depth)] if is_managed_name(name) else []
         return Path(self._directory, *shards, name)
 
@@ -173,16 +173,16 @@ class FileUpload:
     """An ``Upload`` to a temporary file."""
 
     def __init__(self, path: Path) -> None:
-        self._path = path
+        self._get_path = path
         self._temp_path = path.with_name(f".{path.name}~{secrets.token_hex(4)}")  # unique per writer
         self._file = self._temp_path.open("wb", buffering=0)
 
     def write(self, data: bytes) -> None:
         """Append *data*."""
-        remaining = memoryview(data)
+        unwritten_data = memoryview(data)
         try:
-            while remaining:
-                remaining = remaining[self._file.write(remaining) :]
+            while unwritten_data:
+                unwritten_data = unwritten_data[self._file.write(unwritten_data) :]
         except OSError as error:
             raise _to_store_error(error) from error
 
@@ -191,8 +191,8 @@ class FileUpload:
         try:
             os.fsync(self._file.fileno())
             self._file.close()
-            self._temp_path.rename(self._path)
-            _fsync_directory(self._path.parent)
+            self._temp_path.rename(self._get_path)
+            _fsync_directory(self._get_path.parent)
         except OSError as error:
             raise _to_store_error(error) from error
 

@@ -61,7 +61,7 @@ class Retention(NamedTuple):
         return "delete" if now - entry.unused_since >= self.grace else "wait"
 
 
-def marker_name(name: str, now: datetime) -> str:
+def make_marker_name(name: str, now: datetime) -> str:
     """Return the name of the marker object recording that *name* has been unreferenced since *now*."""
     return f"{name}~unused~{int(now.timestamp())}"
 
@@ -72,13 +72,13 @@ def group_entries(objects: Iterable[StoredObject]) -> Iterator[StoreEntry]:
         members = list(group)
         content = members[0]  # or a marker, if a sweep was interrupted
         markers = [item.name for item in members if item.name != name]
-        times = [datetime.fromtimestamp(int(match[1]), UTC) for match in map(_match_marker, markers) if match]
+        marker_times = [datetime.fromtimestamp(int(match[1]), UTC) for match in map(_match_marker, markers) if match]
         # Writing the content again, as an import does, voids its markers.
-        unused_since = max((time for time in times if time > content.modified_at), default=None)
+        unused_since = max((marked_at for marked_at in marker_times if marked_at > content.modified_at), default=None)
         yield StoreEntry(name, content.size_bytes, content.modified_at, markers, unused_since)
 
 
-def referenced_names(body: bytes) -> set[str]:
+def find_referenced_names(body: bytes) -> set[str]:
     """Return the object names that a queue message may refer to.
 
     The body is searched, not parsed, so that attachments, a script's own properties and malformed JSON all count.

@@ -11,8 +11,8 @@ from mtaq.smtp.data import normalize_line_endings
 class _Normalizer:
     """Normalises consecutive blocks, between which a CRLF may be split."""
 
-    def __init__(self, preceding: bytes) -> None:
-        self._after_cr = preceding.endswith(b"\r")
+    def __init__(self, preceding_bytes: bytes) -> None:
+        self._after_cr = preceding_bytes.endswith(b"\r")
 
     def feed(self, block: bytes) -> bytes:
         rest = block.removeprefix(b"\n") if self._after_cr else block
@@ -26,13 +26,13 @@ def with_crlf(body: StoredBody, header: bytes) -> StoredBody:
     ``size_bytes`` remains the stored size. That is enough for SIZE, an estimate (RFC 1870), but not for BDAT.
     """
 
-    def blocks() -> Iterator[bytes]:
+    def iter_blocks() -> Iterator[bytes]:
         return filter(None, map(_Normalizer(header).feed, body.blocks()))
 
     async def stream() -> AsyncIterator[bytes]:
         normalizer = _Normalizer(header)
         async for block in body.stream():
-            if normalized := normalizer.feed(block):
-                yield normalized
+            if normalized_block := normalizer.feed(block):
+                yield normalized_block
 
-    return StoredBody(body.size_bytes, blocks, stream, body.key)
+    return StoredBody(body.size_bytes, iter_blocks, stream, body.key)

@@ -64,9 +64,9 @@ async def _offload_attachment(attachment: Any, store: MessageStore) -> Any:
     if name == "text":
         content = value.encode()
     else:
-        encoded = value.partition(";base64,")[2] if value[:5].lower() == "data:" else value
+        base64_text = value.partition(";base64,")[2] if value[:5].lower() == "data:" else value
         try:
-            content = base64.b64decode("".join(encoded.split()) or "?", validate=True)
+            content = base64.b64decode("".join(base64_text.split()) or "?", validate=True)
         except ValueError:
             return attachment
     # ``key`` takes precedence; an empty ``text`` remains to declare the charset as UTF-8.

@@ -129,9 +129,9 @@ def _to_valid_utf8(value: object) -> str:
 def format_console_line(record: dict[str, Any]) -> bytes:
     """Format *record* as ``time level event key=value …``, escaping unprintable characters."""
     at = record.get("at")
-    time = f"{at:%H:%M:%S}" if isinstance(at, datetime) else str(at)
+    time_text = f"{at:%H:%M:%S}" if isinstance(at, datetime) else str(at)
     values = " ".join(f"{key}={_quote_value(value)}" for key, value in record.items() if key not in _HEADER_FIELDS)
-    line = f"{time} {record.get('level', ''):<7} {record.get('event', ''):<18} {values}"
+    line = f"{time_text} {record.get('level', ''):<7} {record.get('event', ''):<18} {values}"
     return line.rstrip().encode("utf-8", "backslashreplace") + b"\n"
 
 
@@ -193,8 +193,8 @@ def _open(target: str, log_format: str, monotonic: Callable[[], float]) -> Sink:
 
 def choose_format(log_format: str, descriptor: int) -> Formatter:
     """Return the formatter for *descriptor*; ``auto`` depends on whether it is a terminal."""
-    readable = log_format == "console" or (log_format == "auto" and os.isatty(descriptor))
-    return format_console_line if readable else format_json_line
+    is_human_readable = log_format == "console" or (log_format == "auto" and os.isatty(descriptor))
+    return format_console_line if is_human_readable else format_json_line
 
 
 class Tee:
@@ -224,14 +224,14 @@ class DescriptorSink:
 
     def write(self, level: int, record: Record) -> None:
         """Write one line, or count it as dropped."""
-        written = 0
+        written_bytes = 0
         try:
             line = self._pending_newline + self._formatter(record)
-            while written < len(line):
-                written += os.write(self._descriptor, line[written:] if written else line)
+            while written_bytes < len(line):
+                written_bytes += os.write(self._descriptor, line[written_bytes:] if written_bytes else line)
             self._pending_newline = b""
         except Exception:  # logging failures must not stop mail
-            self._pending_newline = b"\n" if written else self._pending_newline
+            self._pending_newline = b"\n" if written_bytes else self._pending_newline
             self.dropped += 1
 
 

@@ -71,21 +71,25 @@ class IncidentLog:
     """The open incidents of one process."""
 
     def __init__(self) -> None:
-        self._open: dict[tuple[str, str], Incident] = {}
+        self._open_incidents: dict[tuple[str, str], Incident] = {}
 
     def add(self, event: str, fields: Mapping[str, Any]) -> None:
         """Record one of ``INCIDENT_EVENTS``."""
         name = _INCIDENT_BY_END_EVENT.get(event, event)
         subject = str(fields.get(_TRACKED_EVENTS[name].subject_field) or "")
-        previous = self._open.pop((name, subject), None)
+        previous_incident = self._open_incidents.pop((name, subject), None)
         if event in _INCIDENT_BY_END_EVENT:
             return
         now = time.time()
         texts = {field: str(fields[field])[:_MAX_FIELD_CHARS] for field in _FIELDS if fields.get(field) is not None}
-        self._open[name, subject] = Incident(name, subject, now if previous is None else previous.since, now, texts)
-        if len(self._open) > MAX_INCIDENTS:
-            del self._open[next(key for key in self._open if key[1])]  # outages have no subject, and are kept
+        self._open_incidents[name, subject] = Incident(
+            name, subject, now if previous_incident is None else previous_incident.since, now, texts
+        )
+        if len(self._open_incidents) > MAX_INCIDENTS:
+            del self._open_incidents[
+                next(key for key in self._open_incidents if key[1])
+            ]  # outages have no subject, and are kept
 
     def snapshot(self) -> list[Incident]:
         """Return the open incidents, oldest first."""
-        return list(self._open.values())
+        return list(self._open_incidents.values())

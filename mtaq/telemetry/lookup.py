@@ -44,10 +44,10 @@ def find_traces(directory: Path, query: Query, *, limit: int = MAX_MESSAGES) -> 
     search = HistorySearch(directory)
     hits = search.find(search_strings(query), matches=lambda record: "event" in record and query.matches(record))
     message_ids, ids = newest_messages(hits, limit)
-    newest = [record for record in hits if record.get("message_id") in message_ids]
-    trace_ids = {str(record["traceparent"])[3:35] for record in newest if record.get("traceparent")}
-    rejected = [record for record in hits if not record.get("message_id")][-limit:]
-    records = [*rejected, *search.find([*ids, *trace_ids])]
+    newest_records = [record for record in hits if record.get("message_id") in message_ids]
+    trace_ids = {str(record["traceparent"])[3:35] for record in newest_records if record.get("traceparent")}
+    rejection_records = [record for record in hits if not record.get("message_id")][-limit:]
+    records = [*rejection_records, *search.find([*ids, *trace_ids])]
     recipient_query = Query(tuple(term for term in query.terms if term.kind in _RECIPIENT_FILTERS))
     header_ids = {record["message_id"]: record["header_id"] for record in records if "header_id" in record}
     message_traces = [
@@ -55,7 +55,9 @@ def find_traces(directory: Path, query: Query, *, limit: int = MAX_MESSAGES) -> 
         for trace in build_traces(records)
         if not trace.message_id or _is_match(trace, message_ids, recipient_query, header_ids)
     ]
-    is_truncated = search.is_truncated or len(message_traces) > limit or len(newest) + len(rejected) < len(hits)
+    is_truncated = (
+        search.is_truncated or len(message_traces) > limit or len(newest_records) + len(rejection_records) < len(hits)
+    )
     return TraceSearchResult(message_traces[-limit:], records, is_truncated)
 
 
@@ -86,7 +88,9 @@ def _is_match(trace: MessageTrace, ids: Container[str], recipient_query: Query, 
     """Return whether *trace* belongs to a matched message or transaction and satisfies *recipient_query*."""
     if trace.message_id not in ids and transaction_id_of(trace.message_id) not in ids:
         return False
-    renamed = [change.before or "" for step in trace.steps for change in step.changed if change.name == "recipient"]
-    envelope = {"forward_path": " ".join([trace.recipient, *renamed]), "reverse_path": trace.sender}
+    previous_recipients = [
+        change.before or "" for step in trace.steps for change in step.changed if change.name == "recipient"
+    ]
+    envelope = {"forward_path": " ".join([trace.recipient, *previous_recipients]), "reverse_path": trace.sender}
     header_id = header_ids.get(trace.message_id) or header_ids.get(transaction_id_of(trace.message_id))
     return recipient_query.matches({**envelope, "message_id": trace.message_id, "header_id": header_id})

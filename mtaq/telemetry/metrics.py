@@ -86,10 +86,10 @@ class _ComputedCollector:
         self._gauges = tuple(gauges)
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
-        for computed in self._gauges:
-            family = GaugeMetricFamily(computed.name, computed.help, labels=[computed.label])
-            for value, number in computed.values.items():
-                family.add_metric([value], number)
+        for computed_gauge in self._gauges:
+            family = GaugeMetricFamily(computed_gauge.name, computed_gauge.help, labels=[computed_gauge.label])
+            for value, sample in computed_gauge.values.items():
+                family.add_metric([value], sample)
             yield family
 
 

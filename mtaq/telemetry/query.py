@@ -118,8 +118,10 @@ class Query:
         self.terms = terms
         self.since = since
         self.until = until
-        self._required = [(_MATCHERS[group[0].kind], [term.value for term in group]) for group in group_terms(terms)]
-        self._excluded = [(_MATCHERS[term.kind], term.value) for term in terms if term.negated]
+        self._required_terms = [
+            (_MATCHERS[group[0].kind], [term.value for term in group]) for group in group_terms(terms)
+        ]
+        self._negated_terms = [(_MATCHERS[term.kind], term.value) for term in terms if term.negated]
 
     def __str__(self) -> str:
         return " ".join(map(str, self.terms))
@@ -130,10 +132,10 @@ class Query:
             return False
         if self.until is not None and _parse_event_time(record.get("at")) >= self.until:
             return False
-        for matches, values in self._required:
+        for matches, values in self._required_terms:
             if not any(matches(record, value) for value in values):
                 return False
-        return not any(matches(record, value) for matches, value in self._excluded)
+        return not any(matches(record, value) for matches, value in self._negated_terms)
 
 
 def group_terms(terms: Iterable[Term]) -> list[list[Term]]:
@@ -170,8 +172,8 @@ def parse_query(text: str, *, now: datetime) -> Query:
     if (name_addr := _NAME_ADDR.fullmatch(text)) is not None:
         text = name_addr[1]
     for match in _TOKEN.finditer(_HEADER_SPACE.sub("", text)):
-        minus, kind, quoted, unquoted = match.groups()
-        value = (unquoted if quoted is None else quoted).lower()
+        minus_sign, kind, quoted_value, unquoted_value = match.groups()
+        value = (unquoted_value if quoted_value is None else quoted_value).lower()
         kind = kind and kind.lower()
         if kind is not None and kind not in FILTERS:  # such as "re: invoice" or a URL
             kind, value = None, f"{kind}:{value}"
@@ -179,22 +181,24 @@ def parse_query(text: str, *, now: datetime) -> Query:
             value = value.strip("<>")
         elif kind == "event":
             value = _EVENT_ALIASES.get(value, value)
-        elif "@" in value and quoted is None:  # strip punctuation around a pasted address
+        elif "@" in value and quoted_value is None:  # strip punctuation around a pasted address
             value = _normalize_address(value.removeprefix("mailto:").strip("<>,;"))
         if kind is None:
-            kind = "text" if quoted is not None else _infer_kind(value)
+            kind = "text" if quoted_value is not None else _infer_kind(value)
         elif kind == "code" and not _CODE.fullmatch(value):
             raise QueryError(match[0], f"{match[0]} is not a reply code. Try code:451, code:4xx or code:5.7.1")
         elif kind == "event" and value not in _EVENTS:
             suggestion = next(iter(get_close_matches(value, sorted(_EVENTS), n=1)), "deferred")
-            raise QueryError(match[0], f"{match[0]} is not an event. Try {minus}event:{suggestion}")
+            raise QueryError(match[0], f"{match[0]} is not an event. Try {minus_sign}event:{suggestion}")
         elif kind in TIME_FILTERS:
-            if minus:
-                other = "until" if kind == "since" else "since"
-                raise QueryError(match[0], f"{match[0]} is not valid: {kind} cannot be negated. Try {other}:{value}")
+            if minus_sign:
+                opposite_kind = "until" if kind == "since" else "since"
+                raise QueryError(
+                    match[0], f"{match[0]} is not valid: {kind} cannot be negated. Try {opposite_kind}:{value}"
+                )
             times[kind] = _parse_time(kind, value, now, match[0])
         if value or kind in ("from", "to"):
-            terms.append(Term(kind, value, bool(minus)))
+            terms.append(Term(kind, value, bool(minus_sign)))
     return Query(tuple(terms), **times)
 
 
@@ -218,23 +222,23 @@ def _infer_kind(value: str) -> str:
 
 
 def _parse_time(kind: str, value: str, now: datetime, token: str) -> datetime:
-    if age := _AGE.fullmatch(value):
+    if age_match := _AGE.fullmatch(value):
         try:
-            return now - timedelta(**{_AGE_UNITS[age[2]]: int(age[1])})
+            return now - timedelta(**{_AGE_UNITS[age_match[2]]: int(age_match[1])})
         except OverflowError:
             return datetime.min.replace(tzinfo=UTC)
     try:
         if re.fullmatch(r"[0-9]{1,2}:[0-9]{2}", value, re.ASCII):
             hour, minute = map(int, value.split(":"))
-            moment = now.astimezone(UTC).replace(hour=hour, minute=minute, second=0, microsecond=0)
-            return moment if moment <= now else moment - timedelta(days=1)
-        moment = datetime.fromisoformat(value.upper())
+            timestamp = now.astimezone(UTC).replace(hour=hour, minute=minute, second=0, microsecond=0)
+            return timestamp if timestamp <= now else timestamp - timedelta(days=1)
+        timestamp = datetime.fromisoformat(value.upper())
         if kind == "until" and len(value) <= len("2026-12-15"):
-            moment += timedelta(days=1, microseconds=-1)
+            timestamp += timedelta(days=1, microseconds=-1)
     except (ValueError, OverflowError):
         message = f"{token} is not a time. Try {kind}:2h, {kind}:7d, {kind}:14:00 or {kind}:2026-12-15 (UTC)"
         raise QueryError(token, message) from None
-    return moment if moment.tzinfo is not None else moment.replace(tzinfo=UTC)
+    return timestamp if timestamp.tzinfo is not None else timestamp.replace(tzinfo=UTC)
 
 
 def _parse_event_time(at: object) -> datetime:
@@ -318,10 +322,8 @@ _MATCHERS: dict[str, Callable[[Record, str], bool]] = {
     "code": _match_code,
     "id": _match_id,
     "message-id": _match_header_id,
-    "subject": lambda record, wanted: fold_case(wanted) in fold_case(str(record.get("subject") or "")),
-    "address": lambda record, wanted: (
-        _match_to(record, wanted) or _match_from(record, wanted) or _match_id(record, wanted)
-    ),
-    "ip": lambda record, wanted: any(record.get(name) == wanted for name in _IP_FIELDS),
+    "subject": lambda record, value: fold_case(value) in fold_case(str(record.get("subject") or "")),
+    "address": lambda record, value: _match_to(record, value) or _match_from(record, value) or _match_id(record, value),
+    "ip": lambda record, value: any(record.get(name) == value for name in _IP_FIELDS),
     "text": _match_text,
 }

@@ -22,7 +22,9 @@ _STORED_PROPERTIES: Final = frozenset(
 #: Properties set by the SMTP server. A checksum shows whether a script changed them.
 _CHECKSUMMED_PROPERTIES: Final = frozenset(("connection", "hostname", "received", "dsn", "report", "checks", "spool"))
 #: Properties that differ even without a script: per-recipient values, delivery state and parsed content.
-_IGNORED: Final = frozenset(("message-id", "recipient", "extracted", "size", "results", "seen", "nextattempt"))
+_IGNORED_PROPERTIES: Final = frozenset(
+    ("message-id", "recipient", "extracted", "size", "results", "seen", "nextattempt")
+)
 #: Headers that the SMTP server prepends.
 _TRACE_FIELDS: Final = frozenset(
     ("received", "return-path", "date", "message-id", "authentication-results", "received-spf", "x-mq-")
@@ -58,7 +60,7 @@ def build_shape(properties: Mapping[str, Any], size_bytes: int, fields: list[str
     summary = {
         name: _summarize_value(name, value)
         for name, value in properties.items()
-        if value is not None and name not in _IGNORED
+        if value is not None and name not in _IGNORED_PROPERTIES
     }
     shape: Shape = {"properties": summary, "size_bytes": size_bytes}
     if fields is not None:
@@ -95,15 +97,17 @@ def _summarize_value(name: str, value: object) -> object:
 
 def diff_shapes(before: Shape, after: Shape) -> list[Difference]:
     """Return the differences between two shapes, properties first."""
-    old, new = before["properties"], after["properties"]
+    old_properties, new_properties = before["properties"], after["properties"]
     changes = []
-    for name in [*new, *(name for name in old if name not in new)]:
-        if name not in old:
-            changes.append(Difference(name, None, _format_value(new[name]), "set"))
-        elif name not in new:
-            changes.append(Difference(name, _format_value(old[name]), None, "removed"))
-        elif old[name] != new[name]:
-            changes.append(Difference(name, _format_value(old[name]), _format_value(new[name]), "changed"))
+    for name in [*new_properties, *(name for name in old_properties if name not in new_properties)]:
+        if name not in old_properties:
+            changes.append(Difference(name, None, _format_value(new_properties[name]), "set"))
+        elif name not in new_properties:
+            changes.append(Difference(name, _format_value(old_properties[name]), None, "removed"))
+        elif old_properties[name] != new_properties[name]:
+            changes.append(
+                Difference(name, _format_value(old_properties[name]), _format_value(new_properties[name]), "changed")
+            )
     if "fields" in before and "fields" in after:
         old_fields, new_fields = ({*shape["fields"]} - _TRACE_FIELDS for shape in (before, after))
         changes += [Difference(f"header {name}", None, None, "set") for name in sorted(new_fields - old_fields)]

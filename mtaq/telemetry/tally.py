@@ -58,38 +58,40 @@ class Tally:
     def __init__(self) -> None:
         self._counts: dict[CounterKey, int] = {}
         self._notes: list[dict[str, Any]] = []
-        self._seen = 0
+        self._seen_count = 0
 
     def add(self, event: Event, fields: Mapping[str, Any]) -> None:
         """Count a mail event. An event about the instance itself is kept in ``notes`` instead."""
-        self._seen += 1
+        self._seen_count += 1
         name = event.name
         if name in ATTEMPT_EVENTS:
             detail = "first" if fields.get("attempt") == 1 else ""
             key = (name, fields.get("site") or "", fields.get("egress_source") or "", detail)
-            number = 1
+            count = 1
         elif name in REJECTION_EVENTS:
-            key, number = (name, "", fields.get("peer_ip") or "", fields.get("reason") or ""), 1
+            key, count = (name, "", fields.get("peer_ip") or "", fields.get("reason") or ""), 1
         elif name == MESSAGE_ACCEPTED.name:
-            key, number = (name, "", "", fields.get("queue") or ""), fields.get("recipients") or 1
+            key, count = (name, "", "", fields.get("queue") or ""), fields.get("recipients") or 1
         elif name in INBOUND_EVENTS:
-            key, number = (name, "", "", ""), 1
+            key, count = (name, "", "", ""), 1
         elif name == DELIVERY_PARKED.name:
             key = (name, fields.get("site") or "", fields.get("egress_source") or "", fields.get("reason") or "")
-            number = 1
+            count = 1
         else:
             if (event.level >= WARNING or name in _INSTANCE_EVENTS) and len(self._notes) < MAX_NOTES:
-                present = {key: value for key, value in fields.items() if value is not None and key != "traceback"}
-                self._notes.append({"event": name, **present})
+                present_fields = {
+                    key: value for key, value in fields.items() if value is not None and key != "traceback"
+                }
+                self._notes.append({"event": name, **present_fields})
             return
         counts = self._counts
         if len(counts) >= MAX_COUNTS and key not in counts:
             key = (name, "", "", key[3])
-        counts[key] = counts.get(key, 0) + number
+        counts[key] = counts.get(key, 0) + count
 
     def drain(self) -> dict[str, Any]:
         """Return and reset ``counts``, ``notes`` and ``seen`` (the total number of events)."""
         counts, self._counts = self._counts, {}
         notes, self._notes = self._notes, []
-        seen, self._seen = self._seen, 0
-        return {"counts": [[*key, number] for key, number in counts.items()], "notes": notes, "seen": seen}
+        seen_count, self._seen_count = self._seen_count, 0
+        return {"counts": [[*key, count] for key, count in counts.items()], "notes": notes, "seen": seen_count}

@@ -43,7 +43,7 @@ MAX_CHUNK_BYTES: Final = 4096
 MAX_LINES: Final = 120
 MAX_LINE_CHARS: Final = 500
 
-_CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]+")
+_CONTROL_CHARS: Final = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]+")
 
 
 def transcript_lines(chunks: Sequence[Chunk], *, include_opening: bool) -> list[Line]:
@@ -58,19 +58,19 @@ def transcript_lines(chunks: Sequence[Chunk], *, include_opening: bool) -> list[
     for at, direction, data in _flatten(chunks, include_opening=include_opening):
         started_at = at if started_at is None else started_at
         if isinstance(data, bytes):
-            *complete, rest = data.decode("utf-8", "replace").split("\n")
+            *complete_lines, rest = data.decode("utf-8", "replace").split("\n")
         else:
-            complete, rest = [data], ""
-        for number, text in enumerate([*complete, rest] if rest else complete):
+            complete_lines, rest = [data], ""
+        for number, text in enumerate([*complete_lines, rest] if rest else complete_lines):
             if number == 0 and is_partial_line and lines[-1][1] == direction:
                 lines[-1] = (lines[-1][0], direction, _sanitize(lines[-1][2] + text))
             else:
                 lines.append((round((at - started_at) * 1000), direction, _sanitize(text)))
         is_partial_line = bool(rest)
     if len(lines) > MAX_LINES:
-        half, omitted = MAX_LINES // 2, len(lines) - MAX_LINES + 1
-        middle: Line = (lines[half][0], NOTE, f"{omitted} lines omitted")
-        lines = [*lines[:half], middle, *lines[half + omitted :]]
+        half_limit, omitted_count = MAX_LINES // 2, len(lines) - MAX_LINES + 1
+        omission_line: Line = (lines[half_limit][0], NOTE, f"{omitted_count} lines omitted")
+        lines = [*lines[:half_limit], omission_line, *lines[half_limit + omitted_count :]]
     return lines
 
 
@@ -82,11 +82,11 @@ def pack_transcript(chunks: Sequence[Chunk]) -> list[tuple[float, Direction, str
     ]
 
 
-def unpack_transcript(stored: Sequence[Sequence[Any]]) -> list[Chunk]:
+def unpack_transcript(stored_chunks: Sequence[Sequence[Any]]) -> list[Chunk]:
     """Reverse ``pack_transcript``."""
     return [
         (at, direction, data if direction == NOTE else data.encode("latin-1", "replace"))
-        for at, direction, data in stored
+        for at, direction, data in stored_chunks
     ]
 
 
@@ -102,4 +102,4 @@ def _flatten(chunks: Sequence[Chunk], *, include_opening: bool) -> Iterator[tupl
 
 def _sanitize(text: str) -> str:
     """Truncate *text* and replace control and bidirectional formatting characters."""
-    return _CONTROL.sub(" ", text[: MAX_LINE_CHARS + 1]).rstrip()[:MAX_LINE_CHARS]
+    return _CONTROL_CHARS.sub(" ", text[: MAX_LINE_CHARS + 1]).rstrip()[:MAX_LINE_CHARS]

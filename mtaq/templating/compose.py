@@ -33,7 +33,7 @@ _ADDRESS_HEADERS = {"from": "From", "sender": "Sender", "replyto": "Reply-To", "
 _ALIASES = {"textversion": "text", "content": "html", "htmlversion": "html", "extra": "headers"}
 _PROPERTIES = (*_ADDRESS_HEADERS, "subject", "text", "html", "headers", "unsubscribe", "attachments", "data", "dkim")
 #: MailerQ properties that have no effect here.
-_IGNORED = (
+_IGNORED_PROPERTIES = (
     "bcc", "attributes", "background", "css", "description", "font", "force", "name", "rewrite", "tracking", "version",
 )  # fmt: skip
 _ATTACHMENT_PROPERTIES = ("name", "type", "cid", "data", "text", "key", "url")
@@ -84,7 +84,7 @@ def compose_mime(
         BadMessage: A property is missing or invalid; the error names it.
     """
     properties = _normalize_keys(mime)
-    _reject_unknown(properties, (*_PROPERTIES, *_IGNORED), "mime")
+    _reject_unknown(properties, (*_PROPERTIES, *_IGNORED_PROPERTIES), "mime")
     html, text = properties.get("html"), properties.get("text")
     for name, value in (("html", html), ("text", text)):
         if value is not None and not isinstance(value, str):
@@ -97,11 +97,11 @@ def compose_mime(
     fields = list(_render_headers(properties, renderer, sender=sender, recipient=recipient))
     domain = fields[0][1].rpartition("@")[2].rstrip("> ")
     fields += [("Date", format_header_date(now)), ("Message-ID", f"<{id_left}@{domain}>")]
-    head = [
+    header_lines = [
         make_field(name, to_single_line(value), location=f"mime.{name.lower()}", smtputf8=smtputf8)
         for name, value in fields
     ]
-    return b"".join(head) + _build_body(
+    return b"".join(header_lines) + _build_body(
         None if text is None else renderer.render_text(text, "mime.text"),
         None if html is None else renderer.render_html(html, "mime.html"),
         files,
@@ -113,14 +113,14 @@ def _normalize_key(name: str) -> str:
 
 
 def _normalize_keys(mime: Mapping[str, Any]) -> dict[str, Any]:
-    normalized = ((_normalize_key(name), value) for name, value in mime.items())
-    return {_ALIASES.get(name, name): value for name, value in normalized if value is not None}
+    normalized_items = ((_normalize_key(name), value) for name, value in mime.items())
+    return {_ALIASES.get(name, name): value for name, value in normalized_items if value is not None}
 
 
-def _reject_unknown(properties: Mapping[str, Any], known: Collection[str], location: str) -> None:
+def _reject_unknown(properties: Mapping[str, Any], known_names: Collection[str], location: str) -> None:
     for name in properties:
-        if name not in known:
-            hint = "".join(f"; did you mean {match}?" for match in get_close_matches(name[:80], known, 1))
+        if name not in known_names:
+            hint = "".join(f"; did you mean {match}?" for match in get_close_matches(name[:80], known_names, 1))
             raise BadMessage(f"{location}: unknown property {name[:80]!r}{hint}")
 
 
@@ -128,30 +128,30 @@ def _render_headers(
     properties: Mapping[str, Any], renderer: TextRenderer, *, sender: str, recipient: str
 ) -> Iterator[tuple[str, str]]:
     """Yield each header field with its value, ``From`` first."""
-    merged = {"from": sender, "to": recipient, **properties}
+    merged_properties = {"from": sender, "to": recipient, **properties}
     for name, field in _ADDRESS_HEADERS.items():
-        if addresses := _render_mailboxes(merged.get(name), renderer, f"mime.{name}"):
+        if addresses := _render_mailboxes(merged_properties.get(name), renderer, f"mime.{name}"):
             yield field, ", ".join(addresses)
         elif name == "from":
             raise BadMessage("mime.from: an address is missing")
-    subject = merged.get("subject", "")
+    subject = merged_properties.get("subject", "")
     if not isinstance(subject, str):
         raise BadMessage("mime.subject: expected a string")
     yield "Subject", renderer.render_field("Subject", subject, "mime.subject")
-    headers = merged.get("headers") or {}
+    headers = merged_properties.get("headers") or {}
     if not isinstance(headers, Mapping):
         raise BadMessage("mime.headers: expected an object of names and values")
     for name, values in headers.items():
-        normalized = name.lower()
-        if _is_field_name(name) is None or normalized in _RESERVED_HEADERS or normalized.startswith("content-"):
+        lowercase_name = name.lower()
+        if _is_field_name(name) is None or lowercase_name in _RESERVED_HEADERS or lowercase_name.startswith("content-"):
             raise BadMessage(f"mime.headers: {name[:80]!r} cannot be set")
-        if normalized.replace("-", "") in (*_ADDRESS_HEADERS, "subject", "date"):
-            raise BadMessage(f"mime.headers.{name}: set mime.{normalized}, or use the top-level `headers` property")
+        if lowercase_name.replace("-", "") in (*_ADDRESS_HEADERS, "subject", "date"):
+            raise BadMessage(f"mime.headers.{name}: set mime.{lowercase_name}, or use the top-level `headers` property")
         for value in values if isinstance(values, list) else [values]:
             if not isinstance(value, str | int | float):
                 raise BadMessage(f"mime.headers.{name}: expected a string")
             yield name, renderer.render_field(name, str(value), f"mime.headers.{name}")
-    if unsubscribe := merged.get("unsubscribe"):
+    if unsubscribe := merged_properties.get("unsubscribe"):
         yield "List-Unsubscribe", ", ".join(_format_unsubscribe_uris(unsubscribe, renderer))
 
 
@@ -253,8 +253,8 @@ def _build_body(text: str | None, html: str | None, files: tuple[MimeAttachment,
     build = _cached_skeleton if sum(len(file.data) for file in files) <= _MAX_CACHED_BYTES else _build_skeleton
     rest, pieces = build(tuple((placeholder, encoding) for placeholder, (encoding, _) in texts.items()), files), []
     for placeholder, (_, data) in texts.items():
-        before, _, rest = rest.partition(placeholder + b"\r\n")
-        pieces += [before, data]
+        preceding_bytes, _, rest = rest.partition(placeholder + b"\r\n")
+        pieces += [preceding_bytes, data]
     return b"".join([*pieces, rest])
 
 
@@ -275,8 +275,8 @@ def _build_skeleton(texts: tuple[tuple[bytes, str], ...], files: tuple[MimeAttac
         options: dict[str, Any] = {"filename": file.name, "params": dict(file.parameters)}
         if file in inline_files:
             options |= {"cid": f"<{file.content_id}>", "disposition": "inline"}
-        add = part.add_related if file in inline_files else message.add_attachment
-        add(file.data, *file.media_type.split("/"), **options)
+        attach = part.add_related if file in inline_files else message.add_attachment
+        attach(file.data, *file.media_type.split("/"), **options)
     return message.as_bytes()
 
 

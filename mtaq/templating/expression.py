@@ -51,7 +51,7 @@ _TOKEN_COST, _FREE_TOKENS = 10, 10
 class ExpressionParser:
     """Parses the expression in one tag. ``assigned`` holds the variables that the template assigns."""
 
-    def __init__(self, source: str, assigned: set[str], *, is_condition: bool = False) -> None:
+    def __init__(self, source: str, assigned_names: set[str], *, is_condition: bool = False) -> None:
         self._tokens: list[tuple[str, str]] = []
         position, source = 0, source.rstrip()
         while position < len(source):
@@ -68,7 +68,7 @@ class ExpressionParser:
             position = match.end()
         self._tokens.append(("end", ""))
         self._position = self._depth = 0
-        self._assigned = assigned
+        self._assigned_names = assigned_names
         self._is_condition = is_condition
 
     def accept(self, kind: str, *choices: str) -> str | None:
@@ -83,8 +83,8 @@ class ExpressionParser:
         """Consume a required token."""
         token = self.accept(kind, *choices)
         if token is None:
-            actual = self._tokens[self._position][1]
-            raise BadMessage(f"expected {' or '.join(choices) or kind}, found {actual[:20] or 'the end'!r}")
+            actual_token = self._tokens[self._position][1]
+            raise BadMessage(f"expected {' or '.join(choices) or kind}, found {actual_token[:20] or 'the end'!r}")
         return token
 
     def expect_end(self, value: Evaluator) -> Evaluator:
@@ -108,8 +108,8 @@ class ExpressionParser:
         if operators == ("not",):
             if self.accept("sign", "not") is None:
                 return self.parse_expression(level + 1)
-            inner = self._parse_nested(lambda: self.parse_expression(level))
-            return lambda context: not is_true(inner(context))
+            inner_expression = self._parse_nested(lambda: self.parse_expression(level))
+            return lambda context: not is_true(inner_expression(context))
         left = self.parse_expression(level + 1)
         while (op := self.accept("sign", *operators)) is not None:
             left = self._build_binary(op, left, self.parse_expression(level + 1))
@@ -127,25 +127,25 @@ class ExpressionParser:
         return self._build_arithmetic(op, left, right)
 
     def _build_arithmetic(self, op: str, left: Evaluator, right: Evaluator) -> Evaluator:
-        compute, is_condition, assigned = _ARITHMETIC_OPERATORS[op], self._is_condition, self._assigned
+        compute, is_condition, assigned_names = _ARITHMETIC_OPERATORS[op], self._is_condition, self._assigned_names
 
         def evaluate(context: RenderContext) -> Any:
             context.spend(0)
             numbers = []
             for value in (left(context), right(context)):
-                if isinstance(value, Undefined) and not is_condition and value.name not in assigned:
+                if isinstance(value, Undefined) and not is_condition and value.name not in assigned_names:
                     return value
                 number = to_number(value)
                 if number is None and (isinstance(value, str) or not is_condition):
                     raise BadMessage(f"both operands of {op} must be numbers")
                 numbers.append(number or 0)
             try:
-                computed = compute(*numbers)
+                result = compute(*numbers)
             except (ZeroDivisionError, OverflowError) as error:
                 raise BadMessage(str(error)) from error
-            if abs(computed) > 10**30:
+            if abs(result) > 10**30:
                 raise BadMessage("the result of the expression is too large")
-            return int(computed) if computed == int(computed) else computed
+            return int(result) if result == int(result) else result
 
         return evaluate
 
@@ -165,12 +165,12 @@ class ExpressionParser:
 
     def _parse_operand(self) -> Evaluator:
         if self.accept("sign", "(") is not None:
-            inner = self._parse_nested(self.parse_expression)
+            inner_expression = self._parse_nested(self.parse_expression)
             self.expect("sign", ")")
-            return inner
+            return inner_expression
         if self.accept("sign", "-") is not None:
-            inner = self._parse_nested(self._parse_operand)
-            return self._build_arithmetic("-", lambda context: 0, inner)
+            inner_expression = self._parse_nested(self._parse_operand)
+            return self._build_arithmetic("-", lambda context: 0, inner_expression)
         return self._parse_subscripts()
 
     def _parse_atom(self) -> Evaluator:
@@ -211,7 +211,7 @@ class ExpressionParser:
         return value
 
 
-_OPERATORS = {sign for level in _PRECEDENCE for sign in level}
+_OPERATORS = {symbol for level in _PRECEDENCE for symbol in level}
 
 
 def _compile_comparison(op: str, left: Evaluator, right: Evaluator) -> Evaluator:
@@ -252,8 +252,8 @@ def _get_member(context: RenderContext, container: Any, name: Any, path: str) ->
         member = container.get(name)
         if member is None and name not in container:
             context.spend(len(container))
-            normalized = _normalize_key(name)
-            member = next((value for key, value in container.items() if _normalize_key(key) == normalized), None)
+            normalized_name = _normalize_key(name)
+            member = next((value for key, value in container.items() if _normalize_key(key) == normalized_name), None)
             if member is None and name.isdecimal() and int(name) < len(container):
                 member = list(container.values())[int(name)]
     return Undefined(path) if member is None else member

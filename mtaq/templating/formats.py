@@ -35,9 +35,9 @@ def format_number(
     if decimals is None:
         return text
     number = Decimal(digits).quantize(Decimal(10) ** -min(max(to_int(decimals), 0), 20), context=_ROUNDING_CONTEXT)
-    formatted = f"{number or number.copy_abs():,f}"
-    context.spend(formatted.count(",") * len(to_text(thousands)) + len(to_text(point)))
-    return formatted.translate({ord(","): to_text(thousands), ord("."): to_text(point)})
+    formatted_number = f"{number or number.copy_abs():,f}"
+    context.spend(formatted_number.count(",") * len(to_text(thousands)) + len(to_text(point)))
+    return formatted_number.translate({ord(","): to_text(thousands), ord("."): to_text(point)})
 
 
 def format_date(context: RenderContext, value: Any, date_format: Any = "%b %e, %Y") -> str:
@@ -51,8 +51,8 @@ def format_date(context: RenderContext, value: Any, date_format: Any = "%b %e, %
         text = str(value)
     text = _GERMAN_DATE.sub(lambda match: f"{match[3]}-{match[2]:0>2}-{match[1]:0>2}", text)
     try:
-        moment = _parse_number(text, isinstance(value, str)) if _is_numeric(text) else datetime.fromisoformat(text)
-        return moment.strftime(to_text(date_format)[:200])
+        timestamp = _parse_number(text, isinstance(value, str)) if _is_numeric(text) else datetime.fromisoformat(text)
+        return timestamp.strftime(to_text(date_format)[:200])
     except (ValueError, OverflowError, OSError):
         return to_text(value)
 

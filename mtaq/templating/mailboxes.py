@@ -16,8 +16,8 @@ from mtaq.templating.values import to_text
 
 #: The specials of RFC 5322 §3.2.3, which are mapped to private-use code points.
 _SPECIALS = '()<>[]:;@\\,"'
-_ESCAPE_TABLE = {ord(sign): 0xF0000 + ord(sign) for sign in _SPECIALS}
-_UNESCAPE_TABLE = {disguised: sign for sign, disguised in _ESCAPE_TABLE.items()}
+_ESCAPE_TABLE = {ord(char): 0xF0000 + ord(char) for char in _SPECIALS}
+_UNESCAPE_TABLE = {placeholder: char for char, placeholder in _ESCAPE_TABLE.items()}
 
 _ENCODED_WORDS = re.compile(r"=\?[^?\s]+\?[BbQq]\?[^?\s]*\?=(?:\s+=\?[^?\s]+\?[BbQq]\?[^?\s]*\?=)*")
 _TAG_OR_TEXT = re.compile(r"(\{[^{}]*\})|([^{]+|\{)")

@@ -137,13 +137,13 @@ def _range_modifier(value: Any, start: Any, end: Any = None) -> Any:
 
 
 def _make_hash_modifier(name: str) -> Modifier:
-    def digest(value: Any) -> Any:
+    def compute_digest(value: Any) -> Any:
         values = value.values() if isinstance(value, dict) else value if isinstance(value, list) else [value]
         if isinstance(value, Undefined):
             return value
         return hashlib.new(name, "".join(map(to_text, values)).encode(), usedforsecurity=False).hexdigest()
 
-    return digest
+    return compute_digest
 
 
 # Text modifiers. Those that can greatly expand their input charge the work budget first.
@@ -174,19 +174,19 @@ def _regex_replace(context: RenderContext, value: Any, pattern: Any, new: Any) -
     text, new = to_text(value), to_text(new)
     context.spend(len(text) * _SEARCH_COST)
 
-    def replacement(match: Any) -> str:
-        expanded = _BACKREFERENCE.sub(lambda group: _group_text(match, int(group[1].replace("&", "0"))), new)
-        context.spend(len(expanded) + _MATCH_COST)
-        return expanded
+    def build_replacement(match: Any) -> str:
+        expanded_text = _BACKREFERENCE.sub(lambda group: _get_group_text(match, int(group[1].replace("&", "0"))), new)
+        context.spend(len(expanded_text) + _MATCH_COST)
+        return expanded_text
 
-    return str(_compile_pattern(to_text(pattern)).sub(replacement, text))
+    return str(_compile_pattern(to_text(pattern)).sub(build_replacement, text))
 
 
 #: Backreferences: ``\1`` or ``$1`` for a group, ``$&`` for the whole match.
 _BACKREFERENCE = re.compile(r"[\\$]([0-9]|(?<=\$)&)")
 
 
-def _group_text(match: Any, group: int) -> str:
+def _get_group_text(match: Any, group: int) -> str:
     return match.group(group) or "" if group <= match.re.groups else ""
 
 
@@ -213,10 +213,14 @@ def _truncate(text: str, length: Any = 80, suffix: Any = "...", break_words: Any
     if len(text) <= max_chars:
         return text
     keep_chars = max(0, max_chars - len(suffix))
-    cut = text[:keep_chars]
-    if not is_true(break_words) and not text[keep_chars : keep_chars + 1].isspace() and re.search(r"\s", cut):
-        cut = cut[: max(cut.rfind(space) for space in " \t\n")]
-    return cut.rstrip() + suffix if max_chars else ""
+    truncated_text = text[:keep_chars]
+    if (
+        not is_true(break_words)
+        and not text[keep_chars : keep_chars + 1].isspace()
+        and re.search(r"\s", truncated_text)
+    ):
+        truncated_text = truncated_text[: max(truncated_text.rfind(space) for space in " \t\n")]
+    return truncated_text.rstrip() + suffix if max_chars else ""
 
 
 def _base64_decode(text: str) -> str:
@@ -269,12 +273,12 @@ _TEXT_MODIFIERS: dict[str, Modifier] = {
     "escape": _escape,
     "nl2br": _nl2br,
     "raw": Html,
-    "strpos": lambda text, wanted: text.find(to_text(wanted)),
+    "strpos": lambda text, needle: text.find(to_text(needle)),
     "strstr": _strstr,
     "substr": _substr,
     "tolower": lambda text: text.lower(),
     "toupper": lambda text: text.upper(),
-    "trim": lambda text, signs=" \t\r\n\v\0": text.strip(to_text(signs)),
+    "trim": lambda text, characters=" \t\r\n\v\0": text.strip(to_text(characters)),
     "truncate": _truncate,
     "ucfirst": lambda text: text[:1].upper() + text[1:],
     "urlencode": lambda text: quote(text, safe=""),

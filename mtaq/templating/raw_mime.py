@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from mtaq.mime.charsets import decode, find_codec
 from mtaq.mime.edit import make_field
-from mtaq.mime.entity import MAX_DEPTH, MAX_PARTS, Entity, child_spans, parse_entity, parse_parameters
+from mtaq.mime.entity import MAX_DEPTH, MAX_PARTS, Entity, iter_child_spans, parse_entity, parse_parameters
 from mtaq.mime.headers import header_end, unfold
 from mtaq.mime.transfer import decode_body, fits_unencoded, to_base64, to_quoted_printable
 from mtaq.mime.words import decode_header_bytes, decode_words
@@ -66,18 +66,22 @@ def _iter_header_edits(content: bytes, renderer: TextRenderer, smtputf8: bool) -
         template = decode_words(value)
         if name.lower() in _ADDRESS_HEADERS:
             template = decode_address_header(value)
-            rendered = renderer.render_addresses(template, name)
-            rendered = template if rendered == template else ", ".join(parse_mailboxes(rendered, name))
+            rendered_value = renderer.render_addresses(template, name)
+            rendered_value = (
+                template if rendered_value == template else ", ".join(parse_mailboxes(rendered_value, name))
+            )
         else:
-            rendered = renderer.render_field(name, template, name) if "{" in template or "%7" in template else template
-        if rendered != template:
-            yield match.start(), match.end(), make_field(name, rendered, location=name, smtputf8=smtputf8)
+            rendered_value = (
+                renderer.render_field(name, template, name) if "{" in template or "%7" in template else template
+            )
+        if rendered_value != template:
+            yield match.start(), match.end(), make_field(name, rendered_value, location=name, smtputf8=smtputf8)
 
 
 def _iter_body_edits(content: bytes, renderer: TextRenderer) -> Iterator[Edit]:
-    find = _cached_text_parts if len(content) <= _MAX_CACHED_BYTES else _find_text_parts
-    for number, text_part in enumerate(find(content), 1):
-        location = f"{'html' if text_part.is_html else 'text'} (part {number})"
+    find_text_parts = _cached_text_parts if len(content) <= _MAX_CACHED_BYTES else _find_text_parts
+    for part_number, text_part in enumerate(find_text_parts(content), 1):
+        location = f"{'html' if text_part.is_html else 'text'} (part {part_number})"
         text = (
             renderer.render_html(text_part.text, location)
             if text_part.is_html
@@ -117,8 +121,12 @@ def _set_utf8_charset(content: bytes, part: Entity, newline: bytes) -> Iterator[
     """Yield the edits that make UTF-8 the charset of *part*."""
     fields = [field for field in part.fields if field.name == b"content-type"]
     for field in fields:
-        updated, count = _CHARSET_PATTERN.subn(rb"\1utf-8", content[field.start : field.end])
-        yield field.start, field.end, updated if count else updated.rstrip(b"; \t\r\n") + b"; charset=utf-8" + newline
+        updated_header, count = _CHARSET_PATTERN.subn(rb"\1utf-8", content[field.start : field.end])
+        yield (
+            field.start,
+            field.end,
+            updated_header if count else updated_header.rstrip(b"; \t\r\n") + b"; charset=utf-8" + newline,
+        )
     if not fields:
         yield part.header_end, part.header_end, b"Content-Type: text/plain; charset=utf-8" + newline
 
@@ -130,13 +138,15 @@ def _find_text_parts(content: bytes) -> tuple[_TextPart, ...]:
 _cached_text_parts = lru_cache(maxsize=16)(_find_text_parts)
 
 
-def _walk_text_parts(content: bytes, start: int, end: int, depth: int, numbers: Iterator[int]) -> Iterator[_TextPart]:
-    if depth > MAX_DEPTH or next(numbers) > MAX_PARTS:  # the rest would be sent unrendered
+def _walk_text_parts(
+    content: bytes, start: int, end: int, depth: int, part_numbers: Iterator[int]
+) -> Iterator[_TextPart]:
+    if depth > MAX_DEPTH or next(part_numbers) > MAX_PARTS:  # the rest would be sent unrendered
         raise BadMessage(f"mime: a template can have at most {MAX_PARTS} parts and {MAX_DEPTH} levels")
     part = parse_entity(content, start, end)
     if part.media_type.startswith("multipart/"):
-        for span in child_spans(content, part):
-            yield from _walk_text_parts(content, *span, depth + 1, numbers)
+        for span in iter_child_spans(content, part):
+            yield from _walk_text_parts(content, *span, depth + 1, part_numbers)
     elif part.media_type in ("text/plain", "text/html") and not _is_attachment(part):
         declared_charset = parse_parameters(part.text(b"content-type")).get("charset")
         charset, codec = declared_charset or "utf-8", find_codec(declared_charset) if declared_charset else None

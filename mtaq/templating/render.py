@@ -27,7 +27,7 @@ MAX_INLINE_WORK = 500_000
 _UNSAFE_ID_CHARS = re.compile(r"[^A-Za-z0-9_-]+")
 
 
-def attachment_keys(template: bytes | Mapping[str, Any]) -> list[str]:
+def list_attachment_keys(template: bytes | Mapping[str, Any]) -> list[str]:
     """Return the message store keys of *template*'s attachments."""
     if isinstance(template, bytes):
         return []

@@ -54,7 +54,7 @@ _match_block_name = re.compile(r"(else)?\s*(if|foreach|assign)", re.IGNORECASE).
 #: HTML editors percent-encode ``{$name}`` inside links.
 _URL_ENCODED_TAG = re.compile(r"""%7B((?:\$|%24)(?>(?:(?!%7[BD])[^\s"<>{}])+))%7D""", re.IGNORECASE)
 #: Soft hyphens and zero-width characters inserted by editors and chat apps.
-_INVISIBLE = dict.fromkeys(map(ord, "\u00ad\u200b\u200c\u200d\u2060\ufeff"))
+_INVISIBLE_CHARS = dict.fromkeys(map(ord, "\u00ad\u200b\u200c\u200d\u2060\ufeff"))
 _DELIMITERS = {"ldelim": "{", "rdelim": "}"}
 _match_assignment = re.compile(r"\$(\w+)\s*=(?![=~>])(.*)", re.DOTALL).fullmatch
 _match_assign_to = re.compile(r"(.*)\sto\s+\$(\w+)\s*", re.DOTALL | re.IGNORECASE).fullmatch
@@ -68,7 +68,7 @@ class Template:
     def __init__(self, source: str, formatter: ValueFormatter) -> None:
         """Compile *source*; *formatter* converts values to text. Raises ``BadMessage`` on a syntax error."""
         self._formatter = formatter
-        self._assigned: set[str] = set()
+        self._assigned_names: set[str] = set()
         self._foreign_tags: dict[str, str] = {}
         self._depth = 0
         self._write, _, _ = self._compile_block(self._tokenize(source), "")
@@ -87,8 +87,8 @@ class Template:
     def _tokenize(self, source: str) -> Iterator[tuple[str, str]]:
         """Yield ``(kind, body)`` for each tag and run of text."""
         source, position = _URL_ENCODED_TAG.sub(lambda link: f"{{{unquote(link[1])}}}", source), 0
-        for number, match in enumerate(_TAG.finditer(source)):
-            if number == MAX_TAGS:
+        for index, match in enumerate(_TAG.finditer(source)):
+            if index == MAX_TAGS:
                 raise BadMessage(f"the template has more than {MAX_TAGS} tags")
             if match.start() > position:
                 yield "text", source[position : match.start()]
@@ -98,7 +98,7 @@ class Template:
             if self._formatter is to_html and "&" in body and kind in ("block", "shown", "maybe"):
                 body = html.unescape(body)  # HTML editors escape > and quotes
             if kind in ("block", "shown", "maybe") and not body.isascii():
-                body = body.translate(_INVISIBLE)
+                body = body.translate(_INVISIBLE_CHARS)
             if kind == "open":
                 raise BadMessage(f"{source[match.start() :][:80]}: unclosed tag")
             if kind == "block":
@@ -140,7 +140,7 @@ class Template:
 
     def _compile_expression(self, source: str, *, is_condition: bool = False) -> Evaluator:
         try:
-            parser = ExpressionParser(source, self._assigned, is_condition=is_condition)
+            parser = ExpressionParser(source, self._assigned_names, is_condition=is_condition)
             return parser.expect_end(parser.parse_expression())
         except BadMessage as error:
             raise BadMessage(f"{{{source.strip()[:80]}}}: {error}") from error
@@ -188,7 +188,7 @@ class Template:
         return write
 
     def _compile_assign(self, name: str, source: str) -> Writer:
-        self._assigned.add(name)
+        self._assigned_names.add(name)
         value = self._compile_expression(source)
 
         def write(context: RenderContext, _: list[str]) -> None:

@@ -89,8 +89,8 @@ class TextRenderer:
             )
         if self.variables is None or "{" not in text:
             return self.render_header(text, location)
-        rendered = self.render_header(decode_words(text), location)
-        return encode_words(rendered) if has_encoded_word(rendered) else rendered
+        rendered_text = self.render_header(decode_words(text), location)
+        return encode_words(rendered_text) if has_encoded_word(rendered_text) else rendered_text
 
     def render_addresses(self, text: str, location: str) -> str:
         """Render an address header, escaped for ``parse_mailboxes``."""

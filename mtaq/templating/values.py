@@ -144,8 +144,8 @@ def compare(left: Any, right: Any, *, is_ordering: bool = False) -> int:
     elif None not in (numbers := (to_number(left), to_number(right))):
         left, right = numbers
     else:
-        text, other = (left, right) if numbers[0] is None else (right, left)
-        is_number = numbers != (None, None) and _to_comparable(other) != ""
+        text, other_operand = (left, right) if numbers[0] is None else (right, left)
+        is_number = numbers != (None, None) and _to_comparable(other_operand) != ""
         if is_ordering and is_number and isinstance(text, str) and not isinstance(text, Literal):
             raise BadMessage(f"cannot compare text with a number: {text[:40]!r}")
         left, right = _to_comparable(left), _to_comparable(right)

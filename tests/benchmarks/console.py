@@ -76,7 +76,7 @@ def events(count: int, began: datetime, step_s: float, rng: random.Random) -> It
     """Yield the events of *count* messages, each accepted and then delivered, deferred or failed."""
     for number in range(count):
         at = began + timedelta(seconds=number * step_s)
-        id = transaction_id("relay1", now=at, random=rng.randbytes(16))
+        id = transaction_id("relay1", now=at, random_bytes=rng.randbytes(16))
         site = f"mx{rng.randrange(SITES)}.example.net"
         to, sender = f"user{rng.randrange(count)}@d{rng.randrange(SITES)}.example", f"s{number % 500}@shop.example"
         fate = rng.choices(("delivered", "deferred", "failed"), (96, 2, 2))[0]

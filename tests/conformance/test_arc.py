@@ -12,7 +12,7 @@ from mtaq.dns.resolver import Resolver, ResolverOptions
 from mtaq.mailauth.arc import ArcResult, check_arc
 from mtaq.mailauth.arc_chain import find_chain
 from mtaq.mailauth.arc_seal import ChainVerdict, build_arc_set
-from mtaq.mailauth.arc_seal_results import results_from_headers
+from mtaq.mailauth.arc_seal_results import merge_results_headers
 from mtaq.mailauth.dkim_message import SignedMessage
 from mtaq.mailauth.dkim_sign import Signer
 from mtaq.mailauth.dkim_sign_key import load_key
@@ -62,7 +62,7 @@ def test_sealing(case: dict[str, Any]) -> None:
         content,
         Signer(domain=scenario["domain"], selector=scenario["sel"], key=load_key(scenario["privatekey"])),
         verdict=verdicts[found],
-        results=results_from_headers(message, case["srv-id"]),
+        results=merge_results_headers(message, case["srv-id"]),
         now=datetime.fromtimestamp(case["t"], UTC),
         names=case["sig-headers"].encode().split(b":"),
     )

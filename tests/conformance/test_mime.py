@@ -13,7 +13,7 @@ import orjson
 import pytest
 
 from mtaq.mime.describe import parse_full
-from mtaq.mime.entity import child_spans, parse_entity
+from mtaq.mime.entity import iter_child_spans, parse_entity
 from mtaq.mime.extract import extracted
 from mtaq.model.address import Address
 from mtaq.model.codec import decode_content
@@ -78,7 +78,7 @@ def number_of_parts(content: bytes, start: int, end: int, default: str = "text/p
     media_type = entity.media_type if entity.values(b"content-type") else default
     if media_type in ("message/delivery-status", "message/global-delivery-status"):
         return 1 + len(parse_groups(content[entity.body_start : entity.end]))
-    inner = list(child_spans(content, entity)) if media_type.startswith("multipart/") else []
+    inner = list(iter_child_spans(content, entity)) if media_type.startswith("multipart/") else []
     if media_type.startswith("message/"):
         inner = [(entity.body_start, entity.end)]
     of_inner = "message/rfc822" if media_type == "multipart/digest" else "text/plain"

@@ -22,7 +22,7 @@ import pytest
 import trustme
 
 from mtaq.config.hooks import hook, pipeline
-from mtaq.hooks.call import CALLS, FAILURE_DECISION
+from mtaq.hooks.call import FAILURE_DECISION, HOOK_CALLS
 from mtaq.hooks.loading import HookRegistry
 from mtaq.model.decision import Decision, accept, defer, drop, reject
 from mtaq.model.errors import ConfigError
@@ -379,7 +379,7 @@ async def test_no_secret_is_logged(world: World) -> None:
     assert "hunter" not in repr((world.lines.records, dropped))
     assert "user:***@" in dropped.decided_by
     assert "user:***@" in world.lines.records[0]["hook"]
-    assert "hunter" not in repr([sample for metric in CALLS.collect() for sample in metric.samples])
+    assert "hunter" not in repr([sample for metric in HOOK_CALLS.collect() for sample in metric.samples])
 
 
 # Modules.
@@ -523,8 +523,8 @@ async def test_steps_run_in_order_on_what_the_one_before_made(world: World, tmp_
     decision = await world.pipeline(",".join([*urls, program(tmp_path, "cat", "same")])).run(MESSAGE)
     assert decision == accept({**MESSAGE, "tags": ["one", "two"]})
     assert [line["hook"] for line in world.lines.of("message.changed")] == urls
-    assert CALLS.labels(urls[0], "pipeline", "changed")._value.get() == 1
-    assert CALLS.labels(f"exec://{tmp_path}/same", "pipeline", "accepted")._value.get() == 1
+    assert HOOK_CALLS.labels(urls[0], "pipeline", "changed")._value.get() == 1
+    assert HOOK_CALLS.labels(f"exec://{tmp_path}/same", "pipeline", "accepted")._value.get() == 1
 
 
 @pytest.mark.parametrize(

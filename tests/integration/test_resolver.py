@@ -19,7 +19,7 @@ import pytest
 from prometheus_client import REGISTRY
 
 from mtaq.dns import exchange
-from mtaq.dns.resolver import Resolver, ResolverOptions, system_nameservers
+from mtaq.dns.resolver import Resolver, ResolverOptions, read_system_nameservers
 from mtaq.dns.search import read_search_list
 from mtaq.model.dns import DnsQuery, DnsStatus, MxHost, RecordType, Resolved
 from mtaq.model.errors import NoSuchDomain, OutOfFiles, ResolverTimeout
@@ -589,10 +589,10 @@ def test_system_nameservers(tmp_path: Path) -> None:
     """Without `dns-nameserver` those of resolv.conf are asked; without any, the local host."""
     path = tmp_path / "resolv.conf"
     path.write_text("search example.test\nnameserver 127.0.0.53\nnameserver ::1\noptions rotate\n")
-    assert system_nameservers(path) == (("127.0.0.53", 53), ("::1", 53))
+    assert read_system_nameservers(path) == (("127.0.0.53", 53), ("::1", 53))
     path.write_text("")
-    assert system_nameservers(path) == (("127.0.0.1", 53),)
-    assert system_nameservers(tmp_path / "none") == (("127.0.0.1", 53),)
+    assert read_system_nameservers(path) == (("127.0.0.1", 53),)
+    assert read_system_nameservers(tmp_path / "none") == (("127.0.0.1", 53),)
 
 
 async def until(happened: Any) -> None:

@@ -365,7 +365,7 @@ async def test_nobody_is_there(server: DnsServer) -> None:
 
 async def test_too_many_open_questions(server: DnsServer, monkeypatch: pytest.MonkeyPatch) -> None:
     """Beyond a number that honest mail never reaches, questions fail at once and take no memory."""
-    monkeypatch.setattr("mtaq.dns.answers.MAX_PENDING", 3)
+    monkeypatch.setattr("mtaq.dns.answers.MAX_PENDING_QUERIES", 3)
     server.gate.clear()
     asking = resolver(server)
     waiting = [asyncio.create_task(asking.lookup(DnsQuery(f"a{number}.test", "A"))) for number in range(3)]

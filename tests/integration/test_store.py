@@ -15,10 +15,10 @@ import pytest
 
 from mtaq.config.storage import storage_address
 from mtaq.model.errors import ContentLost, StoreUnavailable
-from mtaq.model.stored_key import StoredKey, origin_store_id
+from mtaq.model.stored_key import StoredKey, get_origin_store_id
 from mtaq.store.content import MessageStore
 from mtaq.store.directory import prepare_directory
-from mtaq.store.lifetime import group_entries, marker_name
+from mtaq.store.lifetime import group_entries, make_marker_name
 from tests.support.s3_server import CannotInstall, S3Server
 
 CONTENT = b"Subject: hello\r\n\r\n" + bytes(range(256)) * 40_000  # 10 MB, more than two parts
@@ -129,7 +129,7 @@ async def test_a_listing_has_our_objects_and_markers_only(store: MessageStore):
     key = await store.put(b"one")
     [content] = store.backend.list_objects()
     later = content.modified_at.replace(microsecond=0) + timedelta(days=5)
-    store.write(marker_name(key.name, later), b"")
+    store.write(make_marker_name(key.name, later), b"")
     [entry] = group_entries(store.backend.list_objects())
     assert (entry.name, entry.size_bytes, entry.unused_since) == (key.name, 3, later)
     store.backend.delete([entry.name, *entry.markers])
@@ -194,7 +194,7 @@ async def test_a_full_disk_is_unavailable(tmp_path: Path):
 
 async def test_object_names_carry_the_store_id(store: MessageStore):
     key = await store.put(b"hello")
-    assert origin_store_id(key.name) == await store.store_id()
+    assert get_origin_store_id(key.name) == await store.store_id()
 
 
 @pytest.mark.parametrize("left", [b"", b"x" * (1 << 20)], ids=["empty", "one block"])
@@ -235,4 +235,4 @@ async def test_a_store_with_an_empty_marker_has_a_stable_id(tmp_path: Path):
     store = MessageStore(storage_address(f"dir://{tmp_path}"), timeout_s=60, threads=1)
     before = await store.store_id()
     prepare_directory(tmp_path, tmp_path / "note")
-    assert origin_store_id((await store.put(b"hello")).name) == before
+    assert get_origin_store_id((await store.put(b"hello")).name) == before

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.padding import PKCS1v15
 from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 
-from mtaq.mailauth.dkim_canonical import RawField, body_hashes, parse_canonicalization
+from mtaq.mailauth.dkim_canonical import RawField, compute_body_hashes, parse_canonicalization
 from mtaq.mailauth.dkim_message import SignedMessage
 
 Key = rsa.RSAPrivateKey | Ed25519PrivateKey
@@ -75,7 +75,7 @@ def signed(content: bytes, key: Key, tags: Mapping[str, str] | None = None) -> b
     start = content.index(b"\r\n\r\n") + 4
     if wanted["bh"] == "?":
         lengths = [int(wanted["l"])] if wanted["l"].isdigit() else []
-        body = body_hashes(content, start, relaxed=canonical.relaxed_body, lengths=lengths)
+        body = compute_body_hashes(content, start, relaxed=canonical.relaxed_body, lengths=lengths)
         digest = body.prefixes.get(lengths[0], b"?" * 32) if lengths else body.full
         wanted["bh"] = base64.b64encode(digest).decode()
     b = wanted.pop("b")
@@ -94,7 +94,7 @@ def sealed(
     domain = domain or f"{instance}.example"
     cv = cv or ("none" if instance == 1 else "pass")
     algorithm = "ed25519-sha256" if isinstance(key, Ed25519PrivateKey) else "rsa-sha256"
-    body = body_hashes(content, content.index(b"\r\n\r\n") + 4, relaxed=True)
+    body = compute_body_hashes(content, content.index(b"\r\n\r\n") + 4, relaxed=True)
     common = f"i={instance}; a={algorithm}; d={domain}; s=s1; "
     ams = f"ARC-Message-Signature: {common}c=relaxed/relaxed; h={names}; bh={base64.b64encode(body.full).decode()}; b="
     covered = tuple(name.encode() for name in names.split(":"))

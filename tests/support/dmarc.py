@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from mtaq.mailauth.dmarc import DmarcResult, evaluate_dmarc, find_policy, invalid_author_result
+from mtaq.mailauth.dmarc import DmarcResult, evaluate_dmarc, find_policy, make_invalid_author_result
 from mtaq.mailauth.dmarc_walk import DmarcTree
 from mtaq.mailauth.from_field import find_author_domains
 from mtaq.mailauth.lookup import DnsSteps
@@ -16,7 +16,7 @@ def check_dmarc(
     """Check *content*; the rest is as for ``evaluate_dmarc``."""
     claimed = find_author_domains(content)
     if claimed.problem is not None:
-        return invalid_author_result(claimed.problem)
+        return make_invalid_author_result(claimed.problem)
     policies = []
     for author in claimed.domains:
         policies.append((yield from find_policy(author, DmarcTree())))

@@ -52,10 +52,10 @@ class DiskBudget:
         reused_bytes = min(size_bytes, self._reusable_bytes)
         needed_bytes = 2 * size_bytes - reused_bytes
         if needed_bytes > self._available_bytes:
-            free, reserve = (f"{number / 1e6:.1f} MB" for number in self._disk)
+            free_text, reserve_text = (f"{size_bytes / 1e6:.1f} MB" for size_bytes in self._disk)
             return QueueFull(
-                f"the disk holding {self._directory} is almost full ({free} free, {reserve} reserved for draining the "
-                "queues); consume queued messages or free up space"
+                f"the disk holding {self._directory} is almost full ({free_text} free, {reserve_text} reserved for "
+                "draining the queues); consume queued messages or free up space"
             )
         self._reusable_bytes -= reused_bytes
         self._available_bytes -= needed_bytes

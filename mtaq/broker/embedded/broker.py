@@ -171,13 +171,13 @@ class EmbeddedBroker:
         A message that is republished during the read is not missed, because its copy is published before the ack, with
         a higher id.
         """
-        after: int | None = 0
-        while after is not None:
-            page = await self._committer.execute(ReadBodies(after, PAGE_SIZE), timeout_s=_TIMEOUT_S)
+        after_id: int | None = 0
+        while after_id is not None:
+            page = await self._committer.execute(ReadBodies(after_id, PAGE_SIZE), timeout_s=_TIMEOUT_S)
             assert isinstance(page, BodyPage)
             for body in page.bodies:
                 visit(body)
-            after = page.next_after
+            after_id = page.next_after
 
     async def depths(self, queues: Sequence[str]) -> Mapping[str, QueueDepth | None]:
         """Return the depth of each queue, or ``None`` for missing queues."""
@@ -198,10 +198,10 @@ class EmbeddedBroker:
         """Return a subscription that never receives anything."""
         return NullSubscription()
 
-    def _on_fetched(self, fetched: FetchedMessages) -> None:
+    def _on_fetched(self, fetched_messages: FetchedMessages) -> None:
         """Pass fetched messages from the store thread to the event loop."""
         with contextlib.suppress(RuntimeError):  # loop closed; the messages are requeued when the process exits
-            self._loop.call_soon_threadsafe(_dispatch_fetched, fetched)
+            self._loop.call_soon_threadsafe(_dispatch_fetched, fetched_messages)
 
     async def close(self) -> None:
         """Flush pending acks, requeue unacknowledged messages, and close the queue."""
@@ -255,7 +255,7 @@ class EmbeddedMessage:
     __slots__ = (
         "_committer",
         "_id",
-        "_settled",
+        "_is_settled",
         "body",
         "correlation_id",
         "headers",
@@ -270,7 +270,7 @@ class EmbeddedMessage:
     def __init__(self, committer: GroupCommit[QueueOperation, OperationResult], queue: str, row: QueueRow) -> None:
         self._committer = committer
         self._id = row.id
-        self._settled = False
+        self._is_settled = False
         self.is_stale = False
         self.queue = queue
         self.body = row.body
@@ -284,17 +284,17 @@ class EmbeddedMessage:
 
     def ack(self) -> None:
         """Delete the message with the next write batch."""
-        if not self._settled:
-            self._settled = True
+        if not self._is_settled:
+            self._is_settled = True
             self._committer.post(Settle(self._id, requeue=False))
 
     def requeue(self) -> None:
         """Return the message to its original position, marked as redelivered."""
-        if not self._settled:
-            self._settled = True
+        if not self._is_settled:
+            self._is_settled = True
             self._committer.post(Settle(self._id, requeue=True))
 
 
-def _dispatch_fetched(fetched: FetchedMessages) -> None:
-    for subscription, rows in fetched:
+def _dispatch_fetched(fetched_messages: FetchedMessages) -> None:
+    for subscription, rows in fetched_messages:
         subscription.deliver(rows)

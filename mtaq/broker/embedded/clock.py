@@ -31,12 +31,12 @@ class QueueClock:
 
     def synchronize(self, connection: sqlite3.Connection) -> None:
         """Load the shared clock offset, or set it if this is the first call since boot. Requires a transaction."""
-        boot = boot_id()
-        row = connection.execute("SELECT wall_minus_uptime FROM clock WHERE boot = ?", (boot,)).fetchone()
+        current_boot_id = boot_id()
+        row = connection.execute("SELECT wall_minus_uptime FROM clock WHERE boot = ?", (current_boot_id,)).fetchone()
         if row is None:
             row = (time.time() - self._uptime(),)
             connection.execute("DELETE FROM clock")
-            connection.execute("INSERT INTO clock VALUES (?, ?)", (boot, *row))
+            connection.execute("INSERT INTO clock VALUES (?, ?)", (current_boot_id, *row))
         self._wall_minus_uptime = row[0]
 
     def now(self) -> float:

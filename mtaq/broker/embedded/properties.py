@@ -30,14 +30,14 @@ def encode_properties(message: QueueMessage) -> bytes:
         UnconfirmedPublish: The properties cannot be serialized.
     """
     publish_id = message.publish_id or str(uuid.uuid4())
-    extra = (base64.b64encode(message.extra_properties).decode(),) if message.extra_properties else ()
+    extra_field = (base64.b64encode(message.extra_properties).decode(),) if message.extra_properties else ()
     try:
-        return orjson.dumps((publish_id, message.correlation_id, message.type, dict(message.headers), *extra))
+        return orjson.dumps((publish_id, message.correlation_id, message.type, dict(message.headers), *extra_field))
     except orjson.JSONEncodeError as error:
         raise UnconfirmedPublish(f"cannot encode the message properties: {error}") from error
 
 
-def decode_properties(stored: bytes) -> StoredProperties:
+def decode_properties(stored_bytes: bytes) -> StoredProperties:
     """Parse the output of ``encode_properties``."""
-    publish_id, correlation_id, message_type, headers, *extra = orjson.loads(stored)
-    return StoredProperties(publish_id, correlation_id, message_type, headers, base64.b64decode("".join(extra)))
+    publish_id, correlation_id, message_type, headers, *extra_field = orjson.loads(stored_bytes)
+    return StoredProperties(publish_id, correlation_id, message_type, headers, base64.b64decode("".join(extra_field)))

@@ -57,37 +57,47 @@ async def scan(
     depth = await committer.execute(CountMessages(queue), timeout_s=TIMEOUT_S)
     if not isinstance(depth, QueueDepth):
         raise UnconfirmedPublish(f"queue {queue} does not exist")
-    available = sum(depth.delayed.values()) if delayed else depth.ready
-    limit = available if limit is None else min(limit, available)
-    total, after = ScanCounts(), 0
+    available_count = sum(depth.delayed.values()) if delayed else depth.ready
+    limit = available_count if limit is None else min(limit, available_count)
+    total, after_id = ScanCounts(), 0
     while total.seen < limit:
-        request = ListMessages(queue, delayed, after, min(PAGE_SIZE, limit - total.seen))
+        request = ListMessages(queue, delayed, after_id, min(PAGE_SIZE, limit - total.seen))
         rows = cast(Sequence[ScannedRow], await committer.execute(request, timeout_s=TIMEOUT_S))
         if not rows:
             break
         changes: list[MessageUpdate] = []
-        removed: list[int] = []
+        removed_ids: list[int] = []
         for row in rows:
             action = _apply_selector(row, queue, select)
             if action is REMOVE:
-                removed.append(row.id)
+                removed_ids.append(row.id)
             elif action is not None:
                 changes.append(action)
-        moved = 0
+        moved_count = 0
         if changes:
-            moved = cast(int, await committer.execute(MoveMessages(changes, delayed, destination), timeout_s=TIMEOUT_S))
-        if removed:
-            moved += cast(int, await committer.execute(RemoveMessages(removed, delayed), timeout_s=TIMEOUT_S))
-        total += ScanCounts(len(rows), moved)
-        after = rows[-1].id
+            moved_count = cast(
+                int, await committer.execute(MoveMessages(changes, delayed, destination), timeout_s=TIMEOUT_S)
+            )
+        if removed_ids:
+            moved_count += cast(int, await committer.execute(RemoveMessages(removed_ids, delayed), timeout_s=TIMEOUT_S))
+        total += ScanCounts(len(rows), moved_count)
+        after_id = rows[-1].id
     return total
 
 
 def _apply_selector(row: ScannedRow, queue: str, select: ScanSelector) -> MessageUpdate | Removal | None:
-    publish_id, correlation_id, message_type, headers, extra = decode_properties(row.properties)
+    publish_id, correlation_id, message_type, headers, extra_properties = decode_properties(row.properties)
     replacement = select(
         EmbeddedScannedMessage(
-            queue, row.priority, row.body, publish_id, correlation_id, message_type, headers, row.delay_s, extra
+            queue,
+            row.priority,
+            row.body,
+            publish_id,
+            correlation_id,
+            message_type,
+            headers,
+            row.delay_s,
+            extra_properties,
         )
     )
     if replacement is None or replacement is REMOVE:

@@ -22,15 +22,15 @@ _FIND_PREVIOUS = """
     WHERE id BETWEEN ? AND ? AND +queue = ? ORDER BY id DESC LIMIT 1"""
 
 
-def count_following_siblings(connection: sqlite3.Connection, queue: int, share: int, limit: int) -> int:
-    """Return how many extra messages to fetch so that a batch of *share* messages does not split a submission.
+def count_following_siblings(connection: sqlite3.Connection, queue: int, fair_share: int, limit: int) -> int:
+    """Return how many extra messages to fetch so that a batch of *fair_share* messages does not split a submission.
 
     These are the ready siblings that directly follow the last message of the batch, up to *limit*.
     """
-    cursor = connection.execute(_LIST_READY, (queue, min(limit, MAX_SIBLINGS) + 1, share - 1))
+    cursor = connection.execute(_LIST_READY, (queue, min(limit, MAX_SIBLINGS) + 1, fair_share - 1))
     last_id, count = "", 0
     for _, properties in cursor:
-        message_id = _correlation_id(properties)
+        message_id = _read_correlation_id(properties)
         if last_id and _is_next_sibling(last_id, message_id):
             count += 1
         elif last_id or not message_id:
@@ -42,26 +42,26 @@ def count_following_siblings(connection: sqlite3.Connection, queue: int, share: 
 
 def find_head_for_other_owner(connection: sqlite3.Connection, queue: int, owner: int) -> int | None:
     """Return the first ready message's ID if another process holds the previous message of the same submission."""
-    head = connection.execute(_LIST_READY, (queue, 1, 0)).fetchone()
-    if head is None or (message_id := _correlation_id(head[1])).endswith(".1"):
+    head_row = connection.execute(_LIST_READY, (queue, 1, 0)).fetchone()
+    if head_row is None or (message_id := _read_correlation_id(head_row[1])).endswith(".1"):
         return None
-    previous = connection.execute(_FIND_PREVIOUS, (head[0] - _MAX_DISTANCE, head[0] - 1, queue)).fetchone()
-    if previous is None or previous[0] in (None, owner):
+    previous_row = connection.execute(_FIND_PREVIOUS, (head_row[0] - _MAX_DISTANCE, head_row[0] - 1, queue)).fetchone()
+    if previous_row is None or previous_row[0] in (None, owner):
         return None
-    return int(head[0]) if _is_next_sibling(_correlation_id(previous[1]), message_id) else None
+    return int(head_row[0]) if _is_next_sibling(_read_correlation_id(previous_row[1]), message_id) else None
 
 
-def _correlation_id(properties: bytes) -> str:
+def _read_correlation_id(properties: bytes) -> str:
     return str(orjson.loads(properties)[1])
 
 
 def _is_next_sibling(previous_id: str, message_id: str) -> bool:
-    transaction, _, number = message_id.rpartition(".")
+    transaction, _, recipient_number = message_id.rpartition(".")
     return (
         bool(transaction)
         and previous_id.rpartition(".")[0] == transaction
         and previous_id != message_id
-        and len(number) < 10
-        and number.isdecimal()
-        and int(number) % MAX_SIBLINGS != 1
+        and len(recipient_number) < 10
+        and recipient_number.isdecimal()
+        and int(recipient_number) % MAX_SIBLINGS != 1
     )

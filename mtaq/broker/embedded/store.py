@@ -61,7 +61,7 @@ _MAX_FETCH_BYTES = 16 << 20
 #: Maximum bytes listed per transaction.
 _MAX_LIST_BYTES = 4 << 20
 
-_FILE = "queue.db"
+_DATABASE_FILE_NAME = "queue.db"
 
 FetchedMessages = list[tuple[Subscription, list[QueueRow]]]
 
@@ -93,7 +93,7 @@ class QueueStore:
         self._reap_at = 0.0
         self._vacuum_at = 0.0
         self._is_disk_low = False
-        self._left_to_other: dict[int, tuple[int, float]] = {}  # message ID and deadline, by queue ID
+        self._reserved_for_other_owner: dict[int, tuple[int, float]] = {}  # message ID and deadline, by queue ID
 
     # The BatchStore interface.
 
@@ -115,7 +115,10 @@ class QueueStore:
             self._locks = RangeLocks(self._directory / "locks")
             self._locks.try_lock(self._owner)
             self._file = SqliteFile(
-                self._directory / _FILE, self._locks, schema=tables.SCHEMA, format_version=tables.FORMAT_VERSION
+                self._directory / _DATABASE_FILE_NAME,
+                self._locks,
+                schema=tables.SCHEMA,
+                format_version=tables.FORMAT_VERSION,
             )
         self._file.open()
         self._queues = {}
@@ -132,19 +135,19 @@ class QueueStore:
         assert self._file is not None, "not open"
         batch = OperationBatch.group(operations)
         results: list[OperationResult | Exception] = [None] * batch.size
-        settled = [settlement for settlement in batch.settled if settlement.id in self._unacked]
-        freed = Counter(id(self._unacked[settlement.id]) for settlement in settled)
+        settlements = [settlement for settlement in batch.settled if settlement.id in self._unacked]
+        freed_counts = Counter(id(self._unacked[settlement.id]) for settlement in settlements)
         with self._file.transaction() as connection:
             self._detect_changes(connection)
-            self._settle(connection, settled)
+            self._settle(connection, settlements)
             for index, operation in batch.others:
                 results[index] = self._execute_operation(connection, operation)
             self._publish(connection, batch.publishes, results)
             self._run_maintenance(connection)
-            fetched = self._fetch(connection, freed)
-        for settlement in settled:
+            fetched_messages = self._fetch(connection, freed_counts)
+        for settlement in settlements:
             self._unacked.pop(settlement.id).unsettled -= 1
-        self._dispatch(fetched)
+        self._dispatch(fetched_messages)
         if self._is_disk_low:
             with contextlib.suppress(sqlite3.Error, TimeoutError):  # retried with the next batch
                 self._file.checkpoint()
@@ -200,11 +203,11 @@ class QueueStore:
             if queue is None or subscription.queue == queue:
                 subscription.needs_poll = True
 
-    def _settle(self, connection: sqlite3.Connection, settled: Sequence[Settle]) -> None:
-        if acked := [settlement.id for settlement in settled if not settlement.requeue]:
+    def _settle(self, connection: sqlite3.Connection, settlements: Sequence[Settle]) -> None:
+        if acked := [settlement.id for settlement in settlements if not settlement.requeue]:
             tables.delete_owned(connection, acked, self._owner)
-        if requeued := [settlement.id for settlement in settled if settlement.requeue]:
-            tables.requeue(connection, requeued, self._owner)
+        if requeued_ids := [settlement.id for settlement in settlements if settlement.requeue]:
+            tables.requeue(connection, requeued_ids, self._owner)
             self._request_poll()
 
     def _publish(
@@ -216,7 +219,7 @@ class QueueStore:
         if not publishes:
             return
         disk = measure_disk_space(self._directory)
-        budget = DiskBudget(connection, self._directory / _FILE, disk, is_consuming=bool(self._unacked))
+        budget = DiskBudget(connection, self._directory / _DATABASE_FILE_NAME, disk, is_consuming=bool(self._unacked))
         accepted: list[tuple[int, Publish]] = []
         for index, publish in publishes:
             queue = self._find_queue(connection, publish.queue, ladder=publish.delay_s > 0)
@@ -276,10 +279,10 @@ class QueueStore:
         return None
 
     def _declare(self, connection: sqlite3.Connection, queues: Sequence[QueueSpec]) -> bool:
-        created = [tables.declare(connection, spec) for spec in queues]
+        created_flags = [tables.declare(connection, spec) for spec in queues]
         self._queues = {}
         self._request_poll()
-        return any(created)
+        return any(created_flags)
 
     def _verify_queues(self, connection: sqlite3.Connection, queues: Sequence[QueueSpec]) -> bool | Exception:
         for spec in queues:
@@ -328,14 +331,14 @@ class QueueStore:
         self._vacuum_at = time.monotonic() + (_LOW_DISK_VACUUM_INTERVAL_S if self._is_disk_low else _VACUUM_INTERVAL_S)
 
     def _should_vacuum(self, connection: sqlite3.Connection) -> bool:
-        size_bytes = (self._directory / _FILE).stat().st_size
+        size_bytes = (self._directory / _DATABASE_FILE_NAME).stat().st_size
         self._is_disk_low = measure_disk_space(self._directory).is_low and size_bytes > tables.used_bytes(connection)
         return self._is_disk_low or tables.is_mostly_empty(connection)
 
     def _find_dead_owners(self, connection: sqlite3.Connection) -> list[int]:
         assert self._locks is not None, "not open"
-        others = [owner for owner in tables.list_owners(connection) if owner != self._owner]
-        return [owner for owner in others if not self._locks.is_locked(owner)]
+        other_owners = [owner for owner in tables.list_owners(connection) if owner != self._owner]
+        return [owner for owner in other_owners if not self._locks.is_locked(owner)]
 
     def _release_dead_owners(self, connection: sqlite3.Connection) -> None:
         self._reap_at = time.monotonic() + _REAP_INTERVAL_S
@@ -352,22 +355,22 @@ class QueueStore:
         subscription.needs_poll = queue is not None and tables.count_ready(connection, queue[0], 1) > 0
         return subscription.needs_poll
 
-    def _fetch(self, connection: sqlite3.Connection, freed: Counter[int]) -> FetchedMessages:
-        fetched: FetchedMessages = []
+    def _fetch(self, connection: sqlite3.Connection, freed_counts: Counter[int]) -> FetchedMessages:
+        fetched_messages: FetchedMessages = []
         remaining_bytes = _MAX_FETCH_BYTES
         for subscription in self._subscriptions:
-            credit = subscription.credit + freed[id(subscription)]
+            credit = subscription.credit + freed_counts[id(subscription)]
             queue = self._find_queue(connection, subscription.queue) if subscription.needs_poll and credit > 0 else None
             if queue is None or remaining_bytes <= 0:
                 continue
-            share = self._compute_fair_share(connection, subscription, queue[0], credit, is_outbox=queue[1])
-            if not share:
+            fair_share = self._compute_fair_share(connection, subscription, queue[0], credit, is_outbox=queue[1])
+            if not fair_share:
                 continue
             rows, has_more = tables.fetch(
                 connection,
                 queue[0],
                 self._owner,
-                limit=share,
+                limit=fair_share,
                 max_bytes=remaining_bytes,
                 urgent_streak=subscription.urgent_streak,
             )
@@ -378,8 +381,8 @@ class QueueStore:
             remaining_bytes -= sum(len(row.body) for row in rows)
             subscription.needs_poll = subscription.needs_poll and has_more
             if rows:
-                fetched.append((subscription, rows))
-        return fetched
+                fetched_messages.append((subscription, rows))
+        return fetched_messages
 
     def _compute_fair_share(
         self, connection: sqlite3.Connection, subscription: Subscription, queue_id: int, credit: int, *, is_outbox: bool
@@ -391,33 +394,33 @@ class QueueStore:
         consumer_count = tables.count_consumers(connection, subscription.queue)
         if consumer_count <= 1:
             return credit
-        ready = tables.count_ready(connection, queue_id, credit * consumer_count)
-        share = math.ceil(ready / consumer_count)
-        if share and is_outbox and subscription.prefetch >= siblings.MAX_SIBLINGS:
+        ready_count = tables.count_ready(connection, queue_id, credit * consumer_count)
+        fair_share = math.ceil(ready_count / consumer_count)
+        if fair_share and is_outbox and subscription.prefetch >= siblings.MAX_SIBLINGS:
             if self._should_leave_head(connection, queue_id):
-                share = 0
-            elif share < min(credit, ready):
-                share += siblings.count_following_siblings(connection, queue_id, share, credit - share)
-        if share < credit:
+                fair_share = 0
+            elif fair_share < min(credit, ready_count):
+                fair_share += siblings.count_following_siblings(connection, queue_id, fair_share, credit - fair_share)
+        if fair_share < credit:
             subscription.needs_poll = False
             self._next_poll_at = min(self._next_poll_at, time.monotonic() + _POLL_MAX_S)
-        return min(credit, share)
+        return min(credit, fair_share)
 
     def _should_leave_head(self, connection: sqlite3.Connection, queue_id: int) -> bool:
         """Return whether to skip the first ready message because another process holds the rest of its submission."""
         head_id = siblings.find_head_for_other_owner(connection, queue_id, self._owner)
         if head_id is None:
             return False
-        left_id, deadline = self._left_to_other.get(queue_id, (0, 0.0))
+        left_id, deadline = self._reserved_for_other_owner.get(queue_id, (0, 0.0))
         if left_id != head_id:
             deadline = time.monotonic() + _SIBLING_WAIT_S
-            self._left_to_other[queue_id] = head_id, deadline
+            self._reserved_for_other_owner[queue_id] = head_id, deadline
         return time.monotonic() < deadline
 
-    def _dispatch(self, fetched: FetchedMessages) -> None:
-        for subscription, rows in fetched:
+    def _dispatch(self, fetched_messages: FetchedMessages) -> None:
+        for subscription, rows in fetched_messages:
             subscription.unsettled += len(rows)
             for row in rows:
                 self._unacked[row.id] = subscription
-        if fetched:
-            self._on_fetched(fetched)
+        if fetched_messages:
+            self._on_fetched(fetched_messages)

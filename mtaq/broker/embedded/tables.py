@@ -61,18 +61,18 @@ _DELAYED_AND_READY_CONDITIONS = "owner IS NULL AND due_at IS NOT NULL", "owner I
 # Scan in rowid order; using the queue index would sort the whole queue for every page.
 _LIST_DELAYED, _LIST_READY_BY_ID = (
     f"""SELECT id, priority, size_bytes, due_at FROM messages NOT INDEXED
-    WHERE queue = ? AND {which} AND id > ? ORDER BY id LIMIT ?"""  # noqa: S608 - constants only
-    for which in _DELAYED_AND_READY_CONDITIONS
+    WHERE queue = ? AND {condition} AND id > ? ORDER BY id LIMIT ?"""  # noqa: S608 - constants only
+    for condition in _DELAYED_AND_READY_CONDITIONS
 )
 _MOVE_DELAYED, _MOVE_READY = (
     # Constants only.
-    f"UPDATE messages SET queue = ?, due_at = NULL, priority = ? WHERE id = ? AND {which}"  # noqa: S608
-    for which in _DELAYED_AND_READY_CONDITIONS
+    f"UPDATE messages SET queue = ?, due_at = NULL, priority = ? WHERE id = ? AND {condition}"  # noqa: S608
+    for condition in _DELAYED_AND_READY_CONDITIONS
 )
 _REMOVE_DELAYED, _REMOVE_READY = (
     # Constants only.
-    f"DELETE FROM messages WHERE id IN (SELECT value FROM json_each(?)) AND {which} RETURNING id"  # noqa: S608
-    for which in _DELAYED_AND_READY_CONDITIONS
+    f"DELETE FROM messages WHERE id IN (SELECT value FROM json_each(?)) AND {condition} RETURNING id"  # noqa: S608
+    for condition in _DELAYED_AND_READY_CONDITIONS
 )
 _RUNG_COUNT = 23
 _RUNG_CASES = " ".join(f"WHEN left_s < {2 ** (rung + 1)} THEN {rung}" for rung in range(_RUNG_COUNT - 1))
@@ -114,16 +114,16 @@ def insert(connection: sqlite3.Connection, publishes: Sequence[tuple[int, Publis
             for id_, (queue, publish) in enumerate(publishes, first_id)
         ),
     )
-    numbered = list(enumerate((publish for _, publish in publishes), first_id))
+    numbered_publishes = list(enumerate((publish for _, publish in publishes), first_id))
     connection.executemany(
         "INSERT INTO contents VALUES (?, ?, ?)",
         (
             (id_, publish.properties, publish.body)
-            for id_, publish in numbered
+            for id_, publish in numbered_publishes
             if len(publish.body) < _STREAM_THRESHOLD_BYTES
         ),
     )
-    for id_, publish in numbered:
+    for id_, publish in numbered_publishes:
         if len(publish.body) >= _STREAM_THRESHOLD_BYTES:
             _insert_large(connection, id_, publish)
 
@@ -154,8 +154,8 @@ def fetch(
     """
     candidates = connection.execute(_LIST_READY, (queue, limit)).fetchall()
     if candidates and candidates[-1][2] >= URGENT_PRIORITY:
-        share = (urgent_streak + len(candidates)) // (MAX_URGENT_STREAK + 1)
-        non_urgent = connection.execute(_LIST_NOT_URGENT, (queue, URGENT_PRIORITY, share)).fetchall()
+        urgent_quota = (urgent_streak + len(candidates)) // (MAX_URGENT_STREAK + 1)
+        non_urgent = connection.execute(_LIST_NOT_URGENT, (queue, URGENT_PRIORITY, urgent_quota)).fetchall()
         candidates[len(candidates) - len(non_urgent) :] = non_urgent
     rows: list[QueueRow] = []
     size_bytes = 0
@@ -210,25 +210,25 @@ def move(
     connection: sqlite3.Connection, changes: Iterable[MessageUpdate], destination_id: int, *, delayed: bool
 ) -> int:
     """Move messages that are still unconsumed to another queue and make them ready; return the number moved."""
-    moved = 0
+    moved_count = 0
     for change in changes:
         if not connection.execute(
             _MOVE_DELAYED if delayed else _MOVE_READY, (destination_id, change.priority, change.id)
         ).rowcount:
             continue
-        moved += 1
+        moved_count += 1
         connection.execute("UPDATE contents SET properties = ? WHERE id = ?", (change.properties, change.id))
         if change.body is not None:
             connection.execute("UPDATE contents SET body = ? WHERE id = ?", (change.body, change.id))
             connection.execute("UPDATE messages SET size_bytes = ? WHERE id = ?", (len(change.body), change.id))
-    return moved
+    return moved_count
 
 
 def remove(connection: sqlite3.Connection, ids: Iterable[int], *, delayed: bool) -> int:
     """Delete messages that are still waiting; return the number deleted."""
-    removed = connection.execute(_REMOVE_DELAYED if delayed else _REMOVE_READY, (_to_json_array(ids),)).fetchall()
-    connection.executemany("DELETE FROM contents WHERE id = ?", removed)
-    return len(removed)
+    removed_rows = connection.execute(_REMOVE_DELAYED if delayed else _REMOVE_READY, (_to_json_array(ids),)).fetchall()
+    connection.executemany("DELETE FROM contents WHERE id = ?", removed_rows)
+    return len(removed_rows)
 
 
 def depth(connection: sqlite3.Connection, name: str, now: float) -> QueueDepth | None:
@@ -236,11 +236,11 @@ def depth(connection: sqlite3.Connection, name: str, now: float) -> QueueDepth |
     row = connection.execute("SELECT id FROM queues WHERE name = ?", (name,)).fetchone()
     if row is None:
         return None
-    ready = _fetch_int(
+    ready_count = _fetch_int(
         connection.execute("SELECT count(*) FROM messages WHERE queue = ? AND owner IS NULL AND due_at IS NULL", row)
     )
     consumers = _fetch_int(connection.execute("SELECT count(*) FROM consumers WHERE queue = ?", (name,)))
-    return QueueDepth(ready, consumers, dict(connection.execute(_COUNT_DELAYED, (now, *row)).fetchall()))
+    return QueueDepth(ready_count, consumers, dict(connection.execute(_COUNT_DELAYED, (now, *row)).fetchall()))
 
 
 def delete_owned(connection: sqlite3.Connection, ids: Iterable[int], owner: int) -> None:
@@ -318,5 +318,5 @@ def _to_json_array(ids: Iterable[int]) -> str:
 
 
 def _fetch_int(cursor: sqlite3.Cursor) -> int:
-    number: int = cursor.fetchone()[0]
-    return number
+    value: int = cursor.fetchone()[0]
+    return value

@@ -126,13 +126,13 @@ class ConfirmChannel:
             elif not publish.confirm.done():
                 publish.confirm.set_exception(TimeoutError())
 
-    def _on_closed(self, closing: asyncio.Future[object]) -> None:
+    def _on_closed(self, close_future: asyncio.Future[object]) -> None:
         self._timer.cancel()
-        error = None if closing.cancelled() else closing.exception()
+        error = None if close_future.cancelled() else close_future.exception()
         if not isinstance(error, Exception):
             error = ConnectionError("connection lost")
-        unconfirmed, self._unconfirmed = self._unconfirmed, {}
-        for publish in unconfirmed.values():
+        unconfirmed_publishes, self._unconfirmed = self._unconfirmed, {}
+        for publish in unconfirmed_publishes.values():
             if not publish.confirm.done():
                 publish.confirm.set_exception(error)
 

@@ -111,8 +111,8 @@ class AckBatcher:
         self._unacked_count = 0
         self._draining = False
         self._closing = False
-        self._changed = asyncio.Event()
-        channel.closing.add_done_callback(lambda _: self._changed.set())
+        self._state_changed = asyncio.Event()
+        channel.closing.add_done_callback(lambda _: self._state_changed.set())
         self._task = asyncio.create_task(self._run())
 
     @property
@@ -134,21 +134,21 @@ class AckBatcher:
             self._unacked_count -= 1
             self._pending_count += 1
             if self._pending_count > self._max_pending or self._draining:
-                self._changed.set()
+                self._state_changed.set()
             elif self._flush_timer is None:
-                self._flush_timer = self._loop.call_later(self._settle_within_s, self._changed.set)
+                self._flush_timer = self._loop.call_later(self._settle_within_s, self._state_changed.set)
 
     def drain(self) -> None:
         """Close the channel once all deliveries are settled."""
         self._draining = True
-        self._changed.set()
+        self._state_changed.set()
 
     async def close(self) -> None:
         """Flush pending acks and close the channel, which requeues the remaining deliveries."""
         self._closing = True
-        self._changed.set()
-        _, unfinished = await asyncio.wait([self._task], timeout=_CLOSE_TIMEOUT_S)
-        for task in unfinished:
+        self._state_changed.set()
+        _, unfinished_tasks = await asyncio.wait([self._task], timeout=_CLOSE_TIMEOUT_S)
+        for task in unfinished_tasks:
             task.cancel()
 
     def _is_done(self) -> bool:
@@ -157,8 +157,8 @@ class AckBatcher:
     async def _run(self) -> None:
         with contextlib.suppress(BrokerUnavailable), translate_errors("settling"):  # the broker will redeliver
             while not self._is_done():
-                await self._changed.wait()
-                self._changed.clear()
+                await self._state_changed.wait()
+                self._state_changed.clear()
                 self._flush()
         # Close even after a failure, or the channel would hold its messages forever.
         with contextlib.suppress(BrokerUnavailable), translate_errors("closing a channel"):
@@ -230,8 +230,8 @@ class RabbitMQConsumer:
     async def _stop_task(self) -> None:
         self.stop_dispatching()
         # Let the task finish, because aiormq closes the channel if a pending RPC is cancelled.
-        _, unfinished = await asyncio.wait([self._task], timeout=_CLOSE_TIMEOUT_S)
-        if unfinished:
+        _, unfinished_tasks = await asyncio.wait([self._task], timeout=_CLOSE_TIMEOUT_S)
+        if unfinished_tasks:
             self._task.cancel()
             await asyncio.wait([self._task], timeout=_CLOSE_TIMEOUT_S)
 
@@ -278,8 +278,8 @@ class RabbitMQConsumer:
             return
         reason = "the queue was deleted, its node is stopping, or a message was held for longer than consumer_timeout"
         if acks.channel.is_closed:
-            closing = acks.channel.closing
-            error = None if closing.cancelled() else closing.exception()
+            close_future = acks.channel.closing
+            error = None if close_future.cancelled() else close_future.exception()
             if not isinstance(error, ChannelClosed) or type(error) is ChannelClosed:
                 return
             reason = str(error)
@@ -332,7 +332,7 @@ class RabbitMQConsumer:
             report_error(f"error while handling a message from {self._queue}", error)
 
 
-async def _ignore_delivery(_delivered: DeliveredMessage) -> None:
+async def _ignore_delivery(_message: DeliveredMessage) -> None:
     """Placeholder callback; deliveries are intercepted before they reach aiormq."""
 
 

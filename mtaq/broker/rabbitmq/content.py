@@ -64,7 +64,7 @@ def inflate(body: bytes, *, limit_bytes: int) -> bytes:
     """Decompress *body*; return it unchanged if it is invalid, truncated, or expands beyond *limit_bytes*."""
     stream = zlib.decompressobj(wbits=16 + zlib.MAX_WBITS)
     try:
-        inflated = stream.decompress(body, limit_bytes + 1)
+        inflated_body = stream.decompress(body, limit_bytes + 1)
     except zlib.error:
         return body
-    return inflated if stream.eof and len(inflated) <= limit_bytes else body
+    return inflated_body if stream.eof and len(inflated_body) <= limit_bytes else body

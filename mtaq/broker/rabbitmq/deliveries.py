@@ -16,7 +16,7 @@ class DeliveryAssembler:
 
     def __init__(self, on_delivery: OnDelivery) -> None:
         self._on_delivery = on_delivery
-        self._current: tuple[int, bool] | None = None
+        self._current_delivery: tuple[int, bool] | None = None
         self._properties = ContentProperties(0)
         self._chunks: list[bytes] = []
         self._remaining_bytes = 0
@@ -26,9 +26,9 @@ class DeliveryAssembler:
         if frame_type == METHOD:
             if payload[:4] != DELIVER:
                 return False
-            self._current = read_deliver(payload)
+            self._current_delivery = read_deliver(payload)
             return True
-        if self._current is None:
+        if self._current_delivery is None:
             return False
         if frame_type == HEADER:
             self._properties = read_properties(payload)
@@ -37,10 +37,10 @@ class DeliveryAssembler:
             self._chunks.append(payload)
             self._remaining_bytes -= len(payload)
         if self._remaining_bytes <= 0:
-            self._complete(*self._current)
+            self._complete(*self._current_delivery)
         return True
 
     def _complete(self, delivery_tag: int, redelivered: bool) -> None:
-        chunks, self._chunks, self._current = self._chunks, [], None
+        chunks, self._chunks, self._current_delivery = self._chunks, [], None
         body = chunks[0] if len(chunks) == 1 else b"".join(chunks)
         self._on_delivery(delivery_tag, redelivered, self._properties, body)

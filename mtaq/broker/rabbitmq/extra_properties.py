@@ -13,7 +13,7 @@ from mtaq.broker.rabbitmq.content import BROKER_HEADER_PREFIXES, GZIP
 from mtaq.broker.rabbitmq.frames import PRIORITY_HEADER, ContentProperties, decode_scalar, encode_headers, read_table
 
 _CONTENT_HEADER = struct.Struct(">HHQH")  # class, weight, size of the body, flags
-_LONG = struct.Struct(">I")
+_UINT32 = struct.Struct(">I")
 
 # Content header flags, in wire order.
 _CONTENT_TYPE, _CONTENT_ENCODING, _HEADERS, _DELIVERY_MODE, _PRIORITY = (1 << bit for bit in range(15, 10, -1))
@@ -38,7 +38,7 @@ def extract_extra_properties(properties: ContentProperties) -> bytes:
         return b""
     if parts.get(_CONTENT_ENCODING) == bytes((len(GZIP),)) + GZIP.encode():
         del parts[_CONTENT_ENCODING]  # the body has been decompressed
-    extra = {
+    extra_values = {
         flag: value
         for flag, value in parts.items()
         if flag not in _MODELED_FLAGS and _DEFAULT_VALUES.get(flag) != value
@@ -50,22 +50,22 @@ def extract_extra_properties(properties: ContentProperties) -> bytes:
         and not _survives_round_trip(name, value)
     }
     if extra_headers:
-        extra[_HEADERS] = _encode_table(extra_headers)
-    return _encode_content_header(0, extra) if extra.keys() - {_TIMESTAMP} else b""
+        extra_values[_HEADERS] = _encode_table(extra_headers)
+    return _encode_content_header(0, extra_values) if extra_values.keys() - {_TIMESTAMP} else b""
 
 
 def merge_extra_properties(header: bytes, extra_properties: bytes, *, delayed: bool) -> bytes:
     """Merge extra properties into a content header. Headers changed since extraction keep their new value."""
-    parts, extra = dict(_iter_properties(header)), dict(_iter_properties(extra_properties))
+    parts, extra_values = dict(_iter_properties(header)), dict(_iter_properties(extra_properties))
     headers = dict(read_table(parts.get(_HEADERS, _EMPTY_TABLE)))
-    for name, value in read_table(extra.pop(_HEADERS, _EMPTY_TABLE)):
+    for name, value in read_table(extra_values.pop(_HEADERS, _EMPTY_TABLE)):
         if name not in headers or decode_scalar(headers[name]) == decode_scalar(value):  # keep the original type
             headers[name] = value
     if headers:
         parts[_HEADERS] = _encode_table(headers)
     if _CONTENT_ENCODING in parts:
-        extra.pop(_CONTENT_ENCODING, None)
-    parts |= {flag: value for flag, value in extra.items() if not (delayed and flag in _TIMING_FLAGS)}
+        extra_values.pop(_CONTENT_ENCODING, None)
+    parts |= {flag: value for flag, value in extra_values.items() if not (delayed and flag in _TIMING_FLAGS)}
     return _encode_content_header(_CONTENT_HEADER.unpack_from(header)[2], parts)
 
 
@@ -89,7 +89,7 @@ def _iter_properties(payload: bytes) -> Iterator[tuple[int, bytes]]:
             continue
         size = _PROPERTY_SIZES.get(flag, 0)
         if flag == _HEADERS:
-            size = _LONG.size + int.from_bytes(payload[offset : offset + _LONG.size], "big")
+            size = _UINT32.size + int.from_bytes(payload[offset : offset + _UINT32.size], "big")
         elif not size:
             size = 1 + int.from_bytes(payload[offset : offset + 1], "big")
         if offset + size > len(payload):
@@ -102,7 +102,7 @@ def _iter_properties(payload: bytes) -> Iterator[tuple[int, bytes]]:
 
 def _encode_table(headers: Mapping[bytes, bytes]) -> bytes:
     fields = b"".join(bytes((len(name),)) + name + value for name, value in sorted(headers.items()))
-    return _LONG.pack(len(fields)) + fields
+    return _UINT32.pack(len(fields)) + fields
 
 
 def _encode_content_header(size_bytes: int, parts: Mapping[int, bytes]) -> bytes:

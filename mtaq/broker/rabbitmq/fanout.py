@@ -104,18 +104,18 @@ class FanoutSubscription:
 
     async def _subscribe(self, channel: Channel) -> None:
         await _declare_exchange(channel, self._options, self._exchange)
-        declared = await channel.queue_declare(
+        declare_result = await channel.queue_declare(
             exclusive=True,
             auto_delete=True,
             arguments={"x-queue-type": "classic", "x-max-length": _MAX_QUEUE_LENGTH},
         )
-        assert declared is not None
-        assert declared.queue is not None
-        await channel.queue_bind(declared.queue, self._exchange)
-        await channel.basic_consume(declared.queue, self._receive, no_ack=True)
+        assert declare_result is not None
+        assert declare_result.queue is not None
+        await channel.queue_bind(declare_result.queue, self._exchange)
+        await channel.basic_consume(declare_result.queue, self._receive, no_ack=True)
 
-    async def _receive(self, delivered: DeliveredMessage) -> None:
-        self._dispatch(delivered.body)
+    async def _receive(self, message: DeliveredMessage) -> None:
+        self._dispatch(message.body)
 
     def _dispatch(self, body: bytes) -> None:
         try:

@@ -39,12 +39,12 @@ ACK: Final = struct.pack(">HH", 60, 80)
 NACK: Final = struct.pack(">HH", 60, 120)
 
 _PUBLISH: Final = struct.pack(">HHH", 60, 40, 0)  # the last field is reserved
-_MANDATORY: Final = b"\x01"
+_MANDATORY_FLAG: Final = b"\x01"
 _SETTLEMENT: Final = struct.Struct(">BHI4sQBB")  # a whole frame: its 13 bytes are method, delivery tag and flags
-_MULTIPLE: Final = 0b01
+_MULTIPLE_FLAG: Final = 0b01
 _REQUEUE: Final = 0b10
 _LONGLONG: Final = struct.Struct(">Q")
-_LONG: Final = struct.Struct(">I")
+_UINT32: Final = struct.Struct(">I")
 _CONTENT_HEADER: Final = struct.Struct(">HHQH")  # class, weight, size of the body, flags
 
 # Content header flags, in wire order.
@@ -95,10 +95,12 @@ class ContentProperties(NamedTuple):
         if not self.table:
             return {}
         try:
-            decoded = {name.decode(errors="replace"): decode_scalar(value) for name, value in read_table(self.table)}
+            decoded_value = {
+                name.decode(errors="replace"): decode_scalar(value) for name, value in read_table(self.table)
+            }
         except ValueError:
             return {}
-        return {name: value for name, value in decoded.items() if value is not None}
+        return {name: value for name, value in decoded_value.items() if value is not None}
 
     @property
     def priority(self) -> int:
@@ -113,7 +115,7 @@ class ContentProperties(NamedTuple):
 @lru_cache(maxsize=1024)  # there are few distinct queues
 def publish_method(exchange: str, routing_key: str) -> bytes:
     """Encode ``basic.publish`` with the mandatory flag."""
-    return b"".join((_PUBLISH, _short_string(exchange), _short_string(routing_key), _MANDATORY))
+    return b"".join((_PUBLISH, _encode_short_string(exchange), _encode_short_string(routing_key), _MANDATORY_FLAG))
 
 
 def content_header(
@@ -139,7 +141,7 @@ def content_header(
     parts = [_JSON_CONTENT_TYPE]
     if encoding is not None:
         flags |= _CONTENT_ENCODING
-        parts.append(_short_string(encoding))
+        parts.append(_encode_short_string(encoding))
     headers, priority = message.headers, message.priority if amqp_priority is None else amqp_priority
     if priority != message.priority:
         headers = {**headers, PRIORITY_HEADER: message.priority}
@@ -152,8 +154,13 @@ def content_header(
         parts.append(bytes((priority,)))
     if message.correlation_id:
         flags |= _CORRELATION_ID
-        parts.append(_short_string(message.correlation_id))
-    parts += (_short_string(message_id), _LONGLONG.pack(timestamp), _short_string(message.type), _ENCODED_APP_ID)
+        parts.append(_encode_short_string(message.correlation_id))
+    parts += (
+        _encode_short_string(message_id),
+        _LONGLONG.pack(timestamp),
+        _encode_short_string(message.type),
+        _ENCODED_APP_ID,
+    )
     return _CONTENT_HEADER.pack(60, 0, size_bytes, flags) + b"".join(parts)
 
 
@@ -173,7 +180,7 @@ def publish_frames(
 
 def ack_frame(channel: int, delivery_tag: int, *, multiple: bool) -> bytes:
     """Encode ``basic.ack``."""
-    return _SETTLEMENT.pack(METHOD, channel, 13, ACK, delivery_tag, _MULTIPLE if multiple else 0, END[0])
+    return _SETTLEMENT.pack(METHOD, channel, 13, ACK, delivery_tag, _MULTIPLE_FLAG if multiple else 0, END[0])
 
 
 def requeue_frame(channel: int, delivery_tag: int) -> bytes:
@@ -183,7 +190,7 @@ def requeue_frame(channel: int, delivery_tag: int) -> bytes:
 
 def read_confirm(payload: bytes) -> tuple[int, bool]:
     """Return the delivery tag and ``multiple`` flag of a ``basic.ack`` or ``basic.nack``."""
-    return _LONGLONG.unpack_from(payload, 4)[0], bool(payload[12] & _MULTIPLE)
+    return _LONGLONG.unpack_from(payload, 4)[0], bool(payload[12] & _MULTIPLE_FLAG)
 
 
 def read_deliver(payload: bytes) -> tuple[int, bool]:
@@ -209,7 +216,7 @@ def read_properties(payload: bytes) -> ContentProperties:
         if not flags & flag:
             continue
         if flag == _HEADERS:
-            end = offset + _LONG.size + _LONG.unpack_from(payload, offset)[0]
+            end = offset + _UINT32.size + _UINT32.unpack_from(payload, offset)[0]
             table = payload[offset:end]
         elif flag == _DELIVERY_MODE:
             end = offset + 1
@@ -250,7 +257,7 @@ def read_table(table: bytes) -> Iterator[tuple[bytes, bytes]]:
     Raises:
         ValueError: The table is malformed.
     """
-    offset = _LONG.size
+    offset = _UINT32.size
     while offset < len(table):
         name = table[offset + 1 : offset + 1 + table[offset]]
         offset += 1 + table[offset]
@@ -259,7 +266,7 @@ def read_table(table: bytes) -> Iterator[tuple[bytes, bytes]]:
         if size is None:
             if type_code not in _LENGTH_PREFIXED_TYPES or offset + 5 > len(table):
                 raise ValueError(f"invalid AMQP table: unknown type {type_code!r}")
-            size = _LONG.size + _LONG.unpack_from(table, offset + 1)[0]
+            size = _UINT32.size + _UINT32.unpack_from(table, offset + 1)[0]
         if offset + 1 + size > len(table):
             raise ValueError("invalid AMQP table: the data is truncated")
         yield name, table[offset : offset + 1 + size]
@@ -270,35 +277,35 @@ def decode_scalar(value: bytes) -> str | int | bool | None:
     """Decode a string, integer or boolean from ``read_table``; return ``None`` for other types."""
     if value[:1] == b"S":
         try:
-            return value[1 + _LONG.size :].decode()
+            return value[1 + _UINT32.size :].decode()
         except UnicodeDecodeError:
             return None
     number_format = _NUMBER_FORMATS.get(value[:1])
-    decoded: int | bool | None = None if number_format is None else number_format.unpack_from(value, 1)[0]
-    return decoded
+    decoded_value: int | bool | None = None if number_format is None else number_format.unpack_from(value, 1)[0]
+    return decoded_value
 
 
 def encode_headers(headers: Mapping[str, Any]) -> bytes:
     """Encode *headers* as a table. Values are ``Any`` because mypyc would turn an ``int``-typed ``True`` into 1."""
     fields = b"".join(
-        _short_string(name) + b"S" + _long_string(value)
+        _encode_short_string(name) + b"S" + _encode_long_string(value)
         if isinstance(value, str)
-        else write_table({name: value})[_LONG.size :]
+        else write_table({name: value})[_UINT32.size :]
         for name, value in sorted(headers.items())
     )
-    return _LONG.pack(len(fields)) + fields
+    return _UINT32.pack(len(fields)) + fields
 
 
-def _long_string(text: str) -> bytes:
-    encoded = text.encode()
-    return _LONG.pack(len(encoded)) + encoded
+def _encode_long_string(text: str) -> bytes:
+    encoded_text = text.encode()
+    return _UINT32.pack(len(encoded_text)) + encoded_text
 
 
-def _short_string(text: str) -> bytes:
-    encoded = text.encode()
-    if len(encoded) > 255:
-        raise ValueError(f"name or ID of {len(encoded)} bytes exceeds the AMQP limit of 255")
-    return _SINGLE_BYTES[len(encoded)] + encoded
+def _encode_short_string(text: str) -> bytes:
+    encoded_text = text.encode()
+    if len(encoded_text) > 255:
+        raise ValueError(f"name or ID of {len(encoded_text)} bytes exceeds the AMQP limit of 255")
+    return _SINGLE_BYTES[len(encoded_text)] + encoded_text
 
 
 #: Formats of integer and boolean table values in RabbitMQ's dialect, then the sizes of the other types.
@@ -312,5 +319,5 @@ _VALUE_SIZES: Final = {type_code: number.size for type_code, number in _NUMBER_F
 _LENGTH_PREFIXED_TYPES: Final = frozenset((b"S", b"x", b"A", b"F"))
 
 _SINGLE_BYTES: Final = [bytes((number,)) for number in range(256)]
-_JSON_CONTENT_TYPE: Final = _short_string("application/json")
-_ENCODED_APP_ID: Final = _short_string("mtaq")
+_JSON_CONTENT_TYPE: Final = _encode_short_string("application/json")
+_ENCODED_APP_ID: Final = _encode_short_string("mtaq")

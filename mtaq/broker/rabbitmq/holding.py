@@ -59,7 +59,7 @@ class ScanChannel:
         self._consumer_tag = f"mtaq.scan.{uuid.uuid4()}"
         self._is_stopped = False
         self._held_count = 0
-        self._held = _HeldTags()
+        self._held_tags = _HeldTags()
         self._acks = _PendingAcks()
         wire.set_handler(channel.number, self._handle_frame)
         channel.closing.add_done_callback(lambda _: on_close())
@@ -122,7 +122,7 @@ class ScanChannel:
         self._acks.disable_multiple()
         if schedule is not None:
             earliest = time.time() + _REQUEUE_RETRY_S if delivery.redelivered else 0.0
-            self._held.add(delivery.tag, max(schedule[0] + _EXPIRY_MARGIN_S, earliest))
+            self._held_tags.add(delivery.tag, max(schedule[0] + _EXPIRY_MARGIN_S, earliest))
 
     def ack(self, tag: int) -> None:
         """Acknowledge a message that has been safely moved."""
@@ -134,10 +134,10 @@ class ScanChannel:
 
         Acks are batched because each frame costs an entry in the queue's Raft log.
         """
-        channel_number, due, acks = self._channel.number, self._held.pop_due(time.time()), self._acks.drain()
-        self._held_count -= len(due)
+        channel_number, due_tags, acks = self._channel.number, self._held_tags.pop_due(time.time()), self._acks.drain()
+        self._held_count -= len(due_tags)
         self._wire.write(*(ack_frame(channel_number, ack.delivery_tag, multiple=ack.multiple) for ack in acks))
-        self._wire.write(*(requeue_frame(channel_number, tag) for tag in due))
+        self._wire.write(*(requeue_frame(channel_number, tag) for tag in due_tags))
 
     def _handle_frame(self, frame_type: int, payload: bytes) -> bool:
         if frame_type == METHOD and payload[:4] == DELIVER:
@@ -154,7 +154,7 @@ class _HeldTags:
     def __init__(self) -> None:
         self._tags = array("Q")
         self._times = array("d")
-        self._first = 0
+        self._first_index = 0
 
     def add(self, tag: int, requeue_at: float) -> None:
         """Add a tag. Times arrive in roughly ascending order."""
@@ -163,10 +163,10 @@ class _HeldTags:
 
     def pop_due(self, now: float) -> list[int]:
         """Remove and return the tags that are due."""
-        start = self._first
-        while self._first < len(self._times) and self._times[self._first] <= now:
-            self._first += 1
-        return list(self._tags[start : self._first])
+        start = self._first_index
+        while self._first_index < len(self._times) and self._times[self._first_index] <= now:
+            self._first_index += 1
+        return list(self._tags[start : self._first_index])
 
 
 class _PendingAcks:
@@ -174,14 +174,14 @@ class _PendingAcks:
 
     def __init__(self) -> None:
         self._ledger: AckLedger | None = AckLedger()
-        self._pending: list[Settlement] = []
+        self._pending_settlements: list[Settlement] = []
         self._count = 0
         self.is_unused = True  #: no ack has ever been added
 
     def add(self, tag: int) -> int:
         """Queue an ack and return the number pending."""
         if self._ledger is None:
-            self._pending.append(Settlement(tag))
+            self._pending_settlements.append(Settlement(tag))
         else:
             self._ledger.settle(tag, requeue=False)
         self._count += 1
@@ -191,16 +191,16 @@ class _PendingAcks:
     def disable_multiple(self) -> None:
         """Stop using AMQP's ``multiple`` flag, which would also acknowledge held messages."""
         if self._ledger is not None:
-            self._pending = self._ledger.drain()
+            self._pending_settlements = self._ledger.drain()
             self._ledger = None
 
     def drain(self) -> list[Settlement]:
         """Remove and return the pending acks."""
         if self._ledger is not None:
-            self._pending = self._ledger.drain()
-        pending, self._pending, self._count = self._pending, [], 0
+            self._pending_settlements = self._ledger.drain()
+        pending, self._pending_settlements, self._count = self._pending_settlements, [], 0
         return pending
 
 
-async def _ignore_delivery(_delivered: DeliveredMessage) -> None:
+async def _ignore_delivery(_message: DeliveredMessage) -> None:
     """Placeholder callback; deliveries are intercepted before they reach aiormq."""

@@ -22,7 +22,7 @@ RUNGS = 23
 #: The maximum delay. Messages with longer delays return early and are parked again.
 MAX_DELAY_UNITS = 2**RUNGS - 1
 
-_URGENT = "urgent"
+_URGENT_WORD = "urgent"
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,19 +48,19 @@ def build_rungs(queue: str, unit_s: float = 1.0) -> list[Rung]:
     """Return the ladder that leads to *queue*, lowest rung first; *unit_s* is the wait on rung 0."""
     return [
         Rung(
-            name=rung_name(queue, number),
-            ttl_ms=math.ceil(2**number * unit_s * 1000),
-            wait_key=_make_binding_key(number, "1"),
-            skip_key=_make_binding_key(number, "0"),
-            next_exchange=rung_name(queue, number - 1) if number else None,
+            name=rung_name(queue, rung_number),
+            ttl_ms=math.ceil(2**rung_number * unit_s * 1000),
+            wait_key=_make_binding_key(rung_number, "1"),
+            skip_key=_make_binding_key(rung_number, "0"),
+            next_exchange=rung_name(queue, rung_number - 1) if rung_number else None,
         )
-        for number in range(RUNGS)
+        for rung_number in range(RUNGS)
     ]
 
 
-def rung_name(queue: str, number: int) -> str:
-    """Return the name shared by the queue and the exchange of rung *number*."""
-    return f"{queue}.delay.{number}"
+def rung_name(queue: str, rung_number: int) -> str:
+    """Return the name shared by the queue and the exchange of rung *rung_number*."""
+    return f"{queue}.delay.{rung_number}"
 
 
 def delay_route(queue: str, delay_s: float, unit_s: float = 1.0, *, urgent: bool = False) -> tuple[str, str]:
@@ -74,13 +74,13 @@ def delay_route(queue: str, delay_s: float, unit_s: float = 1.0, *, urgent: bool
         units = min(units + units % 2, MAX_DELAY_UNITS - 1)
     segments = list(f"{units:0{RUNGS}b}")
     if urgent:
-        segments[-1] = _URGENT
+        segments[-1] = _URGENT_WORD
     return rung_name(queue, units.bit_length() - 1), ".".join(segments)
 
 
 def urgent_binding_key() -> str:
     """Return the key that binds the urgent queue to the exchange of the lowest rung."""
-    return ".".join(["*"] * (RUNGS - 1) + [_URGENT])
+    return ".".join(["*"] * (RUNGS - 1) + [_URGENT_WORD])
 
 
 def delay_schedule(rung: int, routing_key: str, sent_at_s: float, unit_s: float = 1.0) -> tuple[float, float] | None:
@@ -94,7 +94,7 @@ def delay_schedule(rung: int, routing_key: str, sent_at_s: float, unit_s: float 
     Returns:
         When it leaves this rung and when it reaches the target, or ``None`` if *routing_key* is not a delay key.
     """
-    routing_key = routing_key.removesuffix(_URGENT) + "0" if routing_key.endswith(_URGENT) else routing_key
+    routing_key = routing_key.removesuffix(_URGENT_WORD) + "0" if routing_key.endswith(_URGENT_WORD) else routing_key
     bits = routing_key.replace(".", "")
     if len(bits) != RUNGS or routing_key.count(".") != RUNGS - 1 or not set(bits) <= {"0", "1"}:
         return None
@@ -102,5 +102,5 @@ def delay_schedule(rung: int, routing_key: str, sent_at_s: float, unit_s: float 
     return sent_at_s + (units >> rung << rung) * unit_s, sent_at_s + units * unit_s
 
 
-def _make_binding_key(number: int, bit: str) -> str:
-    return ".".join("*" * (RUNGS - 1 - number) + bit + "*" * number)
+def _make_binding_key(rung_number: int, bit: str) -> str:
+    return ".".join("*" * (RUNGS - 1 - rung_number) + bit + "*" * rung_number)

@@ -30,7 +30,7 @@ class AckLedger:
     def __init__(self) -> None:
         self._settled_up_to = 0
         self._settled_above: set[int] = set()
-        self._to_ack: set[int] = set()
+        self._tags_to_ack: set[int] = set()
         self._to_requeue: list[int] = []
 
     def settle(self, delivery_tag: int, *, requeue: bool) -> bool:
@@ -41,7 +41,7 @@ class AckLedger:
         if requeue:
             self._to_requeue.append(delivery_tag)
         else:
-            self._to_ack.add(delivery_tag)
+            self._tags_to_ack.add(delivery_tag)
         return True
 
     def drain(self) -> list[Settlement]:
@@ -49,12 +49,12 @@ class AckLedger:
         while self._settled_up_to + 1 in self._settled_above:
             self._settled_up_to += 1
             self._settled_above.remove(self._settled_up_to)
-        contiguous = [tag for tag in self._to_ack if tag <= self._settled_up_to]
-        out_of_order = sorted(tag for tag in self._to_ack if tag > self._settled_up_to)
+        contiguous_tags = [tag for tag in self._tags_to_ack if tag <= self._settled_up_to]
+        out_of_order = sorted(tag for tag in self._tags_to_ack if tag > self._settled_up_to)
         frames = [Settlement(tag, requeue=True) for tag in self._to_requeue]
-        if contiguous:
-            frames.append(Settlement(max(contiguous), multiple=len(contiguous) > 1))
+        if contiguous_tags:
+            frames.append(Settlement(max(contiguous_tags), multiple=len(contiguous_tags) > 1))
         frames += [Settlement(tag) for tag in out_of_order]
-        self._to_ack.clear()
+        self._tags_to_ack.clear()
         self._to_requeue.clear()
         return frames

@@ -73,9 +73,9 @@ class _ManagementSession:
         await self._exchange_protocol_header(0)
         self._send(_OPEN, "mtaq", f"vhost:{address.vhost}", _MAX_FRAME_BYTES)
         self._send(_BEGIN, None, 0, _LINK_CREDIT, _LINK_CREDIT)
-        paired = {Symbol("paired"): True}
+        link_properties = {Symbol("paired"): True}
         for handle, source, target in ((0, "mtaq", "/management"), (1, "/management", "mtaq")):
-            termini = encode_described(_SOURCE, [source]), encode_described(_TARGET, [target])
+            source_and_target = encode_described(_SOURCE, [source]), encode_described(_TARGET, [target])
             initial_count = 0 if handle == 0 else None  # the sender counts deliveries
             self._send(
                 _ATTACH,
@@ -84,14 +84,14 @@ class _ManagementSession:
                 handle == 1,
                 UnsignedByte(1),
                 UnsignedByte(0),
-                *termini,
+                *source_and_target,
                 None,
                 None,
                 initial_count,
                 None,
                 None,
                 None,
-                paired,
+                link_properties,
             )
         self._send(_FLOW, None, _LINK_CREDIT, 0, _LINK_CREDIT, 1, None, _LINK_CREDIT)
         await self._read_until(_FLOW)  # wait for link credit

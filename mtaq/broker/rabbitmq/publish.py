@@ -46,7 +46,7 @@ _MAX_INLINE_COMPRESS_BYTES: Final = 256 * 1024
 _STRICT_PRIORITY_VERSION, _DEFAULT_PRIORITY = (4, 3), 4
 
 
-class _Unroutable(UnconfirmedPublish):
+class _UnroutableError(UnconfirmedPublish):
     """The destination queue does not exist."""
 
 
@@ -79,7 +79,7 @@ class Publisher:
                 try:
                     await self._route_and_send(queue, message, delay_s, deadline, urgent=True)
                     return
-                except _Unroutable:  # the urgent queue was deleted
+                except _UnroutableError:  # the urgent queue was deleted
                     self._urgent_queues.mark_missing(queue)
             await self._route_and_send(queue, message, delay_s, deadline, urgent=False)
         except TimeoutError as error:
@@ -106,7 +106,7 @@ class Publisher:
             amqp_priority = 0  # only the head of a queue expires, so delay queues must stay FIFO
         else:
             exchange, routing_key = self._options.exchange, urgent_queue(queue) if urgent else queue
-            amqp_priority = self._amqp_priority(message.priority)
+            amqp_priority = self._to_amqp_priority(message.priority)
         if exchange not in self._known_exchanges:
             await _await_until(deadline, self._require_exchange(exchange))
         body, max_bytes = message.body, self._options.max_size_bytes
@@ -127,7 +127,7 @@ class Publisher:
         finally:
             self._in_flight.pop(message_id).set()
 
-    def _amqp_priority(self, priority: int) -> int:
+    def _to_amqp_priority(self, priority: int) -> int:
         """Convert a priority to an AMQP priority that never ranks below a message with no priority."""
         if (
             0 < priority < _DEFAULT_PRIORITY
@@ -174,7 +174,7 @@ class Publisher:
         if confirm == "refused":
             raise UnconfirmedPublish(f"the broker rejected a message for {routing_key}")
         if confirm == "returned":
-            raise _Unroutable(f"queue {routing_key} does not exist")
+            raise _UnroutableError(f"queue {routing_key} does not exist")
 
     def _raise_if_blocked(self) -> None:
         if self._link.is_blocked:
@@ -280,11 +280,11 @@ class _WindowedChannel:
             return self._channel
 
 
-_TOO_LARGE: Final = re.compile(r"message size \d+ is larger than configured max size (\d+)")
+_TOO_LARGE_PATTERN: Final = re.compile(r"message size \d+ is larger than configured max size (\d+)")
 
 
 def _raise_if_too_large(size_bytes: int, error: ChannelPreconditionFailed) -> None:
     """Raise ``TooLarge`` if this message, rather than another on its channel, exceeded the limit."""
-    match = _TOO_LARGE.search(str(error))
+    match = _TOO_LARGE_PATTERN.search(str(error))
     if match and size_bytes > int(match[1]):
         raise TooLarge(f"message of {size_bytes} bytes exceeds the broker's limit of {match[1]}") from error

@@ -37,22 +37,26 @@ class UrgentQueues:
         Raises:
             BrokerUnavailable: The broker did not respond.
         """
-        cached = self._get_cached(queue)
-        if cached is None:
+        cached_result = self._get_cached(queue)
+        if cached_result is None:
             async with self._lookup_lock:  # coalesce concurrent cache misses
-                cached = self._get_cached(queue)
-                if cached is None:
-                    cached = await self._topology.has_urgent_queue(queue), time.monotonic() + RECHECK_INTERVAL_S
-                    self._cache[queue] = cached
-        return cached[0]
+                cached_result = self._get_cached(queue)
+                if cached_result is None:
+                    cached_result = await self._topology.has_urgent_queue(queue), time.monotonic() + RECHECK_INTERVAL_S
+                    self._cache[queue] = cached_result
+        return cached_result[0]
 
     def mark_missing(self, queue: str) -> None:
         """Treat the urgent queue as missing until the next recheck."""
         self._cache[queue] = False, time.monotonic() + RECHECK_INTERVAL_S
 
     def _get_cached(self, queue: str) -> tuple[bool | None, float] | None:
-        cached = self._cache.get(queue)
-        return cached if cached is not None and (cached[0] or time.monotonic() < cached[1]) else None
+        cached_result = self._cache.get(queue)
+        return (
+            cached_result
+            if cached_result is not None and (cached_result[0] or time.monotonic() < cached_result[1])
+            else None
+        )
 
 
 class ConsumerFactory(Protocol):

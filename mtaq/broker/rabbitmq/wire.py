@@ -78,16 +78,16 @@ class Wire(asyncio.Protocol):
 
     def flush(self) -> None:
         """Send the buffered frames."""
-        unsent, self._unsent = self._unsent, []
-        if unsent and not self._transport.is_closing():
-            self._transport.writelines(unsent)
+        unsent_frames, self._unsent = self._unsent, []
+        if unsent_frames and not self._transport.is_closing():
+            self._transport.writelines(unsent_frames)
 
     # asyncio.Protocol callbacks.
 
     def data_received(self, data: bytes) -> None:
         """Split *data* into frames and dispatch them."""
         data = self._partial_frame + data if self._partial_frame else data
-        unhandled: list[bytes] = []
+        unhandled_frames: list[bytes] = []
         offset = 0
         while self._is_amqp and len(data) - offset >= FRAME.size:
             frame_type, channel, size = FRAME.unpack_from(data, offset)
@@ -100,20 +100,20 @@ class Wire(asyncio.Protocol):
             else:
                 handler = self._handlers.get(channel)
                 if handler is None or not handler(frame_type, data[payload_start:end]):
-                    unhandled.append(data[offset : end + 1])
+                    unhandled_frames.append(data[offset : end + 1])
                     if frame_type == METHOD:
                         self._track_channel_state(channel, data[payload_start : payload_start + 4])
                 offset = end + 1
         self._partial_frame = data[offset:] if self._is_amqp else b""
-        self._forward(unhandled if self._is_amqp else [*unhandled, data[offset:]])
+        self._forward(unhandled_frames if self._is_amqp else [*unhandled_frames, data[offset:]])
 
-    def _forward(self, unhandled: list[bytes]) -> None:
+    def _forward(self, unhandled_frames: list[bytes]) -> None:
         now = self._loop.time()
-        if not unhandled and now - self._forwarded_at >= _HEARTBEAT_INTERVAL_S:
-            unhandled.append(HEARTBEAT_FRAME)
-        if unhandled:
+        if not unhandled_frames and now - self._forwarded_at >= _HEARTBEAT_INTERVAL_S:
+            unhandled_frames.append(HEARTBEAT_FRAME)
+        if unhandled_frames:
             self._forwarded_at = now
-            self._aiormq_protocol.data_received(b"".join(unhandled))
+            self._aiormq_protocol.data_received(b"".join(unhandled_frames))
 
     def _handle_connection_frame(self, frame_type: int, payload: bytes) -> bool:
         """Track the blocked state; the frame is still forwarded to aiormq."""

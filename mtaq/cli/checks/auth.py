@@ -72,7 +72,7 @@ def _read_line() -> str:
 
 
 def _format_no_backend_error(settings: Settings, port: int | None) -> str:
-    auth_ports = [str(number) for number, options in sorted(settings.ports.items()) if options.smtp_auth]
+    auth_ports = [str(port) for port, options in sorted(settings.ports.items()) if options.smtp_auth]
     if port is None and auth_ports:
         return f"smtp-auth is set for some ports only; use --port {' or '.join(auth_ports)}"
     return "smtp-auth is not set" + (f" for port {port}" if port is not None else "")

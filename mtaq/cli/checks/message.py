@@ -48,11 +48,11 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     summary = "run the inbound checks (SPF, DKIM, DMARC, spam) on a message file"
     parser = subparsers.add_parser("check-message", help=summary, description=summary)
     parser.set_defaults(func=_check_message)
-    add = parser.add_argument
-    add("file", metavar="FILE", help="the message file; - reads standard input")
-    add("--ip", required=True, metavar="IP", type=argument_type(parse_ip), help="the client's IP address")
-    add("--helo", required=True, metavar="NAME", help="the client's HELO name")
-    add(
+    add_argument = parser.add_argument
+    add_argument("file", metavar="FILE", help="the message file; - reads standard input")
+    add_argument("--ip", required=True, metavar="IP", type=argument_type(parse_ip), help="the client's IP address")
+    add_argument("--helo", required=True, metavar="NAME", help="the client's HELO name")
+    add_argument(
         "--from",
         required=True,
         metavar="ADDRESS",
@@ -60,8 +60,8 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
         type=argument_type(_parse_sender),
         help="the envelope sender; <> for the null sender",
     )
-    add("--port", metavar="N", type=argument_type(integer(1, 65_535)), help="use the settings of this port")
-    add("--json", action="store_true", help="print JSON")
+    add_argument("--port", metavar="N", type=argument_type(integer(1, 65_535)), help="use the settings of this port")
+    add_argument("--json", action="store_true", help="print JSON")
     add_settings_arguments(parser)
 
 

@@ -18,8 +18,8 @@ _MAX_WARNINGS = 20
 def check_users_files(settings: Settings) -> bool:
     """Print each file's user count and invalid lines. Return whether every file has a usable entry."""
     options = [settings.reception, *settings.ports.values()]
-    logins = (login for port_options in options for login in port_options.smtp_auth)
-    paths = dict.fromkeys(login.path for login in logins if isinstance(login, FileAuthConfig))
+    backends = (backend for port_options in options for backend in port_options.smtp_auth)
+    paths = dict.fromkeys(backend.path for backend in backends if isinstance(backend, FileAuthConfig))
     return False not in [_check(path) for path in paths]
 
 
@@ -29,10 +29,10 @@ def _check(path: str) -> bool:
     except OSError as error:
         print(f"smtp-auth: {exits.format_os_error(error)}", file=sys.stderr)
         return False
-    for number, reason in report.unusable[:_MAX_WARNINGS]:
-        print(f"warning: {path}:{number}: {reason}", file=sys.stderr)
-    if (remaining := len(report.unusable) - _MAX_WARNINGS) > 0:
-        print(f"warning: {path}: {remaining} more lines are invalid", file=sys.stderr)
+    for line_number, reason in report.unusable[:_MAX_WARNINGS]:
+        print(f"warning: {path}:{line_number}: {reason}", file=sys.stderr)
+    if (omitted_count := len(report.unusable) - _MAX_WARNINGS) > 0:
+        print(f"warning: {path}: {omitted_count} more lines are invalid", file=sys.stderr)
     if not report.usable:
         print(f"smtp-auth: no valid users in {path}; expected lines of user:hash", file=sys.stderr)
         return False

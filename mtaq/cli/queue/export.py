@@ -17,7 +17,7 @@ from typing import BinaryIO
 from mtaq.admin.dead_letters import NON_MAIL_TYPES
 from mtaq.admin.queue_export import (
     ExportedMessage,
-    fingerprint,
+    compute_fingerprint,
     format_export_line,
     parse_export_line,
     publish_exported,
@@ -54,7 +54,7 @@ def add_parsers(commands: Subparsers[argparse.ArgumentParser]) -> None:
     import_parser.add_argument("--no-store", action="store_true", help="do not restore or check stored content")
 
 
-def _origin(broker: Broker, queue: str) -> str:
+def _describe_origin(broker: Broker, queue: str) -> str:
     return f"{os.uname().nodename} {broker.node} {queue}"
 
 
@@ -78,15 +78,15 @@ class _StoredContent:
 
     def restore(self, lines: dict[int, ExportedMessage]) -> list[ExportedMessage]:
         """Restore the stored content of messages, keyed by line number, and return the messages ready to publish."""
-        restored = []
-        for number, line in lines.items():
+        restored_lines = []
+        for line_number, line in lines.items():
             try:
                 if self._enabled:
                     restore_stored_content(line, self._store)
-                restored.append(line)
+                restored_lines.append(line)
             except StoreError as error:
-                self._report(f"line {number} skipped: {error} (--no-store imports it anyway)")
-        return restored
+                self._report(f"line {line_number} skipped: {error} (--no-store imports it anyway)")
+        return restored_lines
 
     def _report(self, problem: str) -> None:
         self.failures += 1
@@ -94,12 +94,12 @@ class _StoredContent:
 
 
 def _export(args: argparse.Namespace) -> int:
-    out = sys.stdout.buffer
+    stdout = sys.stdout.buffer
     content = _StoredContent(args)
 
     async def operation(settings: Settings, broker: Broker) -> int:
         content.open(settings)
-        origin = _origin(broker, args.queue)
+        origin = _describe_origin(broker, args.queue)
         progress = ProgressBar("exported", await count_messages(broker, args.queue))
         failure: OSError | None = None
 
@@ -109,7 +109,7 @@ def _export(args: argparse.Namespace) -> int:
                 return
             try:
                 # Blocking on the store and the reader slows down the scan, so nothing piles up in memory.
-                out.write(format_export_line(message, origin, utc_now(), content.read(message)))
+                stdout.write(format_export_line(message, origin, utc_now(), content.read(message)))
             except OSError as error:
                 failure = error
                 scan_task.cancel()
@@ -125,9 +125,9 @@ def _export(args: argparse.Namespace) -> int:
             progress.finish()
         if failure is not None:
             raise failure
-        out.flush()
+        stdout.flush()
         with contextlib.suppress(OSError):  # pipes and terminals cannot be synced
-            os.fsync(out.fileno())  # the queue may be purged next
+            os.fsync(stdout.fileno())  # the queue may be purged next
         return progress.count
 
     count = run_with_broker(args, operation)
@@ -144,12 +144,12 @@ def _import(args: argparse.Namespace) -> int:
         nonlocal duplicates
         content.open(settings)
         fingerprints: set[bytes] = set()
-        origin, is_pipe = _origin(broker, args.queue), stat.S_ISFIFO(os.fstat(sys.stdin.fileno()).st_mode)
-        number, is_first_batch = 0, True
+        origin, is_pipe = _describe_origin(broker, args.queue), stat.S_ISFIFO(os.fstat(sys.stdin.fileno()).st_mode)
+        line_number, is_first_batch = 0, True
         while raw_lines := await asyncio.to_thread(_read_batch, sys.stdin.buffer):
             by_line_number, error_message = {}, None
             for text in raw_lines:
-                number += 1
+                line_number += 1
                 if not text.strip():  # editors may add a trailing blank line
                     continue
                 try:
@@ -159,20 +159,22 @@ def _import(args: argparse.Namespace) -> int:
                             "results and reports cannot be imported into the outbox, which would send them as mail"
                         )
                 except BadMessage as error:
-                    error_message = f"line {number}: {error}"
+                    error_message = f"line {line_number}: {error}"
                     break
-                by_line_number[number] = line
+                by_line_number[line_number] = line
             if is_pipe and any(line.origin == origin for line in by_line_number.values()):
                 return "cannot pipe an export into the same queue; save it to a file first"
             if is_first_batch:
                 is_first_batch = False
                 await scan_all(
-                    broker, args.queue, lambda message: fingerprints.add(fingerprint(message.publish_id, message.body))
+                    broker,
+                    args.queue,
+                    lambda message: fingerprints.add(compute_fingerprint(message.publish_id, message.body)),
                 )
             lines = await asyncio.to_thread(content.restore, by_line_number)
             new_messages = []
             for line in lines:
-                key = fingerprint(line.queue_message.publish_id or "", line.queue_message.body)
+                key = compute_fingerprint(line.queue_message.publish_id or "", line.queue_message.body)
                 if line.queue_message.publish_id is None or key not in fingerprints:
                     fingerprints.add(key)
                     new_messages.append(line)

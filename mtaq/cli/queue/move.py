@@ -56,14 +56,14 @@ def _move(args: argparse.Namespace) -> int:
         await count_messages(broker, args.to)  # fail early if the queue does not exist
         progress = ProgressBar("scanned", await count_messages(broker, args.queue))
 
-        def choose(message: ScannedMessage) -> QueueMessage | None:
+        def select(message: ScannedMessage) -> QueueMessage | None:
             progress.add(1)
             if args.to == settings.queues.rabbitmq_outbox and message.type in NON_MAIL_TYPES:
                 return None
             return _copy_as_redelivered(message) if selection.select(message) and not args.dry_run else None
 
         try:
-            return await scan_all(broker, args.queue, choose, to=args.to)
+            return await scan_all(broker, args.queue, select, to=args.to)
         finally:
             progress.finish()
 
@@ -104,24 +104,24 @@ def _run_purge(args: argparse.Namespace) -> int:
         progress = ProgressBar("scanned", await count_messages(broker, args.queue))
         queues = settings.queues
         # Deleting a result or an archived copy does not affect the message itself.
-        holds_mail = args.queue in (queues.rabbitmq_outbox, queues.rabbitmq_dead, *script_queues(settings))
-        purged: list[Record] = []
+        is_mail_queue = args.queue in (queues.rabbitmq_outbox, queues.rabbitmq_dead, *script_queues(settings))
+        purged_records: list[Record] = []
 
-        def choose(message: ScannedMessage) -> Removal | None:
+        def select(message: ScannedMessage) -> Removal | None:
             progress.add(1)
             if not selection.select(message):
                 return None
-            if holds_mail and message.type != RESULT_TYPE:
+            if is_mail_queue and message.type != RESULT_TYPE:
                 mail = QueuedMail(message)
-                note = {"message_id": mail.id or None, "queue": args.queue, "user": user}
-                purged.append(describe_envelope(mail.properties) | note)
+                log_fields = {"message_id": mail.id or None, "queue": args.queue, "user": user}
+                purged_records.append(describe_envelope(mail.properties) | log_fields)
             return REMOVE
 
         try:
-            result = await scan_all(broker, args.queue, choose)
+            result = await scan_all(broker, args.queue, select)
         finally:
             progress.finish()
-        record_events(settings, MESSAGE_PURGED, purged, at=utc_now())
+        record_events(settings, MESSAGE_PURGED, purged_records, at=utc_now())
         return result
 
     command = f"mtaq queue purge {args.queue}{selection}"

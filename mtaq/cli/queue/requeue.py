@@ -28,8 +28,8 @@ class MatchCondition(NamedTuple):
 
     def __call__(self, mail: QueuedMail) -> bool:
         """Return whether the named header or property, or one of its list elements, matches the value."""
-        actual = mail.headers.get(self.name, mail.properties.get(self.name))
-        candidates = [actual, *actual] if isinstance(actual, list) else [actual]
+        actual_value = mail.headers.get(self.name, mail.properties.get(self.name))
+        candidates = [actual_value, *actual_value] if isinstance(actual_value, list) else [actual_value]
         texts = [candidate if isinstance(candidate, str) else json.dumps(candidate) for candidate in candidates]
         is_substring = len(self.value) > 1 and self.value.startswith("*") and self.value.endswith("*")
         return any(self.value[1:-1] in text for text in texts) if is_substring else self.value in texts

@@ -69,8 +69,11 @@ def _add_rule_commands(commands: Subparsers[argparse.ArgumentParser], rule_type:
     summary = "remove one or more rules; exits with 1 if a rule is not found"
     remove_parser = add_command(commands, "remove", lambda args: _remove(args, rule_type), summary)
     if rule_type.repeated_field:
-        each = arguments[rule_type.repeated_field]
-        add_arguments(remove_parser, {rule_type.repeated_field: Argument(each.flags, {**each.options, "nargs": "+"})})
+        repeated_argument = arguments[rule_type.repeated_field]
+        add_arguments(
+            remove_parser,
+            {rule_type.repeated_field: Argument(repeated_argument.flags, {**repeated_argument.options, "nargs": "+"})},
+        )
         add_arguments(
             remove_parser, {name: arguments[name] for name in rule_type.key_fields if name != rule_type.repeated_field}
         )
@@ -82,7 +85,7 @@ def _add_rule_commands(commands: Subparsers[argparse.ArgumentParser], rule_type:
         show_parser.add_argument("id", metavar=rule_type.id_metavar, help=id_help)
     if rule_type.test is not None:
         add_arguments(
-            add_command(commands, "test", lambda args: _test(args, rule_type), rule_type.test.help),
+            add_command(commands, "test", lambda args: _run_test(args, rule_type), rule_type.test.help),
             rule_type.test.arguments,
         )
 
@@ -133,9 +136,9 @@ def build_rules(args: argparse.Namespace, rule_type: RuleType) -> list[Any]:
 def _add(args: argparse.Namespace, rule_type: RuleType) -> int:
     rules = build_rules(args, rule_type)
     if "properties" in args:
-        stored = {rule.id: rule for rule in list_rules(args, rule_type)}
+        stored_rules = {rule.id: rule for rule in list_rules(args, rule_type)}
         try:
-            rules = [restore_secrets(rule, stored.get(rule.id)) for rule in rules]
+            rules = [restore_secrets(rule, stored_rules.get(rule.id)) for rule in rules]
         except ValueError as error:
             exit_with_usage_error(rule_type.command, error)
     new_rules = update_database(args, lambda database: database.put(rules, now=utc_now()))
@@ -168,11 +171,11 @@ def _print_rules(items: Sequence[Any], rule_type: RuleType, empty_text: str, *, 
     if as_json and items and isinstance(items[0], Rule) and not rule_type.repeated_field:
         print(json.dumps([rule_to_json(rule) for rule in items], indent=2))
     else:
-        rows = [_columns(item, rule_type) if isinstance(item, Rule) else item for item in items]
+        rows = [_build_table_row(item, rule_type) if isinstance(item, Rule) else item for item in items]
         print_rows(rows, as_json=as_json, empty_text=empty_text)
 
 
-def _columns(rule: Rule, rule_type: RuleType) -> Row:
+def _build_table_row(rule: Rule, rule_type: RuleType) -> Row:
     row = rule_type.row(rule)
     return (
         row if rule_type.repeated_field else {"id": rule.id, **row, "expires": rule.expires_at, "reason": rule.reason}
@@ -219,14 +222,17 @@ def _remove(args: argparse.Namespace, rule_type: RuleType) -> int:
 
 def remove_rules(args: argparse.Namespace, rule_type: RuleType, names: Mapping[str, str]) -> int:
     """Remove rules, print the outcome and return the exit status. *names* maps rule IDs to display names."""
-    removed = update_database(args, lambda database: database.remove(rule_type.name, names, now=utc_now()))
-    missing = [name for id, name in names.items() if id not in removed]
+    removed_ids = update_database(args, lambda database: database.remove(rule_type.name, names, now=utc_now()))
+    missing_names = [name for id, name in names.items() if id not in removed_ids]
     return print_removed(
-        [names[id] if rule_type.repeated_field else id for id in removed], missing, action="removed", as_json=args.json
+        [names[id] if rule_type.repeated_field else id for id in removed_ids],
+        missing_names,
+        action="removed",
+        as_json=args.json,
     )
 
 
-def _test(args: argparse.Namespace, rule_type: RuleType) -> int:
+def _run_test(args: argparse.Namespace, rule_type: RuleType) -> int:
     assert rule_type.test is not None, "the test command is only registered for types that define it"
     _, rules_by_type = query_database(args, lambda database: database.read())
     result = rule_type.test.run(build_live_rules(rules_by_type, utc_now), vars(args))

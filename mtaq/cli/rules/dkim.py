@@ -37,7 +37,7 @@ def add_commands(commands: Subparsers[argparse.ArgumentParser], rule_type: RuleT
 def _generate_key(args: argparse.Namespace, rule_type: RuleType) -> int:
     key_fields = parse_key_fields(generate(_ALGORITHMS[args.algorithm]))
     (key,) = build_rules(argparse.Namespace(**{**vars(args), **key_fields}), rule_type)
-    if any(existing.id == key.id for existing in list_rules(args, rule_type)):
+    if any(existing_key.id == key.id for existing_key in list_rules(args, rule_type)):
         exit_with_usage_error("dkim", f"the key {key.id} already exists; choose another selector or remove it first")
     update_database(args, lambda database: database.put([key], now=utc_now()))
     _print_record(key, as_json=args.json)

@@ -103,9 +103,16 @@ def _add(args: argparse.Namespace) -> int:
 
 def _remove(args: argparse.Namespace) -> int:
     keys = _build_suppressions(args)
-    removed = update_database(args, lambda database: SuppressionStore(database).remove(keys, now=utc_now()))
-    missing = [suppression.pattern for suppression in keys if suppression not in removed]
-    return print_removed([suppression.pattern for suppression in removed], missing, action="removed", as_json=args.json)
+    removed_suppressions = update_database(
+        args, lambda database: SuppressionStore(database).remove(keys, now=utc_now())
+    )
+    missing_patterns = [suppression.pattern for suppression in keys if suppression not in removed_suppressions]
+    return print_removed(
+        [suppression.pattern for suppression in removed_suppressions],
+        missing_patterns,
+        action="removed",
+        as_json=args.json,
+    )
 
 
 def _list(args: argparse.Namespace) -> int:
@@ -146,12 +153,12 @@ def _import(args: argparse.Namespace) -> int:
             print(f"{args.file}:{error.line}: {error}\nmtaq suppress: nothing was imported", file=sys.stderr)
             return exits.DATA
 
-        def add(database: Database) -> int:
+        def add_suppressions(database: Database) -> int:
             return SuppressionStore(database).put(reader.entries(), now=now, on_stored=progress.update)
 
         previous_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)  # treat SIGTERM like Ctrl-C
         try:
-            imported = update_database(args, add, timeout_s=_TIMEOUT_S)
+            imported_count = update_database(args, add_suppressions, timeout_s=_TIMEOUT_S)
         except TableError as error:
             print(f"{args.file}:{error.line}: {error}", file=sys.stderr)
             progress.print_interrupted()
@@ -163,9 +170,12 @@ def _import(args: argparse.Namespace) -> int:
             signal.signal(signal.SIGTERM, previous_handler)
             errors.print_summary(reader)
     if args.json:
-        print(json.dumps({"imported": imported, "wrong": reader.invalid_count}, indent=2))
+        print(json.dumps({"imported": imported_count, "wrong": reader.invalid_count}, indent=2))
     else:
-        print(f"imported {imported}" + (f", {reader.invalid_count} lines were invalid" if reader.invalid_count else ""))
+        print(
+            f"imported {imported_count}"
+            + (f", {reader.invalid_count} lines were invalid" if reader.invalid_count else "")
+        )
     return exits.DATA if reader.invalid_count else exits.OK
 
 
@@ -178,22 +188,22 @@ class _Progress:
     """Reports import progress, frequently on a terminal and rarely otherwise."""
 
     def __init__(self) -> None:
-        self._stored = 0
+        self._stored_count = 0
         self._interval_s = 2.0 if sys.stderr.isatty() else 30.0
         self._printed_at = time.monotonic()
 
-    def update(self, stored: int) -> None:
+    def update(self, stored_count: int) -> None:
         """Update the number of stored entries, and print it if the interval has elapsed."""
-        self._stored = stored
+        self._stored_count = stored_count
         if time.monotonic() - self._printed_at >= self._interval_s:
             self._printed_at = time.monotonic()
-            print(f"mtaq suppress: {stored} stored so far", file=sys.stderr, flush=True)
+            print(f"mtaq suppress: {stored_count} stored so far", file=sys.stderr, flush=True)
 
     def print_interrupted(self) -> None:
         """Print how far an interrupted import got."""
         print(
-            f"mtaq suppress: stopped; the first {self._stored} entries are stored. Import the whole file again to "
-            "finish; existing entries are replaced",
+            f"mtaq suppress: stopped; the first {self._stored_count} entries are stored. Import the whole file "
+            "again to finish; existing entries are replaced",
             file=sys.stderr,
         )
 
@@ -203,18 +213,18 @@ class _ErrorReporter:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._printed = 0
+        self._printed_count = 0
 
     def report(self, line: int, error_message: str) -> None:
         """Print an error, unless the limit has been reached."""
-        if self._printed < _MAX_ERRORS_SHOWN:
-            self._printed += 1
+        if self._printed_count < _MAX_ERRORS_SHOWN:
+            self._printed_count += 1
             print(f"{self._name}:{line}: {error_message}", file=sys.stderr)
 
     def print_summary(self, reader: SuppressionFile) -> None:
         """Print the number of unreported errors and any notes on how the file was interpreted."""
-        if reader.invalid_count > self._printed:
-            print(f"{self._name}: {reader.invalid_count - self._printed} more lines are invalid", file=sys.stderr)
+        if reader.invalid_count > self._printed_count:
+            print(f"{self._name}: {reader.invalid_count - self._printed_count} more lines are invalid", file=sys.stderr)
         for note in reader.notes:
             print(f"{self._name}: {note}", file=sys.stderr)
 

@@ -63,42 +63,48 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     summary = "submit a message from standard input (sendmail-compatible)"
     parser = subparsers.add_parser("send", help=summary, description=summary, rewrite=normalize_arguments)
     parser.set_defaults(func=_send)
-    add = parser.add_argument
-    add("recipients", metavar="RECIPIENT", nargs="*", help="recipient addresses; the domain defaults to this host")
-    add(
+    add_argument = parser.add_argument
+    add_argument(
+        "recipients", metavar="RECIPIENT", nargs="*", help="recipient addresses; the domain defaults to this host"
+    )
+    add_argument(
         "-f",
         "-r",
         metavar="ADDRESS",
         dest="sender",
         help=("envelope sender; <> for the null sender; default: user@host"),
     )
-    add("-F", metavar="NAME", dest="full_name", help="the sender's full name, used if there is no From header")
-    add("-t", action="store_true", dest="from_fields", help="also send to the To, Cc and Bcc addresses; removes Bcc")
-    add(
+    add_argument("-F", metavar="NAME", dest="full_name", help="the sender's full name, used if there is no From header")
+    add_argument(
+        "-t", action="store_true", dest="from_fields", help="also send to the To, Cc and Bcc addresses; removes Bcc"
+    )
+    add_argument(
         "-i",
         "-oi",
         action="store_true",
         dest="ignore_dots",
         help="do not treat a line with a single dot as the end of input",
     )
-    add("-N", metavar="WHEN", dest="notify", help="when to send DSNs: never, or any of success,failure,delay")
-    add("-R", metavar="full|hdrs", dest="ret", help="whether DSNs include the full message or only its headers")
-    add("-V", metavar="ID", dest="envid", help="the envelope ID to include in DSNs")
-    add("-v", action="store_true", dest="verbose", help="print the server's address and replies")
-    add("-b", metavar="MODE", dest="mode", default="m",
+    add_argument("-N", metavar="WHEN", dest="notify", help="when to send DSNs: never, or any of success,failure,delay")
+    add_argument(
+        "-R", metavar="full|hdrs", dest="ret", help="whether DSNs include the full message or only its headers"
+    )
+    add_argument("-V", metavar="ID", dest="envid", help="the envelope ID to include in DSNs")
+    add_argument("-v", action="store_true", dest="verbose", help="print the server's address and replies")
+    add_argument("-b", metavar="MODE", dest="mode", default="m",
         help=(
             "m sends a message; s speaks SMTP on standard input; v verifies recipients; p lists the queues; i "
             "does nothing (mtaq has no aliases)"
         ))  # fmt: skip
-    add(
+    add_argument(
         "-q",
         metavar="WHAT",
         dest="flush",
         help=("retry deferred mail now: -q for all, -qIID for a message, -qRDOMAIN for a domain"),
     )
-    add("--as-sendmail", action="store_true",
+    add_argument("--as-sendmail", action="store_true",
         help="behave as if invoked as sendmail; see docs/guide/submitting-mail.md")  # fmt: skip
-    add("--server", metavar="HOST[:PORT]", help="the server to submit to; default: the local relay")
+    add_argument("--server", metavar="HOST[:PORT]", help="the server to submit to; default: the local relay")
     add_settings_arguments(parser)
     parser.epilog = f"Other sendmail options are accepted and ignored. {parser.epilog}"
 
@@ -110,7 +116,7 @@ def _send(args: argparse.Namespace) -> int:
         return exits.OK
     if args.mode == "p" or args.flush is not None:
         return _run_queue_command(args)
-    hostname = _hostname()
+    hostname = _get_hostname()
     try:
         server = resolve_server(args)
         dsn_options = _parse_dsn_options(args)
@@ -148,7 +154,7 @@ def _build_transaction(args: argparse.Namespace, hostname: str) -> Transaction:
     Raises:
         ValueError: An address or the message is invalid.
     """
-    author = parse_address(_current_user(), hostname)
+    author = parse_address(_get_current_user(), hostname)
     envelope_sender = _choose_envelope_sender(args.sender, author, hostname)
     recipients = [
         recipient
@@ -215,14 +221,14 @@ def _choose_envelope_sender(text: str | None, author: Address, hostname: str) ->
     return parse_address(text, hostname) if text.strip() not in ("", "<>") else None
 
 
-def _current_user() -> str:
+def _get_current_user() -> str:
     try:
         return _INVALID_USER_CHARS.sub("_", getpass.getuser())  # e.g. COMPANY\ann
     except (KeyError, OSError):  # a UID without a passwd entry, common in containers
         return "nobody"
 
 
-def _hostname() -> str:
+def _get_hostname() -> str:
     name = platform.node()
     return name if _is_host_name(name) else "localhost"
 

@@ -90,14 +90,14 @@ def add_missing_headers(
     end = _find_headers_end(content)
     if not content.startswith(b"\r\n", end):
         content = content[:end] + b"\r\n" + content[end:]
-    present = {field.name.lower() for field in iter_fields(content, unlimited=True) if field.value}
+    present_names = {field.name.lower() for field in iter_fields(content, unlimited=True) if field.value}
     defaults = {
         "Date": format_datetime(now),
         "From": _format_mailbox(author, full_name),
         "Message-ID": f"<{now:%Y%m%d%H%M%S}.{secrets.token_hex(8)}@{hostname}>",
     }
-    missing = {name: value for name, value in defaults.items() if name.lower().encode() not in present}
-    return edit_headers(content, {"remove": list(missing), "append": missing}, smtputf8=True)
+    missing_headers = {name: value for name, value in defaults.items() if name.lower().encode() not in present_names}
+    return edit_headers(content, {"remove": list(missing_headers), "append": missing_headers}, smtputf8=True)
 
 
 def _format_mailbox(address: Address, name: str | None) -> str:
@@ -137,7 +137,7 @@ def _qualify_header_value(value: str, hostname: str) -> str:
         if kind == "open" or kind == "close":
             depth = max(0, depth + (1 if kind == "open" else -1))
         elif not depth and kind == "end":
-            address_index = next((number for number in mailbox if tokens[number].startswith("<")), None)
+            address_index = next((index for index in mailbox if tokens[index].startswith("<")), None)
             if address_index is None and len(mailbox) == 1:
                 address_index = mailbox[0]
             if address_index is not None and (name := _UNQUALIFIED_NAME.fullmatch(tokens[address_index])) is not None:

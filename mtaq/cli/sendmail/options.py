@@ -30,22 +30,22 @@ def normalize_arguments(arguments: Sequence[str]) -> list[str]:
         return ["--help"]
     options: list[str] = []
     recipients: list[str] = []
-    remaining = iter(arguments)
-    for argument in remaining:
+    remaining_arguments = iter(arguments)
+    for argument in remaining_arguments:
         if argument == "--":
-            recipients += remaining
+            recipients += remaining_arguments
         elif argument.startswith("--"):
             options.append(argument)
             if argument in _LONG_OPTIONS_WITH_VALUE:
-                options.append(_read_option_value(argument, "", remaining))
+                options.append(_read_option_value(argument, "", remaining_arguments))
         elif argument.startswith("-") and argument != "-":
-            options += _split_short_options(argument[1:], remaining)
+            options += _split_short_options(argument[1:], remaining_arguments)
         else:
             recipients.append(argument)
     return [*options, "--", *recipients]
 
 
-def _split_short_options(letters: str, remaining: Iterator[str]) -> Iterator[str]:
+def _split_short_options(letters: str, remaining_arguments: Iterator[str]) -> Iterator[str]:
     """Yield the options in *letters*; the value of the last one may be the next argument."""
     while letters:
         letter, letters = letters[0], letters[1:]
@@ -53,7 +53,7 @@ def _split_short_options(letters: str, remaining: Iterator[str]) -> Iterator[str
             value = (
                 letters
                 if letter in _OPTIONS_WITH_OPTIONAL_VALUE
-                else _read_option_value(f"-{letter}", letters, remaining)
+                else _read_option_value(f"-{letter}", letters, remaining_arguments)
             )
             if letter == "o" and value.startswith("i"):
                 yield "-i"
@@ -66,8 +66,8 @@ def _split_short_options(letters: str, remaining: Iterator[str]) -> Iterator[str
             yield _SUPPORTED_OPTIONS[letter]
 
 
-def _read_option_value(option: str, attached: str, remaining: Iterator[str]) -> str:
-    value = attached or next(remaining, None)
+def _read_option_value(option: str, attached_value: str, remaining_arguments: Iterator[str]) -> str:
+    value = attached_value or next(remaining_arguments, None)
     if value is None:
         raise ValueError(f"{option}: expected a value")
     return value

@@ -158,7 +158,7 @@ class Submission:
         retry: list[Address] = []
         last_reply: HostReply | None = None  # the reply for recipients not rejected individually
         not_rejected = limit_index = 0
-        for number, (recipient, host_reply) in enumerate(zip(batch, session.replies, strict=True)):
+        for index, (recipient, host_reply) in enumerate(zip(batch, session.replies, strict=True)):
             if host_reply is None and session.step.state == "message":
                 outcome.unconfirmed.append(recipient)
             elif host_reply is not None and host_reply.accepted:
@@ -168,7 +168,7 @@ class Submission:
                 last_reply = host_reply
                 retry.append(recipient)
             elif not_rejected and is_recipient_limit(host_reply.reply):
-                limit_index = limit_index or number
+                limit_index = limit_index or index
                 retry.append(recipient)
                 continue
             else:
@@ -201,8 +201,8 @@ async def verify_recipients(message: Transaction, host: str, port: int, hostname
     try:
         await connection.open(host, port)
         rejection = connection.rejection or find_incompatibility(message, connection.session.extensions)
-        mail, recipients = build_envelope_commands(message, connection.session.extensions)
-        rejection = rejection or await connection.send_command(mail)
+        mail_command, recipients = build_envelope_commands(message, connection.session.extensions)
+        rejection = rejection or await connection.send_command(mail_command)
         if rejection.code >= 400:
             return dict.fromkeys(message.forward_paths, rejection)
         commands = zip(message.forward_paths, recipients, strict=True)

@@ -60,11 +60,11 @@ def search(
     remaining_bytes = MAX_BYTES
     for path in paths:
         try:
-            for raw in _read_lines(path):
-                remaining_bytes -= len(raw)
-                lowered = raw.lower()
-                if any(needle in lowered for needle in needles) or not raw.isascii():
-                    record = _parse_record(raw)
+            for raw_line in _read_lines(path):
+                remaining_bytes -= len(raw_line)
+                lowercase_line = raw_line.lower()
+                if any(needle in lowercase_line for needle in needles) or not raw_line.isascii():
+                    record = _parse_record(raw_line)
                     if record is not None and (predicate(record) if predicate else belongs_to(record, texts)):
                         lines.append(Line(str(path), record))
                 if remaining_bytes < 0 or len(lines) >= MAX_MATCHES:
@@ -90,13 +90,13 @@ def belongs_to(record: dict[str, Any], ids: Sequence[str]) -> bool:
 
 def _to_transaction_id(id: str) -> str:
     """Return *id* without its recipient number suffix, if it has one."""
-    prefix, _, number = id.rpartition(".")
-    return prefix if prefix and number.isdecimal() else id
+    prefix, _, recipient_number = id.rpartition(".")
+    return prefix if prefix and recipient_number.isdecimal() else id
 
 
-def _parse_record(raw: bytes) -> dict[str, Any] | None:
+def _parse_record(raw_line: bytes) -> dict[str, Any] | None:
     try:
-        record = json.loads(raw)
+        record = json.loads(raw_line)
     except ValueError:
         return None
     return record if isinstance(record, dict) else None
@@ -104,5 +104,5 @@ def _parse_record(raw: bytes) -> dict[str, Any] | None:
 
 def _read_lines(path: Path) -> Iterator[bytes]:
     with gzip.open(path, "rb") if path.suffix == ".gz" else path.open("rb") as file:
-        while raw := file.readline(MAX_LINE_BYTES):
-            yield raw
+        while raw_line := file.readline(MAX_LINE_BYTES):
+            yield raw_line

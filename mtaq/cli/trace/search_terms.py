@@ -26,14 +26,14 @@ def move_terms_last(arguments: Sequence[str]) -> list[str]:
     """Move search terms after ``--``, so that argparse does not mistake ``-site:google`` for an option."""
     options: list[str] = []
     terms: list[str] = []
-    remaining = iter(arguments)
-    for argument in remaining:
+    remaining_arguments = iter(arguments)
+    for argument in remaining_arguments:
         if argument == "--":
-            terms += remaining
+            terms += remaining_arguments
         elif argument.startswith("--") or argument == "-h":
             options.append(argument)
             if argument in _OPTIONS_WITH_VALUE:
-                options += [value for value in [next(remaining, None)] if value is not None]
+                options += [value for value in [next(remaining_arguments, None)] if value is not None]
         else:
             terms.append(argument)
     return [*options, "--", *terms] if terms else options

@@ -11,7 +11,7 @@ from pydantic import BaseModel, ConfigDict, Field, create_model
 
 from mtaq.console.api.idempotency import IdempotencyKey, IdempotentRoute, SharedKeyRoute
 from mtaq.console.api.queries import ConsoleDep
-from mtaq.console.pages.forms import rule_arguments
+from mtaq.console.pages.forms import get_rule_arguments
 from mtaq.console.schemas import Effect
 from mtaq.state.rule import Argument, RuleType
 from mtaq.state.rules import RULE_TYPES
@@ -99,7 +99,7 @@ def _add_rule_routes(rule_type: RuleType) -> None:
     path, noun = f"/{rule_type.name.replace('_', '-')}", rule_type.singular_name or rule_type.command.replace("-", " ")
     fields: dict[str, Any] = {
         name: _build_field(argument)
-        for name, argument in rule_arguments(rule_type).items()
+        for name, argument in get_rule_arguments(rule_type).items()
         if name not in _GENERATED_FIELDS
     }
     body: Any = create_model(

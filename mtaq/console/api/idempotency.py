@@ -59,9 +59,9 @@ class IdempotentRoute(APIRoute):
                 request_id = hashlib.sha256(
                     ascii((caller.name, caller.is_api_client, key, recipient)).encode()
                 ).digest()
-            stored = await store.begin(request_id, content, legacy_id)
-            if stored is not None:
-                return Response(stored.body, stored.status, media_type="application/json")
+            stored_response = await store.begin(request_id, content, legacy_id)
+            if stored_response is not None:
+                return Response(stored_response.body, stored_response.status, media_type="application/json")
             try:
                 response = await handler(request)
             except Exception:

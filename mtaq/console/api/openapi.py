@@ -11,12 +11,12 @@ from mtaq.console.problems import CONTENT_TYPE
 Schema = dict[str, Any]
 
 
-def _field(json_type: str, description: str, **keywords: Any) -> Schema:
+def _build_field_schema(json_type: str, description: str, **keywords: Any) -> Schema:
     return {"type": json_type, "description": description, **keywords}
 
 
 def _list_of(item_type: str, description: str) -> Schema:
-    return _field("array", description, items={"type": item_type})
+    return _build_field_schema("array", description, items={"type": item_type})
 
 
 def _any_of(description: str, *schemas: Schema) -> Schema:
@@ -28,62 +28,66 @@ _OBJECT_SCHEMA: Schema = {"type": "object", "additionalProperties": True}
 _TIME_FORMAT_NOTE = "YYYY-MM-DD HH:MM:SS, in UTC unless it has an offset"
 _INJECT_SCOPE_NOTE = "Requires the `inject` scope."
 
-_PROBLEM_SCHEMA = _field(
+_PROBLEM_SCHEMA = _build_field_schema(
     "object",
     "An error, as RFC 9457 problem details.",
     required=["type", "title", "status", "detail"],
     properties={
-        "type": _field("string", "Always `about:blank`."),
-        "title": _field("string", "The HTTP status phrase."),
-        "status": _field("integer", "The HTTP status."),
-        "detail": _field("string", "What went wrong."),
-        "field": _field("string", "The invalid field, parameter or header, if there is one."),
+        "type": _build_field_schema("string", "Always `about:blank`."),
+        "title": _build_field_schema("string", "The HTTP status phrase."),
+        "status": _build_field_schema("integer", "The HTTP status."),
+        "detail": _build_field_schema("string", "What went wrong."),
+        "field": _build_field_schema("string", "The invalid field, parameter or header, if there is one."),
     },
 )
-_OUTBOX_MESSAGE = _field(
+_OUTBOX_MESSAGE = _build_field_schema(
     "object",
     "A message to one recipient. It needs `mime`, `mime-base64` or `key`. Other properties are copied to its result.",
     required=["recipient"],
     additionalProperties=True,
     properties={
-        "recipient": _field("string", "The envelope recipient."),
-        "envelope": _field("string", "The envelope sender; empty for the null sender."),
+        "recipient": _build_field_schema("string", "The envelope recipient."),
+        "envelope": _build_field_schema("string", "The envelope sender; empty for the null sender."),
         "mime": _any_of(
             "The raw message, or an object with `from`, `subject`, `text` and `html`.", _STRING_SCHEMA, _OBJECT_SCHEMA
         ),
-        "mime-base64": _field("string", "The raw message in base64, if it is not UTF-8."),
-        "data": _field("object", "Template variables. They turn `mime` into a template.", additionalProperties=True),
-        "inlinecss": _field("boolean", "Move style sheets into the HTML elements."),
-        "headers": _field("object", "Header edits to apply before sending.", additionalProperties=True),
+        "mime-base64": _build_field_schema("string", "The raw message in base64, if it is not UTF-8."),
+        "data": _build_field_schema(
+            "object", "Template variables. They turn `mime` into a template.", additionalProperties=True
+        ),
+        "inlinecss": _build_field_schema("boolean", "Move style sheets into the HTML elements."),
+        "headers": _build_field_schema("object", "Header edits to apply before sending.", additionalProperties=True),
         "tags": _list_of("string", "Labels for searches and rules."),
-        "pool": _field("string", "The IP pool to send from."),
-        "priority": _field("integer", "Higher numbers are sent first.", minimum=0),
-        "delayed": _field("string", f"The earliest delivery time: {_TIME_FORMAT_NOTE}."),
-        "nextattempt": _field("object", "Like `delayed`.", properties={"time": _STRING_SCHEMA}),
-        "maxdelivertime": _field("string", f"When to give up: {_TIME_FORMAT_NOTE}."),
-        "maxattempts": _field("integer", "The maximum number of attempts; 0 for no limit.", minimum=0),
+        "pool": _build_field_schema("string", "The IP pool to send from."),
+        "priority": _build_field_schema("integer", "Higher numbers are sent first.", minimum=0),
+        "delayed": _build_field_schema("string", f"The earliest delivery time: {_TIME_FORMAT_NOTE}."),
+        "nextattempt": _build_field_schema("object", "Like `delayed`.", properties={"time": _STRING_SCHEMA}),
+        "maxdelivertime": _build_field_schema("string", f"When to give up: {_TIME_FORMAT_NOTE}."),
+        "maxattempts": _build_field_schema("integer", "The maximum number of attempts; 0 for no limit.", minimum=0),
         "retries": _list_of("integer", "The seconds between attempts."),
-        "keepmime": _field("boolean", "Keep the content in the result, so that it can be resent."),
-        "body": _field("string", "The SMTP BODY type.", enum=["7bit", "8bitmime", "binarymime"]),
-        "smtputf8": _field("boolean", "Require SMTPUTF8."),
-        "requiretls": _field("boolean", "Require REQUIRETLS."),
-        "dsn": _field("object", "DSN parameters: `notify`, `ret`, `envid` and `orcpt`.", additionalProperties=True),
+        "keepmime": _build_field_schema("boolean", "Keep the content in the result, so that it can be resent."),
+        "body": _build_field_schema("string", "The SMTP BODY type.", enum=["7bit", "8bitmime", "binarymime"]),
+        "smtputf8": _build_field_schema("boolean", "Require SMTPUTF8."),
+        "requiretls": _build_field_schema("boolean", "Require REQUIRETLS."),
+        "dsn": _build_field_schema(
+            "object", "DSN parameters: `notify`, `ret`, `envid` and `orcpt`.", additionalProperties=True
+        ),
         "dkim": _any_of("The DKIM signatures to add.", _OBJECT_SCHEMA, {"type": "array", "items": {}}),
-        "idempotency-key": _field("string", "Later messages with this key and recipient are not sent."),
-        "idempotency-scope": _field("string", f"The namespace of `idempotency-key`. {_INJECT_SCOPE_NOTE}"),
-        "message-id": _field("string", f"Replaces the generated ID. {_INJECT_SCOPE_NOTE}"),
-        "route": _field("string", f"The named route to send through. {_INJECT_SCOPE_NOTE}"),
+        "idempotency-key": _build_field_schema("string", "Later messages with this key and recipient are not sent."),
+        "idempotency-scope": _build_field_schema("string", f"The namespace of `idempotency-key`. {_INJECT_SCOPE_NOTE}"),
+        "message-id": _build_field_schema("string", f"Replaces the generated ID. {_INJECT_SCOPE_NOTE}"),
+        "route": _build_field_schema("string", f"The named route to send through. {_INJECT_SCOPE_NOTE}"),
         "ips": _list_of("string", f"The source IPs to send from. {_INJECT_SCOPE_NOTE}"),
-        "security": _field(
+        "security": _build_field_schema(
             "string", f"The TLS level. {_INJECT_SCOPE_NOTE}", enum=["optional", "opportunistic", "required", "verified"]
         ),
-        "smarthost": _field(
+        "smarthost": _build_field_schema(
             "object", f"The relay host to send through. {_INJECT_SCOPE_NOTE}", additionalProperties=True
         ),
-        "queues": _field(
+        "queues": _build_field_schema(
             "object", f"The queues for results and bounces. {_INJECT_SCOPE_NOTE}", additionalProperties=True
         ),
-        "key": _field("string", f"The content's key in the message store. {_INJECT_SCOPE_NOTE}"),
+        "key": _build_field_schema("string", f"The content's key in the message store. {_INJECT_SCOPE_NOTE}"),
     },
 )
 _ERROR_DESCRIPTIONS = {
@@ -125,7 +129,7 @@ def _complete(document: Schema) -> None:
     for path, operations in document["paths"].items():
         is_inject = path.endswith("/inject")
         for method, operation in operations.items():
-            applies = {
+            status_applies = {
                 "404": "{" in path or method != "get",
                 "409": method != "get",
                 "413": "requestBody" in operation,
@@ -134,7 +138,7 @@ def _complete(document: Schema) -> None:
             operation["responses"] |= {
                 status: {"description": text, "content": problem}
                 for status, text in _ERROR_DESCRIPTIONS.items()
-                if applies.get(status, True)
+                if status_applies.get(status, True)
             }
             if is_inject:
                 schema = {"$ref": "#/components/schemas/OutboxMessage"}

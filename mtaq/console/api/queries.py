@@ -57,10 +57,10 @@ _STREAM_RESPONSES: dict[int | str, dict[str, Any]] = {
 
 async def _stream(request: Request, events: AsyncIterator[bytes]) -> StreamingResponse:
     """Stream events until the client loses access. An invalid query raises before the response starts."""
-    first = await anext(events)
+    first_event = await anext(events)
 
     async def generate() -> AsyncIterator[bytes]:
-        yield first
+        yield first_event
         async for event in events:
             if not request.state.has_access():
                 return

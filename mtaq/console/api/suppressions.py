@@ -30,8 +30,8 @@ idempotent_router = APIRouter(route_class=IdempotentRoute)  # imports are idempo
 
 _CSV: dict[int | str, dict[str, Any]] = {200: {"content": {"text/csv": {"schema": {"type": "string"}}}}}
 #: Any content type is accepted. Client generators understand this one, and the file may be in any encoding.
-_FILE = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
-_REQUEST_BODY_SCHEMA = {"requestBody": {"required": True, "content": _FILE}}
+_BINARY_FILE_CONTENT = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
+_REQUEST_BODY_SCHEMA = {"requestBody": {"required": True, "content": _BINARY_FILE_CONTENT}}
 _ARGUMENTS = declared_arguments(Suppression)
 
 
@@ -47,8 +47,8 @@ async def suppressions(
 async def file(console: ConsoleDep) -> StreamingResponse:
     """Export all suppressions as CSV, in the format of `POST /suppressions/import`."""
     chunks = console.suppressed.export_csv()
-    first = await run_in_threadpool(next, chunks)
-    return StreamingResponse(chain([first], chunks), media_type="text/csv")
+    first_chunk = await run_in_threadpool(next, chunks)
+    return StreamingResponse(chain([first_chunk], chunks), media_type="text/csv")
 
 
 class NewSuppressions(BaseModel):
@@ -87,8 +87,8 @@ async def unsuppress(
     """Remove a suppression."""
     values = {"pattern": pattern, "sender_domain": sender_domain, "tag": tag}
     [key], texts = _parse_suppressions({name: text for name, text in values.items() if text is not None})
-    existing = await console.suppressed.with_store(lambda store: store.find(key, utc_now()))
-    if existing is None:
+    existing_entry = await console.suppressed.with_store(lambda store: store.find(key, utc_now()))
+    if existing_entry is None:
         raise HTTPException(404, f"There is no matching suppression for {pattern}.")
     if not dry_run:
         await console.suppressed.remove(key.pattern, key.sender_domain, key.tag)

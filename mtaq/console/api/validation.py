@@ -11,7 +11,7 @@ from fastapi import Request
 from mtaq.console.problems import FieldError
 
 #: A JSON escape for one half of a surrogate pair, or such a half encoded directly. UTF-16 has NUL bytes.
-_MAYBE_SURROGATE = re.compile(rb"\\u[dD][89a-fA-F]|\xed[\xa0-\xbf]|\x00")
+_POSSIBLE_SURROGATE_PATTERN = re.compile(rb"\\u[dD][89a-fA-F]|\xed[\xa0-\xbf]|\x00")
 
 
 async def validate_request(request: Request) -> None:
@@ -21,15 +21,15 @@ async def validate_request(request: Request) -> None:
         FieldError: The request is invalid.
     """
     route = request.scope["route"]
-    known = [field.alias for field in route.dependant.query_params]
+    known_names = [field.alias for field in route.dependant.query_params]
     for name in request.query_params:
-        if name not in known:
-            suggestions = get_close_matches(name, known, n=1, cutoff=0.5)
-            hint = f"did you mean {suggestions[0]}?" if suggestions else f"expected {', '.join(known) or 'none'}."
+        if name not in known_names:
+            suggestions = get_close_matches(name, known_names, n=1, cutoff=0.5)
+            hint = f"did you mean {suggestions[0]}?" if suggestions else f"expected {', '.join(known_names) or 'none'}."
             raise FieldError(name, f"Unknown query parameter; {hint}")
         if len(request.query_params.getlist(name)) > 1:
             raise FieldError(name, "This query parameter may be given only once.")
-    if route.body_field is not None and _MAYBE_SURROGATE.search(await request.body()):
+    if route.body_field is not None and _POSSIBLE_SURROGATE_PATTERN.search(await request.body()):
         try:
             document = await request.json()
         except ValueError:  # reported by the route

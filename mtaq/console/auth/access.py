@@ -21,8 +21,8 @@ from mtaq.console.auth.permissions import (
     SAFE_METHODS,
     allows_domain_users,
     allows_senders,
+    get_required_scope,
     is_public,
-    required_scope_for,
 )
 from mtaq.console.auth.sessions import SESSION_COOKIE, Sessions
 from mtaq.console.auth.viewer import ANONYMOUS, ROLE_SCOPES, Viewer, expand_scopes, viewer
@@ -107,7 +107,7 @@ class AccessMiddleware:
             if path == "/":
                 return RedirectResponse(public_path(request, "/messages"), status_code=303)
             return problem_response(403, f"{caller.name} can only access mail for {', '.join(caller.domains)}.")
-        required_scope = required_scope_for(method, path)
+        required_scope = get_required_scope(method, path)
         if "send" in caller.scopes and allows_senders(method, path):
             return None
         if required_scope not in caller.scopes and not is_public(path):

@@ -17,11 +17,11 @@ def filter_event(record: Record, domains: Sequence[str] | None) -> Record | None
     """
     if domains is None or _is_visible(str(record.get("reverse_path") or ""), domains):
         return record
-    visible = [address for address in _recipients(record) if _is_visible(address, domains)]
-    if not visible:
+    visible_recipients = [address for address in _list_recipients(record) if _is_visible(address, domains)]
+    if not visible_recipients:
         return None
-    count = {"recipients": len(visible)} if "recipients" in record else {}
-    return {**record, "forward_path": " ".join(visible), **count}
+    count = {"recipients": len(visible_recipients)} if "recipients" in record else {}
+    return {**record, "forward_path": " ".join(visible_recipients), **count}
 
 
 def filter_trace(records: Iterable[Record], domains: Sequence[str], sender: str) -> list[dict[str, Any]]:
@@ -29,25 +29,27 @@ def filter_trace(records: Iterable[Record], domains: Sequence[str], sender: str)
 
     Their delivery attempts and SMTP transcripts are removed too.
     """
-    filtered: list[Record] = []
+    filtered_records: list[Record] = []
     hidden_attempts = set()
     for record in records:
-        recipients = _recipients(record)
+        recipients = _list_recipients(record)
         if not recipients or _is_visible(str(record.get("reverse_path", sender)), domains):
-            filtered.append(record)
+            filtered_records.append(record)
         elif record.get("event") == "message.accepted" and (record.get("reverse_path") or "").lower() == sender:
             # Placeholders keep the positions, from which the recipients' message IDs are derived.
-            masked = [
-                recipient if _is_visible(recipient, domains) else f"(hidden-{n})"
-                for n, recipient in enumerate(recipients, 1)
+            masked_recipients = [
+                recipient if _is_visible(recipient, domains) else f"(hidden-{position})"
+                for position, recipient in enumerate(recipients, 1)
             ]
-            filtered.append({**record, "forward_path": " ".join(masked)})
-        elif (visible := filter_event(record, domains)) is not None:
-            filtered.append(visible)
+            filtered_records.append({**record, "forward_path": " ".join(masked_recipients)})
+        elif (visible_record := filter_event(record, domains)) is not None:
+            filtered_records.append(visible_record)
         else:
             hidden_attempts.add(_make_attempt_key(record))
     return [
-        dict(record) for record in filtered if "event" in record or _make_attempt_key(record) not in hidden_attempts
+        dict(record)
+        for record in filtered_records
+        if "event" in record or _make_attempt_key(record) not in hidden_attempts
     ]
 
 
@@ -55,7 +57,7 @@ def _make_attempt_key(record: Record) -> tuple[Any, Any]:
     return record.get("message_id"), record.get("attempt")
 
 
-def _recipients(record: Record) -> list[str]:
+def _list_recipients(record: Record) -> list[str]:
     return split_recipients(record)
 
 

@@ -16,7 +16,7 @@ from mtaq.config.console import ConsoleOptions
 from mtaq.console.auth.access import viewer_for_user
 from mtaq.console.auth.sessions import SESSION_COOKIE, SESSION_TTL_S, Sessions
 from mtaq.console.problems import problem_response
-from mtaq.console.proxy import cookie_options, public_path, safe_redirect_path
+from mtaq.console.proxy import get_cookie_options, public_path, safe_redirect_path
 from mtaq.console.standalone_pages import render_standalone_page
 from mtaq.model.login import AuthVerdict
 from mtaq.smtpauth.build import build_authenticator
@@ -108,7 +108,7 @@ def build_login_router(
         log_login(LOGIN_ACCEPTED, client, user)
         response = RedirectResponse(public_path(request, safe_redirect_path(then)), status_code=303)
         response.set_cookie(
-            SESSION_COOKIE, sessions.create(user, time.time()), max_age=SESSION_TTL_S, **cookie_options(request)
+            SESSION_COOKIE, sessions.create(user, time.time()), max_age=SESSION_TTL_S, **get_cookie_options(request)
         )
         return response
 
@@ -121,7 +121,7 @@ def build_login_router(
             response = problem_response(
                 503, f"You are logged out, but the logout could not be saved: {error.strerror}."
             )
-        response.delete_cookie(SESSION_COOKIE, **cookie_options(request))
+        response.delete_cookie(SESSION_COOKIE, **get_cookie_options(request))
         return response
 
     return router

@@ -32,7 +32,7 @@ def is_public(path: str) -> bool:
     return _PUBLIC_PATHS.fullmatch(path) is not None
 
 
-def required_scope_for(method: str, path: str) -> Scope:
+def get_required_scope(method: str, path: str) -> Scope:
     """Return the scope that a request requires."""
     if method in SAFE_METHODS or _SELF_SERVICE_PATHS.fullmatch(path):
         return "view"

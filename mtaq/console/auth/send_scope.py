@@ -7,7 +7,7 @@ from typing import Any
 
 from mtaq.console.problems import FieldError
 from mtaq.model.codec import STORED_PROPERTIES
-from mtaq.templating.render import attachment_keys
+from mtaq.templating.render import list_attachment_keys
 
 _ROUTING_PROPERTIES = ("smarthost", "route", "ips", "security", "queues")
 _IDENTITY_PROPERTIES = ("message-id", "idempotency-scope")
@@ -31,5 +31,5 @@ def check_send_scope(message: Mapping[str, Any]) -> None:
         if message.get(name) is not None:
             raise FieldError(name, f"Setting {name} requires the inject scope.", 403)
     mime = message.get("mime")
-    if isinstance(mime, Mapping) and attachment_keys(mime):
+    if isinstance(mime, Mapping) and list_attachment_keys(mime):
         raise FieldError("mime.attachments", "Attaching from the message store requires the inject scope.", 403)

@@ -76,8 +76,10 @@ def _check_message(permissions: Permissions, injection: Injection, settings: Set
         return injection
     if message.key is not None:
         raise FieldError("key", "A token with restricted senders cannot send content from the message store.", 403)
-    rendered = message if message.template is None else render_message(message, now=utc_now(), fetch=lambda key: b"")
-    content = build_transaction(rendered, sender, recipient).content
+    rendered_message = (
+        message if message.template is None else render_message(message, now=utc_now(), fetch=lambda key: b"")
+    )
+    content = build_transaction(rendered_message, sender, recipient).content
     _reject(permissions.check_from_header(content))
     if message.template is None:
         return injection

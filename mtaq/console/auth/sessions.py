@@ -65,15 +65,15 @@ class Sessions:
         self._logouts.add(session[0])
         self._logout_directory.mkdir(mode=0o700, exist_ok=True)
         (self._logout_directory / session[0]).touch()
-        for expired in [session_id for session_id in self._logouts if _is_expired(session_id, now)]:
-            self._logouts.remove(expired)
-            (self._logout_directory / expired).unlink(missing_ok=True)
+        for expired_id in [session_id for session_id in self._logouts if _is_expired(session_id, now)]:
+            self._logouts.remove(expired_id)
+            (self._logout_directory / expired_id).unlink(missing_ok=True)
 
     def _verify(self, cookie: str, now: float) -> tuple[str, str] | None:
         """Return the session ID and user of a valid cookie."""
-        encoded, _, signature = cookie.partition(".")
+        encoded_payload, _, signature = cookie.partition(".")
         try:
-            payload = base64.urlsafe_b64decode(encoded).decode()
+            payload = base64.urlsafe_b64decode(encoded_payload).decode()
         except ValueError:
             return None
         if not hmac.compare_digest(self._sign(payload).encode(), signature.encode()):
@@ -82,8 +82,8 @@ class Sessions:
         return None if session_id in self._logouts or _is_expired(session_id, now) else (session_id, user)
 
     def _sign(self, payload: str) -> str:
-        signed = repr((payload, self._credentials(payload.partition(":")[2])))
-        return hmac.new(self._key, signed.encode(), hashlib.sha256).hexdigest()
+        signed_text = repr((payload, self._credentials(payload.partition(":")[2])))
+        return hmac.new(self._key, signed_text.encode(), hashlib.sha256).hexdigest()
 
 
 def _is_expired(session_id: str, now: float) -> bool:

@@ -56,7 +56,7 @@ viewer: ContextVar[Viewer] = ContextVar("viewer", default=ANONYMOUS)
 """The viewer of the current request."""
 
 
-def current_author() -> Author:
+def get_current_author() -> Author:
     """Return the current viewer as an author for the audit log."""
     caller = viewer.get()
     return Author(caller.name, "API" if caller.is_api_client else "console")

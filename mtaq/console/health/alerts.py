@@ -22,7 +22,7 @@ from mtaq.telemetry.events import EventLog
 
 OBSERVE_INTERVAL_S = 2.0
 
-_HELD_CHECKS = ("pauses", "flood", "backoff")
+_CHECKS_THAT_HOLD_MAIL = ("pauses", "flood", "backoff")
 _ALERT_BUTTONS = {
     "inbox": Button(label="Open queues", path="/queues"),
     "outbox": Button(label="Open queues", path="/queues"),
@@ -77,7 +77,7 @@ class HealthMonitor:
             problems = [problem for problem in problems if problem.check != "stopped"]
         self.problems = errors_first([*problems, *check_trends(state, now)])
         self._first_seen_at = {
-            found_problem.rule: self._first_seen_at.get(found_problem.rule, now) for found_problem in self.problems
+            open_problem.rule: self._first_seen_at.get(open_problem.rule, now) for open_problem in self.problems
         }
 
     def queue_status(self) -> QueueStatus:
@@ -90,7 +90,9 @@ class HealthMonitor:
         return None if self.problems is None else [self._build_alert(problem) for problem in self.problems]
 
     def _build_alert(self, problem: Problem) -> Concern:
-        tone: Tone = "held" if problem.check in _HELD_CHECKS else "lost" if problem.severity is ERROR else "later"
+        tone: Tone = (
+            "held" if problem.check in _CHECKS_THAT_HOLD_MAIL else "lost" if problem.severity is ERROR else "later"
+        )
         messages = problem.messages
         if problem.check == "pauses" and not messages:
             messages = self._state.history.digest.causes.get("pause", 0)

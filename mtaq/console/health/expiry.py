@@ -34,11 +34,11 @@ class ResourceMonitor:
             return
         disk = os.statvfs(self._settings.process.data_directory)
         self._free_samples.append((now, disk.f_bavail * disk.f_frsize))
-        self.disk_full_s = seconds_until_full(self._free_samples)
+        self.disk_full_s = estimate_seconds_until_full(self._free_samples)
         self.certificates = list(read_certificates(self._settings))
 
 
-def seconds_until_full(samples: deque[tuple[float, int]]) -> float | None:
+def estimate_seconds_until_full(samples: deque[tuple[float, int]]) -> float | None:
     """Extrapolate when the disk will be full from (time, free bytes) samples, oldest first."""
     (first_at, first_free_bytes), (now, free_bytes) = samples[0], samples[-1]
     if now - first_at < MIN_TREND_S or free_bytes >= first_free_bytes:

@@ -82,13 +82,13 @@ def _build_signing_status(state: ConsoleState, dns: DnsMonitor, keys: Sequence[D
                 looked_at=status.at,
             )
         )
-    invalid = sum(row.state in ("differs", "missing") for row in rows)
+    invalid_count = sum(row.state in ("differs", "missing") for row in rows)
     if not rows:
         headline = Headline(
             text="No DKIM keys yet.", more=("Create a key and publish its DNS record to sign outgoing mail.")
         )
-    elif invalid:
-        text = f"Receivers cannot verify the signatures of {spell_count(invalid, 'key').lower()}."
+    elif invalid_count:
+        text = f"Receivers cannot verify the signatures of {spell_count(invalid_count, 'key').lower()}."
         headline = Headline(text=text, more="The DNS record is missing or contains a different key.", tone="lost")
     else:
         headline = Headline(text=f"{spell_count(len(rows), 'DKIM key')} can sign mail.")
@@ -135,11 +135,11 @@ def _build_address_list(state: ConsoleState, dns: DnsMonitor) -> AddressList:
                 warm_ups=_describe_warm_ups(state, ip, pools),
             )
         )
-    invalid = [row for row in rows if row.state == "wrong"]
-    if invalid:
-        text = f"{invalid[0].ip} has no forward-confirmed reverse DNS."
-        if len(invalid) > 1:
-            text = f"{spell_count(len(invalid), 'address', 'addresses')} have no forward-confirmed reverse DNS."
+    invalid_rows = [row for row in rows if row.state == "wrong"]
+    if invalid_rows:
+        text = f"{invalid_rows[0].ip} has no forward-confirmed reverse DNS."
+        if len(invalid_rows) > 1:
+            text = f"{spell_count(len(invalid_rows), 'address', 'addresses')} have no forward-confirmed reverse DNS."
         headline = Headline(
             text=text, more="Large providers reject mail from IPs without valid reverse DNS.", tone="lost"
         )

@@ -35,7 +35,7 @@ def collect_metrics(state: ConsoleState, health: HealthMonitor, now: int) -> Ite
     if health.problems is not None:
         yield from build_gauges(health.problems, health.queue_status())
     digest = state.history.digest
-    sites = sorted(digest.sites.items(), key=lambda each: -each[1].total)[:MAX_SITES]
+    sites = sorted(digest.sites.items(), key=lambda item: -item[1].total)[:MAX_SITES]
     values: dict[str, Mapping[str, float]] = {
         "mtaq_waiting": reconcile(digest.causes, count_delayed_messages(state)),
         "mtaq_site_waiting": {site: backlog.total for site, backlog in sites if site},

@@ -30,7 +30,7 @@ def _check_site_error_rates(state: ConsoleState, now: float) -> Iterator[Problem
         if total < MIN_ATTEMPTS:
             continue
         backlog = state.history.digest.sites.get(site)
-        waiting = 0 if backlog is None else backlog.total
+        waiting_count = 0 if backlog is None else backlog.total
         for event, limit, verb in (("deferred", MAX_DEFERRAL_RATE, "defers"), ("failed", MAX_FAILURE_RATE, "rejects")):
             rate = attempts[event] / total
             if rate <= limit or (event == "failed" and rate < 2 * state.history.baseline_failure_rates.get(site, 0.0)):
@@ -39,12 +39,13 @@ def _check_site_error_rates(state: ConsoleState, now: float) -> Iterator[Problem
                 continue
             replies = [reply for reply in state.history.replies.for_site(site, now) if reply.event == event]
             text = f"“{replies[0].text}”. " if replies and replies[0].text else ""
-            if backlog is not None and waiting:
-                text += f"{count_messages(waiting)} waiting, the oldest for {format_duration(now - backlog.oldest_at)}."
+            if backlog is not None and waiting_count:
+                oldest_age = format_duration(now - backlog.oldest_at)
+                text += f"{count_messages(waiting_count)} waiting, the oldest for {oldest_age}."
             yield Problem(
                 rule=f"{event} {site}", severity=WARNING,
                 title=f"{display_name(site)} {verb} {format_percent(rate)} of attempts", text=text.strip(),
-                fix="Read the site's replies, and lower its limits or pause it if necessary.", messages=waiting,
+                fix="Read the site's replies, and lower its limits or pause it if necessary.", messages=waiting_count,
                 site=site,
             )  # fmt: skip
 

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from mtaq.admin.resend import ResendResult, resend_messages
-from mtaq.console.auth.viewer import current_author
+from mtaq.console.auth.viewer import get_current_author
 from mtaq.console.formatting import spell_count
 from mtaq.console.mail.queries import MessageQueries
 from mtaq.console.mail.selection import MAX_SELECTED_MESSAGES, MessageSelection
@@ -84,37 +84,37 @@ class MailActions:
         """
         rows = {row.id: row for row in await self._select_rows(selection)}
         require_broker(self._state)
-        waiting = [id for id, row in rows.items() if row.outcome == "waiting"]
+        waiting_ids = [id for id, row in rows.items() if row.outcome == "waiting"]
         results = await resend_messages(
-            self._state.queues.broker, self._state.settings, rows, unfinished=waiting, dry_run=dry_run
+            self._state.queues.broker, self._state.settings, rows, unfinished=waiting_ids, dry_run=dry_run
         )
-        sent = [resend for resend in results if resend.new_id]
+        resends = [resend for resend in results if resend.new_id]
         skip_reasons = Counter(_skip_reason(resend, rows[resend.id]) for resend in results if not resend.new_id)
-        if not sent:
+        if not resends:
             raise FieldError(
                 "ids",
-                " ".join(_describe_skipped(number, cause, len(results)) for cause, number in skip_reasons.items()),
+                " ".join(_describe_skipped(count, cause, len(results)) for cause, count in skip_reasons.items()),
                 409,
             )
-        sentences = [Chip(text=_describe_resent(sent, rows, dry_run=dry_run), tone="plain")]
-        duplicates = sum(rows[resend.id].outcome == "delivered" for resend in sent)
+        sentences = [Chip(text=_describe_resent(resends, rows, dry_run=dry_run), tone="plain")]
+        duplicates = sum(rows[resend.id].outcome == "delivered" for resend in resends)
         if duplicates:
-            text = spell_count(duplicates, "of them was", "of them were") if len(sent) > 1 else "It was"
+            text = spell_count(duplicates, "of them was", "of them were") if len(resends) > 1 else "It was"
             sentences.append(Chip(text=f"{text} already delivered and will arrive twice.", tone="later"))
         sentences += [
-            Chip(text=f"{spell_count(number, 'message')}: {note}.")
-            for note, number in Counter(e.note for e in sent).items()
+            Chip(text=f"{spell_count(count, 'message')}: {note}.")
+            for note, count in Counter(result.note for result in resends).items()
             if note
         ]
         sentences += [
-            Chip(text=_describe_skipped(number, cause, len(results)), tone="lost")
-            for cause, number in skip_reasons.items()
+            Chip(text=_describe_skipped(count, cause, len(results)), tone="lost")
+            for cause, count in skip_reasons.items()
         ]
         if dry_run:
             sentences.append(Chip(text="Sending cannot be undone."))
-        command = f"mtaq resend {' '.join(resend.id for resend in sent)}"
+        command = f"mtaq resend {' '.join(resend.id for resend in resends)}"
         return await self._audit(
-            Effect(sentences=sentences, command=command, done=not dry_run, ids=[resend.new_id for resend in sent])
+            Effect(sentences=sentences, command=command, done=not dry_run, ids=[resend.new_id for resend in resends])
         )
 
     async def suppress(
@@ -142,17 +142,19 @@ class MailActions:
         ]
         reason, expires_at = entries[0].reason, entries[0].expires_at
 
-        def work() -> SuppressionChange:
-            database = Database(self._state.settings.database_address, author=current_author())
+        def apply_change() -> SuppressionChange:
+            database = Database(self._state.settings.database_address, author=get_current_author())
             database.open()
             with contextlib.closing(database):
                 store = SuppressionStore(database)
-                replaced = [existing for entry in entries if (existing := store.find(entry, now)) is not None]
+                replaced = [
+                    existing_entry for entry in entries if (existing_entry := store.find(entry, now)) is not None
+                ]
                 if not dry_run:
                     store.put(entries, now=now)
                 return SuppressionChange(entries, replaced)
 
-        change = await run_in_thread(work, timeout_s=QUERY_TIMEOUT_S)
+        change = await run_in_thread(apply_change, timeout_s=QUERY_TIMEOUT_S)
         names = list(addresses)
         recipients_text = names[0] if len(names) == 1 else spell_count(len(names), "recipient")
         expiry_text = (
@@ -168,9 +170,9 @@ class MailActions:
                     )
                 )
             )
-        waiting = await self._count_queued(names)
-        if waiting:
-            text = f"{spell_count(waiting, 'queued message')} to the suppressed recipients will fail."
+        waiting_count = await self._count_queued(names)
+        if waiting_count:
+            text = f"{spell_count(waiting_count, 'queued message')} to the suppressed recipients will fail."
             sentences.append(Chip(text=text, tone="later"))
         option = f" --reason {shlex.quote(reason)}" if reason else ""
         command = f"mtaq suppress add {' '.join(map(shlex.quote, names))}{option}"
@@ -183,21 +185,23 @@ class MailActions:
     async def undo(self, change: SuppressionChange) -> None:
         """Remove the added suppressions and restore those that they replaced."""
 
-        def work() -> None:
-            database, now = Database(self._state.settings.database_address, author=current_author()), utc_now()
+        def apply_change() -> None:
+            database, now = Database(self._state.settings.database_address, author=get_current_author()), utc_now()
             database.open()
             with contextlib.closing(database):
                 SuppressionStore(database).remove(change.added, now=now)
                 SuppressionStore(database).put(change.replaced, now=now)
 
-        await run_in_thread(work, timeout_s=QUERY_TIMEOUT_S)
+        await run_in_thread(apply_change, timeout_s=QUERY_TIMEOUT_S)
 
 
-def _describe_resent(sent: Sequence[ResendResult], rows: dict[str, MessageRow], *, dry_run: bool) -> str:
+def _describe_resent(resends: Sequence[ResendResult], rows: dict[str, MessageRow], *, dry_run: bool) -> str:
     verb = "will be sent" if dry_run else "was sent"
-    if len(sent) > 1:
-        return f"{spell_count(len(sent), 'message')} {'will be' if dry_run else 'were'} sent to their recipients again."
-    row = rows[sent[0].id]
+    if len(resends) > 1:
+        return (
+            f"{spell_count(len(resends), 'message')} {'will be' if dry_run else 'were'} sent to their recipients again."
+        )
+    row = rows[resends[0].id]
     subject = f"“{row.subject}”" if row.subject else "The message"
     return f"{subject} {verb} to {row.recipient} again."
 
@@ -208,9 +212,9 @@ def _skip_reason(result: ResendResult, row: MessageRow) -> str:
     return result.note
 
 
-def _describe_skipped(number: int, cause: str, total: int) -> str:
+def _describe_skipped(count: int, cause: str, total: int) -> str:
     return (
         f"It cannot be sent again: {cause}."
         if total == 1
-        else f"{spell_count(number, 'message')} cannot be sent again: {cause}."
+        else f"{spell_count(count, 'message')} cannot be sent again: {cause}."
     )

@@ -7,7 +7,7 @@ from operator import itemgetter
 
 from mtaq.admin.cancel import CancelReport, CancelRequest, cancel_messages
 from mtaq.console.auth.domain_filter import filter_event
-from mtaq.console.auth.viewer import current_author, viewer
+from mtaq.console.auth.viewer import get_current_author, viewer
 from mtaq.console.formatting import pluralize
 from mtaq.console.mail.index import MailIndex
 from mtaq.console.mail.indexing import CONSUMED, FAILED, STATES, WAITING
@@ -55,17 +55,17 @@ async def cancel_selected(
         return await queries.run(lambda index: _find_pending(index, selection, state), SELECTION_TIMEOUT_S)
 
     report = await cancel_messages(
-        state.queues.broker, state.settings, request, find_pending, author=current_author(), dry_run=dry_run
+        state.queues.broker, state.settings, request, find_pending, author=get_current_author(), dry_run=dry_run
     )
     if not is_current[-1]:
         report.warnings.append("The search index is still catching up, so more messages may match.")
-    affected = [message for message in report.messages if message.result in ("cancelled", "deleted")]
+    affected_messages = [message for message in report.messages if message.result in ("cancelled", "deleted")]
     return CancelEffect(
         sentences=_describe(report, bounce=bounce, dry_run=dry_run),
         command=request.command,
         done=not dry_run,
-        ids=[message.id for message in affected],
-        count=len(affected),
+        ids=[message.id for message in affected_messages],
+        count=len(affected_messages),
         results=[CancelResult(id=id, recipient=recipient, result=result) for id, recipient, result in report.messages],
     )
 
@@ -77,10 +77,10 @@ def _find_pending(index: MailIndex, selection: MessageSelection, state: ConsoleS
         if selection.outcome not in ("all", STATES[row_state]):
             continue
         rows = select_rows(index, selection, row_state, ", ".join(_COLUMNS))
-        for id, recipient, sender, tags, cause, noted, queue, is_cancelled in map(itemgetter(*_COLUMNS), rows):
+        for id, recipient, sender, tags, cause, noted_at, queue, is_cancelled in map(itemgetter(*_COLUMNS), rows):
             if cause == "script" and not is_in_inbox(queue, inbox):
                 continue
-            is_in_flight = row_state == CONSUMED and noted > in_flight_since
+            is_in_flight = row_state == CONSUMED and noted_at > in_flight_since
             if row_state == WAITING or is_in_flight or cause == "dead":
                 flags = cause == "script", is_in_flight, cause == "dead", bool(is_cancelled)
                 pending.append(PendingMessage(id, recipient, sender, tags or "", *flags))
@@ -88,28 +88,34 @@ def _find_pending(index: MailIndex, selection: MessageSelection, state: ConsoleS
 
 
 def _describe(report: CancelReport, *, bounce: bool, dry_run: bool) -> list[Chip]:
-    def count_text(number: int, noun: str, action: str) -> str:
-        return f"{pluralize(number, noun)} {'will be' if dry_run else 'was' if number == 1 else 'were'} {action}."
+    def count_text(count: int, noun: str, action: str) -> str:
+        return f"{pluralize(count, noun)} {'will be' if dry_run else 'was' if count == 1 else 'were'} {action}."
 
-    cancelled, deleted, consumed = report.count("cancelled"), report.count("deleted"), report.count("consumed")
+    cancelled_count, deleted_count, consumed_count = (
+        report.count("cancelled"),
+        report.count("deleted"),
+        report.count("consumed"),
+    )
     sentences = []
-    if cancelled:
-        sentences.append(Chip(text=count_text(cancelled, "queued message", "cancelled")))
-    if deleted:
-        sentences.append(Chip(text=count_text(deleted, "dead letter", "deleted")))
+    if cancelled_count:
+        sentences.append(Chip(text=count_text(cancelled_count, "queued message", "cancelled")))
+    if deleted_count:
+        sentences.append(Chip(text=count_text(deleted_count, "dead letter", "deleted")))
     if not sentences:
         sentences.append(Chip(text="No matching message is queued."))
     elif not_queued := report.count("not_queued"):
         sentences.append(
             Chip(text=f"Skipped {pluralize(not_queued, 'message')} not found in the queues.", tone="later")
         )
-    if consumed:
-        text = f"Your script has consumed {pluralize(consumed, 'message')}. Any that it forwards will be cancelled."
+    if consumed_count:
+        text = (
+            f"Your script has consumed {pluralize(consumed_count, 'message')}. Any that it forwards will be cancelled."
+        )
         sentences.append(Chip(text=text))
-    if cancelled and bounce:
+    if cancelled_count and bounce:
         text = "Senders get a bounce, unless they opted out of bounces or the sender address may be forged."
         sentences.append(Chip(text=text))
     sentences += [Chip(text=caution, tone="later") for caution in report.cautions]
-    if dry_run and (cancelled or deleted):
+    if dry_run and (cancelled_count or deleted_count):
         sentences.append(Chip(text="This cannot be undone. A message that is being transmitted may still arrive."))
     return sentences + [Chip(text=warning, tone="lost") for warning in report.warnings]

@@ -17,13 +17,15 @@ def read_oldest_chunks(paths: Iterable[Path], positions: Mapping[str, int]) -> t
 
     To keep events in time order, all chunks are cut at the timestamp where the earliest incomplete one ends.
     """
-    unread = [(path, positions.get(path.name, 0)) for path in paths]
+    unread_files = [(path, positions.get(path.name, 0)) for path in paths]
     starts = [
-        (start, path, position) for path, position in unread if (start := _read(path, position, _LINE_START_BYTES))
+        (start, path, position)
+        for path, position in unread_files
+        if (start := _read(path, position, _LINE_START_BYTES))
     ]
     chunks: dict[str, bytes] = {}
     horizon: bytes | None = None
-    for start, path, position in sorted(starts, key=lambda each: read_timestamp(each[0])):
+    for start, path, position in sorted(starts, key=lambda item: read_timestamp(item[0])):
         if horizon is not None and read_timestamp(start) > horizon:
             break
         data = _read(path, position, CHUNK_BYTES)

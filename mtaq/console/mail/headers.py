@@ -20,7 +20,7 @@ from mtaq.mime.words import decode_words
 from mtaq.model.queue_message import ScannedMessage
 
 #: How many messages of a queue are searched.
-MAX_SCANNED = 20_000
+MAX_SCANNED_MESSAGES = 20_000
 SCAN_TIMEOUT_S = 20.0
 MAX_HEADERS, MAX_VALUE_CHARS = 200, 2000
 
@@ -51,11 +51,11 @@ async def find_headers(state: ConsoleState, queries: MessageQueries, id: str) ->
         queues_to_search = [*((name, False) for name in sorted(script_queues(state.settings))), queues_to_search[1]]
     queued_messages: list[Mapping[str, Any]] = []
 
-    def collect(queued: ScannedMessage) -> None:
-        mail = QueuedMail(queued)
+    def collect(scanned_message: ScannedMessage) -> None:
+        mail = QueuedMail(scanned_message)
         if (
             not queued_messages
-            and queued.correlation_id in (id, "")
+            and scanned_message.correlation_id in (id, "")
             and (mail.id, mail.recipient.lower()) == (id, recipient)
         ):
             queued_messages.append(mail.properties)
@@ -63,12 +63,12 @@ async def find_headers(state: ConsoleState, queries: MessageQueries, id: str) ->
     async with asyncio.timeout(SCAN_TIMEOUT_S):
         for queue, delayed in queues_to_search:
             await state.queues.broker.scan(
-                queue, collect, delayed=delayed, limit=MAX_SCANNED, republish_headers=REPUBLISH_HEADERS
+                queue, collect, delayed=delayed, limit=MAX_SCANNED_MESSAGES, republish_headers=REPUBLISH_HEADERS
             )
             if queued_messages:
                 return MessageHeaders(id=id, queue=queue, headers=_parse_headers(queued_messages[0]))
     raise FieldError(
-        "id", f"The message is being processed, or is not among the first {MAX_SCANNED:,} in its queue.", 404
+        "id", f"The message is being processed, or is not among the first {MAX_SCANNED_MESSAGES:,} in its queue.", 404
     )
 
 

@@ -153,8 +153,8 @@ def build_conditions(query: Query, domains: Sequence[str] | None) -> list[Condit
     clauses = [_any_of(map(_build_condition, terms)) for terms in group_terms(query.terms)]
     for term in query.terms:
         if term.negated:
-            excluded = _build_condition(term)
-            clauses.append(Condition(f"NOT coalesce({excluded.sql}, 0)", excluded.values))
+            excluded_condition = _build_condition(term)
+            clauses.append(Condition(f"NOT coalesce({excluded_condition.sql}, 0)", excluded_condition.values))
     if query.since is not None:
         clauses.append(Condition("at >= ?", (query.since.timestamp(),)))
     if query.until is not None:

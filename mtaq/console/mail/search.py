@@ -46,11 +46,11 @@ def find_messages(
         QueryError: The query is invalid.
         FieldError: The cursor is invalid.
     """
-    started = time.perf_counter()
+    started_at = time.perf_counter()
     query = parse_query(text, now=now)
     page = find_page(index, query, domains, outcome, parse_cursor(cursor))
     messages = [build_message_row(row, now, has_archive=has_archive, inbox=inbox) for row in page.rows]
-    oldest = index.query("SELECT at FROM messages ORDER BY number LIMIT 1")
+    oldest_rows = index.query("SELECT at FROM messages ORDER BY number LIMIT 1")
     return MessageList(
         headline=_build_headline(messages, page, query, is_first_page=not cursor),
         query=str(query),
@@ -62,8 +62,8 @@ def find_messages(
         truncated_counts=page.truncated_counts,
         rows=messages,
         next=None if page.next_cursor is None else str(page.next_cursor),
-        took_s=round(time.perf_counter() - started, 3),
-        kept_since=datetime.fromtimestamp(oldest[0]["at"], UTC) if oldest else None,
+        took_s=round(time.perf_counter() - started_at, 3),
+        kept_since=datetime.fromtimestamp(oldest_rows[0]["at"], UTC) if oldest_rows else None,
         hints=[] if messages else _suggest_queries(index, query, domains),
     )
 
@@ -73,30 +73,34 @@ _FILTER_NAMES: dict[str, Any] = {word: word for word in FILTERS}
 
 def _build_headline(rows: Sequence[MessageRow], page: ResultPage, query: Query, *, is_first_page: bool) -> Headline:
     """Summarize the results. On later pages, the summary covers only the remaining, older messages."""
-    counts, older = page.counts, "" if is_first_page else "older "
-    total, delivered, is_truncated = counts["all"], counts["delivered"], bool(page.truncated_counts)
+    counts, older_prefix = page.counts, "" if is_first_page else "older "
+    total, delivered_count, is_truncated = counts["all"], counts["delivered"], bool(page.truncated_counts)
     detail = "Counts marked + are incomplete, because older messages were not counted." if is_truncated else ""
     if not total and is_truncated:
         return Headline(text="No matches so far.", more="Older messages have not been searched yet.")
     if not total:
         text = "No messages yet." if not query.terms else _describe_no_results(query)
         return Headline(text=text if is_first_page else "There are no older messages.")
-    recipient_text = f" for {rows[0].recipient}" if len(rows) == total and len({r.recipient for r in rows}) == 1 else ""
+    recipient_text = (
+        f" for {rows[0].recipient}" if len(rows) == total and len({row.recipient for row in rows}) == 1 else ""
+    )
     if total == 1 and not is_truncated:
         return Headline(text=f"{rows[0].answer}.", tone=rows[0].tone) if rows else Headline(text="One message.")
-    if delivered == total and not is_truncated:
+    if delivered_count == total and not is_truncated:
         destination = f"the mail server{recipient_text}" if recipient_text else "their recipients' mail servers"
-        text = f"All {total:,} {older}messages reached {destination}."
+        text = f"All {total:,} {older_prefix}messages reached {destination}."
         return Headline(text=text, tone="gone")
     if recipient_text and not is_truncated:
-        count_text = spell_count(delivered, "").strip()
-        return Headline(text=f"{count_text} of {total:,} {older}messages reached the mail server{recipient_text}.")
+        count_text = spell_count(delivered_count, "").strip()
+        return Headline(
+            text=f"{count_text} of {total:,} {older_prefix}messages reached the mail server{recipient_text}."
+        )
     parts = [
         f"{counts.get(name, 0):,}{'+' if name in page.truncated_counts else ''} {label}"
         for name, label in _COUNT_LABELS.items()
         if counts.get(name) or name in ("delivered", "waiting", "failed")
     ]
-    total_text = f"{'At least ' if is_truncated else ''}{pluralize(total, f'{older}message')}"
+    total_text = f"{'At least ' if is_truncated else ''}{pluralize(total, f'{older_prefix}message')}"
     return Headline(text=f"{total_text}: {', '.join(parts)}.", more=detail)
 
 
@@ -110,10 +114,10 @@ def _suggest_queries(index: MailIndex, query: Query, domains: Sequence[str] | No
     """Suggest queries with a corrected keyword, a similar address, or no time limit."""
     hints = []
     for position, term in enumerate(query.terms):
-        if (corrected := _correct_keyword(term)) is not None:
-            hints.append(" ".join(map(str, (*query.terms[:position], corrected, *query.terms[position + 1 :]))))
-        name, at, domain = term.value.partition("@")
-        if term.kind in ("to", "address") and at and name and domain:
+        if (corrected_term := _correct_keyword(term)) is not None:
+            hints.append(" ".join(map(str, (*query.terms[:position], corrected_term, *query.terms[position + 1 :]))))
+        name, at_sign, domain = term.value.partition("@")
+        if term.kind in ("to", "address") and at_sign and name and domain:
             candidates = _find_similar_recipients(index, term.value, name, domains)
             hints += [f"to:{suggestion}" for suggestion in get_close_matches(term.value, candidates, n=3, cutoff=0.8)]
     if query.since is not None or query.until is not None:
@@ -132,15 +136,15 @@ def _correct_keyword(term: Term) -> Term | None:
 
 def _find_similar_recipients(index: MailIndex, address: str, name: str, domains: Sequence[str] | None) -> set[str]:
     """Return indexed recipients that share a prefix with *address*, preferring longer prefixes."""
-    [visible] = build_conditions(Query(()), domains) or [Condition("1")]
-    where = f"recipient >= ? AND recipient < ? || '~' AND {visible.sql}"
-    statement = f"SELECT DISTINCT recipient FROM messages WHERE {where} LIMIT ?"  # noqa: S608 - no user input
+    [visibility_condition] = build_conditions(Query(()), domains) or [Condition("1")]
+    where_clause = f"recipient >= ? AND recipient < ? || '~' AND {visibility_condition.sql}"
+    statement = f"SELECT DISTINCT recipient FROM messages WHERE {where_clause} LIMIT ?"  # noqa: S608 - no user input
     candidates: set[str] = set()
     for length in range(len(name) + 1, 1, -1):
         prefix = address[:length]
         candidates.update(
             row["recipient"]
-            for row in index.query(statement, (prefix, prefix, *visible.values, MAX_SUGGESTION_CANDIDATES))
+            for row in index.query(statement, (prefix, prefix, *visibility_condition.values, MAX_SUGGESTION_CANDIDATES))
         )
         if len(candidates) >= MAX_SUGGESTION_CANDIDATES:
             break
@@ -154,10 +158,10 @@ def _describe_no_results(query: Query) -> str:
     ]
     since = next((term.value for term in query.terms if term.kind == "since"), "")
     unit = {"d": "days", "h": "hours", "m": "minutes"}.get(since[-1:])
-    when = (
+    time_text = (
         f" in the last {since[:-1]} {unit}" if unit and since[:-1].isdecimal() else f" since {since}" if since else ""
     )
-    return " ".join(["No message", *phrases]) + f"{when}."
+    return " ".join(["No message", *phrases]) + f"{time_text}."
 
 
 _TERM_PHRASES = {

@@ -96,19 +96,21 @@ def _sum_time_per_stage(trace: MessageTrace) -> list[TimeSpan]:
     for previous_step, next_step in zip(trace.steps, trace.steps[1:], strict=False):
         text, tone = _WAIT_LABELS.get(previous_step.tone, ("Processing", "plain"))
         seconds = (next_step.at - previous_step.at).total_seconds()
-        previous = spans.get(text)
-        spans[text] = TimeSpan(text=text, seconds=seconds + (previous.seconds if previous else 0.0), tone=tone)
+        previous_span = spans.get(text)
+        spans[text] = TimeSpan(
+            text=text, seconds=seconds + (previous_span.seconds if previous_span else 0.0), tone=tone
+        )
     return [span for span in spans.values() if span.seconds > 0]
 
 
 def _find_deciding_line(step: TraceStep) -> int:
     """Return the position of the reply that determined an attempt's result. With pipelining, it may not be last."""
-    quoted = [
+    quoted_positions = [
         position
-        for position, (_, mark, text) in enumerate(step.dialogue)
-        if mark == "<" and text[:3].isdecimal() and f": {text[:3]} {text[4:]}" in step.text
+        for position, (_, direction, text) in enumerate(step.dialogue)
+        if direction == "<" and text[:3].isdecimal() and f": {text[:3]} {text[4:]}" in step.text
     ]
-    return quoted[-1] if quoted else len(step.dialogue) - 1
+    return quoted_positions[-1] if quoted_positions else len(step.dialogue) - 1
 
 
 def find_transcript(id: str, attempt: int, steps: Sequence[TraceStep]) -> Dialogue | None:
@@ -118,8 +120,8 @@ def find_transcript(id: str, attempt: int, steps: Sequence[TraceStep]) -> Dialog
         return None
     deciding_line = _find_deciding_line(step)
     lines = [
-        DialogueLine(ms=ms, side=_TRANSCRIPT_SIDES[mark], text=text, is_deciding=position == deciding_line)
-        for position, (ms, mark, text) in enumerate(step.dialogue)
+        DialogueLine(ms=ms, side=_TRANSCRIPT_SIDES[direction], text=text, is_deciding=position == deciding_line)
+        for position, (ms, direction, text) in enumerate(step.dialogue)
     ]
     note = "" if lines else "The transcript was not recorded or has expired. `history-dialogues` sets its retention."
     return Dialogue(id=id, attempt=attempt, lines=lines, note=note)

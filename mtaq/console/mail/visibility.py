@@ -12,7 +12,7 @@ from mtaq.console.mail.scan import ROW_COLUMNS
 from mtaq.telemetry.query import Query, Term
 
 
-def owner_of(caller: Viewer) -> str:
+def get_owner_name(caller: Viewer) -> str:
     """Return the name under which *caller*'s injected messages are recorded; empty without authentication."""
     return caller.name and f"{'token' if caller.is_api_client else 'user'}:{caller.name}"
 
@@ -50,7 +50,7 @@ def _find(index: MailIndex, id: str, caller: Viewer, *, is_exact: bool, limit: i
     if is_exact:
         clauses.append(("id = ? AND id = ? COLLATE BINARY", (id, id)))
     if is_limited_to_own_mail(caller):
-        clauses.append(("owner = ?", (owner_of(caller),)))
-    where = " AND ".join(sql for sql, _ in clauses)
-    statement = f"SELECT {ROW_COLUMNS} FROM messages WHERE {where} ORDER BY +number DESC"  # noqa: S608 - values are bound
-    return index.query(f"{statement} LIMIT {limit}", [v for _, values in clauses for v in values])
+        clauses.append(("owner = ?", (get_owner_name(caller),)))
+    where_clause = " AND ".join(sql for sql, _ in clauses)
+    statement = f"SELECT {ROW_COLUMNS} FROM messages WHERE {where_clause} ORDER BY +number DESC"  # noqa: S608 - values are bound
+    return index.query(f"{statement} LIMIT {limit}", [value for _, values in clauses for value in values])

@@ -96,11 +96,11 @@ class Chart:
 
     def line(self, series: Series) -> str:
         """Return the path of a line, over a width of 100."""
-        return line_path(series.values, self.top, width=100, height=RATES_HEIGHT)
+        return build_line_path(series.values, self.top, width=100, height=RATES_HEIGHT)
 
     def area(self, series: Series) -> str:
         """Return the path of the area below a line."""
-        return area_path(series.values, self.top, width=100, height=RATES_HEIGHT)
+        return build_area_path(series.values, self.top, width=100, height=RATES_HEIGHT)
 
     def rules(self) -> list[Tick]:
         """Return the horizontal grid lines."""
@@ -141,27 +141,27 @@ class Chart:
         """Return the annotations within the chart's period. If labels would overlap, the newest wins."""
         total = self.step * self.steps
         marks: list[EventMarker] = []
-        occupied: list[tuple[float, float]] = []
-        for moment, text in reversed(self.events):
-            at = (moment - self.first) / total * 100 if total else -1
+        occupied_ranges: list[tuple[float, float]] = []
+        for timestamp, text in reversed(self.events):
+            at = (timestamp - self.first) / total * 100 if total else -1
             if 0 <= at <= 100:
-                label, is_left = f"{format_time(moment)} {text}", at < 55
+                label, is_left_half = f"{format_time(timestamp)} {text}", at < 55
                 width = len(label) * _CHAR_WIDTH
-                start, end = (at, at + width) if is_left else (at - width, at)
-                if any(start < other_end and other_start < end for other_start, other_end in occupied):
+                start, end = (at, at + width) if is_left_half else (at - width, at)
+                if any(start < other_end and other_start < end for other_start, other_end in occupied_ranges):
                     label = ""  # still listed in the table
                 else:
-                    occupied.append((start, end))
-                marks.append(EventMarker(at, label, "start" if is_left else "end"))
+                    occupied_ranges.append((start, end))
+                marks.append(EventMarker(at, label, "start" if is_left_half else "end"))
         return marks[::-1]
 
     def changes(self) -> list[str]:
         """Return the annotation text for each step, or an empty list if there are no annotations."""
         labels: list[list[str]] = [[] for _ in range(self.steps)]
-        for moment, text in self.events:
-            index = int((moment - self.first) / self.step)
+        for timestamp, text in self.events:
+            index = int((timestamp - self.first) / self.step)
             if 0 <= index < self.steps:
-                labels[index].append(f"{format_time(moment)} {text}")
+                labels[index].append(f"{format_time(timestamp)} {text}")
         return [", ".join(texts) for texts in labels] if any(labels) else []
 
     def rows(self) -> list[tuple[str, list[float | None], list[float | None]]]:
@@ -184,10 +184,10 @@ def _trim_leading_gap(rates: Rates) -> Rates:
     """Drop leading steps that have no data, but keep at least ``MIN_STEPS``."""
     steps = max(map(len, rates.series.values()), default=0)
     first = min((_count_leading_gaps(values) for values in rates.series.values()), default=0)
-    skipped = max(min(first, steps - MIN_STEPS), 0)
-    start = rates.starts_at + timedelta(seconds=skipped * rates.step_s)
+    skipped_steps = max(min(first, steps - MIN_STEPS), 0)
+    start = rates.starts_at + timedelta(seconds=skipped_steps * rates.step_s)
     return rates.model_copy(
-        update={"starts_at": start, "series": {name: values[skipped:] for name, values in rates.series.items()}}
+        update={"starts_at": start, "series": {name: values[skipped_steps:] for name, values in rates.series.items()}}
     )
 
 
@@ -195,26 +195,33 @@ def _count_leading_gaps(values: Sequence[int | None]) -> int:
     return next((index for index, value in enumerate(values) if value is not None), len(values))
 
 
-def traffic_chart(rates: Rates) -> Chart:
+def build_traffic_chart(rates: Rates) -> Chart:
     """Chart messages received and delivered per minute, with deferral and failure rates."""
     rates = _trim_leading_gap(rates)
-    received, delivered = _compute_rate_per_minute(rates, "received"), _compute_rate_per_minute(rates, "delivered")
-    lines = [Series("Delivered", "gone", delivered), Series("Received", "plain", received, is_dashed=True)]
-    return Chart(rates.starts_at, timedelta(seconds=rates.step_s), lines, _shares(rates), _list_chart_events(rates))
+    received_rates, delivered_rates = (
+        _compute_rate_per_minute(rates, "received"),
+        _compute_rate_per_minute(rates, "delivered"),
+    )
+    lines = [Series("Delivered", "gone", delivered_rates), Series("Received", "plain", received_rates, is_dashed=True)]
+    return Chart(
+        rates.starts_at, timedelta(seconds=rates.step_s), lines, _compute_shares(rates), _list_chart_events(rates)
+    )
 
 
-def site_traffic_chart(rates: Rates) -> Chart:
+def build_site_traffic_chart(rates: Rates) -> Chart:
     """Chart a site's deliveries per minute, with held messages stacked on top."""
     rates = _trim_leading_gap(rates)
-    delivered, held = _compute_rate_per_minute(rates, "delivered"), _compute_rate_per_minute(rates, "held")
-    lines = [Series("Delivered", "gone", delivered)]
-    if any(held):
-        stacked = [
-            None if delivered_rate is None else delivered_rate + (other or 0)
-            for delivered_rate, other in zip(delivered, held, strict=True)
+    delivered_rates, held_rates = _compute_rate_per_minute(rates, "delivered"), _compute_rate_per_minute(rates, "held")
+    lines = [Series("Delivered", "gone", delivered_rates)]
+    if any(held_rates):
+        stacked_rates = [
+            None if delivered_rate is None else delivered_rate + (held_rate or 0)
+            for delivered_rate, held_rate in zip(delivered_rates, held_rates, strict=True)
         ]
-        lines.append(Series("Held", "held", stacked, is_dashed=True))
-    return Chart(rates.starts_at, timedelta(seconds=rates.step_s), lines, _shares(rates), _list_chart_events(rates))
+        lines.append(Series("Held", "held", stacked_rates, is_dashed=True))
+    return Chart(
+        rates.starts_at, timedelta(seconds=rates.step_s), lines, _compute_shares(rates), _list_chart_events(rates)
+    )
 
 
 def _compute_rate_per_minute(rates: Rates, name: str) -> list[float | None]:
@@ -223,7 +230,7 @@ def _compute_rate_per_minute(rates: Rates, name: str) -> list[float | None]:
     return [None if value is None else value / minutes for value in values]
 
 
-def _shares(rates: Rates) -> list[Series]:
+def _compute_shares(rates: Rates) -> list[Series]:
     """Return the deferred and failed fractions of attempts; ``None`` for steps without attempts."""
     names = ("delivered", "deferred", "failed")
     attempts = [[value or 0 for value in rates.series.get(name, ())] for name in names]
@@ -248,7 +255,7 @@ class WaitingColumn(NamedTuple):
     parts: list[tuple[str, int]]
 
 
-def due_columns(buckets: Sequence[DueBucket]) -> list[WaitingColumn]:
+def build_due_columns(buckets: Sequence[DueBucket]) -> list[WaitingColumn]:
     """Return the retry schedule's columns, split into deferred, held and scheduled messages."""
     return [
         WaitingColumn(
@@ -271,7 +278,7 @@ def round_up(value: float) -> float:
     return next(step * size for step in (1, 2, 3, 4, 5, 6, 8, 10) if step * size >= value)
 
 
-def line_path(values: Sequence[float | None], top: float, *, width: float, height: float) -> str:
+def build_line_path(values: Sequence[float | None], top: float, *, width: float, height: float) -> str:
     """Return the SVG path of a line through *values*, with gaps for ``None``."""
     parts, is_drawing, points = [], False, _scale_to_points(values, top, width, height)
     for (x, y), (_, next_y) in pairwise([*points, (width, None)]):
@@ -283,7 +290,7 @@ def line_path(values: Sequence[float | None], top: float, *, width: float, heigh
     return "".join(parts)
 
 
-def area_path(values: Sequence[float | None], top: float, *, width: float, height: float) -> str:
+def build_area_path(values: Sequence[float | None], top: float, *, width: float, height: float) -> str:
     """Return the path of the area between the line and 0."""
     parts, last = [], None
     for x, y in [*_scale_to_points(values, top, width, height), (width, None)]:
@@ -322,15 +329,15 @@ def build_sparkline(values: Sequence[float | None]) -> Sparkline:
     top = max((value for value in values if value is not None), default=0) or 1
     top *= 1.15  # headroom, so the line is not clipped
     size = {"width": SPARK_WIDTH, "height": SPARK_HEIGHT}
-    line = line_path(values, top, **size)
+    line = build_line_path(values, top, **size)
     if line.count("M") == 1 and None not in values:  # without gaps, the area can reuse the line's path
         return Sparkline(line, f"{line}V{SPARK_HEIGHT}H0Z")
-    return Sparkline(line, area_path(values, top, **size))
+    return Sparkline(line, build_area_path(values, top, **size))
 
 
 _MAX_POINTS = 40
 
 
 def _compute_mean(values: Sequence[float | None]) -> float | None:
-    present = [value for value in values if value is not None]
-    return sum(present) / len(present) if present else None
+    known_values = [value for value in values if value is not None]
+    return sum(known_values) / len(known_values) if known_values else None

@@ -30,7 +30,7 @@ class FormLayout(NamedTuple):
 _FROM = FieldLabel("from", "Source IP or pool", "any")
 _TO = FieldLabel("to", "Destination", "any")
 
-_EXPIRES = FieldLabel("expires_at", "Expires", "never, or 2h, 7d")
+_EXPIRES_LABEL = FieldLabel("expires_at", "Expires", "never, or 2h, 7d")
 _REASON = FieldLabel("reason", "Reason", "optional", is_wide=True)
 _TAG = FieldLabel("tag", "Tag", "any")
 _SENDER_DOMAIN = FieldLabel("sender_domain", "Sender domain", "any")
@@ -54,13 +54,13 @@ _OTHER_LIMITS = (
 # fmt: off
 FORM_LAYOUTS = {
     "throttles": FormLayout(
-        (_TO, _CONNECTIONS, _MESSAGE_RATE, _FROM, _EXPIRES, _REASON),
+        (_TO, _CONNECTIONS, _MESSAGE_RATE, _FROM, _EXPIRES_LABEL, _REASON),
         (*_OTHER_LIMITS, FieldLabel("together", "Share the limits across", "nothing")),
     ),
     "warm_ups": FormLayout(
         (
             _FROM._replace(placeholder="192.0.2.10"), FieldLabel("starts_on", "First day", "today"), _TO,
-            FieldLabel("steps", "Daily caps", "50,100,200"), _EXPIRES, _REASON,
+            FieldLabel("steps", "Daily caps", "50,100,200"), _EXPIRES_LABEL, _REASON,
         ),
         (
             FieldLabel("first", "First day's cap", "instead of daily caps"),
@@ -71,7 +71,7 @@ FORM_LAYOUTS = {
     "pauses": FormLayout(
         (
             FieldLabel("all", "Pause all mail"), _TO, _TAG, _SENDER_DOMAIN, _FROM, FieldLabel("route", "Route", "any"),
-            _EXPIRES, _REASON,
+            _EXPIRES_LABEL, _REASON,
         )
     ),
     "routes": FormLayout(
@@ -91,7 +91,7 @@ FORM_LAYOUTS = {
             FieldLabel("oauth2_client_secret", "OAuth2 client secret"),
             FieldLabel("oauth2_refresh_token", "OAuth2 refresh token"),
             FieldLabel("oauth2_token_url", "OAuth2 token URL", "the provider's", is_wide=True),
-            FieldLabel("oauth2_scope", "OAuth2 scope", "the provider's"), _EXPIRES,
+            FieldLabel("oauth2_scope", "OAuth2 scope", "the provider's"), _EXPIRES_LABEL,
             FieldLabel("oauth2_token_file", "OAuth2 token file (command line only)", is_wide=True),
             FieldLabel("allow_plaintext_auth", "Send the password even without TLS"),
         ),
@@ -101,33 +101,33 @@ FORM_LAYOUTS = {
             _TO, _REPLY_CODE, _REPLY_STATUS, _REPLY_TEXT, FieldLabel("pause_s", "Pause for", "no pause, or 10m"),
             FieldLabel("limits_s", "Then limit for", "no limit, or 1h"), _CONNECTIONS, _MESSAGE_RATE, _REASON,
         ),
-        (_FROM, _POSITION, *_OTHER_LIMITS, _EXPIRES, FieldLabel("one_for_sources", "Apply to all source IPs")),
+        (_FROM, _POSITION, *_OTHER_LIMITS, _EXPIRES_LABEL, FieldLabel("one_for_sources", "Apply to all source IPs")),
     ),
     "response_patterns": FormLayout(
         (
             _TO, _REPLY_CODE, _REPLY_STATUS, _REPLY_TEXT, FieldLabel("action", "Action", "default"),
             FieldLabel("delay_s", "Retry delay", "default"), _REASON,
         ),
-        (_FROM, _TAG, FieldLabel("state", "SMTP stage", "any"), _POSITION, _ADD_TAGS, _EXPIRES, _PROPERTIES),
+        (_FROM, _TAG, FieldLabel("state", "SMTP stage", "any"), _POSITION, _ADD_TAGS, _EXPIRES_LABEL, _PROPERTIES),
     ),
     "rewrite_rules": FormLayout(
         (
             FieldLabel("recipient", "Recipient pattern", "any"),
             FieldLabel("new_recipient", "New recipient", "unchanged"),
             FieldLabel("envelope", "Sender pattern", "any"), FieldLabel("new_envelope", "New sender", "unchanged"),
-            _TAG, _EXPIRES, _PROPERTIES, _REASON,
+            _TAG, _EXPIRES_LABEL, _PROPERTIES, _REASON,
         ),
         (
             FieldLabel("kind", "Pattern type", "default"), _POSITION, _ADD_TAGS,
             FieldLabel("remove_tags", "Remove tags", "one per line"), FieldLabel("is_last", "Skip later rules"),
         ),
     ),
-    "suppressions": FormLayout((_RECIPIENTS, _SENDER_DOMAIN, _TAG, _EXPIRES, _REASON)),
+    "suppressions": FormLayout((_RECIPIENTS, _SENDER_DOMAIN, _TAG, _EXPIRES_LABEL, _REASON)),
     "forced_errors": FormLayout(
         (
             _RECIPIENTS, _SENDER_DOMAIN, _TAG, _REPLY_CODE._replace(placeholder="550"),
             _REPLY_STATUS._replace(placeholder="5.0.0"), FieldLabel("text", "Reply text", "refused by the operator"),
-            _EXPIRES, _REASON,
+            _EXPIRES_LABEL, _REASON,
         )
     ),
     "sources": FormLayout(
@@ -135,20 +135,20 @@ FORM_LAYOUTS = {
     ),
     "pools": FormLayout(
         (
-            FieldLabel("name", "Pool name", "bulk"), _EXPIRES,
+            FieldLabel("name", "Pool name", "bulk"), _EXPIRES_LABEL,
             FieldLabel("members", "Source IPs, with optional weights", "192.0.2.10 192.0.2.11=3", is_wide=True),
             _REASON,
         )
     ),
-    "tls_levels": FormLayout((_TO, FieldLabel("level", "TLS level"), _EXPIRES, _REASON)),
+    "tls_levels": FormLayout((_TO, FieldLabel("level", "TLS level"), _EXPIRES_LABEL, _REASON)),
     "dns_overrides": FormLayout(
         (
-            FieldLabel("domain", "Recipient domain", "example.com"), _EXPIRES,
+            FieldLabel("domain", "Recipient domain", "example.com"), _EXPIRES_LABEL,
             FieldLabel("hosts", "Deliver to these hosts", "mail.example.com [2001:db8::1]:2525", is_wide=True),
             _REASON,
         )
     ),
-    "blocks": FormLayout((FieldLabel("network", "IP address or network", "192.0.2.0/24"), _EXPIRES, _REASON)),
+    "blocks": FormLayout((FieldLabel("network", "IP address or network", "192.0.2.0/24"), _EXPIRES_LABEL, _REASON)),
     "local_addresses": FormLayout(
         (
             FieldLabel("pattern", "Address or pattern", "*@example.com"),
@@ -161,7 +161,7 @@ FORM_LAYOUTS = {
             FieldLabel("token", "Or API token", "shop, or * for all"),
             FieldLabel("allowed_senders", "Allowed senders", "any; one address or domain per line", is_wide=True),
             FieldLabel("per_hour", "Recipients per hour", "unlimited"),
-            FieldLabel("per_day", "Recipients per day", "unlimited"), _EXPIRES, _REASON,
+            FieldLabel("per_day", "Recipients per day", "unlimited"), _EXPIRES_LABEL, _REASON,
         ),
         (FieldLabel("allowed_properties", "Allowed routing properties", "none; one per line", is_wide=True),),
     ),

@@ -23,7 +23,7 @@ _SCOPE_FIELDS = {"from": ("source", "pool"), "to": ("domain", "site")}
 """The form fields that set one of two arguments, such as ``from`` for either a source IP or a pool."""
 _SCOPE_HELP = {"from": "a source IP or pool name", "to": "a recipient domain or MX host; *.example.com for subdomains"}
 #: The field of a warm-up's argument ``to``, whose own name is taken by the destination.
-_FINAL_CAP = "final_cap"
+_FINAL_CAP_FIELD = "final_cap"
 
 
 class FormField(NamedTuple):
@@ -54,7 +54,7 @@ class FormField(NamedTuple):
     is_secret: bool = False
 
 
-def rule_arguments(rule_type: RuleType) -> dict[str, Argument]:
+def get_rule_arguments(rule_type: RuleType) -> dict[str, Argument]:
     """Return all arguments of a rule type, by name."""
     specs = declared_arguments(rule_type.rule_class)
     common_specs = {name: specs.pop(name) for name in declared_arguments(Rule)}
@@ -65,27 +65,29 @@ def rule_arguments(rule_type: RuleType) -> dict[str, Argument]:
     )
 
 
-def form_fields(rule_type: RuleType) -> tuple[list[FormField], list[FormField]]:
+def build_form_fields(rule_type: RuleType) -> tuple[list[FormField], list[FormField]]:
     """Return the main and the advanced form fields of a rule type."""
     secrets = secret_fields(rule_type.rule_class)
-    main, advanced = (
+    main_fields, advanced_fields = (
         [field._replace(is_secret=field.name in secrets) for field in fields]
-        for fields in layout_fields(rule_type.name, rule_arguments(rule_type))
+        for fields in layout_fields(rule_type.name, get_rule_arguments(rule_type))
     )
-    return main, advanced
+    return main_fields, advanced_fields
 
 
 def layout_fields(type_name: str, specs: Mapping[str, Argument]) -> tuple[list[FormField], list[FormField]]:
     """Return the main and the advanced fields for the arguments *specs*, in the layout of *type_name*."""
     layout = FORM_LAYOUTS.get(type_name, FormLayout(()))
-    specs = {_FINAL_CAP if name == "to" else name: argument for name, argument in specs.items()}
-    placed = {name for label in layout.main + layout.advanced for name in _SCOPE_FIELDS.get(label.name, [label.name])}
-    advanced_labels = (*layout.advanced, *(_make_default_label(name) for name in specs if name not in placed))
-    main, advanced = (
+    specs = {_FINAL_CAP_FIELD if name == "to" else name: argument for name, argument in specs.items()}
+    placed_names = {
+        name for label in layout.main + layout.advanced for name in _SCOPE_FIELDS.get(label.name, [label.name])
+    }
+    advanced_labels = (*layout.advanced, *(_make_default_label(name) for name in specs if name not in placed_names))
+    main_fields, advanced_fields = (
         [_build_field(label, specs) for label in labels if label.name in specs or label.name in _SCOPE_FIELDS]
         for labels in (layout.main, advanced_labels)
     )
-    return (main, advanced) if main else (advanced, [])
+    return (main_fields, advanced_fields) if main_fields else (advanced_fields, [])
 
 
 def build_test_fields(test: RuleTestCommand) -> list[FormField]:
@@ -139,9 +141,9 @@ def parse_rule_form(rule_type: RuleType, form: Mapping[str, str]) -> ParsedForm:
         inputs["source" if _is_ip(source) else "pool"] = source
     if destination := inputs.pop("to", ""):
         inputs["site" if form.get("to_what") == "site" else "domain"] = destination
-    if _FINAL_CAP in inputs:
-        inputs["to"], field_by_argument["to"] = inputs.pop(_FINAL_CAP), _FINAL_CAP
-    parsed = parse_arguments(rule_arguments(rule_type), inputs, rule_type.repeated_field)
+    if _FINAL_CAP_FIELD in inputs:
+        inputs["to"], field_by_argument["to"] = inputs.pop(_FINAL_CAP_FIELD), _FINAL_CAP_FIELD
+    parsed = parse_arguments(get_rule_arguments(rule_type), inputs, rule_type.repeated_field)
     return parsed._replace(errors={field_by_argument.get(name, name): text for name, text in parsed.errors.items()})
 
 
@@ -191,7 +193,7 @@ def _is_ip(text: str) -> bool:
 def format_command(rule_type: RuleType, texts: Mapping[str, str | list[str]]) -> str:
     """Return the CLI command that adds the same rule."""
     options, positionals = [], []
-    for name, argument in rule_arguments(rule_type).items():
+    for name, argument in get_rule_arguments(rule_type).items():
         if name not in texts:
             continue
         text = "FILE" if name in secret_fields(rule_type.rule_class) else texts[name]
@@ -212,14 +214,14 @@ def _mask_assignment(text: str) -> str:
         name, value = parse_property(text)
     except ValueError:
         return MASK
-    masked = mask_properties({name: value})[name]
-    return text if masked == value else f"{name}={json.dumps(masked)}"
+    masked_value = mask_properties({name: value})[name]
+    return text if masked_value == value else f"{name}={json.dumps(masked_value)}"
 
 
-def form_values(rule_type: RuleType, row: EntryRow) -> dict[str, str]:
+def build_form_values(rule_type: RuleType, row: EntryRow) -> dict[str, str]:
     """Return the form values for editing an existing rule."""
     values = {}
-    for name, argument in rule_arguments(rule_type).items():
+    for name, argument in get_rule_arguments(rule_type).items():
         value = row.values.get(name, row.cells.get(name) if name in rule_type.arguments and name != "to" else None)
         if value is not None and value is not False:
             values[name] = _format_value(value, "\n" if argument.options.get("action") == "append" else " ")
@@ -227,10 +229,10 @@ def form_values(rule_type: RuleType, row: EntryRow) -> dict[str, str]:
         values["all"] = "on"
     if "site" in values:
         values["to_what"] = "site"
-    visible = {field.name for fields in form_fields(rule_type) for field in fields}
+    visible_names = {field.name for fields in build_form_fields(rule_type) for field in fields}
     for field, names in _SCOPE_FIELDS.items():
         for name in names:
-            if name in values and field in visible:
+            if name in values and field in visible_names:
                 values[field] = values.pop(name)
     return values
 

@@ -49,7 +49,7 @@ async def messages(
     except QueryError as error:
         return render_query_error(request, frame, "messages", query, error)
     days = [(day, list(rows)) for day, rows in groupby(answer.rows, lambda row: formatting.format_day(row.at, now=now))]
-    first = next((row for row in answer.rows if row.id == chosen), answer.rows[0] if answer.rows else None)
+    selected_row = next((row for row in answer.rows if row.id == chosen), answer.rows[0] if answer.rows else None)
 
     def link_to(**changes: str) -> str:
         params = {"query": query, "outcome": "" if outcome == "all" else outcome, "cursor": cursor}
@@ -57,7 +57,7 @@ async def messages(
 
     return render_page(
         request, "messages.html", frame, "messages",
-        answer=answer, days=days, chosen=first, outcome=outcome, outcomes=OUTCOMES, link_to=link_to,
+        answer=answer, days=days, chosen=selected_row, outcome=outcome, outcomes=OUTCOMES, link_to=link_to,
         is_one_recipient=len({row.recipient for row in answer.rows}) == 1,
         query=query, tokens=build_token_links(request, query), is_first=not cursor, is_chosen=bool(chosen),
         actions={action for row in answer.rows for action in row.actions},
@@ -93,7 +93,9 @@ def build_token_links(request: Request, query: str, route: str = "messages") -> 
         TokenLink(
             f"{'not ' if term.negated else ''}{_TERM_LABELS.get(term.kind, term.kind)}",
             term.value,
-            link(request, route, {"query": " ".join(str(other) for other in terms if other is not term)}),
+            link(
+                request, route, {"query": " ".join(str(other_term) for other_term in terms if other_term is not term)}
+            ),
         )
         for term in terms
     ]

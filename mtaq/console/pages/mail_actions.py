@@ -109,11 +109,11 @@ async def suppress(request: Request, id: Id = "", query: str = "", outcome: str 
 async def _suppress(
     request: Request, selection: MessageSelection, form: Mapping[str, str], *, dry_run: bool
 ) -> Response:
-    mail = request.app.state.console.mail
+    mail_actions = request.app.state.console.mail
     texts = {name: form.get(name, "") for name in ("reason", "expires_at")}
     button = "Suppress recipient" if selection.ids else "Suppress recipients"
     try:
-        effect, changed = await mail.suppress(selection, texts, dry_run=dry_run)
+        effect, change = await mail_actions.suppress(selection, texts, dry_run=dry_run)
     except FieldError as error:
         return await _render_confirmation(
             request, selection, None, error, button if error.field in texts else "", texts
@@ -121,5 +121,5 @@ async def _suppress(
     if dry_run:
         return await _render_confirmation(request, selection, effect, None, button, texts)
     return redirect_with_flash(
-        request, join_sentences(effect), partial(mail.undo, changed), _build_return_url(request, selection)
+        request, join_sentences(effect), partial(mail_actions.undo, change), _build_return_url(request, selection)
     )

@@ -8,7 +8,7 @@ from fastapi import APIRouter, Form, Request
 from fastapi.responses import HTMLResponse, RedirectResponse
 
 from mtaq.console.pages.view import render_page
-from mtaq.console.proxy import cookie_options, public_path, referring_path
+from mtaq.console.proxy import get_cookie_options, get_referring_path, public_path
 
 router = APIRouter()
 
@@ -46,10 +46,10 @@ async def save_preferences(
     request: Request, theme: Annotated[str, Form()] = "", letters: Annotated[str, Form()] = ""
 ) -> RedirectResponse:
     """Store the preferences and redirect to the referring page."""
-    response = RedirectResponse(public_path(request, referring_path(request)), status_code=303)
+    response = RedirectResponse(public_path(request, get_referring_path(request)), status_code=303)
     for name, value, default in (("theme", theme, "system"), ("letters", letters, "on")):
         if value == default:
-            response.delete_cookie(name, **cookie_options(request))
+            response.delete_cookie(name, **get_cookie_options(request))
         elif value in ("light", "dark", "off"):
-            response.set_cookie(name, value, max_age=_YEAR_S, **cookie_options(request))
+            response.set_cookie(name, value, max_age=_YEAR_S, **get_cookie_options(request))
     return response

@@ -57,11 +57,11 @@ async def send(
         return await _render_compose_form(
             request, values, {"recipient": "Enter one recipient address, like ann@example.com."}
         )
-    mail = EmailMessage(policy=SMTP)
+    email_message = EmailMessage(policy=SMTP)
     try:
-        mail["Subject"], mail["From"], mail["To"] = subject, sender, recipient
-        mail.set_content(text)
-        message = {"envelope": sender.strip(), "recipient": recipient.strip(), "mime": mail.as_string()}
+        email_message["Subject"], email_message["From"], email_message["To"] = subject, sender, recipient
+        email_message.set_content(text)
+        message = {"envelope": sender.strip(), "recipient": recipient.strip(), "mime": email_message.as_string()}
         effect = await request.app.state.console.inject(message)
     except FieldError as error:
         field = {"envelope": "sender", "recipient": "recipient"}.get(error.field, "")

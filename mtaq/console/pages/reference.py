@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from fastapi import APIRouter, Request
 from fastapi.responses import HTMLResponse
 
-from mtaq.console.auth.permissions import required_scope_for
+from mtaq.console.auth.permissions import get_required_scope
 from mtaq.console.pages.view import render_page
 from mtaq.console.schemas import Headline
 
@@ -41,9 +41,9 @@ async def reference(request: Request) -> HTMLResponse:
     document = request.app.openapi()
     operations = list(list_operations(document))
     detail = "Authenticate with `Authorization: Bearer …`. Add `dry_run=true` to preview any change."
-    head = Headline(text=f"API reference: {len(operations)} operations.", more=detail)
+    headline = Headline(text=f"API reference: {len(operations)} operations.", more=detail)
     frame = await request.app.state.console.frame()
-    return render_page(request, "reference.html", frame, "settings", headline=head, operations=operations)
+    return render_page(request, "reference.html", frame, "settings", headline=headline, operations=operations)
 
 
 def list_operations(document: Mapping[str, Any]) -> Iterator[Operation]:
@@ -61,23 +61,24 @@ def list_operations(document: Mapping[str, Any]) -> Iterator[Operation]:
                 for parameter in operation.get("parameters", ())
             ]
             if "requestBody" in operation:
-                parameters += _fields(operation["requestBody"]["content"], schemas)
+                parameters += _list_fields(operation["requestBody"]["content"], schemas)
             response: Mapping[str, Any] = next(
                 (candidate for code, candidate in operation["responses"].items() if code.startswith("2")), {}
             )
             yield Operation(
                 method.upper(), path, operation.get("description") or operation.get("summary", ""),
-                required_scope_for(method.upper(), path), parameters, _fields(response.get("content", {}), schemas),
+                get_required_scope(method.upper(), path), parameters,
+                _list_fields(response.get("content", {}), schemas),
             )  # fmt: skip
 
 
-def _fields(content: Mapping[str, Any], schemas: Mapping[str, Any]) -> list[Parameter]:
+def _list_fields(content: Mapping[str, Any], schemas: Mapping[str, Any]) -> list[Parameter]:
     schema = content.get("application/json", {}).get("schema", {})
     name = schema.get("$ref", schema.get("items", {}).get("$ref", "")).rpartition("/")[2]
     model = schemas.get(name, {})
-    required = model.get("required", ())
+    required_names = model.get("required", ())
     return [
-        Parameter(field, _describe_type(field_schema), field_schema.get("description", ""), field in required)
+        Parameter(field, _describe_type(field_schema), field_schema.get("description", ""), field in required_names)
         for field, field_schema in model.get("properties", {}).items()
     ]
 

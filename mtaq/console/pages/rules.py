@@ -11,23 +11,23 @@ from fastapi import APIRouter, Request
 from fastapi.responses import HTMLResponse, Response
 
 from mtaq.console import formatting
-from mtaq.console.auth.permissions import required_scope_for
+from mtaq.console.auth.permissions import get_required_scope
 from mtaq.console.pages.forms import (
     ParsedForm,
+    build_form_fields,
+    build_form_values,
     build_test_fields,
-    form_fields,
-    form_values,
     format_command,
     format_error,
+    get_rule_arguments,
     parse_arguments,
     parse_rule_form,
-    rule_arguments,
 )
 from mtaq.console.pages.side_panels import build_status_panel
 from mtaq.console.pages.undo import change_rules_with_undo, redirect_with_flash
 from mtaq.console.pages.view import link, render_page
 from mtaq.console.rules.editing import build_rule, format_rule_row
-from mtaq.console.rules.nouns import rule_noun
+from mtaq.console.rules.nouns import get_rule_noun
 from mtaq.console.schemas import Chip, EntryList, EntryRow
 from mtaq.model.masking import MASK
 from mtaq.model.times import utc_now
@@ -99,11 +99,11 @@ async def _parse_request(request: Request, path: str) -> RulePageRequest:
     query = request.query_params
     group = _MOVED_TABS.get((path, query.get("kind", ""))) or _MOVED_PAGES.get(path, path)
     tabs = PAGES[group].tabs
-    first = next(iter(tabs))
-    name = query["kind"] if query.get("kind") in tabs else first
+    first_tab = next(iter(tabs))
+    name = query["kind"] if query.get("kind") in tabs else first_tab
     listing = await request.app.state.console.list_rules(name)
     edited = next((row for row in listing.rows if row.id == query.get("edit")), None)
-    return RulePageRequest(group, RULE_TYPES[name], listing, edited, {} if name == first else {"kind": name})
+    return RulePageRequest(group, RULE_TYPES[name], listing, edited, {} if name == first_tab else {"kind": name})
 
 
 async def render_rule_page(
@@ -117,9 +117,9 @@ async def render_rule_page(
     group, rule_type, listing, edited, base_query = selection
     console, query = request.app.state.console, request.query_params
     if texts is None and (edited is not None or "new" in query):
-        prefilled = {name: text for name, text in query.items() if name != "kind"}  # that one selects the tab
-        texts = prefilled if edited is None else form_values(rule_type, edited)
-    columns = _columns(listing)
+        prefilled_values = {name: text for name, text in query.items() if name != "kind"}  # that one selects the tab
+        texts = prefilled_values if edited is None else build_form_values(rule_type, edited)
+    columns = _list_visible_columns(listing)
     tabs = [
         {"name": name, "href": link(request, group, {"kind": tab_key}), "is_current": tab_key == rule_type.name}
         for tab_key, name in PAGES[group].tabs.items()
@@ -133,9 +133,9 @@ async def render_rule_page(
         title=PAGES[group].name,
         tabs=tabs,
         listing=listing,
-        noun=rule_noun(rule_type.name),
+        noun=get_rule_noun(rule_type.name),
         description=f"{rule_type.add_help[0].upper()}{rule_type.add_help[1:].partition('; replaces')[0]}.",
-        role=required_scope_for("POST", f"/{group}"),
+        role=get_required_scope("POST", f"/{group}"),
         list_href=link(request, group, base_query),
         new_href=link(request, group, {**base_query, "new": "1"}),
         columns=[*map(_format_column_label, columns), *map(_format_column_label, _list_note_columns(rule_type))],
@@ -152,10 +152,10 @@ def _format_column_label(name: str) -> str:
 
 def _list_note_columns(rule_type: RuleType) -> list[str]:
     """Return the common columns, which follow those specific to the rule type."""
-    return [name for name in ("expires_at", "reason", "comment") if name in rule_arguments(rule_type)]
+    return [name for name in ("expires_at", "reason", "comment") if name in get_rule_arguments(rule_type)]
 
 
-def _columns(listing: EntryList) -> list[str]:
+def _list_visible_columns(listing: EntryList) -> list[str]:
     """Return the non-empty columns, with the destination first."""
     names = [name for name in (listing.rows[0].cells if listing.rows else ()) if name not in _COMMON_COLUMNS]
     columns = [name for name in names if name in ("from", "to") or any(row.cells[name] for row in listing.rows)]
@@ -202,9 +202,9 @@ def _build_editor_context(
 ) -> dict[str, Any]:
     """Return the editor's template context: its fields, a preview and the equivalent command."""
     rule_type, edited = selection.rule_type, selection.edited
-    parsed, noun = parse_rule_form(rule_type, texts), rule_noun(rule_type.name)
+    parsed, noun = parse_rule_form(rule_type, texts), get_rule_noun(rule_type.name)
     is_untouched = not error_message and "do" not in texts
-    main_fields, advanced_fields = form_fields(rule_type)
+    main_fields, advanced_fields = build_form_fields(rule_type)
     # A token file cannot be set here. It is shown if the route has one, so that saving does not silently drop it.
     advanced_fields = [field for field in advanced_fields if field.name != "oauth2_token_file" or field.name in texts]
     typed_secrets = [name for name in secret_fields(rule_type.rule_class) if texts.get(name, "") not in ("", MASK)]
@@ -231,7 +231,7 @@ def _build_editor_context(
 
 def _is_set(rule_type: RuleType, name: str, texts: Mapping[str, str]) -> bool:
     """Return whether the field *name* holds something other than its default."""
-    argument = rule_arguments(rule_type).get(name)
+    argument = get_rule_arguments(rule_type).get(name)
     return texts.get(name, "") not in ("", str(argument.options.get("default", "")) if argument else "")
 
 
@@ -243,38 +243,38 @@ def _preview_effects(request: Request, selection: RulePageRequest, parsed: Parse
         rule = build_rule(selection.rule_type, parsed.values)
     except ValueError as error:
         return [Chip(text=format_error(error), tone="lost")]
-    new = format_rule_row(selection.rule_type, rule)
-    existing = next((row for row in selection.listing.rows if row.id == new.id), None)
-    previous_rule = selection.edited or existing
+    new_row = format_rule_row(selection.rule_type, rule)
+    existing_row = next((row for row in selection.listing.rows if row.id == new_row.id), None)
+    previous_rule = selection.edited or existing_row
     sentences = []
     if previous_rule is not None:
-        show = partial(_format_column, selection.rule_type)
+        format_column = partial(_format_column, selection.rule_type)
         sentences = [
             Chip(
-                text=f"{_format_column_label(name)}: {show(name, value)} "
-                f"(was {show(name, previous_rule.cells.get(name))})."
+                text=f"{_format_column_label(name)}: {format_column(name, value)} "
+                f"(was {format_column(name, previous_rule.cells.get(name))})."
             )
-            for name, value in new.cells.items()
+            for name, value in new_row.cells.items()
             if name not in _COMMON_COLUMNS and value != previous_rule.cells.get(name)
         ]
-        if not sentences and _hidden_field_differs(selection.rule_type, parsed, new, previous_rule):
+        if not sentences and _hidden_field_differs(selection.rule_type, parsed, new_row, previous_rule):
             sentences.append(Chip(text="The rule will be updated."))
-    if existing is not None and selection.edited is not None and existing.id != selection.edited.id:
+    if existing_row is not None and selection.edited is not None and existing_row.id != selection.edited.id:
         sentences.append(Chip(text="This replaces another rule with the same conditions.", tone="later"))
-    elif existing is not None and selection.edited is None:
+    elif existing_row is not None and selection.edited is None:
         sentences.append(Chip(text="This replaces an existing rule.", tone="later"))
-    if previous_rule is None or new.expires_at != previous_rule.expires_at:
-        expiry_text = "until removed" if new.expires_at is None else f"until {_format_cell(new.expires_at)} UTC"
+    if previous_rule is None or new_row.expires_at != previous_rule.expires_at:
+        expiry_text = "until removed" if new_row.expires_at is None else f"until {_format_cell(new_row.expires_at)} UTC"
         sentences.append(Chip(text=f"Applies {expiry_text}."))
     if not sentences:
         return [Chip(text="No changes.")]
     return [*sentences, *request.app.state.console.describe_affected_mail(selection.rule_type.name, rule)]
 
 
-def _hidden_field_differs(rule_type: RuleType, parsed: ParsedForm, new: EntryRow, before: EntryRow) -> bool:
+def _hidden_field_differs(rule_type: RuleType, parsed: ParsedForm, new_row: EntryRow, old_row: EntryRow) -> bool:
     """Return whether a field without a column, such as the reason or a password, has changed."""
     has_new_secret = any(parsed.values.get(name, MASK) != MASK for name in secret_fields(rule_type.rule_class))
-    return has_new_secret or form_values(rule_type, new) != form_values(rule_type, before)
+    return has_new_secret or build_form_values(rule_type, new_row) != build_form_values(rule_type, old_row)
 
 
 async def _build_test_form_context(request: Request, selection: RulePageRequest) -> dict[str, Any] | None:
@@ -318,7 +318,7 @@ async def handle_editor_form(request: Request, selection: RulePageRequest) -> Re
     """Handle the editor's save, preview or remove button."""
     form = {name: str(value) for name, value in (await request.form()).items()}
     rule_type, edited = selection.rule_type, selection.edited
-    return_url, noun = link(request, selection.group, selection.base_query), rule_noun(rule_type.name)
+    return_url, noun = link(request, selection.group, selection.base_query), get_rule_noun(rule_type.name)
     if form.get("do") == "remove":
         if edited is None:  # expired or removed while the page was open
             return redirect_with_flash(request, f"This {noun} no longer exists.", None, return_url)

@@ -9,7 +9,7 @@ from fastapi import APIRouter, Form, Request
 from fastapi.responses import Response
 
 from mtaq.console.formatting import spell_count
-from mtaq.console.pages.forms import parse_arguments, rule_arguments
+from mtaq.console.pages.forms import get_rule_arguments, parse_arguments
 from mtaq.console.pages.undo import redirect_with_flash
 from mtaq.console.pages.view import link, render_page
 from mtaq.console.problems import FieldError
@@ -45,7 +45,7 @@ async def create_dkim(request: Request) -> Response:
     form = {name: str(value).strip() for name, value in (await request.form()).items() if str(value).strip()}
     rule_type, console = RULE_TYPES["dkim_keys"], request.app.state.console
     parsed = parse_arguments(
-        {name: argument for name, argument in rule_arguments(rule_type).items() if name != "key"}, form
+        {name: argument for name, argument in get_rule_arguments(rule_type).items() if name != "key"}, form
     )
     algorithm: Any = form.get("algorithm")
     if algorithm not in get_args(Algorithm):

@@ -55,10 +55,10 @@ async def suppress(request: Request) -> Response:
         return await _render_list(request, "", form, parsed.errors)
     entry = build_from_arguments(Suppression, parsed.values, created_at=utc_now())
     store = request.app.state.console.suppressed
-    replaced = await store.replace(entry)
+    replaced_entry = await store.replace(entry)
     undo: Undo = partial(store.remove, entry.pattern, entry.sender_domain, entry.tag)
-    if replaced is not None:
-        undo = partial(store.put, [replaced])
+    if replaced_entry is not None:
+        undo = partial(store.put, [replaced_entry])
     return redirect_with_flash(
         request, f"{entry.pattern} was added to the suppression list.", undo, link(request, "suppressed")
     )
@@ -85,9 +85,9 @@ async def remove(
 async def export(request: Request) -> Response:
     """Export all suppressions as CSV, with a byte order mark for spreadsheets."""
     chunks: Iterator[str] = request.app.state.console.suppressed.export_csv()
-    first = await run_in_threadpool(next, chunks)  # report early errors before the response starts
+    first_chunk = await run_in_threadpool(next, chunks)  # report early errors before the response starts
     return StreamingResponse(
-        chain(["\ufeff", first], chunks), media_type="text/csv",
+        chain(["\ufeff", first_chunk], chunks), media_type="text/csv",
         headers={"Content-Disposition": 'attachment; filename="suppressed.csv"'},
     )  # fmt: skip
 

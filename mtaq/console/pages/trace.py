@@ -51,9 +51,9 @@ async def message(request: Request, id: str, attempt: int | None = None, headers
     if trace is None:
         return render_page(request, "not_found.html", frame, "messages", 404, what=f"Message {id} was not found.")
     attempts = [step.attempt for step in trace.steps if step.attempt is not None]
-    last = attempts[-1] if attempts else None
-    selected = attempt if attempt in attempts else last
-    transcript = None if selected is None else await console.transcript(id, selected)
+    last_attempt = attempts[-1] if attempts else None
+    selected_attempt = attempt if attempt in attempts else last_attempt
+    transcript = None if selected_attempt is None else await console.transcript(id, selected_attempt)
     header_list, header_error = None, ""
     if headers:
         try:
@@ -62,7 +62,7 @@ async def message(request: Request, id: str, attempt: int | None = None, headers
             header_error = str(error)
     return render_page(
         request, "message.html", frame, "messages",
-        answer=trace, spans=lay_out_spans(trace.spans), attempt=selected, last_attempt=last,
+        answer=trace, spans=lay_out_spans(trace.spans), attempt=selected_attempt, last_attempt=last_attempt,
         dialogue=transcript, headers=header_list, header_error=header_error,
         json_href=public_path(request, f"/api/v1/messages/{quote(id, safe='')}"),
     )  # fmt: skip

@@ -42,17 +42,21 @@ async def now(request: Request, span: Span = "hour") -> HTMLResponse:
         await console.frame(),
         "now",
         now=answer,
-        chart=charts.traffic_chart(answer.rates),
+        chart=charts.build_traffic_chart(answer.rates),
         stations=STAGE_LABELS,
         spans=_build_period_links(request, span, "now"),
     )
 
 
-def _build_period_links(request: Request, selected: Span, route: str, **parts: str) -> list[tuple[str, str, bool]]:
+def _build_period_links(request: Request, selected_span: Span, route: str, **parts: str) -> list[tuple[str, str, bool]]:
     """Return the chart's period selector as (label, URL, is selected) tuples."""
     names: dict[Span, str] = {"hour": "Hour", "day": "Day"}
     return [
-        (name, link(request, route, {} if span_key == "hour" else {"span": span_key}, **parts), span_key == selected)
+        (
+            name,
+            link(request, route, {} if span_key == "hour" else {"span": span_key}, **parts),
+            span_key == selected_span,
+        )
         for span_key, name in names.items()
     ]
 
@@ -85,7 +89,7 @@ async def queues(request: Request) -> HTMLResponse:
     names = {queue.role: queue.name for queue in answer.queues}
     return render_page(
         request, "queues.html", await console.frame(), "queues",
-        answer=answer, due=charts.due_columns(answer.due),
+        answer=answer, due=charts.build_due_columns(answer.due),
         dead_queue=names.get("dead", ""), waits_for=names.get("outbox", ""),
     )  # fmt: skip
 
@@ -125,7 +129,7 @@ async def site(request: Request, site: str, span: Span = "hour") -> HTMLResponse
         frame,
         "sites",
         site=answer,
-        chart=charts.site_traffic_chart(answer.rates),
+        chart=charts.build_site_traffic_chart(answer.rates),
         spans=_build_period_links(request, span, "site", site=site),
         hour=_format_hour_figures(answer.hour),
         durations=PAUSE_DURATIONS,
@@ -184,10 +188,10 @@ def join_sentences(effect: Effect) -> str:
 
 def _format_hour_figures(figures: dict[str, float | None]) -> list[tuple[str, str]]:
     """Format the last hour's figures, omitting unknown ones."""
-    return [(name, formatter(figures[key])) for key, name, formatter in _FIGURES if figures.get(key) is not None]
+    return [(name, formatter(figures[key])) for key, name, formatter in _FIGURE_COLUMNS if figures.get(key) is not None]
 
 
-_FIGURES: tuple[tuple[str, str, Callable[[float | None], str]], ...] = (
+_FIGURE_COLUMNS: tuple[tuple[str, str, Callable[[float | None], str]], ...] = (
     ("delivered", "Delivered", formatting.format_number),
     ("first_try", "Delivered on first attempt", formatting.format_percent),
     ("deferred", "Deferred", formatting.format_number),

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from fastapi import APIRouter, Request
 from fastapi.responses import RedirectResponse
 
-from mtaq.console.proxy import public_path, referring_path
+from mtaq.console.proxy import get_referring_path, public_path
 from mtaq.state.database import StateUnavailable
 from mtaq.state.rule import Rule
 
@@ -85,7 +85,7 @@ async def undo(request: Request, token: str) -> RedirectResponse:
     actions = _get_recent_actions(request)
     action = actions.pop(token, None)
     if action is None or action.undo is None or action.deadline_s < time.monotonic():
-        return_url = public_path(request, referring_path(request)) if action is None else action.return_url
+        return_url = public_path(request, get_referring_path(request)) if action is None else action.return_url
         return redirect_with_flash(request, "Nothing was undone: this Undo has expired or was used.", None, return_url)
     try:
         await action.undo()

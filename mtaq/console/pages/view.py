@@ -48,7 +48,7 @@ TEMPLATES.filters |= {
     "json": lambda value: json.dumps(value, indent=2, ensure_ascii=False),
     "clock": formatting.format_time,
     "day": formatting.format_day,
-    "tenths": lambda moment: f"{moment:%H:%M:%S}.{moment.microsecond // 100_000}",
+    "tenths": lambda timestamp: f"{timestamp:%H:%M:%S}.{timestamp.microsecond // 100_000}",
 }
 
 
@@ -123,14 +123,14 @@ def static_path(name: str) -> str:
 
 
 @lru_cache(maxsize=2000)
-def _path(app: FastAPI, route: str, parts: tuple[tuple[str, str], ...]) -> str:
+def _get_route_path(app: FastAPI, route: str, parts: tuple[tuple[str, str], ...]) -> str:
     """Return the path of a page. Cached because Starlette searches all routes for every link."""
     return str(app.url_path_for(f"page:{route}", **{name: quote(value, safe=",:*@=+") for name, value in parts}))
 
 
 def link(request: Request, route: str, /, query: Mapping[str, object] | None = None, **parts: str) -> str:
     """Return the URL of a page."""
-    path = public_path(request, _path(request.app, route, tuple(parts.items())))
+    path = public_path(request, _get_route_path(request.app, route, tuple(parts.items())))
     query_string = urlencode({name: value for name, value in (query or {}).items() if value not in (None, "")})
     return f"{path}?{query_string}" if query_string else path
 
@@ -142,7 +142,7 @@ def redirect_to(
     return RedirectResponse(link(request, route, query, **parts), status_code=303)
 
 
-def layout_context(request: Request, frame: Frame, menu_key: str) -> dict[str, Any]:
+def build_layout_context(request: Request, frame: Frame, menu_key: str) -> dict[str, Any]:
     """Return the layout's template context: menu, search box and current user."""
     menu = [
         (
@@ -177,7 +177,7 @@ def layout_context(request: Request, frame: Frame, menu_key: str) -> dict[str, A
 def _route_exists(request: Request, route: str, **parts: str) -> bool:
     """Return whether a route with this name is registered."""
     try:
-        _path(request.app, route, tuple(parts.items()))
+        _get_route_path(request.app, route, tuple(parts.items()))
     except NoMatchFound:
         return False
     return True
@@ -186,7 +186,7 @@ def _route_exists(request: Request, route: str, **parts: str) -> bool:
 def _is_accessible(request: Request, item: MenuEntry, frame: Frame) -> bool:
     """Return whether a menu item's page exists and the current user can access it."""
     return _route_exists(request, item.route) and (
-        frame.domains is None or allows_domain_users(_path(request.app, item.route, ()))
+        frame.domains is None or allows_domain_users(_get_route_path(request.app, item.route, ()))
     )
 
 
@@ -218,11 +218,11 @@ def render_page(
 
     def may(role: str) -> Markup:
         """Return HTML attributes that disable a button if the user lacks *role*."""
-        allowed = _ROLES.index(frame.role) >= _ROLES.index(role)
-        return Markup("") if allowed else Markup(' disabled title="Requires the {} role"').format(role)
+        is_allowed = _ROLES.index(frame.role) >= _ROLES.index(role)
+        return Markup("") if is_allowed else Markup(' disabled title="Requires the {} role"').format(role)
 
     common_context = {
-        "layout": layout_context(request, frame, menu_key),
+        "layout": build_layout_context(request, frame, menu_key),
         "url": url,
         "may": may,
         "flash": get_flash(request),

@@ -13,7 +13,7 @@ from mtaq.console.auth.send_scope import check_send_scope
 from mtaq.console.auth.sender_permissions import enforce_sender_permissions
 from mtaq.console.auth.viewer import viewer
 from mtaq.console.formatting import spell_count
-from mtaq.console.mail.visibility import owner_of
+from mtaq.console.mail.visibility import get_owner_name
 from mtaq.console.problems import FieldError
 from mtaq.console.schemas import Chip, Effect
 from mtaq.console.snapshot import ConsoleState
@@ -48,7 +48,7 @@ async def inject(state: ConsoleState, message: dict[str, object], key: str, *, d
     # A trusted caller's key in the JSON stays global, as it is for scripts that publish to the outbox.
     is_private_key = is_restricted if "idempotency-key" in message else bool(key)
     if is_private_key and caller.name:
-        message = message | {"idempotency-scope": owner_of(caller)}
+        message = message | {"idempotency-scope": get_owner_name(caller)}
     if key:
         message = {"idempotency-key": key} | message
     outbox = state.settings.queues.rabbitmq_outbox
@@ -63,7 +63,7 @@ async def inject(state: ConsoleState, message: dict[str, object], key: str, *, d
     async with enforce_sender_permissions(state, injection, dry_run=dry_run) as injection:
         if not dry_run:
             require_broker(state)
-            await inject_message(state.queues.broker, state.settings, injection, owner=owner_of(caller))
+            await inject_message(state.queues.broker, state.settings, injection, owner=get_owner_name(caller))
     text = f"A message to {injection.recipient} {'would be' if dry_run else 'was'} queued in {outbox}."
     return Effect(sentences=[Chip(text=text)], command="mtaq inject FILE", done=not dry_run, ids=[injection.message_id])
 
@@ -71,22 +71,22 @@ async def inject(state: ConsoleState, message: dict[str, object], key: str, *, d
 async def requeue(state: ConsoleState, reason: str, limit: int | None, *, dry_run: bool) -> Effect:
     """Requeue up to *limit* dead letters, optionally only those with *reason*."""
     require_broker(state)
-    selected = 0
+    selected_count = 0
 
     def should_requeue(message: ScannedMessage) -> bool:
-        nonlocal selected
-        if selected == limit or (reason and str(message.headers.get("reason", "")) != reason):
+        nonlocal selected_count
+        if selected_count == limit or (reason and str(message.headers.get("reason", "")) != reason):
             return False
-        selected += 1
+        selected_count += 1
         return True
 
     queues = state.settings.queues
     result = await requeue_dead(
         state.queues.broker, queues.rabbitmq_dead, queues.rabbitmq_outbox, should_requeue, dry_run=dry_run
     )
-    number = selected if dry_run else result.moved
+    count = selected_count if dry_run else result.moved
     verb = "would go" if dry_run else "went"
-    text = f"{spell_count(number, 'dead letter')} {verb} back to the queue {'it' if number == 1 else 'they'} came from."
+    text = f"{spell_count(count, 'dead letter')} {verb} back to the queue {'it' if count == 1 else 'they'} came from."
     sentences = [Chip(text=text)]
     if result.rejected:
         text = f"{spell_count(result.rejected, 'message')} could not be moved: the destination queue returned an error."
@@ -101,8 +101,8 @@ async def flush(state: ConsoleState, *, site: str, ids: list[str], dry_run: bool
         raise FieldError("site", "Specify either a site or message IDs.")
     require_broker(state)
     selection = RequeueFilter(site=site or None, ids=frozenset(ids))
-    number = (await flush_deferred(state.queues.broker, state.settings, selection, dry_run=dry_run)).moved
-    verb = "would be" if dry_run else "is" if number == 1 else "are"
-    text = f"{spell_count(number, 'message')} {verb} queued for immediate retry."
+    count = (await flush_deferred(state.queues.broker, state.settings, selection, dry_run=dry_run)).moved
+    verb = "would be" if dry_run else "is" if count == 1 else "are"
+    text = f"{spell_count(count, 'message')} {verb} queued for immediate retry."
     command = f"mtaq flush {site}" if site else "mtaq flush " + " ".join(f"--id {id}" for id in ids)
     return Effect(sentences=[Chip(text=text)], command=command, done=not dry_run, ids=ids)

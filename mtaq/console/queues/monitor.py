@@ -82,8 +82,8 @@ class QueueMonitor:
         """Return a queue's depth for each of the last *minutes*."""
         now = time.time()
         values: list[int | None] = [None] * minutes
-        for at, depths in self._samples:
-            index = minutes - 1 - int((now - at) // 60)
+        for sampled_at, depths in self._samples:
+            index = minutes - 1 - int((now - sampled_at) // 60)
             if 0 <= index < minutes:
                 values[index] = depths.get(name)
         return values
@@ -94,7 +94,7 @@ def total_depth(depth: QueueDepth | None) -> int:
     return 0 if depth is None else depth.ready + sum(depth.delayed.values())
 
 
-def age_of_oldest(count: int, arrivals: Sequence[int], step_s: int) -> int | None:
+def estimate_oldest_age_s(count: int, arrivals: Sequence[int], step_s: int) -> int | None:
     """Estimate the age in seconds of the oldest of *count* messages in a FIFO queue.
 
     The queue holds the last *count* arrivals, so the age is the time since the first of them. Return ``None`` if
@@ -104,8 +104,8 @@ def age_of_oldest(count: int, arrivals: Sequence[int], step_s: int) -> int | Non
         arrivals: The number of arrivals per step, oldest first.
         step_s: The duration of a step.
     """
-    for steps, arrived in enumerate(reversed(arrivals)):
+    for steps, arrival_count in enumerate(reversed(arrivals)):
         if count <= 0:
             return steps * step_s
-        count -= arrived
+        count -= arrival_count
     return None if count > 0 else len(arrivals) * step_s

@@ -50,14 +50,14 @@ def _build_queue_row(state: ConsoleState, name: str, depth: QueueDepth | None, n
     outgoing_rate = out_rate(state, name, in_rate)
     if role == "outbox" and state.traffic.since:
         outgoing_rate = sum(total.total(event, now, 60) for event in ("delivered", "deferred", "failed", "held"))
-    ready = None if depth is None else depth.ready
+    ready_count = None if depth is None else depth.ready
     tone: Tone = "plain"
-    if role == "dead" and ready:
+    if role == "dead" and ready_count:
         tone = "lost"
-    elif ready and depth is not None and not depth.consumers:
+    elif ready_count and depth is not None and not depth.consumers:
         tone, note = "lost" if role in ("inbox", "outbox") else "later", "No consumers"
     return QueueAnswer(
-        name=name, role=role, note=note, messages=ready, in_per_minute=in_rate, out_per_minute=outgoing_rate,
+        name=name, role=role, note=note, messages=ready_count, in_per_minute=in_rate, out_per_minute=outgoing_rate,
         oldest_s=inbox_age_s(state, now) if name == names.rabbitmq_inbox else None,
         readers=None if depth is None else depth.consumers, trend=state.queues.trend(name), tone=tone,
     )  # fmt: skip
@@ -78,50 +78,52 @@ def _describe_role(state: ConsoleState, name: str) -> tuple[QueueRole, str]:
 
 def _build_delayed_row(state: ConsoleState, depth: QueueDepth | None, now: int) -> QueueAnswer:
     """Combine the outbox's delay queues into one row."""
-    oldest = min((site.oldest_at for site in state.history.digest.sites.values() if site.total), default=None)
-    number = count_delayed_messages(state)
+    oldest_at = min((site.oldest_at for site in state.history.digest.sites.values() if site.total), default=None)
+    count = count_delayed_messages(state)
     return QueueAnswer(
         name=f"{state.settings.queues.rabbitmq_outbox}, waiting", role="waiting", note="Retried automatically",
-        messages=number, in_per_minute=None, out_per_minute=None,
-        oldest_s=None if oldest is None or not number else int(now - oldest), readers=None, trend=[],
-        tone="later" if number else "plain",
+        messages=count, in_per_minute=None, out_per_minute=None,
+        oldest_s=None if oldest_at is None or not count else int(now - oldest_at), readers=None, trend=[],
+        tone="later" if count else "plain",
     )  # fmt: skip
 
 
 def _build_headline(state: ConsoleState, rows: list[QueueAnswer]) -> Headline:
     if not rows:
         return Headline(text=f"{state.broker_name()} is unavailable.", more=state.queues.last_error, tone="lost")
-    number = count_delayed_messages(state) or 0
-    delayed_text = f"{spell_count(number, 'message is', 'messages are')} queued for later delivery."
+    count = count_delayed_messages(state) or 0
+    delayed_text = f"{spell_count(count, 'message is', 'messages are')} queued for later delivery."
     digest = state.history.digest
     top_site = max(digest.sites, key=lambda site: digest.sites[site].total, default="")
-    detail = f"The largest backlog is for {display_name(top_site)}." if top_site and number else ""
+    detail = f"The largest backlog is for {display_name(top_site)}." if top_site and count else ""
     for row in rows:
         if row.role != "dead" and row.messages and row.readers == 0:
             text = f"{pluralize(row.messages, 'message is', 'messages are')} in {row.name}, which has no consumer."
-            return Headline(text=text, more=delayed_text if number else "", tone=row.tone)
+            return Headline(text=text, more=delayed_text if count else "", tone=row.tone)
     for row in rows:
         if row.role == "inbox" and (row.oldest_s or 0) > MAX_INBOX_AGE_S:
             return Headline(text="Your script is falling behind.", more=delayed_text, tone="later")
         if row.role in ("results", "other") and row.messages and (state.queues.growth(row.name) or 0) >= MIN_GROWTH:
             return Headline(text=f"The consumer of {row.name} is falling behind.", more=delayed_text, tone="later")
     return Headline(
-        text=f"Your consumers are keeping up. {delayed_text if number else ''}".strip(), more=detail, tone="gone"
+        text=f"Your consumers are keeping up. {delayed_text if count else ''}".strip(), more=detail, tone="gone"
     )
 
 
 def _build_due_buckets(state: ConsoleState) -> list[DueBucket]:
     """Group waiting messages by due time and by whether they are deferred, held or scheduled."""
-    due = state.history.digest.due
-    if not due:
+    due_counts = state.history.digest.due
+    if not due_counts:
         return []
     buckets, low = [], 0
     for high in (*_DUE_MINUTES, None):
         counts: Counter[str] = Counter()
-        for cause, minutes in due.items():
+        for cause, minutes in due_counts.items():
             category = "held" if cause in HOLD_CAUSES else "scheduled" if cause == "scheduled" else "later"
             counts[category] += sum(
-                n for minute, n in minutes.items() if low <= minute and (high is None or minute < high)
+                minute_count
+                for minute, minute_count in minutes.items()
+                if low <= minute and (high is None or minute < high)
             )
         buckets.append(
             DueBucket(within_s=None if high is None else high * 60, **{name: counts[name] for name in _DUE_CATEGORIES})
@@ -155,8 +157,8 @@ async def group_dead_letters(state: ConsoleState) -> list[DeadGroup]:
     }
     return [
         DeadGroup(
-            reason=reason, messages=number,
+            reason=reason, messages=count,
             since=datetime.fromtimestamp(since[reason], UTC) if reason in since else None,
         )
-        for reason, number in reasons.most_common()
+        for reason, count in reasons.most_common()
     ]  # fmt: skip

@@ -44,8 +44,8 @@ async def read_queue(
         return None
     messages: list[QueuedMessage] = []
 
-    def collect(queued: ScannedMessage) -> None:
-        messages.append(_build_preview(queued, include_content=include_content))
+    def collect(scanned_message: ScannedMessage) -> None:
+        messages.append(_build_preview(scanned_message, include_content=include_content))
 
     async with asyncio.timeout(BROKER_TIMEOUT_S):
         depth = (await state.queues.broker.depths([name]))[name]
@@ -68,8 +68,8 @@ def _build_headline(name: str, shown_count: int, depth: QueueDepth | None, *, de
     return Headline(text=text, more="Viewing messages does not remove them.")
 
 
-def _build_preview(queued: ScannedMessage, *, include_content: bool) -> QueuedMessage:
-    mail, preview = QueuedMail(queued), preview_message(queued)
+def _build_preview(scanned_message: ScannedMessage, *, include_content: bool) -> QueuedMessage:
+    mail, preview = QueuedMail(scanned_message), preview_message(scanned_message)
     properties = _truncate_strings(redact_properties(mail.properties)) if include_content else None
     is_truncated = include_content and (
         len(preview.text) > MAX_BODY_CHARS or len(orjson.dumps(properties)) > MAX_JSON_BYTES

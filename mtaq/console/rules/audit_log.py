@@ -7,9 +7,9 @@ from collections.abc import Callable
 from datetime import UTC
 from typing import TypeVar
 
-from mtaq.console.auth.viewer import current_author
+from mtaq.console.auth.viewer import get_current_author
 from mtaq.console.formatting import pluralize
-from mtaq.console.rules.nouns import rule_noun
+from mtaq.console.rules.nouns import get_rule_noun
 from mtaq.console.schemas import ChangeList, ChangeRow, Chip, Effect, Headline
 from mtaq.state.audit_log import AuditRecord
 from mtaq.state.blocking import run_in_thread
@@ -58,12 +58,12 @@ class AuditLog:
             return effect.model_copy(update={"sentences": [*effect.sentences, warning]})
         return effect
 
-    async def _with_database(self, work: Callable[[Database], T]) -> T:
+    async def _with_database(self, operation: Callable[[Database], T]) -> T:
         def run_query() -> T:
-            database = Database(self._address, author=current_author())
+            database = Database(self._address, author=get_current_author())
             database.open()
             with contextlib.closing(database):
-                return work(database)
+                return operation(database)
 
         return await run_in_thread(run_query, timeout_s=QUERY_TIMEOUT_S)
 
@@ -73,9 +73,9 @@ def _format_row(change: AuditRecord) -> ChangeRow:
     description = change.what
     if change.before is not None or change.after is not None:
         action = "Added" if change.before is None else "Removed" if change.after is None else "Changed"
-        noun = rule_noun(change.kind)
-        number = (change.after or change.before or {}).get("entries") if not description else None
-        description = f"{action} {pluralize(number, noun)}" if number else f"{action} {noun} {description}"
+        noun = get_rule_noun(change.kind)
+        entry_count = (change.after or change.before or {}).get("entries") if not description else None
+        description = f"{action} {pluralize(entry_count, noun)}" if entry_count else f"{action} {noun} {description}"
     return ChangeRow(
         at=change.at.astimezone(UTC),
         user=change.author.name,

@@ -7,9 +7,9 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple, TypeVar
 
-from mtaq.console.auth.viewer import current_author
+from mtaq.console.auth.viewer import get_current_author
 from mtaq.console.formatting import spell_count
-from mtaq.console.rules.nouns import rule_noun
+from mtaq.console.rules.nouns import get_rule_noun
 from mtaq.console.schemas import EntryField, EntryList, EntryRow, Headline
 from mtaq.model.masking import mask_properties
 from mtaq.model.times import utc_now
@@ -54,8 +54,8 @@ class RuleService:
     async def list(self, type_name: str) -> EntryList:
         """Return the unexpired rules of one type, formatted for display."""
         now, rule_type = utc_now(), RULE_TYPES[type_name]
-        stored = await self._with_database(lambda database: database.list_rules(type_name))
-        rules = sorted((rule for rule in stored if not rule.is_expired(now)), key=rule_type.sort_key)
+        stored_rules = await self._with_database(lambda database: database.list_rules(type_name))
+        rules = sorted((rule for rule in stored_rules if not rule.is_expired(now)), key=rule_type.sort_key)
         return EntryList(
             kind=type_name,
             verb=rule_type.command,
@@ -96,23 +96,27 @@ class RuleService:
             TooManyRules: Nothing was changed.
             ValueError: A masked password cannot be restored; nothing was changed.
         """
-        changed = {*remove, *(rule.id for rule in put)}
+        changed_ids = {*remove, *(rule.id for rule in put)}
 
-        def work(database: Database) -> RuleUpdate:
+        def operation(database: Database) -> RuleUpdate:
             now = utc_now()
-            existing = [
-                rule for rule in database.list_rules(type_name) if rule.id in changed and not rule.is_expired(now)
+            existing_rules = [
+                rule for rule in database.list_rules(type_name) if rule.id in changed_ids and not rule.is_expired(now)
             ]
             if put:
-                stored = {rule.id: rule for rule in existing}
+                stored_rules = {rule.id: rule for rule in existing_rules}
                 # Editing a rule's conditions changes its ID, so the old version is the one being removed.
-                restored = [restore_secrets(rule, stored.get(remove[0] if remove else rule.id)) for rule in put]
-                database.put(restored, now=now)
+                restored_rules = [
+                    restore_secrets(rule, stored_rules.get(remove[0] if remove else rule.id)) for rule in put
+                ]
+                database.put(restored_rules, now=now)
             if remove:
                 database.remove(type_name, remove, now=now)
-            return RuleUpdate(type_name, tuple(existing), tuple(changed - {rule.id for rule in existing}))
+            return RuleUpdate(
+                type_name, tuple(existing_rules), tuple(changed_ids - {rule.id for rule in existing_rules})
+            )
 
-        return await self._with_database(work)
+        return await self._with_database(operation)
 
     async def test(self, type_name: str, values: Mapping[str, Any]) -> Sequence[Row]:
         """Run the test command of a rule type on *values* and return its rows."""
@@ -126,20 +130,20 @@ class RuleService:
             for matched_rule in results
         ]
 
-    async def _with_database(self, work: Callable[[Database], T]) -> T:
+    async def _with_database(self, operation: Callable[[Database], T]) -> T:
         def run_query() -> T:
-            database = Database(self._address, author=current_author())
+            database = Database(self._address, author=get_current_author())
             database.open()
             with contextlib.closing(database):
-                return work(database)
+                return operation(database)
 
         return await run_in_thread(run_query, timeout_s=QUERY_TIMEOUT_S)
 
 
-def _format_headline(rule_type: RuleType, number: int) -> str:
-    if not number:
+def _format_headline(rule_type: RuleType, count: int) -> str:
+    if not count:
         return f"{rule_type.empty_text[0].upper()}{rule_type.empty_text[1:]}."
-    return f"{spell_count(number, rule_noun(rule_type.name))} {'is' if number == 1 else 'are'} active."
+    return f"{spell_count(count, get_rule_noun(rule_type.name))} {'is' if count == 1 else 'are'} active."
 
 
 def build_rule(rule_type: RuleType, values: Mapping[str, Any]) -> Any:
@@ -174,10 +178,10 @@ def format_rule_row(rule_type: RuleType, rule: Any) -> EntryRow:
 
 def _flatten(values: dict[str, Any]) -> dict[str, Any]:
     """Flatten nested fields to match the names of the command-line arguments."""
-    flat: dict[str, Any] = {}
+    flat_values: dict[str, Any] = {}
     for name, value in values.items():
-        flat |= _flatten(value) if isinstance(value, dict) and name != "properties" else {name: value}
-    return flat
+        flat_values |= _flatten(value) if isinstance(value, dict) and name != "properties" else {name: value}
+    return flat_values
 
 
 def list_input_fields(rule_type: RuleType) -> list[EntryField]:

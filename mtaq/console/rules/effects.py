@@ -46,16 +46,17 @@ def _describe_traffic(state: ConsoleState, rule_type: RuleType, scope: Scope, no
     if scope.domain is not None or scope.pool is not None:
         return Chip(text=f"Takes effect within {PROPAGATION_DELAY_S} s.", tone="held" if is_pause else "plain")
     sites = [site for site in state.traffic.sites() if scope.site is None or matches_site(scope.site, site)]
-    delivered = waiting = 0
+    delivered_count = waiting_count = 0
     for site in sites:
         counts = state.traffic.counts_by_source(site).get(scope.source) if scope.source else state.traffic.site(site)
-        delivered += 0 if counts is None else counts.total("delivered", now, 60)
+        delivered_count += 0 if counts is None else counts.total("delivered", now, 60)
         backlog = state.history.digest.sites.get(site)
-        waiting += 0 if backlog is None else backlog.total
-    rate_text = f"{pluralize(delivered, 'message')} per minute"
+        waiting_count += 0 if backlog is None else backlog.total
+    rate_text = f"{pluralize(delivered_count, 'message')} per minute"
     if is_pause:
         return Chip(
-            text=f"Takes effect within {PROPAGATION_DELAY_S} s and holds {rate_text}, plus {waiting:,} already queued.",
+            text=f"Takes effect within {PROPAGATION_DELAY_S} s and holds {rate_text}, "
+            f"plus {waiting_count:,} already queued.",
             tone="held",
         )
     return Chip(text=f"Takes effect within {PROPAGATION_DELAY_S} s and affects {rate_text}.")

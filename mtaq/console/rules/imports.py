@@ -86,15 +86,15 @@ class SuppressionImport:
             raise FieldError("file", "This import can no longer be undone: newer uploads have replaced its file.", 410)
         backup = self.backup
 
-        def work(store: SuppressionStore) -> None:
+        def operation(store: SuppressionStore) -> None:
             now = utc_now()
-            added = self._open_reader(_ignore_error).entries()
-            while batch := [*islice(added, _BATCH_SIZE)]:
+            added_entries = self._open_reader(_ignore_error).entries()
+            while batch := [*islice(added_entries, _BATCH_SIZE)]:
                 store.remove(batch, now=now)
             backup.seek(0)
             store.put(SuppressionFile(backup, {"created_at": now}, on_error=_ignore_error).entries(), now=now)
 
-        await suppressions.with_store(work, timeout_s=IMPORT_TIMEOUT_S)
+        await suppressions.with_store(operation, timeout_s=IMPORT_TIMEOUT_S)
 
     def close(self) -> None:
         """Close the temporary files."""
@@ -107,7 +107,7 @@ class SuppressionImport:
         defaults = {**self.defaults, "created_at": utc_now()}
         return SuppressionFile(self.file, defaults, on_error=on_error, encoding=self.encoding)
 
-    def _run(self, store: SuppressionStore, work: _EntryHandler, backup: IO[bytes] | None = None) -> ImportEffect:
+    def _run(self, store: SuppressionStore, operation: _EntryHandler, backup: IO[bytes] | None = None) -> ImportEffect:
         errors: list[LineMistake] = []
         stats = _ImportStats(store, backup)
 
@@ -117,7 +117,7 @@ class SuppressionImport:
 
         try:
             reader = self._open_reader(record_error)
-            work(store, stats.track(reader.entries()))
+            operation(store, stats.track(reader.entries()))
         except TableError as error:
             raise FieldError("file", f"Line {error.line}: {error}.") from error
         flags = "".join(f" {flag} {shlex.quote(text)}" for flag, text in self.flags.items())
@@ -169,11 +169,13 @@ class _ImportStats:
                 self._backup_stream.detach()  # flushes, and leaves the file open
 
     def _count_batch(self, batch: Sequence[Suppression]) -> None:
-        existing = self._store.find_unchanged(batch, utc_now(), self._version)  # excludes rows added by this import
+        existing_entries = self._store.find_unchanged(
+            batch, utc_now(), self._version
+        )  # excludes rows added by this import
         if self._writer is not None:
-            self._writer.writerows(export_row(entry).values() for entry in existing)
+            self._writer.writerows(export_row(entry).values() for entry in existing_entries)
         self.total += len(batch)
-        self.replaced += len(existing)
+        self.replaced += len(existing_entries)
         wildcards = [entry.pattern for entry in batch if "@" not in entry.pattern or "*" in entry.pattern]
         self.wildcards += len(wildcards)
         self._listed_patterns += wildcards[: _MAX_LISTED_PATTERNS - len(self._listed_patterns)]

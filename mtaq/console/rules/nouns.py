@@ -13,7 +13,7 @@ _RULE_TYPE_NOUNS = {
 }
 
 
-def rule_noun(type_name: str) -> str:
+def get_rule_noun(type_name: str) -> str:
     """Return the singular noun for a rule of the type *type_name*."""
     rule_type = RULE_TYPES.get(type_name)
     return _RULE_TYPE_NOUNS.get(type_name) or (rule_type.singular_name if rule_type else "") or "rule"

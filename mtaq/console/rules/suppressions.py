@@ -10,7 +10,7 @@ from itertools import islice
 from typing import TypeVar
 
 from mtaq.admin.csv_export import export_suppressions
-from mtaq.console.auth.viewer import current_author
+from mtaq.console.auth.viewer import get_current_author
 from mtaq.console.formatting import spell_count
 from mtaq.console.problems import FieldError
 from mtaq.console.schemas import Headline, SuppressionList, SuppressionRow
@@ -40,7 +40,7 @@ class SuppressionService:
         Raises:
             FieldError: *search_address* or *cursor* is invalid.
         """
-        after = None if not cursor else _decode_cursor(cursor)
+        cursor_entry = None if not cursor else _decode_cursor(cursor)
         try:
             address = normalize_address(parse_address(search_address)) if search_address else ""
         except ValueError as error:
@@ -49,7 +49,9 @@ class SuppressionService:
         def read(store: SuppressionStore) -> SuppressionList:
             now = utc_now()
             entries = (
-                store.find_matching(address, now) if address else list(islice(store.all(now, after), PAGE_SIZE + 1))
+                store.find_matching(address, now)
+                if address
+                else list(islice(store.all(now, cursor_entry), PAGE_SIZE + 1))
             )
             is_last = bool(address) or len(entries) <= PAGE_SIZE
             entries, total = entries[: None if address else PAGE_SIZE], store.count(now)
@@ -69,44 +71,44 @@ class SuppressionService:
     async def replace(self, entry: Suppression) -> Suppression | None:
         """Add a suppression and return the one that it replaces, if any."""
 
-        def work(store: SuppressionStore) -> Suppression | None:
+        def operation(store: SuppressionStore) -> Suppression | None:
             now = utc_now()
-            existing = store.find(entry, now)
+            existing_entry = store.find(entry, now)
             store.put([entry], now=now)
-            return existing
+            return existing_entry
 
-        return await self.with_store(work)
+        return await self.with_store(operation)
 
     async def remove(self, pattern: str, sender_domain: str | None, tag: str | None) -> Suppression | None:
         """Remove a suppression and return it, or ``None`` if it did not exist."""
 
-        def work(store: SuppressionStore) -> Suppression | None:
+        def operation(store: SuppressionStore) -> Suppression | None:
             now = utc_now()
             key = Suppression(pattern=pattern, sender_domain=sender_domain, tag=tag)
-            existing = store.find(key, now)
+            existing_entry = store.find(key, now)
             store.remove([key], now=now)
-            return existing
+            return existing_entry
 
-        return await self.with_store(work)
+        return await self.with_store(operation)
 
     def export_csv(self) -> Iterator[str]:
         """Yield all suppressions as CSV chunks in the import format, with spreadsheet formulas escaped."""
         with _open(self._address) as database:
             yield from export_suppressions(SuppressionStore(database).all(utc_now()))
 
-    async def with_store(self, work: Callable[[SuppressionStore], T], *, timeout_s: float = QUERY_TIMEOUT_S) -> T:
-        """Run *work* on the suppression store in a thread."""
+    async def with_store(self, operation: Callable[[SuppressionStore], T], *, timeout_s: float = QUERY_TIMEOUT_S) -> T:
+        """Run *operation* on the suppression store in a thread."""
 
         def run_query() -> T:
             with _open(self._address) as database:
-                return work(SuppressionStore(database))
+                return operation(SuppressionStore(database))
 
         return await run_in_thread(run_query, timeout_s=timeout_s)
 
 
 @contextlib.contextmanager
 def _open(address: str) -> Iterator[Database]:
-    database = Database(address, author=current_author())
+    database = Database(address, author=get_current_author())
     database.open()
     with contextlib.closing(database):
         yield database

@@ -81,4 +81,4 @@ def _parse_inbound_sessions(rows: Sequence[dict[str, Any]]) -> list[OpenSession]
         for row in rows
         if row["direction"] == "in"
     ]  # fmt: skip
-    return sorted(sessions, key=lambda each: (-each.messages, each.since))
+    return sorted(sessions, key=lambda session: (-session.messages, session.since))

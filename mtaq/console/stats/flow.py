@@ -5,7 +5,7 @@ Brokers report only queue depths, so a figure is ``None`` when it cannot be deri
 
 from __future__ import annotations
 
-from mtaq.console.queues.monitor import age_of_oldest
+from mtaq.console.queues.monitor import estimate_oldest_age_s
 from mtaq.console.snapshot import ConsoleState
 from mtaq.model.queue_message import QueueDepth
 
@@ -21,7 +21,7 @@ def count_delayed_messages(state: ConsoleState) -> int | None:
     return None if depth is None else sum(depth.delayed.values())
 
 
-def inbox_arrivals(state: ConsoleState, now: int, seconds: int) -> list[int] | None:
+def count_inbox_arrivals(state: ConsoleState, now: int, seconds: int) -> list[int] | None:
     """Return how many messages the SMTP server put into the inbox in each of the last *seconds*."""
     if not state.traffic.since:
         return None
@@ -31,13 +31,13 @@ def inbox_arrivals(state: ConsoleState, now: int, seconds: int) -> list[int] | N
             series = counts.series("received", now, seconds, 1)
             if any(series) and ({names.rabbitmq_local, names.rabbitmq_reports} - {names.rabbitmq_inbox}) & queues:
                 return None  # a transaction's recipients were split between queues
-            totals = [total + number for total, number in zip(totals, series, strict=True)]
+            totals = [total + count for total, count in zip(totals, series, strict=True)]
     return totals
 
 
 def inbox_in_rate(state: ConsoleState, now: int) -> int | None:
     """Return how many messages entered the inbox in the last minute."""
-    arrivals = inbox_arrivals(state, now, 60)
+    arrivals = count_inbox_arrivals(state, now, 60)
     return None if arrivals is None else sum(arrivals)
 
 
@@ -60,5 +60,5 @@ def inbox_age_s(state: ConsoleState, now: int) -> int | None:
     if depth is None or not depth.ready:
         return None if depth is None else 0
     seconds = min(3600, now - state.traffic.since)
-    arrivals = inbox_arrivals(state, now, seconds) if seconds > 0 else None
-    return None if arrivals is None else age_of_oldest(depth.ready, arrivals, 1)
+    arrivals = count_inbox_arrivals(state, now, seconds) if seconds > 0 else None
+    return None if arrivals is None else estimate_oldest_age_s(depth.ready, arrivals, 1)

@@ -37,11 +37,11 @@ def build_rates(
     end = now // step_s * step_s
     start = end - seconds
     # Steps with partial data are still shown.
-    unknown = [state.traffic.is_unknown(at, at + step_s) for at in range(start, end, step_s)]
+    unknown_steps = [state.traffic.is_unknown(at, at + step_s) for at in range(start, end, step_s)]
     series: dict[str, list[int | None]] = {}
     for name in names:
         values = counts.series(name, now, seconds, step_s)
-        series[name] = [None if missing else number for missing, number in zip(unknown, values, strict=True)]
+        series[name] = [None if is_unknown else count for is_unknown, count in zip(unknown_steps, values, strict=True)]
     return Rates(
         starts_at=datetime.fromtimestamp(start, UTC), step_s=step_s, series=series,
         marks=state.traffic.timeline.marks(start, 5 * step_s, _MAX_MARKS, site),

@@ -6,7 +6,7 @@ from collections import OrderedDict
 from dataclasses import dataclass
 
 #: The number of (client, reason) pairs tracked, and how long each is kept after its last rejection.
-MAX_TRACKED = 2000
+MAX_TRACKED_KEYS = 2000
 RETENTION_S = 3600
 
 
@@ -38,10 +38,10 @@ class RejectionTracker:
         entry.count += count
         entry.last_at = at
         self._rejections[client, reason] = entry
-        while len(self._rejections) > MAX_TRACKED:
+        while len(self._rejections) > MAX_TRACKED_KEYS:
             self._rejections.popitem(last=False)
 
     def recent(self, now: int) -> list[ClientRejections]:
         """Return recent rejections, most frequent first."""
         recent = [rejection for rejection in self._rejections.values() if now - rejection.last_at <= RETENTION_S]
-        return sorted(recent, key=lambda each: (-each.count, each.client, each.reason))
+        return sorted(recent, key=lambda rejections: (-rejections.count, rejections.client, rejections.reason))

@@ -15,7 +15,7 @@ _MAX_REPLY_CHARS = 200
 
 _ADDRESS = re.compile(r"\S*@\S*|https?://\S+")
 #: Any word that contains a digit, such as a queue ID or IP address.
-_WITH_DIGITS = re.compile(r"[^\s.,;:()\[\]<>]*\d[^\s;()\[\]<>]*")
+_WORD_WITH_DIGITS = re.compile(r"[^\s.,;:()\[\]<>]*\d[^\s;()\[\]<>]*")
 _REPEATED_ELLIPSIS = re.compile(r"…(?:[\s.,;:]*…)+")
 
 
@@ -35,10 +35,10 @@ class ReplyKey(NamedTuple):
 
 def normalize_reply(text: str) -> str:
     """Replace the numbers, addresses and URLs in *text* with ``…``."""
-    normalized = " ".join(text[:_MAX_REPLY_CHARS].split())
-    if "@" in normalized or "://" in normalized:  # usually false, which skips the slowest regex
-        normalized = _ADDRESS.sub("…", normalized)
-    return _REPEATED_ELLIPSIS.sub("…", _WITH_DIGITS.sub("…", normalized))
+    normalized_text = " ".join(text[:_MAX_REPLY_CHARS].split())
+    if "@" in normalized_text or "://" in normalized_text:  # usually false, which skips the slowest regex
+        normalized_text = _ADDRESS.sub("…", normalized_text)
+    return _REPEATED_ELLIPSIS.sub("…", _WORD_WITH_DIGITS.sub("…", normalized_text))
 
 
 class ReplyStats:
@@ -87,7 +87,7 @@ class ReplyStats:
         counts = site_replies.get(key)
         if counts is None:
             if len(site_replies) >= MAX_REPLIES_PER_SITE:
-                del site_replies[min(site_replies, key=lambda each: sum(site_replies[each]))]
+                del site_replies[min(site_replies, key=lambda key: sum(site_replies[key]))]
             counts = site_replies[key] = [0] * SLOTS
         counts[slot % SLOTS] += 1
 
@@ -119,4 +119,4 @@ class ReplyStats:
         with self._lock:
             self._advance_to(int(now // SLOT_S))
             totals = {key: sum(counts) for key, counts in self._sites.get(site, {}).items()}
-        return dict(sorted(totals.items(), key=lambda each: -each[1]))
+        return dict(sorted(totals.items(), key=lambda item: -item[1]))

@@ -49,11 +49,11 @@ def insert_rows(db: sqlite3.Connection, rows: Iterable[tuple[object, ...]]) -> N
 def prune(db: sqlite3.Connection, not_before: float) -> None:
     """Delete old rows, and cap the total because anyone can send reports."""
     statement = "SELECT at FROM report_counts ORDER BY at DESC LIMIT 1 OFFSET ?"
-    last = db.execute(statement, (MAX_STORED_ROWS,)).fetchone()
-    db.execute("DELETE FROM report_counts WHERE at < ?", (max(not_before, last[0] if last else 0.0),))
+    last_row = db.execute(statement, (MAX_STORED_ROWS,)).fetchone()
+    db.execute("DELETE FROM report_counts WHERE at < ?", (max(not_before, last_row[0] if last_row else 0.0),))
 
 
-_SUMS = """
+_SUM_COUNTS_SQL = """
 SELECT domain, kind, sum(iif(at >= ?2, passed, 0)) AS passed, sum(iif(at >= ?2, failed, 0)) AS failed,
   sum(iif(at < ?2, passed, 0)) / ?3 AS passed_before, sum(iif(at < ?2, failed, 0)) / ?3 AS failed_before,
   max(iif(at >= ?2 AND failed > 0, printf('%012d', failed) || why, '')) AS worst
@@ -64,9 +64,11 @@ GROUP BY domain, kind ORDER BY failed DESC, passed DESC, domain LIMIT ?6
 
 def _query_totals(index: MailIndex, now: datetime, *kinds: str) -> list[sqlite3.Row]:
     day = now.timestamp() - _DAY_S
-    first = index.query("SELECT min(at) AS at FROM report_counts")[0]["at"] or day
-    days = None if first >= day else min(max((day - first) / _DAY_S, 1.0), 7.0)  # None yields NULL (unknown), not 0
-    return index.query(_SUMS, (day - 7 * _DAY_S, day, days, kinds[0], kinds[-1], MAX_REPORT_ROWS))
+    first_at = index.query("SELECT min(at) AS at FROM report_counts")[0]["at"] or day
+    days = (
+        None if first_at >= day else min(max((day - first_at) / _DAY_S, 1.0), 7.0)
+    )  # None yields NULL (unknown), not 0
+    return index.query(_SUM_COUNTS_SQL, (day - 7 * _DAY_S, day, days, kinds[0], kinds[-1], MAX_REPORT_ROWS))
 
 
 def build_dmarc_report(index: MailIndex, now: datetime) -> ReportAnswer:
@@ -103,4 +105,4 @@ def build_tls_report(index: MailIndex, now: datetime) -> ReportAnswer:
 
 def _count_columns(row: sqlite3.Row) -> list[int | float | None]:
     baseline = [row[name] for name in ("passed_before", "failed_before")]
-    return [row["passed"], row["failed"], *(None if number is None else round(number, 1) for number in baseline)]
+    return [row["passed"], row["failed"], *(None if count is None else round(count, 1) for count in baseline)]

@@ -24,17 +24,17 @@ SELECT (SELECT name FROM sites WHERE sites.id = site) AS site_name,
   sum(iif(hour < ?2, delivered, 0)) / ?3 AS delivered_before, sum(iif(hour < ?2, failed, 0)) / ?3 AS failed_before
 FROM site_hours WHERE hour >= ?1 AND site > 0 GROUP BY site ORDER BY delivered + failed DESC LIMIT ?4
 """
-_SUMS = "SELECT sum(delivered) AS delivered, sum(failed) AS failed FROM site_hours WHERE hour >= ?"
+_SUM_OUTCOMES_SQL = "SELECT sum(delivered) AS delivered, sum(failed) AS failed FROM site_hours WHERE hour >= ?"
 
 
 def build_failure_report(index: MailIndex, now: datetime) -> ReportAnswer:
     """Report permanent failures by site and reply."""
     window = index.report_window(now.timestamp())
     rows = index.query(_FAILURES_SQL, (window.week_start, window.day_start, window.days, MAX_REPORT_ROWS))
-    failed = index.query(_SUMS, (window.day_start,))[0]["failed"] or 0
+    failed_count = index.query(_SUM_OUTCOMES_SQL, (window.day_start,))[0]["failed"] or 0
     text = (
-        f"{spell_count(failed, 'message')} failed in the last 24 hours."
-        if failed
+        f"{spell_count(failed_count, 'message')} failed in the last 24 hours."
+        if failed_count
         else "No failures in the last 24 hours."
     )
     return ReportAnswer(
@@ -52,10 +52,10 @@ def build_site_report(index: MailIndex, now: datetime) -> ReportAnswer:
     """Report delivered and failed messages by site."""
     window = index.report_window(now.timestamp())
     rows = index.query(_SITES_SQL, (window.week_start, window.day_start, window.days, MAX_REPORT_ROWS))
-    sums = index.query(_SUMS, (window.day_start,))[0]
-    delivered, total = sums["delivered"] or 0, (sums["delivered"] or 0) + (sums["failed"] or 0)
+    sums = index.query(_SUM_OUTCOMES_SQL, (window.day_start,))[0]
+    delivered_count, total = sums["delivered"] or 0, (sums["delivered"] or 0) + (sums["failed"] or 0)
     text = (
-        f"{format_percent(delivered / total)} of {total:,} messages were delivered in 24 hours."
+        f"{format_percent(delivered_count / total)} of {total:,} messages were delivered in 24 hours."
         if total
         else "No mail went out."
     )

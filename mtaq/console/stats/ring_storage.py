@@ -87,18 +87,18 @@ def restore(traffic: TrafficStats, path: Path, now: int) -> None:
             return
         all_counts = [traffic.all, *(traffic.add_site(name) for name in header["sites"])]
         rings = [ring for counts in all_counts for ring in counts.rings]
-        for ring, newest in zip(rings, header["newest"], strict=True):
-            _load_ring(ring, newest, file.read(len(ring.values) * ring.values.itemsize))
-        for site, source, newest in header.get("sources", ()):
+        for ring, newest_bucket in zip(rings, header["newest"], strict=True):
+            _load_ring(ring, newest_bucket, file.read(len(ring.values) * ring.values.itemsize))
+        for site, source, newest_bucket in header.get("sources", ()):
             ring = traffic.add_source(site, source).rings[0]
-            _load_ring(ring, newest, file.read(len(ring.values) * ring.values.itemsize))
-        missing = [(process, since, until) for process, since, until in header.get("missing", ())]
-        traffic.coverage = CountedIntervals(header.get("counted_until", {}), header["at"], missing)
+            _load_ring(ring, newest_bucket, file.read(len(ring.values) * ring.values.itemsize))
+        missing_ranges = [(process, since, until) for process, since, until in header.get("missing", ())]
+        traffic.coverage = CountedIntervals(header.get("counted_until", {}), header["at"], missing_ranges)
         gaps = [[since, min(until, header["at"])] for since, until in header["gaps"] if until > now - DAY_S]
         traffic.gaps = [*gaps, [header["at"], now]]
 
 
-def _load_ring(ring: RingBuffer, newest: int, data: bytes) -> None:
+def _load_ring(ring: RingBuffer, newest_bucket: int, data: bytes) -> None:
     if len(data) == len(ring.values) * ring.values.itemsize:
-        ring.newest = newest
+        ring.newest = newest_bucket
         memoryview(ring.values).cast("B")[:] = data

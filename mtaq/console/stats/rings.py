@@ -36,10 +36,10 @@ class RingBuffer:
     def _advance_to(self, step: int) -> None:
         if step <= self.newest:
             return
-        empty = array("I", bytes(4 * self._columns))
+        empty_row = array("I", bytes(4 * self._columns))
         for step_number in range(max(self.newest + 1, step - self.steps + 1), step + 1):
             offset = step_number % self.steps * self._columns
-            self.values[offset : offset + self._columns] = empty
+            self.values[offset : offset + self._columns] = empty_row
         self.newest = step
 
     def last(self, column: int, now: int, steps: int | None = None) -> list[int]:

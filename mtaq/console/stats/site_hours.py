@@ -37,11 +37,11 @@ RETENTION_S = 9 * 86_400
 #: A site needs this many attempts in a week to have a baseline failure rate.
 MIN_ATTEMPTS = 100
 
-_ADD = """
+_ADD_TOTALS_SQL = """
 INSERT INTO site_hours VALUES (?, ?, ?, ?, ?) ON CONFLICT DO UPDATE SET delivered = delivered + excluded.delivered,
   deferred = deferred + excluded.deferred, failed = failed + excluded.failed
 """
-_ADD_FAILURE = (
+_ADD_FAILURE_SQL = (
     "INSERT INTO site_failures VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT DO UPDATE SET number = number + excluded.number"
 )
 _DAILY_TOTALS = (
@@ -83,22 +83,25 @@ def count_attempts(db: sqlite3.Connection, attempts: Iterable[CountedAttempt]) -
         else:
             counts[2] += 1
             failures[*key, code or 0, enhanced or "", normalize_reply(reply_text or "")] += 1
-    db.executemany(_ADD, [(*key, *counts) for key, counts in sites.items()])
-    db.executemany(_ADD_FAILURE, [(*key, number) for key, number in failures.items()])
+    db.executemany(_ADD_TOTALS_SQL, [(*key, *counts) for key, counts in sites.items()])
+    db.executemany(_ADD_FAILURE_SQL, [(*key, count) for key, count in failures.items()])
 
 
 def compact(db: sqlite3.Connection, now: float, not_before: float) -> None:
     """Merge old hourly rows into daily ones and delete rows before *not_before*."""
-    cutoff_hour, oldest = int(now // HOUR_S) - _HOURLY_ROWS, int(not_before // HOUR_S) // 24 * 24
+    cutoff_hour, oldest_hour = int(now // HOUR_S) - _HOURLY_ROWS, int(not_before // HOUR_S) // 24 * 24
     db.execute("BEGIN IMMEDIATE")
     try:
-        for table, days, add in (("site_hours", _DAILY_TOTALS, _ADD), ("site_failures", _DAILY_FAILURES, _ADD_FAILURE)):
+        for table, days, upsert_sql in (
+            ("site_hours", _DAILY_TOTALS, _ADD_TOTALS_SQL),
+            ("site_failures", _DAILY_FAILURES, _ADD_FAILURE_SQL),
+        ):
             rows = db.execute(days, (cutoff_hour,)).fetchall()
             if rows:
                 # Constant names.
                 db.execute(f"DELETE FROM {table} WHERE hour < ? AND hour % 24 > 0", (cutoff_hour,))  # noqa: S608
-                db.executemany(add, rows)
-            db.execute(f"DELETE FROM {table} WHERE hour < ?", (oldest,))  # noqa: S608 - constant names
+                db.executemany(upsert_sql, rows)
+            db.execute(f"DELETE FROM {table} WHERE hour < ?", (oldest_hour,))  # noqa: S608 - constant names
     except BaseException:
         db.execute("ROLLBACK")
         raise
@@ -116,9 +119,9 @@ class ReportWindow(NamedTuple):
 def report_window(db: sqlite3.Connection, now: float) -> ReportWindow:
     """Return the time ranges for a report generated at *now*."""
     day = int(now // HOUR_S) - 24
-    first = (day - 7 * 24) // 24 * 24
-    oldest = db.execute("SELECT min(hour) FROM site_hours").fetchone()[0]
-    return ReportWindow(day, first, max((day - max(first, oldest or 0)) / 24, 1))
+    first_hour = (day - 7 * 24) // 24 * 24
+    oldest_hour = db.execute("SELECT min(hour) FROM site_hours").fetchone()[0]
+    return ReportWindow(day, first_hour, max((day - max(first_hour, oldest_hour or 0)) / 24, 1))
 
 
 def baseline_failure_rates(db: sqlite3.Connection, now: float) -> dict[str, float]:

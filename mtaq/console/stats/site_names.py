@@ -41,11 +41,11 @@ _PROVIDERS = {
 
 def provider_name(site: str) -> str:
     """Return the name of the provider that runs *site*, or an empty string if unknown."""
-    providers = {_provider_of_host(host) for host in _hosts(site)}
+    providers = {_find_host_provider(host) for host in _list_site_hosts(site)}
     return providers.pop() if len(providers) == 1 else ""
 
 
-def _provider_of_host(host: str) -> str:
+def _find_host_provider(host: str) -> str:
     labels = host.split(".")
     suffixes = (".".join(labels[start:]) for start in range(len(labels)))
     return next((_PROVIDERS[suffix] for suffix in suffixes if suffix in _PROVIDERS), "")
@@ -53,7 +53,7 @@ def _provider_of_host(host: str) -> str:
 
 def abbreviate_hosts(site: str) -> str:
     """Return the site's only MX host, or a wildcard for the common suffix of its hosts."""
-    hosts = _hosts(site)
+    hosts = _list_site_hosts(site)
     if len(hosts) == 1:
         return hosts[0]
     common_labels = _find_common_suffix([host.split(".")[::-1] for host in hosts])
@@ -71,7 +71,7 @@ def _find_common_suffix(names: Sequence[Sequence[str]]) -> list[str]:
     return suffix
 
 
-def _hosts(site: str) -> list[str]:
+def _list_site_hosts(site: str) -> list[str]:
     return [host.partition(":")[0] for host in site.split(",")]
 
 

@@ -73,12 +73,12 @@ class Timeline:
         """
         for type_name, labels in _RULE_LABELS.items():
             previous_rules = {rule.id: rule for rule in self._rules.get(type_name, ()) if not rule.automatic}
-            after = {rule.id: rule for rule in rules.get(type_name, ()) if not rule.automatic}
-            for id, rule in after.items():
+            current_rules = {rule.id: rule for rule in rules.get(type_name, ()) if not rule.automatic}
+            for id, rule in current_rules.items():
                 at = rule.created_at.timestamp()
                 if (id not in previous_rules or previous_rules[id].created_at != rule.created_at) and now - at < DAY_S:
                     self._add(at, labels[id in previous_rules], rule)
-            for id in previous_rules.keys() - after.keys():
+            for id in previous_rules.keys() - current_rules.keys():
                 expires_at = previous_rules[id].expires_at
                 self._add(
                     now if expires_at is None else min(now, expires_at.timestamp()), labels[2], previous_rules[id]
@@ -95,7 +95,7 @@ class Timeline:
     def marks(self, since: float, step_s: int, limit: int, site: str | None = None) -> list[Mark]:
         """Return the last *limit* marks, optionally for one *site*. Duplicates within *step_s* are merged."""
         marks: dict[tuple[str, int], Mark] = {}
-        for at, text, scope in sorted(self._events, key=lambda each: each.at):
+        for at, text, scope in sorted(self._events, key=lambda event: event.at):
             if at >= since and (site is None or scope is None or _applies_to_site(scope, site)):
                 marks.setdefault((text, int(at // step_s)), Mark(at=datetime.fromtimestamp(at, UTC), text=text))
         return list(marks.values())[-limit:]

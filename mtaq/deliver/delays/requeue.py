@@ -35,9 +35,9 @@ DEFAULT_DELAY_REASONS: frozenset[DelayReason] = frozenset((*PARKING_REASONS, "re
 class QueuedMail:
     """A view of a queued message that parses the body lazily."""
 
-    def __init__(self, queued: ScannedMessage) -> None:
-        self.raw = queued
-        self.headers = queued.headers
+    def __init__(self, scanned_message: ScannedMessage) -> None:
+        self.raw = scanned_message
+        self.headers = scanned_message.headers
 
     @functools.cached_property
     def properties(self) -> Mapping[str, Any]:
@@ -117,15 +117,15 @@ class RequeueFilter:
             return False
         return not self.ids or mail.id in self.ids
 
-    def select(self, queued: ScannedMessage) -> QueueMessage | None:
+    def select(self, scanned_message: ScannedMessage) -> QueueMessage | None:
         """``Broker.scan`` callback: return the message to republish, or ``None`` if it does not match."""
-        return mark_for_requeue(queued) if self.matches(QueuedMail(queued)) else None
+        return mark_for_requeue(scanned_message) if self.matches(QueuedMail(scanned_message)) else None
 
 
-def mark_for_requeue(queued: ScannedMessage) -> QueueMessage:
+def mark_for_requeue(scanned_message: ScannedMessage) -> QueueMessage:
     """Return a copy of the message, marked for immediate delivery."""
     return copy_for_republish(
-        queued, {**queued.headers, REDELIVERED_HEADER: True, REQUEUE_HEADER: True}, type=OUTBOX_TYPE
+        scanned_message, {**scanned_message.headers, REDELIVERED_HEADER: True, REQUEUE_HEADER: True}, type=OUTBOX_TYPE
     )
 
 

@@ -69,7 +69,7 @@ class SmarthostAccounts:
         self._logins: OrderedDict[_LoginKey, _LoginState] = OrderedDict()
         self._tokens: dict[OAuth2Login, TokenSource] = {}
         self._routes: dict[str, RouteRule] = {}
-        self._paused: set[str] = set()
+        self._paused_routes: set[str] = set()
         rules.on_change(lambda rule_types: self.refresh())
         self.refresh()
 
@@ -86,24 +86,24 @@ class SmarthostAccounts:
         Raises:
             HostFailure: The host rejected this login recently, or no access token is available.
         """
-        login = route.credentials
-        if login is None:
+        credentials = route.credentials
+        if credentials is None:
             return None
         self._raise_recent_rejection(route, self._get_state(route, target))
-        if isinstance(login, SmarthostCredentials):
-            return login
-        if login not in self._tokens:
-            self._tokens[login] = TokenSource(
-                login, now=uptime_s, on_change=partial(self._log_token_status, route.name)
+        if isinstance(credentials, SmarthostCredentials):
+            return credentials
+        if credentials not in self._tokens:
+            self._tokens[credentials] = TokenSource(
+                credentials, now=uptime_s, on_change=partial(self._log_token_status, route.name)
             )
         try:
-            token = await self._tokens[login].get(rejected=None if rejected is None else rejected.password)
+            token = await self._tokens[credentials].get(rejected=None if rejected is None else rejected.password)
         except TokenError as error:
             status = _INVALID_CREDENTIALS if error.is_rejection else "4.7.0"
             raise HostFailure(
                 AttemptResult(state="auth", result="error", status=status, description=str(error))
             ) from None
-        return SmarthostCredentials(login.user, token, is_token=True)
+        return SmarthostCredentials(credentials.user, token, is_token=True)
 
     async def log_in(
         self, route: Route, target: Target, authenticate: Callable[[], Awaitable[None]], *, will_refresh: bool
@@ -186,7 +186,7 @@ class SmarthostAccounts:
             created_at=now,
         )
         if not self.is_paused(route.name) and self._rules.add(pause):
-            self._paused.add(route.name)
+            self._paused_routes.add(route.name)
             self._events.write(
                 DELIVERY_ROUTE_PAUSED,
                 route=route.name,
@@ -197,7 +197,7 @@ class SmarthostAccounts:
 
     def is_paused(self, name: str) -> bool:
         """Return whether mtaq itself paused the route called *name*."""
-        return name in self._paused and any(
+        return name in self._paused_routes and any(
             pause.route == name for pause in self._rules.filter_active(self._list_route_pauses())
         )
 
@@ -219,22 +219,29 @@ class SmarthostAccounts:
         """Lift the pauses of changed routes, and forget the rejected logins of routes that are no longer paused."""
         routes = {rule.id: rule for rule in self._rules.list_rules("routes") if isinstance(rule, RouteRule)}
         routes[DEFAULT_ROUTE] = self._router.default_rule
-        changed = {name for name in {*routes, *self._routes} if routes.get(name) != self._routes.get(name)}
+        changed_routes = {name for name in {*routes, *self._routes} if routes.get(name) != self._routes.get(name)}
         self._routes = routes
-        for name in sorted(changed & routes.keys() - {DEFAULT_ROUTE}):  # the configuration has its own warning
+        for name in sorted(changed_routes & routes.keys() - {DEFAULT_ROUTE}):  # the configuration has its own warning
             if routes[name].allow_plaintext_auth:
                 self._events.write(DELIVERY_PLAINTEXT_AUTH, route=name)
         for pause in self._list_route_pauses():
-            if pause.route in changed:
+            if pause.route in changed_routes:
                 self._rules.remove(pause)
-        was_paused, self._paused = self._paused, {str(pause.route) for pause in self._list_route_pauses()}
-        if resumed := changed | (was_paused - self._paused):
+        previously_paused, self._paused_routes = (
+            self._paused_routes,
+            {str(pause.route) for pause in self._list_route_pauses()},
+        )
+        if resumed_routes := changed_routes | (previously_paused - self._paused_routes):
             for state in self._logins.values():
-                if state.route in resumed:
+                if state.route in resumed_routes:
                     state.rejection = None
-        if changed:
-            in_use = {build_smarthost_route(rule).credentials for rule in routes.values() if not rule.direct}
-            self._tokens = {login: source for login, source in self._tokens.items() if login in in_use}
+        if changed_routes:
+            credentials_in_use = {
+                build_smarthost_route(rule).credentials for rule in routes.values() if not rule.direct
+            }
+            self._tokens = {
+                credentials: source for credentials, source in self._tokens.items() if credentials in credentials_in_use
+            }
 
 
 def is_login_rejected(result: AttemptResult) -> bool:

@@ -26,10 +26,10 @@ class SmarthostCredentials:
     def is_leaked_in(self, text: str) -> bool:
         """Return whether *text* contains part of the password, in plain or base64 form (RFC 4616 §2)."""
         password = self.password.encode()
-        encoded = [b64encode(password), b64encode(b"\0%b\0%b" % (self.user.encode(), password))]
+        encoded_secrets = [b64encode(password), b64encode(b"\0%b\0%b" % (self.user.encode(), password))]
         if self.is_token:
-            encoded.append(encode_xoauth2(self.user, self.password))
-        return any(contains_fragment(text, secret) for secret in (self.password, *map(bytes.decode, encoded)))
+            encoded_secrets.append(encode_xoauth2(self.user, self.password))
+        return any(contains_fragment(text, secret) for secret in (self.password, *map(bytes.decode, encoded_secrets)))
 
 
 def contains_fragment(text: str, secret: str) -> bool:

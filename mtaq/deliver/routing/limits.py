@@ -48,5 +48,5 @@ def _make_account_preset(provider: str, site: str, user: str) -> PresetThrottle:
 
 @lru_cache(maxsize=1024)
 def _clear_limits(preset: PresetThrottle, *, connections: bool, messages: bool) -> PresetThrottle:
-    unset = {"connections": connections, "messages_per_connection": messages}
-    return preset.without(*(name for name, is_configured in unset.items() if is_configured))
+    configured_limits = {"connections": connections, "messages_per_connection": messages}
+    return preset.without(*(name for name, is_configured in configured_limits.items() if is_configured))

@@ -65,10 +65,10 @@ class SlowLookupLimiter:
             except TimeoutError:
                 if not timeout.expired():
                     raise
-        waiting = self._waiting_by_domain.get(domain, 0)
-        if waiting >= MAX_WAITING_PER_DOMAIN or self._total_waiting >= self._max_waiting:
+        waiting_count = self._waiting_by_domain.get(domain, 0)
+        if waiting_count >= MAX_WAITING_PER_DOMAIN or self._total_waiting >= self._max_waiting:
             raise self._postpone(domain, parked)
-        self._waiting_by_domain[domain] = waiting + 1
+        self._waiting_by_domain[domain] = waiting_count + 1
         self._total_waiting += 1
         try:
             return await lookup()
@@ -78,8 +78,8 @@ class SlowLookupLimiter:
             if not self._waiting_by_domain[domain]:
                 del self._waiting_by_domain[domain]
 
-    def _postpone(self, domain: str, parked: ParkingState | None) -> Postponed:
-        park_count = 0 if parked is None else parked.park_count
+    def _postpone(self, domain: str, parking_state: ParkingState | None) -> Postponed:
+        park_count = 0 if parking_state is None else parking_state.park_count
         wait_s = min(MAX_PARK_S, INITIAL_PARK_S * 2.0 ** min(park_count, 10)) * self._rng.uniform(0.5, 1.0)
         return Postponed(wait_s, "full", site=domain)
 

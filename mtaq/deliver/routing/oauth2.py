@@ -53,13 +53,13 @@ class TokenSource:
     """
 
     def __init__(
-        self, login: OAuth2Login, *, now: Callable[[], float], on_change: Callable[[TokenError | None], None]
+        self, oauth2_login: OAuth2Login, *, now: Callable[[], float], on_change: Callable[[TokenError | None], None]
     ) -> None:
-        self._login = login
+        self._oauth2_login = oauth2_login
         self._now = now
         self._on_change = on_change
         self._lock = asyncio.Lock()
-        self._refresh_token = login.refresh_token
+        self._refresh_token = oauth2_login.refresh_token
         self._token = ""
         self._refresh_at = self._expires_at = self._retry_at = -math.inf
         self._error: TokenError | None = None
@@ -85,7 +85,7 @@ class TokenSource:
             return self._token
 
     async def _refresh(self) -> None:
-        started_at, previous_error, path = self._now(), self._error, self._login.token_file
+        started_at, previous_error, path = self._now(), self._error, self._oauth2_login.token_file
         try:
             if path is None:
                 self._token, lifetime_s = await self._request_token()
@@ -95,8 +95,8 @@ class TokenSource:
             self._error = error
             if path is None:
                 self._retry_at = self._now() + RETRY_S
-            if self._refresh_token != self._login.refresh_token and error.is_rejection:
-                self._refresh_token = self._login.refresh_token  # the configured one may still be valid
+            if self._refresh_token != self._oauth2_login.refresh_token and error.is_rejection:
+                self._refresh_token = self._oauth2_login.refresh_token  # the configured one may still be valid
         else:
             self._error = None
             self._expires_at = started_at + lifetime_s
@@ -106,18 +106,18 @@ class TokenSource:
 
     async def _request_token(self) -> tuple[str, float]:
         """Return a new token and its lifetime in seconds."""
-        login = self._login
+        oauth2_login = self._oauth2_login
         form = {
             "grant_type": "client_credentials" if self._refresh_token is None else "refresh_token",
-            "client_id": login.client_id,
-            "client_secret": login.client_secret,
+            "client_id": oauth2_login.client_id,
+            "client_secret": oauth2_login.client_secret,
             "refresh_token": self._refresh_token,
-            "scope": login.scope,
+            "scope": oauth2_login.scope,
         }
         try:
             response = await http.request(
                 "POST",
-                login.token_url,
+                oauth2_login.token_url,
                 headers={"Content-Type": "application/x-www-form-urlencoded", "Accept": "application/json"},
                 body=urlencode({name: value for name, value in form.items() if value is not None}).encode(),
                 timeout_s=REQUEST_TIMEOUT_S,
@@ -135,13 +135,13 @@ class TokenSource:
             raise self._build_error(reason, is_rejection=response.status in (400, 401, 403) and "error" in document)
         if not isinstance(token, str) or not _is_token(token):
             raise self._build_error("the response has no valid access_token")
-        rotated = document.get("refresh_token")
-        if self._refresh_token is not None and isinstance(rotated, str) and _is_token(rotated):
-            self._refresh_token = rotated  # RFC 6749 §6
+        new_refresh_token = document.get("refresh_token")
+        if self._refresh_token is not None and isinstance(new_refresh_token, str) and _is_token(new_refresh_token):
+            self._refresh_token = new_refresh_token  # RFC 6749 §6
         return token, _parse_lifetime_s(document.get("expires_in"))
 
     def _build_error(self, reason: str, *, is_rejection: bool = False) -> TokenError:
-        secrets = [secret for secret in (self._login.client_secret, self._refresh_token, self._token) if secret]
+        secrets = [secret for secret in (self._oauth2_login.client_secret, self._refresh_token, self._token) if secret]
         words = "".join(char if char.isprintable() else " " for char in reason[:MAX_ERROR_CHARS]).split()
         text = " ".join(
             "***"
@@ -149,7 +149,7 @@ class TokenSource:
             else word
             for word in words
         )
-        host = urlsplit(self._login.token_url).hostname
+        host = urlsplit(self._oauth2_login.token_url).hostname
         return TokenError(f"cannot get an OAuth2 token from {host}: {text}", is_rejection=is_rejection)
 
 

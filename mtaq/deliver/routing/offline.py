@@ -92,8 +92,8 @@ class OfflineAddresses:
         if record is None:
             record = self._records[key] = _FailureRecord()
             if len(self._records) > MAX_TRACKED_ADDRESSES:
-                oldest, _ = self._records.popitem(last=False)
-                self._mark_online(oldest)
+                oldest_key, _ = self._records.popitem(last=False)
+                self._mark_online(oldest_key)
         else:
             self._records.move_to_end(key)
         return record

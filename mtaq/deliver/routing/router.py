@@ -195,10 +195,10 @@ class Router:
         return Route(",".join(sorted(host.name for host in hosts)), hosts, options.delivery_port, security=security)
 
     def _get_smarthost_route(self, rule: RouteRule) -> Route:
-        cached = self._smarthost_routes.get(rule.name)
-        if cached is None or cached[0] is not rule:
-            cached = self._smarthost_routes[rule.name] = rule, build_smarthost_route(rule)
-        return cached[1]
+        cached_entry = self._smarthost_routes.get(rule.name)
+        if cached_entry is None or cached_entry[0] is not rule:
+            cached_entry = self._smarthost_routes[rule.name] = rule, build_smarthost_route(rule)
+        return cached_entry[1]
 
     async def _lookup_mx(self, domain: str) -> tuple[MxHost, ...]:
         try:
@@ -230,19 +230,19 @@ class Router:
         return await self._resolve(route)
 
     async def _resolve(self, route: Route) -> list[Target]:
-        resolved: list[_ResolvedHost] = []
+        resolved_hosts: list[_ResolvedHost] = []
         timeout_error: ResolverTimeout | None = None
         resolve = self._resolver.search_addresses if route.is_configured else self._resolver.addresses
         for host in route.hosts:
             try:
-                resolved.append((host, await resolve(host.name)))
+                resolved_hosts.append((host, await resolve(host.name)))
             except NoSuchDomain:
                 continue
             except OutOfFiles:
                 raise
             except ResolverTimeout as error:
                 timeout_error = error
-        if not resolved:
+        if not resolved_hosts:
             if timeout_error is not None:
                 raise HostFailure(_make_dns_timeout_result(str(timeout_error)))
             if route.is_configured:
@@ -254,35 +254,39 @@ class Router:
                 _make_dns_error_result(550, "5.4.4", f"no IP address found for the MX hosts of {route.site}")
             )
         if not route.is_configured and not self.options.delivery_allow_private:
-            resolved = self._filter_allowed(route, resolved, all_resolved=timeout_error is None)
-        return self._order_targets(route, resolved)
+            resolved_hosts = self._filter_allowed(route, resolved_hosts, all_resolved=timeout_error is None)
+        return self._order_targets(route, resolved_hosts)
 
     def _filter_allowed(
-        self, route: Route, resolved: list[_ResolvedHost], *, all_resolved: bool
+        self, route: Route, resolved_hosts: list[_ResolvedHost], *, all_resolved: bool
     ) -> list[_ResolvedHost]:
         """Remove private addresses, and MX hosts that are no more preferred than this host (RFC 5321 §5.1)."""
-        own_preferences = [host.preference for host, addresses in resolved if any(map(self._network.is_own, addresses))]
+        own_preferences = [
+            host.preference for host, addresses in resolved_hosts if any(map(self._network.is_own, addresses))
+        ]
         if own_preferences:
-            resolved = [(host, addresses) for host, addresses in resolved if host.preference < min(own_preferences)]
-            if not resolved and all_resolved:
+            resolved_hosts = [
+                (host, addresses) for host, addresses in resolved_hosts if host.preference < min(own_preferences)
+            ]
+            if not resolved_hosts and all_resolved:
                 raise HostFailure(
                     _make_dns_error_result(554, "5.4.6", f"mail for {route.site} loops back to this host")
                 )
         is_private = self._network.is_private
-        allowed: list[_ResolvedHost] = [
-            (host, [ip for ip in addresses if not is_private(ip)]) for host, addresses in resolved
+        allowed_hosts: list[_ResolvedHost] = [
+            (host, [ip for ip in addresses if not is_private(ip)]) for host, addresses in resolved_hosts
         ]
-        if any(addresses for _, addresses in allowed):
-            return allowed
+        if any(addresses for _, addresses in allowed_hosts):
+            return allowed_hosts
         if not all_resolved:
             raise HostFailure(_make_dns_timeout_result(f"DNS lookup timed out for some MX hosts of {route.site}"))
         raise HostFailure(
             _make_dns_error_result(550, "5.4.4", f"the MX hosts of {route.site} have only private addresses")
         )
 
-    def _order_targets(self, route: Route, resolved: list[_ResolvedHost]) -> list[Target]:
+    def _order_targets(self, route: Route, resolved_hosts: list[_ResolvedHost]) -> list[Target]:
         targets = []
-        for _, group in groupby(resolved, key=lambda item: item[0].preference):
+        for _, group in groupby(resolved_hosts, key=lambda item: item[0].preference):
             same_preference = list(group)
             self._rng.shuffle(same_preference)
             targets += [
@@ -295,14 +299,16 @@ class Router:
 
 def _normalize_preferences(hosts: Sequence[MxHost]) -> tuple[MxHost, ...]:
     """Sort *hosts* and renumber their preferences so that equivalent MX sets compare equal."""
-    ordered = sorted(hosts)[:MAX_HOSTS]
-    ranks = {preference: rank for rank, preference in enumerate(dict.fromkeys(host.preference for host in ordered))}
-    return tuple(host._replace(preference=ranks[host.preference]) for host in ordered)
+    sorted_hosts = sorted(hosts)[:MAX_HOSTS]
+    ranks = {
+        preference: rank for rank, preference in enumerate(dict.fromkeys(host.preference for host in sorted_hosts))
+    }
+    return tuple(host._replace(preference=ranks[host.preference]) for host in sorted_hosts)
 
 
 def _build_override_route(override: DnsOverride, port: int, security: Security | None) -> Route:
-    numbered = enumerate(override.hosts)
-    hosts = tuple(MxHost(preference, host.host, host.port) for preference, host in numbered)
+    numbered_hosts = enumerate(override.hosts)
+    hosts = tuple(MxHost(preference, host.host, host.port) for preference, host in numbered_hosts)
     site = ",".join(sorted({f"{host.name}:{host.port}" if host.port else host.name for host in hosts}))
     return Route(site, hosts, port, is_configured=True, security=security)
 

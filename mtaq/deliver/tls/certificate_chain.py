@@ -85,14 +85,14 @@ class CertificatePathBuilder:
         return self._extend_path([leaf])
 
     def _extend_path(self, path: list[x509.Certificate]) -> Iterator[list[x509.Certificate]]:
-        last = path[-1]
-        if any(self._consume_verification() and _is_signed_with(last, key) for key in self._keys):
+        last_certificate = path[-1]
+        if any(self._consume_verification() and _is_signed_with(last_certificate, key) for key in self._keys):
             yield path
         for issuer in self._candidates:
-            if issuer in path or issuer.subject != last.issuer or not self._consume_verification():
+            if issuer in path or issuer.subject != last_certificate.issuer or not self._consume_verification():
                 continue
             key = _load_public_key(issuer)
-            if key is None or not _is_signed_with(last, key):
+            if key is None or not _is_signed_with(last_certificate, key):
                 continue
             if issuer in self._anchors:
                 yield [*path, issuer]
@@ -210,15 +210,17 @@ def _satisfies_name_constraints(authority: x509.Certificate, names: Sequence[str
     constraints = _get_extension(authority, x509.NameConstraints)
     if constraints is None:
         return True
-    permitted = [
+    permitted_subtrees = [
         str(constraint.value).lower() for constraint in constraints.permitted_subtrees or () if _is_dns_name(constraint)
     ]
-    excluded = [
+    excluded_subtrees = [
         str(constraint.value).lower() for constraint in constraints.excluded_subtrees or () if _is_dns_name(constraint)
     ]
-    if any(_is_in_subtree(name, subtree) for name in names for subtree in excluded):
+    if any(_is_in_subtree(name, subtree) for name in names for subtree in excluded_subtrees):
         return False
-    return not permitted or all(any(_is_in_subtree(name, subtree) for subtree in permitted) for name in names)
+    return not permitted_subtrees or all(
+        any(_is_in_subtree(name, subtree) for subtree in permitted_subtrees) for name in names
+    )
 
 
 def _is_dns_name(name: x509.GeneralName) -> bool:

@@ -27,7 +27,7 @@ from mtaq.deliver.tls.session import TlsProblem
 
 #: Certificate usages (RFC 7218 §2.1). The PKIX usages do not apply to SMTP (RFC 7672 §3.1.3).
 DANE_TA, DANE_EE = 2, 3
-_FULL, _SHA256, _SHA512 = range(3)
+_EXACT_MATCH, _SHA256, _SHA512 = range(3)
 
 #: Maximum TLSA records examined per host.
 MAX_RECORDS = 32
@@ -52,15 +52,15 @@ def usable_records(records: Sequence[Tlsa]) -> tuple[Tlsa, ...]:
 
     If records exist but none is usable, TLS is still mandatory (RFC 7672 §2.2).
     """
-    supported = [record for record in records[:MAX_RECORDS] if _is_usable(record)]
-    has_sha512 = {record[:2] for record in supported if record.matching == _SHA512}
-    return tuple(record for record in supported if record.matching != _SHA256 or record[:2] not in has_sha512)
+    supported_records = [record for record in records[:MAX_RECORDS] if _is_usable(record)]
+    has_sha512 = {record[:2] for record in supported_records if record.matching == _SHA512}
+    return tuple(record for record in supported_records if record.matching != _SHA256 or record[:2] not in has_sha512)
 
 
 def _is_usable(record: Tlsa) -> bool:
     if record.usage not in (DANE_TA, DANE_EE) or record.selector not in (0, 1):
         return False
-    if record.matching == _FULL:
+    if record.matching == _EXACT_MATCH:
         return (load_certificate if record.selector == 0 else load_key)(record.data) is not None
     return len(record.data) == {_SHA256: 32, _SHA512: 64}.get(record.matching)
 
@@ -83,12 +83,12 @@ def verify_chain(
 
 
 def _matches(der: bytes, record: Tlsa) -> bool:
-    selected = der if record.selector == 0 else public_key_info(der)
-    if selected is None:
+    selected_bytes = der if record.selector == 0 else public_key_info(der)
+    if selected_bytes is None:
         return False
-    if record.matching != _FULL:
-        selected = (hashlib.sha256 if record.matching == _SHA256 else hashlib.sha512)(selected).digest()
-    return hmac.compare_digest(selected, record.data)
+    if record.matching != _EXACT_MATCH:
+        selected_bytes = (hashlib.sha256 if record.matching == _SHA256 else hashlib.sha512)(selected_bytes).digest()
+    return hmac.compare_digest(selected_bytes, record.data)
 
 
 def _verify_with_anchors(
@@ -108,8 +108,8 @@ def _verify_with_anchors(
 
 def _make_path_builder(intermediates: Sequence[bytes], anchors: Sequence[Tlsa]) -> CertificatePathBuilder:
     # The server may omit a trust anchor that is published in full (RFC 7671 §5.2.2).
-    full_certificates = [anchor.data for anchor in anchors if (anchor.selector, anchor.matching) == (0, _FULL)]
-    keys = [load_key(anchor.data) for anchor in anchors if (anchor.selector, anchor.matching) == (1, _FULL)]
+    full_certificates = [anchor.data for anchor in anchors if (anchor.selector, anchor.matching) == (0, _EXACT_MATCH)]
+    keys = [load_key(anchor.data) for anchor in anchors if (anchor.selector, anchor.matching) == (1, _EXACT_MATCH)]
     candidates = [
         certificate
         for der in (*intermediates, *full_certificates)

@@ -47,15 +47,15 @@ async def find_tlsa(host: str, port: int, lookup: DnsLookup) -> TlsaRecords | No
 async def _list_tlsa_base_domains(host: str, lookup: DnsLookup) -> tuple[str, ...]:
     """Return the candidate TLSA base domains in order of preference (RFC 7672 §2.2.2)."""
     answers = [await lookup(DnsQuery(host, "A")), await lookup(DnsQuery(host, "AAAA"))]
-    successful = [answer for answer in answers if answer.status is not DnsStatus.FAILED]
-    if not successful:
+    successful_answers = [answer for answer in answers if answer.status is not DnsStatus.FAILED]
+    if not successful_answers:
         raise answers[0].to_error(f"address lookup for {host}")
-    if not all(answer.secure for answer in successful):
+    if not all(answer.secure for answer in successful_answers):
         # A secure CNAME may point into an unsigned zone; the original name can still have TLSA records.
         alias = await _query(host, "CNAME", lookup)
         return (host,) if alias.status is DnsStatus.RECORDS and alias.secure else ()
-    expanded = await _follow_cnames(host, lookup)
-    return (host,) if expanded == host else (expanded, host)
+    expanded_name = await _follow_cnames(host, lookup)
+    return (host,) if expanded_name == host else (expanded_name, host)
 
 
 async def _follow_cnames(host: str, lookup: DnsLookup) -> str:

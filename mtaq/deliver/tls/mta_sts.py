@@ -107,16 +107,16 @@ def parse_policy(text: bytes) -> StsPolicy:
 def _build_policy(fields: dict[str, str], patterns: Sequence[str]) -> StsPolicy:
     if fields.get("version") != "STSv1":
         raise ValueError("the policy version is not STSv1")
-    mode, age = fields.get("mode", "").lower(), fields.get("max_age", "")
+    mode, max_age_text = fields.get("mode", "").lower(), fields.get("max_age", "")
     if mode not in _MODES:
         raise ValueError("mode must be enforce, testing or none")
-    if not _AGE.fullmatch(age):
+    if not _AGE.fullmatch(max_age_text):
         raise ValueError("max_age is not a number of seconds")
     if len(patterns) > MAX_PATTERNS or not all(map(_MX_PATTERN.fullmatch, patterns)):
         raise ValueError("invalid mx pattern, or too many mx fields")
     if not patterns and mode != "none":
         raise ValueError("the mx field is missing")
-    return StsPolicy(cast(Mode, mode), tuple(dict.fromkeys(patterns)), min(int(age), MAX_AGE_S))
+    return StsPolicy(cast(Mode, mode), tuple(dict.fromkeys(patterns)), min(int(max_age_text), MAX_AGE_S))
 
 
 def to_json(policy: StsPolicy) -> dict[str, Any]:

@@ -66,24 +66,28 @@ class StsPolicyCache:
 
     async def get(self, domain: str) -> StsPolicy | None:
         """Return the policy in force for *domain* (in A-labels), or ``None``."""
-        cached = await self._get_cached(domain)
+        cached_policy = await self._get_cached(domain)
         record_id = parse_policy_id(await self._lookup(DnsQuery(f"_mta-sts.{domain}", "TXT")))
-        if record_id is not None and (cached is None or cached.id != record_id):
-            cached = await self._refresh(domain, record_id)
-        elif cached is not None and record_id is not None and self._should_refresh(cached):
+        if record_id is not None and (cached_policy is None or cached_policy.id != record_id):
+            cached_policy = await self._refresh(domain, record_id)
+        elif cached_policy is not None and record_id is not None and self._should_refresh(cached_policy):
             self._start_fetch(domain, record_id)
-        if cached is None or not cached.is_valid(self._clock()) or cached.policy.mode == "none":
+        if cached_policy is None or not cached_policy.is_valid(self._clock()) or cached_policy.policy.mode == "none":
             return None
-        return cached.policy
+        return cached_policy.policy
 
     async def refresh_expiring(self) -> None:
         """Refresh policies that expire within a day and prune expired ones. One process calls this periodically."""
         now = self._clock()
-        for cached in await asyncio.to_thread(lambda: list(self._store.all())):
-            if cached.is_valid(now) and cached.expires_at - now < REFRESH_AFTER and self._should_refresh(cached):
-                record_id = parse_policy_id(await self._lookup(DnsQuery(f"_mta-sts.{cached.domain}", "TXT")))
+        for cached_policy in await asyncio.to_thread(lambda: list(self._store.all())):
+            if (
+                cached_policy.is_valid(now)
+                and cached_policy.expires_at - now < REFRESH_AFTER
+                and self._should_refresh(cached_policy)
+            ):
+                record_id = parse_policy_id(await self._lookup(DnsQuery(f"_mta-sts.{cached_policy.domain}", "TXT")))
                 if record_id is not None:
-                    await self._refresh(cached.domain, record_id)
+                    await self._refresh(cached_policy.domain, record_id)
         await asyncio.to_thread(self._store.prune, now)
 
     async def stop(self) -> None:
@@ -93,36 +97,36 @@ class StsPolicyCache:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _should_refresh(self, cached: CachedPolicy) -> bool:
-        half_life = timedelta(seconds=cached.policy.max_age_s / 2)
-        return self._clock() - cached.fetched_at > min(REFRESH_AFTER, half_life)
+    def _should_refresh(self, cached_policy: CachedPolicy) -> bool:
+        half_life = timedelta(seconds=cached_policy.policy.max_age_s / 2)
+        return self._clock() - cached_policy.fetched_at > min(REFRESH_AFTER, half_life)
 
     async def _get_cached(self, domain: str) -> CachedPolicy | None:
         now = self._clock()
-        cached, checked_at = self._cache.get(domain, (None, None))
-        if checked_at is not None and (cached is not None or now - checked_at < RECHECK_AFTER):
+        cached_policy, checked_at = self._cache.get(domain, (None, None))
+        if checked_at is not None and (cached_policy is not None or now - checked_at < RECHECK_AFTER):
             self._cache.move_to_end(domain)
-            return cached
+            return cached_policy
         return await self._load_from_disk(domain)
 
     async def _load_from_disk(self, domain: str) -> CachedPolicy | None:
-        cached = await asyncio.to_thread(self._store.read, domain)
-        self._cache_policy(domain, cached)
-        return cached
+        cached_policy = await asyncio.to_thread(self._store.read, domain)
+        self._cache_policy(domain, cached_policy)
+        return cached_policy
 
-    def _cache_policy(self, domain: str, cached: CachedPolicy | None) -> None:
-        self._cache[domain] = (cached, self._clock())
+    def _cache_policy(self, domain: str, cached_policy: CachedPolicy | None) -> None:
+        self._cache[domain] = (cached_policy, self._clock())
         self._cache.move_to_end(domain)
         if len(self._cache) > MAX_DOMAINS:
             self._cache.popitem(last=False)
 
     async def _refresh(self, domain: str, record_id: str) -> CachedPolicy | None:
         """Return the policy with *record_id*, falling back to the cached policy if the fetch fails."""
-        cached = await self._load_from_disk(domain)
-        if cached is not None and cached.id == record_id and not self._should_refresh(cached):
-            return cached  # another process already fetched it
+        cached_policy = await self._load_from_disk(domain)
+        if cached_policy is not None and cached_policy.id == record_id and not self._should_refresh(cached_policy):
+            return cached_policy  # another process already fetched it
         task = self._start_fetch(domain, record_id)
-        return cached if task is None else await asyncio.shield(task)
+        return cached_policy if task is None else await asyncio.shield(task)
 
     def _start_fetch(self, domain: str, record_id: str) -> asyncio.Task[CachedPolicy | None] | None:
         """Start a fetch unless one is running or failed recently."""
@@ -140,7 +144,7 @@ class StsPolicyCache:
         try:
             async with asyncio.timeout(FETCH_TIMEOUT_S):
                 text = await self._fetch(domain)
-            cached = CachedPolicy(domain, parse_policy(text), record_id, self._clock())
+            cached_policy = CachedPolicy(domain, parse_policy(text), record_id, self._clock())
         except PolicyUnavailable as error:
             return self._record_failure(domain, record_id, error.result_type, str(error))
         except TimeoutError:
@@ -149,12 +153,12 @@ class StsPolicyCache:
             return self._record_failure(domain, record_id, "sts-policy-invalid", str(error))
         FETCHES.labels("ok").inc()
         self._failures.pop(domain, None)
-        self._cache_policy(domain, cached)
+        self._cache_policy(domain, cached_policy)
         try:
-            await asyncio.to_thread(self._store.write, cached)
+            await asyncio.to_thread(self._store.write, cached_policy)
         except OSError as error:
             self._events.write(MTA_STS_UNAVAILABLE, domain=domain, reason=f"cannot save the policy to disk: {error}")
-        return cached
+        return cached_policy
 
     def _record_failure(self, domain: str, record_id: str, result_type: ResultType, reason: str) -> CachedPolicy | None:
         FETCHES.labels(result_type).inc()
@@ -164,5 +168,5 @@ class StsPolicyCache:
             self._failures.popitem(last=False)
         self._events.write(MTA_STS_UNAVAILABLE, domain=domain, reason=f"{result_type}: {reason}")
         self._on_failure(domain, result_type, reason)
-        cached, _ = self._cache.get(domain, (None, None))
-        return cached
+        cached_policy, _ = self._cache.get(domain, (None, None))
+        return cached_policy

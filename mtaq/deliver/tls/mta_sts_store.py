@@ -53,10 +53,10 @@ class PolicyStore:
 
     def read(self, domain: str) -> CachedPolicy | None:
         """Return the cached policy of *domain*, if any."""
-        cached = _read_policy_file(self._path(domain))
-        return cached if cached is not None and cached.domain == domain else None
+        cached_policy = _read_policy_file(self._get_path(domain))
+        return cached_policy if cached_policy is not None and cached_policy.domain == domain else None
 
-    def write(self, cached: CachedPolicy) -> None:
+    def write(self, cached_policy: CachedPolicy) -> None:
         """Save a policy, atomically replacing the previous one.
 
         Raises:
@@ -65,12 +65,12 @@ class PolicyStore:
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         fields = {
             "format": _FORMAT_VERSION,
-            "domain": cached.domain,
-            "id": cached.id,
-            "fetched": format_time(cached.fetched_at),
-            "policy": to_json(cached.policy),
+            "domain": cached_policy.domain,
+            "id": cached_policy.id,
+            "fetched": format_time(cached_policy.fetched_at),
+            "policy": to_json(cached_policy.policy),
         }
-        path = self._path(cached.domain)
+        path = self._get_path(cached_policy.domain)
         temp_path = path.with_suffix(f".{secrets.token_hex(8)}")
         try:
             temp_path.write_text(json.dumps(fields), "utf-8")
@@ -81,30 +81,30 @@ class PolicyStore:
 
     def all(self) -> Iterator[CachedPolicy]:
         """Yield all cached policies."""
-        for path in self._paths():
-            cached = _read_policy_file(path)
-            if cached is not None:
-                yield cached
+        for path in self._list_paths():
+            cached_policy = _read_policy_file(path)
+            if cached_policy is not None:
+                yield cached_policy
 
     def prune(self, now: datetime) -> None:
         """Delete expired policies, partial files older than a day, and files beyond ``MAX_FILES``."""
         by_expiry: list[tuple[datetime, Path]] = []
-        for path in self._paths():
-            cached = _read_policy_file(path)
-            if cached is not None and cached.is_valid(now):
-                by_expiry.append((cached.expires_at, path))
-            elif cached is not None or _is_old(path, now):
+        for path in self._list_paths():
+            cached_policy = _read_policy_file(path)
+            if cached_policy is not None and cached_policy.is_valid(now):
+                by_expiry.append((cached_policy.expires_at, path))
+            elif cached_policy is not None or _is_old(path, now):
                 path.unlink(missing_ok=True)
         for _, path in sorted(by_expiry)[: max(0, len(by_expiry) - MAX_FILES)]:
             path.unlink(missing_ok=True)
 
-    def _paths(self) -> list[Path]:
+    def _list_paths(self) -> list[Path]:
         try:
             return sorted(self._directory.iterdir())
         except OSError:
             return []
 
-    def _path(self, domain: str) -> Path:
+    def _get_path(self, domain: str) -> Path:
         # Hash the domain, which could exceed the file name length limit.
         return self._directory / f"{hashlib.sha256(domain.encode()).hexdigest()[:40]}.json"
 

@@ -216,7 +216,7 @@ class TlsPolicies:
             dane=is_dane,
             dane_only=dane_only,
             sts=sts,
-            names=await self._extra_certificate_names(domain, route, resolver)
+            names=await self._list_extra_certificate_names(domain, route, resolver)
             if is_dane and not route.is_configured
             else (),
             requiretls=requiretls,
@@ -238,7 +238,7 @@ class TlsPolicies:
             return False
         return mx_answer.secure and {host.name for host in route.hosts} <= {host.name for host in mx_answer.items}
 
-    async def _extra_certificate_names(self, domain: str, route: Route, resolver: Resolver) -> tuple[str, ...]:
+    async def _list_extra_certificate_names(self, domain: str, route: Route, resolver: Resolver) -> tuple[str, ...]:
         """Return *domain* as an acceptable certificate name if any host uses DANE-TA (RFC 7672 §3.2.2).
 
         The accepted names then depend on *domain*, so the connection cannot be shared with other domains.
@@ -268,11 +268,11 @@ class TlsPolicies:
             except ResolverTimeout as error:
                 problem = TlsProblem("dnssec-invalid", str(error))
                 raise TlsPolicyViolation(
-                    _tlsa_timeout_result(target, problem.text), "dane", AppliedPolicy("tlsa"), problem
+                    _make_tlsa_timeout_result(target, problem.text), "dane", AppliedPolicy("tlsa"), problem
                 ) from error
         if requirement.dane_only and (tlsa is None or not dane.usable_records(tlsa.records)):
             text = f"DANE is required, but {target.host} has no usable DNSSEC-validated TLSA record"
-            raise HostFailure(_policy_failure_result(target, text, "dane", final=False))
+            raise HostFailure(_make_policy_failure_result(target, text, "dane", final=False))
         if tlsa is None:
             return _plan_without_dane(requirement, target)
         return _plan_with_dane(tlsa, requirement, target)
@@ -298,7 +298,7 @@ def _plan_without_dane(requirement: TlsRequirement, target: Target) -> TlsPlan:
         requirement.mx_is_trusted or (policy is not None and policy.allows_host(target.host))
     ):
         text = f"REQUIRETLS: neither DNSSEC nor MTA-STS confirms that {target.host} is an MX host of the domain"
-        raise HostFailure(_policy_failure_result(target, text, "verified", final=True))
+        raise HostFailure(_make_policy_failure_result(target, text, "verified", final=True))
     plan = _plan_from_level(requirement, target)
     return plan if policy is None else _apply_sts_policy(policy, plan, target)
 
@@ -317,12 +317,14 @@ def _apply_sts_policy(policy: StsPolicy, plan: TlsPlan, target: Target) -> TlsPl
     if policy.allows_host(target.host):
         if policy.mode == "enforce":
             return replace(plan, label="mta-sts", checks=(check,), allow_plaintext=False, applied_policy=applied_policy)
-        checks = plan.checks if any(existing.verifies for existing in plan.checks) else (check, *plan.checks)
+        checks = (
+            plan.checks if any(existing_check.verifies for existing_check in plan.checks) else (check, *plan.checks)
+        )
         return replace(plan, label="mta-sts", checks=checks, applied_policy=applied_policy)
     problem = TlsProblem("validation-failure", f"the domain's MTA-STS policy does not list {target.host}")
     if policy.mode == "enforce":
         raise TlsPolicyViolation(
-            _policy_failure_result(target, problem.text, "mta-sts", final=plan.final),
+            _make_policy_failure_result(target, problem.text, "mta-sts", final=plan.final),
             "mta-sts",
             applied_policy,
             problem,
@@ -330,7 +332,7 @@ def _apply_sts_policy(policy: StsPolicy, plan: TlsPlan, target: Target) -> TlsPl
     return replace(plan, label="mta-sts", applied_policy=applied_policy, policy_problem=problem)
 
 
-def _policy_failure_result(target: Target, text: str, label: TlsPolicyLabel, *, final: bool) -> AttemptResult:
+def _make_policy_failure_result(target: Target, text: str, label: TlsPolicyLabel, *, final: bool) -> AttemptResult:
     peer = PeerInfo(host=target.host, destination=target.address, tls_policy=label)
     code, status = (550, "5.7.10") if final else (None, "4.7.5")
     return AttemptResult(
@@ -338,6 +340,6 @@ def _policy_failure_result(target: Target, text: str, label: TlsPolicyLabel, *, 
     )
 
 
-def _tlsa_timeout_result(target: Target, text: str) -> AttemptResult:
+def _make_tlsa_timeout_result(target: Target, text: str) -> AttemptResult:
     peer = PeerInfo(host=target.host, destination=target.address, tls_policy="dane")
     return AttemptResult(state="dns", result="timeout", code=451, status="4.4.3", description=text, peer=peer)

@@ -129,16 +129,16 @@ class TlsReporter:
             self._events.write(TLS_REPORT_HELD, reason=str(error) or "timed out during shutdown")
 
     async def _publish_due(self) -> None:
-        due = [
+        due_days = [
             day
             for day in self._list_days()
             if self._clock() >= _start_of_day(day) + timedelta(days=1, seconds=self._delay_s)
         ]
-        if not due:
+        if not due_days:
             return
         with _try_lock(self._directory / "lock") as has_lock:
             may_send = has_lock and self.may_send()
-            for day in due if has_lock else ():
+            for day in due_days if has_lock else ():
                 await self._publish_day(day, may_send=may_send)
 
     def _list_days(self) -> list[date]:
@@ -152,15 +152,15 @@ class TlsReporter:
         files = sorted(self._directory.glob(f"{day}.*.json"))
         progress_path = self._directory / f"{day}.sent"
         counts = await asyncio.to_thread(read_counts, files)
-        sent = set(progress_path.read_text("utf-8").split("\n")) if progress_path.exists() else set()
-        incomplete = not may_send
-        for domain in sorted(set(counts) - sent) if may_send else ():
+        sent_keys = set(progress_path.read_text("utf-8").split("\n")) if progress_path.exists() else set()
+        is_incomplete = not may_send
+        for domain in sorted(set(counts) - sent_keys) if may_send else ():
             if await self._publish_domain(domain, day, counts[domain]):
                 with progress_path.open("a", encoding="utf-8") as file:
                     file.write(f"{domain}\n")
             else:
-                incomplete = True
-        if not incomplete or self._clock() > _start_of_day(day) + GIVE_UP_AFTER:
+                is_incomplete = True
+        if not is_incomplete or self._clock() > _start_of_day(day) + GIVE_UP_AFTER:
             for path in (*files, progress_path):
                 path.unlink(missing_ok=True)
 
@@ -193,18 +193,18 @@ class TlsReporter:
     ) -> dict[str, Any] | None:
         """Return the message for one destination, or ``None`` if the outbox cannot deliver it."""
         destination, now = self.destination, day + timedelta(days=1)  # a fixed date keeps the message deterministic
-        extra = {} if destination.is_outbox else {"tls-report": report}
+        extra_properties = {} if destination.is_outbox else {"tls-report": report}
         if "://" in recipient:
-            return {"rua": recipient, **extra} if extra else None
+            return {"rua": recipient, **extra_properties} if extra_properties else None
         mime = compose_mail(report, domain, recipient, day=day, now=now, submitter=destination.submitter)
         entropy = hashlib.sha256(f"{report['report-id']} {recipient}".encode()).digest()[:RANDOM_BYTES]
         return {
-            "message-id": recipient_id(transaction_id(destination.server_id, now=now, random=entropy), 1),
+            "message-id": recipient_id(transaction_id(destination.server_id, now=now, random_bytes=entropy), 1),
             "envelope": "",  # the null sender prevents bounce loops
             "recipient": recipient,
             "mime": mime.decode("ascii"),
             "tags": ["tls-report"],
-            **extra,
+            **extra_properties,
         }
 
     async def _publish_message(self, properties: dict[str, Any], key: str) -> None:

@@ -35,8 +35,8 @@ PolicyType = Literal["tlsa", "sts", "no-policy-found"]
 """TLS-RPT policy types (RFC 8460 §4.4)."""
 
 # OpenSSL, include/openssl/x509_vfy.h
-_EXPIRED = {9, 10}  # not yet valid, expired
-_NOT_TRUSTED = {2, 18, 19, 20, 21, 27, 28}  # unknown issuer, self-signed, untrusted, rejected
+_EXPIRED_CODES = {9, 10}  # not yet valid, expired
+_NOT_TRUSTED_CODES = {2, 18, 19, 20, 21, 27, 28}  # unknown issuer, self-signed, untrusted, rejected
 _NAME_MISMATCH = {62, 64}  # host name, IP address
 
 
@@ -105,8 +105,8 @@ def classify_handshake_error(error: BaseException | None) -> ResultType:
     if not isinstance(error, ssl.SSLCertVerificationError):
         return "validation-failure"
     code = error.verify_code
-    if code in _EXPIRED:
+    if code in _EXPIRED_CODES:
         return "certificate-expired"
     if code in _NAME_MISMATCH:
         return "certificate-host-mismatch"
-    return "certificate-not-trusted" if code in _NOT_TRUSTED else "validation-failure"
+    return "certificate-not-trusted" if code in _NOT_TRUSTED_CODES else "validation-failure"

@@ -96,10 +96,10 @@ class TlsSessionCounter:
     async def load(self) -> None:
         """Reload today's counts after a restart."""
         today = self._clock().astimezone(UTC).date()
-        existing = await asyncio.to_thread(read_counts, [self._path(today)])
-        if existing:
-            self._reporting_domains.update(existing)
-            self._days[today] = _merge_counts([existing, self._days.get(today, {})])
+        existing_counts = await asyncio.to_thread(read_counts, [self._get_path(today)])
+        if existing_counts:
+            self._reporting_domains.update(existing_counts)
+            self._days[today] = _merge_counts([existing_counts, self._days.get(today, {})])
             self._policy_counts[today] = sum(map(len, self._days[today].values()))
 
     async def flush(self) -> None:
@@ -116,7 +116,7 @@ class TlsSessionCounter:
                     self._dirty_days.add(day)
                 rows = list(_to_rows(self._days[day], self._reporting_domains))
                 if rows:
-                    await asyncio.to_thread(_write_counts_file, self._path(day), rows)
+                    await asyncio.to_thread(_write_counts_file, self._get_path(day), rows)
             except BaseException:
                 self._dirty_days.add(day)
                 raise
@@ -132,18 +132,18 @@ class TlsSessionCounter:
 
     async def _drop_non_reporting_domains(self, day: date) -> bool:
         """Drop domains without a TLS-RPT record; return whether all lookups succeeded."""
-        unknown = [domain for domain in self._days[day] if domain not in self._reporting_domains]
-        for start in range(0, len(unknown), MAX_CONCURRENT_LOOKUPS):
-            batch = unknown[start : start + MAX_CONCURRENT_LOOKUPS]
+        unknown_domains = [domain for domain in self._days[day] if domain not in self._reporting_domains]
+        for start in range(0, len(unknown_domains), MAX_CONCURRENT_LOOKUPS):
+            batch = unknown_domains[start : start + MAX_CONCURRENT_LOOKUPS]
             answers = await asyncio.gather(*(self._lookup(DnsQuery(f"_smtp._tls.{domain}", "TXT")) for domain in batch))
             for domain, answer in zip(batch, answers, strict=True):
                 if parse_destinations(answer.records if answer.status is DnsStatus.RECORDS else ()):
                     self._reporting_domains.add(domain)
                 elif answer.status is not DnsStatus.FAILED:
                     self._policy_counts[day] -= len(self._days[day].pop(domain))
-        return all(domain in self._reporting_domains or domain not in self._days[day] for domain in unknown)
+        return all(domain in self._reporting_domains or domain not in self._days[day] for domain in unknown_domains)
 
-    def _path(self, day: date) -> Path:
+    def _get_path(self, day: date) -> Path:
         return self._directory / f"{day.isoformat()}.{self._process}.json"
 
 
@@ -153,16 +153,16 @@ def read_counts(paths: Iterable[Path]) -> SessionCounts:
 
 
 def _merge_counts(parts: Iterable[Mapping[str, Mapping[AppliedPolicy, PolicyCount]]]) -> SessionCounts:
-    merged: SessionCounts = {}
+    merged_counts: SessionCounts = {}
     for part in parts:
         for domain, policies in part.items():
-            existing = merged.setdefault(domain, {})
+            domain_counts = merged_counts.setdefault(domain, {})
             for applied_policy, count in policies.items():
-                total = existing.setdefault(applied_policy, PolicyCount(*applied_policy))
+                total = domain_counts.setdefault(applied_policy, PolicyCount(*applied_policy))
                 total.successes += count.successes
                 for failure, sessions in count.failures.items():
                     total.failures[failure] = total.failures.get(failure, 0) + sessions
-    return merged
+    return merged_counts
 
 
 def _write_counts_file(path: Path, rows: Iterable[Any]) -> None:

@@ -43,39 +43,43 @@ def check_inbox(observation: Observation) -> Iterator[Problem]:
         )  # fmt: skip
 
 
-def _is_inbox_behind(observation: Observation, ready: int) -> bool:
-    mail, now = observation.mail, observation.now
-    arrivals = [arrival for arrival in mail.arrivals if observation.settings.queues.rabbitmq_inbox in arrival.queues]
-    since = max(now - MAX_INBOX_AGE_S, mail.arrivals_since)
-    recent = sum(arrival.recipients for arrival in arrivals if arrival.at >= since)
-    if mail.arrivals_since > now - MAX_INBOX_AGE_S:  # only the last few seconds were read, so compare with their rate
-        return ready * max(now - since, 1.0) > recent * MAX_INBOX_AGE_S > 0
-    return ready > recent and sum(arrival.recipients for arrival in arrivals) > recent
+def _is_inbox_behind(observation: Observation, ready_count: int) -> bool:
+    recent_mail, now = observation.mail, observation.now
+    arrivals = [
+        arrival for arrival in recent_mail.arrivals if observation.settings.queues.rabbitmq_inbox in arrival.queues
+    ]
+    since = max(now - MAX_INBOX_AGE_S, recent_mail.arrivals_since)
+    recent_count = sum(arrival.recipients for arrival in arrivals if arrival.at >= since)
+    if (
+        recent_mail.arrivals_since > now - MAX_INBOX_AGE_S
+    ):  # only the last few seconds were read, so compare with their rate
+        return ready_count * max(now - since, 1.0) > recent_count * MAX_INBOX_AGE_S > 0
+    return ready_count > recent_count and sum(arrival.recipients for arrival in arrivals) > recent_count
 
 
 def check_outbox(observation: Observation) -> Iterator[Problem]:
     """Report queued mail that no delivery worker, on any host, is consuming."""
-    outbox, queued = observation.settings.queues.rabbitmq_outbox, observation.queued
+    outbox, queued_count = observation.settings.queues.rabbitmq_outbox, observation.queued
     depth = observation.queues.depths.get(outbox)
     has_worker = any(worker.role == "deliver" for worker in observation.processes.workers)  # it has its own checks
-    if depth is not None and queued and not depth.consumers and not has_worker:
+    if depth is not None and queued_count and not depth.consumers and not has_worker:
         yield Problem(
             rule="outbox", severity=ERROR, title="No delivery worker is running",
-            text=f"{count_messages(queued)} waiting in {outbox}.",
-            fix="Start `mtaq run` or `mtaq deliver`, or the container that runs it.", messages=queued,
+            text=f"{count_messages(queued_count)} waiting in {outbox}.",
+            fix="Start `mtaq run` or `mtaq deliver`, or the container that runs it.", messages=queued_count,
         )  # fmt: skip
 
 
 def check_unread_queues(observation: Observation) -> Iterator[Problem]:
     """Report dead letters, and local mail or results that pile up without a consumer."""
     names, depths = observation.settings.queues, observation.queues.depths
-    if (dead := depths.get(names.rabbitmq_dead)) is not None and dead.ready:
+    if (dead_letter_depth := depths.get(names.rabbitmq_dead)) is not None and dead_letter_depth.ready:
         incident = observation.processes.latest("outbox.dead")
         yield Problem(
-            rule="dead", severity=WARNING, title=f"{count_messages(dead.ready)} in the dead-letter queue",
+            rule="dead", severity=WARNING, title=f"{count_messages(dead_letter_depth.ready)} in the dead-letter queue",
             text="Senders are not notified." + ("" if incident is None else f" Last reason: “{incident.reason}”."),
             fix=f"Inspect them with `mtaq queue peek {names.rabbitmq_dead}`, fix the cause, and run `mtaq requeue`.",
-            messages=dead.ready,
+            messages=dead_letter_depth.ready,
         )  # fmt: skip
     results = (names.rabbitmq_results, names.rabbitmq_success, names.rabbitmq_failure, names.rabbitmq_retry)
     for name, threshold in (dict.fromkeys(results, MAX_UNREAD_RESULTS) | {names.rabbitmq_local: 1}).items():
@@ -112,12 +116,12 @@ def check_pauses(observation: Observation) -> Iterator[Problem]:
         return
     pause = total or pauses[0]
     text = f"Paused {'automatically' if pause.automatic else 'by an operator'}{_describe_terms(pause, observation.now)}"
-    queued = (observation.queued or 0) if total else 0
+    queued_count = (observation.queued or 0) if total else 0
     yield Problem(
         rule="pauses", severity=ERROR if total else WARNING,
         title="All delivery is paused" if total else f"Delivery of {describe_pause(pause)} is paused",
-        text=f"{text} {count_messages(queued)} waiting." if queued else text,
-        fix=f"Resume delivery with `mtaq resume {pause.id}`.", messages=queued,
+        text=f"{text} {count_messages(queued_count)} waiting." if queued_count else text,
+        fix=f"Resume delivery with `mtaq resume {pause.id}`.", messages=queued_count,
         since=pause.created_at.timestamp(), pause_id=pause.id,
     )  # fmt: skip
 
@@ -158,7 +162,7 @@ def describe_pause(pause: Pause) -> str:
 
 def _describe_scope(scope: Scope) -> list[str]:
     parts = {"to": scope.domain or scope.site, "from": scope.source, "from the pool": scope.pool}
-    return [f"{words} {value}" for words, value in parts.items() if value]
+    return [f"{label} {value}" for label, value in parts.items() if value]
 
 
 def _describe_terms(rule: Rule, now: float) -> str:
@@ -173,12 +177,12 @@ def _describe_terms(rule: Rule, now: float) -> str:
 
 def check_backoff(observation: Observation) -> Iterator[Problem]:
     """Report the sites whose replies have recently made mtaq reduce its connections."""
-    recent = {
+    recent_counts = {
         incident.subject: incident
-        for incident in sorted(observation.processes.incidents, key=lambda each: each.at)
+        for incident in sorted(observation.processes.incidents, key=lambda incident: incident.at)
         if incident.event == "delivery.backoff" and observation.now - incident.at < BACKOFF_TTL_S
     }
-    for site, incident in list(recent.items())[-MAX_THROTTLES:]:
+    for site, incident in list(recent_counts.items())[-MAX_THROTTLES:]:
         reply = " ".join(filter(None, map(incident.fields.get, ("reply_code", "reply_text"))))
         yield Problem(
             rule=f"backoff {site}", severity=WARNING, title=f"Backing off from {site.partition(',')[0]}",

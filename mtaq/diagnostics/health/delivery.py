@@ -49,26 +49,30 @@ def check_stuck_mail(observation: Observation) -> Iterator[Problem]:
     by_cause: dict[str, list[Attempt]] = {}
     for attempt in _find_stuck(observation):
         by_cause.setdefault(_CAUSES.get(attempt.state, "local"), []).append(attempt)
-    for cause, stuck in by_cause.items():
+    for cause, stuck_attempts in by_cause.items():
         # Mail that was already failing when other mail was delivered says nothing about the relay as a whole.
-        new = [
+        new_attempts = [
             recent_attempt
-            for recent_attempt in stuck
+            for recent_attempt in stuck_attempts
             if first_tried_at.get(_identify(recent_attempt), 0.0) >= last_success_at
         ]
-        if cause == "reply" and len(new) < MIN_MESSAGES:
-            new = [
-                recent_attempt for recent_attempt in new if recent_attempt.number > 1
+        if cause == "reply" and len(new_attempts) < MIN_MESSAGES:
+            new_attempts = [
+                recent_attempt for recent_attempt in new_attempts if recent_attempt.number > 1
             ]  # one deferral is usually greylisting
-        is_outage = len(new) >= MIN_MESSAGES or cause == "auth" or _is_smarthost(observation, stuck[0].site)
-        if new and observation.now - last_success_at >= MIN_SILENCE_S:
-            since = min(first_tried_at.get(_identify(recent_attempt), recent_attempt.at) for recent_attempt in new)
-            yield _build_problem(observation, f"stuck {cause}", cause, stuck, is_error=is_outage, since=since)
+        is_outage = (
+            len(new_attempts) >= MIN_MESSAGES or cause == "auth" or _is_smarthost(observation, stuck_attempts[0].site)
+        )
+        if new_attempts and observation.now - last_success_at >= MIN_SILENCE_S:
+            since = min(
+                first_tried_at.get(_identify(recent_attempt), recent_attempt.at) for recent_attempt in new_attempts
+            )
+            yield _build_problem(observation, f"stuck {cause}", cause, stuck_attempts, is_error=is_outage, since=since)
             continue
         by_site: dict[str, list[Attempt]] = {}
-        for attempt in stuck:
+        for attempt in stuck_attempts:
             by_site.setdefault("" if cause in ("dns", "bind", "local") else attempt.site, []).append(attempt)
-        for site, group in sorted(by_site.items(), key=lambda each: -len(each[1]))[:MAX_SITES]:
+        for site, group in sorted(by_site.items(), key=lambda item: -len(item[1]))[:MAX_SITES]:
             if len(group) >= MIN_MESSAGES or cause == "auth":
                 rule = f"destination {cause} {site}".strip()
                 yield _build_problem(observation, rule, cause, group, is_error=cause == "auth")
@@ -86,7 +90,7 @@ def _is_smarthost(observation: Observation, site: str) -> bool:
 
 def _find_stuck(observation: Observation) -> list[Attempt]:
     """Return the last attempt of each stuck message, newest first."""
-    stuck, seen = [], set()
+    stuck_attempts, seen = [], set()
     furthest_stage: dict[str, int] = {}  # the furthest stage that later attempts reached, by site and by @domain
     for attempt in reversed(observation.mail.attempts):
         stage = len(_STAGE_ORDER) if attempt.outcome == "delivered" else _STAGE_ORDER.get(attempt.state, 0)
@@ -96,11 +100,11 @@ def _find_stuck(observation: Observation) -> list[Attempt]:
         is_resolved = any(furthest_stage.get(attempt_destination, 0) > stage for attempt_destination in destinations)
         is_latest = _identify(attempt) not in seen
         if attempt.outcome == "deferred" and is_latest and not is_resolved and _is_queued(attempt, observation):
-            stuck.append(attempt)
+            stuck_attempts.append(attempt)
         seen.add(_identify(attempt))
         for destination in (attempt.site, f"@{attempt.domain}"):
             furthest_stage[destination] = max(furthest_stage.get(destination, 0), stage)
-    return stuck
+    return stuck_attempts
 
 
 def _is_queued(attempt: Attempt, observation: Observation) -> bool:
@@ -114,27 +118,27 @@ def _build_problem(
     observation: Observation,
     rule: str,
     cause: str,
-    stuck: Sequence[Attempt],
+    stuck_attempts: Sequence[Attempt],
     *,
     is_error: bool,
     since: float | None = None,
 ) -> Problem:
-    sites = {attempt.site for attempt in stuck}
-    site = stuck[0].site if len(sites) == 1 else ""
-    title, fix = _describe_cause(cause, observation, site, len(sites), is_general=since is not None)
-    if cause == "auth" and "OAuth2 token" in stuck[0].reply:
+    sites = {attempt.site for attempt in stuck_attempts}
+    site = stuck_attempts[0].site if len(sites) == 1 else ""
+    title, fix = _describe_cause(cause, observation, site, len(sites), affects_all_sites=since is not None)
+    if cause == "auth" and "OAuth2 token" in stuck_attempts[0].reply:
         title, fix = "No OAuth2 token can be obtained", TOKEN_FIX
-    amount = f"{'At least ' if observation.mail.attempts_since else ''}{count_messages(len(stuck))}"
-    waiting = "waiting" if since is None else "waiting, and nothing has been delivered since"
+    amount = f"{'At least ' if observation.mail.attempts_since else ''}{count_messages(len(stuck_attempts))}"
+    waiting_text = "waiting" if since is None else "waiting, and nothing has been delivered since"
     return Problem(
         rule=rule, severity=ERROR if is_error else WARNING, title=title,
-        text=f"{amount} {waiting}. Last error: “{stuck[0].reply}”.", fix=fix, messages=len(stuck), since=since,
-        site=site,
+        text=f"{amount} {waiting_text}. Last error: “{stuck_attempts[0].reply}”.", fix=fix,
+        messages=len(stuck_attempts), since=since, site=site,
     )  # fmt: skip
 
 
 def _describe_cause(
-    cause: str, observation: Observation, site: str, site_count: int, *, is_general: bool
+    cause: str, observation: Observation, site: str, site_count: int, *, affects_all_sites: bool
 ) -> tuple[str, str]:
     """Return the problem's title and its suggested fix."""
     options = observation.settings.deliver
@@ -150,7 +154,7 @@ def _describe_cause(
     if cause == "connect":
         if _is_smarthost(observation, site):
             fix = "Check the smarthost's name and port, and that no firewall blocks the connection."
-        elif is_general:
+        elif affects_all_sites:
             fix = (
                 f"If outbound port {options.delivery_port} is blocked, open it in your firewall, ask your hosting "
                 "provider to unblock it, or set smarthost."
@@ -169,16 +173,16 @@ def _describe_cause(
 
 def check_rejections(observation: Observation) -> Iterator[Problem]:
     """Report if the latest messages were all rejected for reasons other than an invalid recipient address."""
-    rejected = []
+    rejected_attempts = []
     for attempt in reversed(observation.mail.attempts):
         if attempt.outcome == "delivered" or observation.now - attempt.at > REJECTION_TTL_S:
             break
         is_policy = attempt.scope != "recipient" or attempt.enhanced_code.startswith("5.7.")
         if attempt.outcome == "failed" and attempt.state in _CAUSES and attempt.state != "dns" and is_policy:
-            rejected.append(attempt)
-    if len(rejected) >= MIN_MESSAGES and observation.now - rejected[-1].at >= MIN_SILENCE_S:
+            rejected_attempts.append(attempt)
+    if len(rejected_attempts) >= MIN_MESSAGES and observation.now - rejected_attempts[-1].at >= MIN_SILENCE_S:
         yield Problem(
             rule="failed", severity=WARNING, title="Messages are failing, and none has been delivered since",
-            text=f"Last error: “{rejected[0].reply}”.", since=rejected[-1].at,
+            text=f"Last error: “{rejected_attempts[0].reply}”.", since=rejected_attempts[-1].at,
             fix="Read the errors with `mtaq tail event:failed`; `mtaq pause add --all` holds mail while you fix them.",
         )  # fmt: skip

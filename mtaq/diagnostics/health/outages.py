@@ -54,19 +54,19 @@ def check_broker(observation: Observation) -> Iterator[Problem]:
     """Report a broker outage that the workers or the health probe have noticed."""
     workers, error = observation.processes.workers, observation.queues.error
     states = [worker.broker for worker in workers if worker.state == "running"]
-    failing = [state for state in states if state != "up"]
+    failing_states = [state for state in states if state != "up"]
     incident = observation.processes.latest("broker.lost")
-    if embedded := is_embedded(observation.settings):
+    if uses_embedded_queue := is_embedded(observation.settings):
         name, fix = "The embedded queue", "Check the free space and permissions of the directory in rabbitmq-address."
-    elif "blocked" in failing:
+    elif "blocked" in failing_states:
         name, fix = "RabbitMQ", "Free up memory or disk space on the broker; see `rabbitmq-diagnostics alarms`."
     else:
         name, fix = "RabbitMQ", "Start RabbitMQ, or check rabbitmq-address and the network. mtaq reconnects by itself."
     # Idle workers do not write to the embedded queue, so we may notice first. Another user may just lack permission.
-    is_unreachable = error and (observation.processes.supervisors is not None if embedded else not states)
-    if failing or is_unreachable or (incident and not states):
+    is_unreachable = error and (observation.processes.supervisors is not None if uses_embedded_queue else not states)
+    if failing_states or is_unreachable or (incident and not states):
         state = next(
-            (_BROKER_STATES[broker_state] for broker_state in _BROKER_STATES if broker_state in failing),
+            (_BROKER_STATES[broker_state] for broker_state in _BROKER_STATES if broker_state in failing_states),
             "is unavailable",
         )
         reason = as_sentence(error if incident is None else incident.reason)
@@ -123,7 +123,7 @@ def check_tokens(observation: Observation) -> Iterator[Problem]:
 def check_recent_failures(observation: Observation) -> Iterator[Problem]:
     """Report failures that were logged in the last few minutes."""
     for event, (ttl_s, title, fix) in _RECENT_FAILURES.items():
-        for incident in sorted(observation.processes.incidents, key=lambda each: -each.at):
+        for incident in sorted(observation.processes.incidents, key=lambda incident: -incident.at):
             if incident.event == event and incident.subject != "console" and observation.now - incident.at < ttl_s:
                 text = as_sentence(incident.reason)
                 yield Problem(rule=event, severity=WARNING, title=title, text=text, fix=fix, since=incident.at)

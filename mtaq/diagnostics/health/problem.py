@@ -56,9 +56,9 @@ class Problem:
         return Finding(self.severity, f"{self.title}. {self.text}".strip(), self.fix)
 
 
-def count_messages(number: int) -> str:
+def count_messages(count: int) -> str:
     """Format a message count with the matching verb: “1 message is” or “8,412 messages are”."""
-    return f"{number:,} {'message is' if number == 1 else 'messages are'}"
+    return f"{count:,} {'message is' if count == 1 else 'messages are'}"
 
 
 def as_sentence(text: str) -> str:

@@ -48,7 +48,9 @@ class ProcessHealth:
     def latest(self, event: str) -> Incident | None:
         """Return the most recent incident for *event*."""
         return max(
-            (incident for incident in self.incidents if incident.event == event), key=lambda each: each.at, default=None
+            (incident for incident in self.incidents if incident.event == event),
+            key=lambda incident: incident.at,
+            default=None,
         )
 
 

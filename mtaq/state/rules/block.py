@@ -76,8 +76,8 @@ class BlockList:
             address = parse_unmapped_ip(ip)
         except ValueError:
             return ()
-        number, tables = int(address), self._tables[address.version]
-        candidates = (tables[bits].get(number >> bits) for bits in sorted(tables))
+        address_int, tables = int(address), self._tables[address.version]
+        candidates = (tables[bits].get(address_int >> bits) for bits in sorted(tables))
         return tuple(block for block in candidates if block is not None)
 
 

@@ -109,7 +109,7 @@ def dkim_keys(rules: LiveRules, domain: str) -> Sequence[DkimKey]:
     return [key for key in rules.filter_active(candidates) if key.starts_at is None or key.starts_at <= rules.now()]
 
 
-def _by_domain(keys: Iterable[DkimKey]) -> dict[str, list[DkimKey]]:
+def _index_by_domain(keys: Iterable[DkimKey]) -> dict[str, list[DkimKey]]:
     index: dict[str, list[DkimKey]] = {}
     for key in sorted(keys, key=lambda key: key.id):
         for domain in key.signs:
@@ -134,8 +134,8 @@ def build_txt_record(pem: str) -> str:
     if isinstance(key, RSAPrivateKey):
         public = key.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
         return f"v=DKIM1; k=rsa; p={base64.b64encode(public).decode()}"
-    raw = key.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
-    return f"v=DKIM1; k=ed25519; p={base64.b64encode(raw).decode()}"
+    raw_key = key.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
+    return f"v=DKIM1; k=ed25519; p={base64.b64encode(raw_key).decode()}"
 
 
 def format_zone_line(name: str, content: str) -> str:
@@ -143,8 +143,8 @@ def format_zone_line(name: str, content: str) -> str:
     strings = [
         content[offset : offset + _MAX_TXT_STRING_LENGTH] for offset in range(0, len(content), _MAX_TXT_STRING_LENGTH)
     ]
-    quoted = " ".join(f'"{string}"' for string in strings)
-    return f"{name}. IN TXT ( {quoted} )"
+    quoted_strings = " ".join(f'"{string}"' for string in strings)
+    return f"{name}. IN TXT ( {quoted_strings} )"
 
 
 def _load_private_key(pem: str) -> RSAPrivateKey | Ed25519PrivateKey:
@@ -193,7 +193,7 @@ def _format_row(key: DkimKey) -> Row:
 RuleType(
     name="dkim_keys",
     rule_class=DkimKey,
-    table=_by_domain,
+    table=_index_by_domain,
     command="dkim",
     add_help="import a DKIM private key; replaces any key with the same domain and selector",
     singular_name="DKIM key",

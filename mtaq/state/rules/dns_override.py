@@ -49,14 +49,14 @@ def dns_override(rules: LiveRules, domain: str) -> DnsOverride | None:
     return next(rules.filter_active(table[name] for name in covering_domains(domain) if name in table), None)
 
 
-def _by_domain(overrides: Iterable[DnsOverride]) -> dict[str, DnsOverride]:
+def _index_by_domain(overrides: Iterable[DnsOverride]) -> dict[str, DnsOverride]:
     return {override.domain: override for override in overrides}
 
 
 RuleType(
     name="dns_overrides",
     rule_class=DnsOverride,
-    table=_by_domain,
+    table=_index_by_domain,
     command="dns-override",
     add_help="deliver mail for a domain to these hosts; replaces any override for the same domain",
     singular_name="DNS override",

@@ -62,9 +62,9 @@ def flood_pattern_for(
     """
     if "flood_patterns" in rules.tables:
         matches = find_reply_rules(rules, "flood_patterns", code=code, status=status, text=text, path=path)
-        first: FloodPattern | None = next(matches, None)
-        if first is not None:
-            return first
+        first_match: FloodPattern | None = next(matches, None)
+        if first_match is not None:
+            return first_match
     provider = None if path.site is None or path.is_smarthost else find_mailbox_provider(path.site)
     if provider is None or _has_own_throttle(rules, path):
         return None

@@ -60,12 +60,12 @@ def forced_error_for(
     if "forced_errors" not in rules.tables:
         return None
     candidates: Iterable[ForcedError] = rules.tables["forced_errors"].matching(normalize_address(recipient))
-    applicable = (
+    applicable_errors = (
         error
         for error in candidates
         if error.sender_domain in (None, sender_domain) and (error.tag is None or error.tag in tags)
     )
-    return next(rules.filter_active(applicable), None)
+    return next(rules.filter_active(applicable_errors), None)
 
 
 class ForcedErrors:

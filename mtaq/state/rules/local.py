@@ -49,7 +49,7 @@ class LocalAddresses:
 
     def __init__(self, rules: Iterable[LocalAddress]) -> None:
         """Compile *rules*. Patterns are validated when added, so any that fail to compile here are skipped."""
-        self._exact: dict[str, LocalAddress] = {}
+        self._exact_addresses: dict[str, LocalAddress] = {}
         self._domains: dict[str, LocalAddress] = {}
         self._by_domain: dict[str, list[tuple[Matcher, LocalAddress]]] = {}
         self._any_domain: list[tuple[Matcher, LocalAddress]] = []
@@ -61,7 +61,7 @@ class LocalAddresses:
         local_part, _, domain = rule.pattern.rpartition("@")
         has_fixed_domain = rule.kind == "wildcard" and not set(domain) & set("*?")
         if rule.kind == "exact":
-            self._exact[rule.pattern] = rule
+            self._exact_addresses[rule.pattern] = rule
         elif has_fixed_domain and local_part == "*":
             self._domains[domain] = rule
         else:
@@ -74,7 +74,7 @@ class LocalAddresses:
     def find(self, address: Address) -> LocalAddress | None:
         """Return a rule that matches *address*, or ``None``."""
         text = normalize_address(address)
-        direct_match = self._exact.get(text) or self._domains.get(address.domain)
+        direct_match = self._exact_addresses.get(text) or self._domains.get(address.domain)
         if direct_match is not None or not (self._any_domain or address.domain in self._by_domain):
             return direct_match
         try:
@@ -87,10 +87,10 @@ class LocalAddresses:
         return match
 
     def _match(self, text: str, domain: str) -> LocalAddress | None:
-        encoded = text.encode()
+        encoded_address = text.encode()
         for matchers in (self._by_domain.get(domain, ()), self._any_domain):
             for matcher, rule in matchers:
-                if matcher.fullmatch(encoded) is not None:
+                if matcher.fullmatch(encoded_address) is not None:
                     return rule
         return None
 
@@ -102,7 +102,7 @@ def _convert_arguments(values: dict[str, Any]) -> dict[str, Any]:
     return values | {"pattern": pattern, "kind": kind}
 
 
-def _test(rules: LiveRules, values: Mapping[str, Any]) -> list[Row]:
+def _run_test(rules: LiveRules, values: Mapping[str, Any]) -> list[Row]:
     table: LocalAddresses = rules.tables.get("local_addresses") or LocalAddresses(())
     results = [(address, table.find(address)) for address in values["addresses"]]
     return [
@@ -139,7 +139,7 @@ RuleType(
         "show whether addresses are local and which pattern matches; exits with 1 if one is not local",
         "",
         {"addresses": argument("", "ADDRESS", parse_address, "a recipient address", nargs="+")},
-        _test,
+        _run_test,
         is_failure=lambda rows: not all(row["local"] for row in rows),
     ),
     used_inbound=True,

@@ -57,8 +57,8 @@ def pause_for(rules: LiveRules, path: DeliveryPath, *, tags: Sequence[str], send
     """Return the matching pause that expires last, or ``None``. *sender_domain* is empty for the null sender."""
     if "pauses" not in rules.tables:
         return None
-    matching = rules.find_matching("pauses", path, tags, sender_domain)
-    pauses = [pause for pause in matching if pause.route in (None, path.route)]
+    matching_pauses = rules.find_matching("pauses", path, tags, sender_domain)
+    pauses = [pause for pause in matching_pauses if pause.route in (None, path.route)]
     return max(pauses, key=lambda pause: pause.expires_at or _NEVER, default=None)
 
 

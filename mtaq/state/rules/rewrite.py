@@ -175,7 +175,7 @@ class RewriteRules:
             index = next(
                 (
                     candidate
-                    for candidate in self._candidates(draft, last_index)
+                    for candidate in self._find_candidates(draft, last_index)
                     if draft.try_apply(self._rules[candidate], now)
                 ),
                 None,
@@ -185,10 +185,10 @@ class RewriteRules:
             last_index = index
         return draft.result() if draft.rules else None
 
-    def _candidates(self, draft: _Draft, after: int) -> list[int]:
-        """Return the indexes, greater than *after*, of the rules whose first pattern matches."""
+    def _find_candidates(self, draft: _Draft, after_index: int) -> list[int]:
+        """Return the indexes, greater than *after_index*, of the rules whose first pattern matches."""
         indexes = {*self._by_recipient.matching(draft.recipient), *self._by_envelope.matching(draft.envelope)}
-        return sorted(index for index in indexes if index > after)
+        return sorted(index for index in indexes if index > after_index)
 
 
 class _PatternIndex:
@@ -252,21 +252,21 @@ def _match(rule: RewriteRule, pattern: str | None, address: str) -> Matcher | No
     return compile_pattern(pattern, rule.kind, captures=True).fullmatch(address.encode("utf-8", "replace"))
 
 
-def _expand_template(template: str | None, match: Matcher | None, unchanged: str) -> str:
+def _expand_template(template: str | None, match: Matcher | None, original_text: str) -> str:
     """Expand group references (``\\1``) and escaped backslashes (``\\\\``) in *template*."""
     if template is None:
-        return unchanged
+        return original_text
 
     def fill(reference: re.Match[str]) -> str:
         if reference[2]:
             return "\\"
-        captured: bytes | None = match.group(int(reference[1])) if match is not None else None
-        return (captured or b"").decode("utf-8", "replace")
+        captured_text: bytes | None = match.group(int(reference[1])) if match is not None else None
+        return (captured_text or b"").decode("utf-8", "replace")
 
     return _substitute_references(fill, template)
 
 
-def _test(rules: LiveRules, values: Mapping[str, Any]) -> Mapping[str, Any]:
+def _run_test(rules: LiveRules, values: Mapping[str, Any]) -> Mapping[str, Any]:
     result = rewrite(rules, values.get("envelope", ""), values["recipient"], tags=values.get("tags", ()))
     if result is None:
         return {}
@@ -310,6 +310,6 @@ RuleType(
             "envelope": argument("--envelope", "ADDRESS", None, "the envelope sender; default: the null sender"),
             "tags": argument("--tag", "TAG", None, "a message tag; may be repeated", action="append"),
         },
-        _test,
+        _run_test,
     ),
 )

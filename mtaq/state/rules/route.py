@@ -50,7 +50,7 @@ MAX_HOSTS = 20
 
 _NULL_SENDER = "<>"
 #: Ranks a condition that a route does not have below every match.
-_ANY = sys.maxsize
+_WILDCARD_RANK = sys.maxsize
 #: The fields that decide who receives a route's secrets, and over what kind of connection.
 _SECRET_DESTINATION_FIELDS = (
     "hosts", "provider", "security", "allow_plaintext_auth", "oauth2_token_url", "oauth2_tenant",
@@ -152,9 +152,9 @@ class RouteRule(Rule):
     def _compute_id(self) -> str:
         return self.name
 
-    def may_inherit_secrets(self, previous: Rule) -> bool:
-        """Return whether the secrets of *previous* would be sent to the same servers with the same security."""
-        return all(getattr(self, name) == getattr(previous, name) for name in _SECRET_DESTINATION_FIELDS)
+    def may_inherit_secrets(self, previous_rule: Rule) -> bool:
+        """Return whether the secrets of *previous_rule* would be sent to the same servers with the same security."""
+        return all(getattr(self, name) == getattr(previous_rule, name) for name in _SECRET_DESTINATION_FIELDS)
 
     @property
     def addresses(self) -> tuple[SmarthostAddress, ...]:
@@ -187,7 +187,7 @@ _Rank = tuple[int, int, bool, str]
 
 def _find_first_match(keys: Sequence[str], accepted: Sequence[str]) -> int | None:
     if not accepted:
-        return _ANY
+        return _WILDCARD_RANK
     return next((index for index, key in enumerate(keys) if key in accepted), None)
 
 
@@ -256,7 +256,7 @@ def match_route(rules: LiveRules, domain: str, sender: str, tags: Sequence[str])
     return None
 
 
-def _test(rules: LiveRules, values: Mapping[str, Any]) -> list[RouteRule]:
+def _run_test(rules: LiveRules, values: Mapping[str, Any]) -> list[RouteRule]:
     route = match_route(rules, values["domain"], values.get("sender", "unknown@sender.invalid"), values.get("tags", ()))
     return [] if route is None else [route]
 
@@ -300,7 +300,7 @@ RuleType(
             "sender": argument("--sender", "ADDRESS", _parse_sender, "the envelope sender; <> for the null sender"),
             "tags": argument("--tag", "TAG", parse_tag, "a tag of the message; may be repeated", action="append"),
         },
-        _test,
+        _run_test,
     ),
     extra_commands_module="mtaq.cli.rules.route",
 )

@@ -52,9 +52,9 @@ class Account(NamedTuple):
 
         LDAP and other backends accept many spellings of one username (RFC 4518), and all of them must get its rule.
         """
-        folded = unicodedata.normalize("NFKC", username).casefold()
-        visible = "".join(char for char in folded if char.isspace() or not _is_ignorable(char))
-        return cls("user", " ".join(visible.split()))
+        folded_name = unicodedata.normalize("NFKC", username).casefold()
+        visible_name = "".join(char for char in folded_name if char.isspace() or not _is_ignorable(char))
+        return cls("user", " ".join(visible_name.split()))
 
     def __str__(self) -> str:
         return f"{self.kind} {self.name}"
@@ -85,10 +85,10 @@ def _parse_token_name(text: str) -> str:
 def _parse_allowed_sender(text: str) -> str:
     if NAME_PLACEHOLDER not in text:
         return parse_recipients(f"*{text}" if text.startswith("@") else text)  # Postfix writes a domain as @domain
-    local_part, at, domain = text.partition("@")
+    local_part, at_sign, domain = text.partition("@")
     if local_part != NAME_PLACEHOLDER or NAME_PLACEHOLDER in domain:
         raise ValueError(f"{text!r} is not valid; expected {NAME_PLACEHOLDER} alone, or {NAME_PLACEHOLDER}@example.com")
-    return f"{local_part}@{parse_domain(domain)}" if at else local_part
+    return f"{local_part}@{parse_domain(domain)}" if at_sign else local_part
 
 
 def _parse_allowed_property(text: str) -> str:
@@ -203,12 +203,14 @@ class Permissions(NamedTuple):
 
     def check_properties(self, properties: Mapping[str, Any]) -> Violation | None:
         """Check the routing properties among the *properties* that the client set."""
-        allowed = self.rule.allowed_properties
+        allowed_properties = self.rule.allowed_properties
         for name in ROUTING_PROPERTIES:
             value = properties.get(name)
-            if not value or name in allowed:
+            if not value or name in allowed_properties:
                 continue
-            if any(f"{name}={item}" not in allowed for item in (value if isinstance(value, list) else [value])):
+            if any(
+                f"{name}={item}" not in allowed_properties for item in (value if isinstance(value, list) else [value])
+            ):
                 return Violation(name, f"the property {name} is not allowed for this {self.account.kind}")
         return None
 
@@ -262,7 +264,7 @@ def list_quota_status(rules: LiveRules, usage_by_account: Mapping[str, QuotaUsag
     return statuses
 
 
-def _test(rules: LiveRules, values: Mapping[str, Any]) -> list[Row]:
+def _run_test(rules: LiveRules, values: Mapping[str, Any]) -> list[Row]:
     accounts = [Account(kind, values[kind]) for kind in ("user", "token") if kind in values]
     rows: list[Row] = []
     for account in accounts or [Account("user", DEFAULT_ACCOUNT)]:
@@ -302,7 +304,7 @@ RuleType(
             "token": argument("--token", "NAME", _parse_token_name, "an API token's name"),
             "addresses": argument("", "ADDRESS", parse_address, "a sender address", nargs="+"),
         },
-        _test,
+        _run_test,
         is_failure=lambda rows: not all(row["allowed"] for row in rows),
     ),
     extra_commands_module="mtaq.cli.rules.sender",

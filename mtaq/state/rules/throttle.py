@@ -201,22 +201,22 @@ class Throttles:
 
     def find_matching(self, path: DeliveryPath, now: datetime) -> list[Throttle]:
         """Return the active throttles for *path*, most specific first and automatic ones last."""
-        matching = [throttle for throttle in self._table.find(path) if not throttle.is_expired(now)]
-        return sorted(matching, key=lambda throttle: throttle.automatic)
+        matching_throttles = [throttle for throttle in self._table.find(path) if not throttle.is_expired(now)]
+        return sorted(matching_throttles, key=lambda throttle: throttle.automatic)
 
     def limits(
         self, path: DeliveryPath, clock: Callable[[], datetime], preset: PresetThrottle | None = None
     ) -> EffectiveLimits:
         """Return the current effective limits for *path*."""
-        cached = self._cache.get((path, preset))
-        if cached is not None and (cached[1] is None or clock() < cached[1]):
-            return cached[0]
+        cached_limits = self._cache.get((path, preset))
+        if cached_limits is not None and (cached_limits[1] is None or clock() < cached_limits[1]):
+            return cached_limits[0]
         if len(self._cache) >= _CACHE_SIZE:
             self._cache.clear()
         now = clock()
-        matching = self.find_matching(path, now)
-        limits = _merge_limits(_insert_preset(matching, preset), path)
-        expiries = [throttle.expires_at for throttle in matching if throttle.expires_at is not None]
+        matching_throttles = self.find_matching(path, now)
+        limits = _merge_limits(_insert_preset(matching_throttles, preset), path)
+        expiries = [throttle.expires_at for throttle in matching_throttles if throttle.expires_at is not None]
         self._cache[path, preset] = (limits, min(expiries, default=None))
         return limits
 
@@ -226,8 +226,8 @@ _NO_THROTTLES = Throttles(())
 
 def _insert_preset(throttles: Sequence[Throttle], preset: PresetThrottle | None) -> list[Throttle | PresetThrottle]:
     """Place *preset* after the operator's *throttles* and before the automatic ones."""
-    combined: list[Throttle | PresetThrottle] = [*throttles] if preset is None else [*throttles, preset]
-    return sorted(combined, key=lambda throttle: throttle.automatic)
+    all_throttles: list[Throttle | PresetThrottle] = [*throttles] if preset is None else [*throttles, preset]
+    return sorted(all_throttles, key=lambda throttle: throttle.automatic)
 
 
 def _merge_limits(throttles: Sequence[Throttle | PresetThrottle], path: DeliveryPath) -> EffectiveLimits:
@@ -238,9 +238,10 @@ def _merge_limits(throttles: Sequence[Throttle | PresetThrottle], path: Delivery
         is_account = isinstance(throttle, PresetThrottle) and bool(throttle.account)
         for name in EffectiveLimits.__slots__:
             amount = getattr(throttle.limits, name)
-            existing = limits.get(name)
+            existing_limit = limits.get(name)
             if amount is not None and (
-                existing is None or (throttle.automatic and (existing.amount == 0 or 0 < amount < existing.amount))
+                existing_limit is None
+                or (throttle.automatic and (existing_limit.amount == 0 or 0 < amount < existing_limit.amount))
             ):
                 counter = f"throttle:{throttle.id}:{name}{suffix}".encode()
                 limits[name] = Limit(amount, counter, is_account, throttle.one_for_sites and not is_account)
@@ -266,7 +267,7 @@ def _convert_arguments(values: dict[str, Any]) -> dict[str, Any]:
     return values | {name: together in choices for name, choices in sharing_options.items()}
 
 
-def _test(rules: LiveRules, values: Mapping[str, Any]) -> list[Row]:
+def _run_test(rules: LiveRules, values: Mapping[str, Any]) -> list[Row]:
     path = path_from_arguments(values)
     limits = limits_for(rules, path)
     rows: list[Row] = []
@@ -274,36 +275,36 @@ def _test(rules: LiveRules, values: Mapping[str, Any]) -> list[Row]:
         limit: Limit | None = getattr(limits, name)
         if limit is None:
             continue
-        winner = limit.counter.split(b":")[1].decode()
-        row = {"limit": name.replace("_", " "), "amount": f"{limit.amount:.12g}", "throttle": winner}
+        winning_id = limit.counter.split(b":")[1].decode()
+        row = {"limit": name.replace("_", " "), "amount": f"{limit.amount:.12g}", "throttle": winning_id}
         rows += _explain_limit(rules, path, name, row) if values.get("why") else [row]
     return rows
 
 
-def _explain_limit(rules: LiveRules, path: DeliveryPath, name: str, winner: Row) -> Iterator[Row]:
+def _explain_limit(rules: LiveRules, path: DeliveryPath, name: str, winning_row: Row) -> Iterator[Row]:
     """Yield a row for the effective limit and one for each throttle that it overrides, with the reasons."""
     throttles: Throttles = rules.tables.get("throttles", _NO_THROTTLES)
-    matching = throttles.find_matching(rules.with_pools(path), rules.now())
+    matching_throttles = throttles.find_matching(rules.with_pools(path), rules.now())
     candidates = [
         throttle
-        for throttle in _insert_preset(matching, mailbox_preset(path.site))
+        for throttle in _insert_preset(matching_throttles, mailbox_preset(path.site))
         if getattr(throttle.limits, name) is not None
     ]
-    effective = next(throttle for throttle in candidates if throttle.id == winner["throttle"])
-    if effective.automatic:
+    effective_throttle = next(throttle for throttle in candidates if throttle.id == winning_row["throttle"])
+    if effective_throttle.automatic:
         reason = "automatic backoff with a lower limit"
     else:
         reason = "the most specific" if len(candidates) > 1 else "the only one"
-    yield {**winner, "counts": True, "because": reason, **effective.scope.row()}
+    yield {**winning_row, "counts": True, "because": reason, **effective_throttle.scope.row()}
     for throttle in candidates:
-        if throttle is effective:
+        if throttle is effective_throttle:
             continue
         if throttle.automatic:
             reason = "automatic backoff, but its limit is not lower"
         else:
-            reason = f"{effective.id} is {'lower' if effective.automatic else 'more specific'}"
+            reason = f"{effective_throttle.id} is {'lower' if effective_throttle.automatic else 'more specific'}"
         amount = f"{getattr(throttle.limits, name):.12g}"
-        overridden_limit = {"limit": winner["limit"], "amount": amount, "throttle": throttle.id, "counts": False}
+        overridden_limit = {"limit": winning_row["limit"], "amount": amount, "throttle": throttle.id, "counts": False}
         yield overridden_limit | {"because": reason, **throttle.scope.row()}
 
 
@@ -341,7 +342,7 @@ RuleType(
         "no throttle applies",
         path_arguments(needs_domain=True)
         | {"why": argument("--why", "", None, "also show limits that are overridden, and why", action="store_true")},
-        _test,
+        _run_test,
         is_failure=lambda rows: False,
     ),
 )

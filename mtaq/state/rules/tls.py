@@ -38,7 +38,7 @@ def tls_level(rules: LiveRules, path: DeliveryPath) -> TlsLevel | None:
     return next(rules.find_matching("tls_levels", path), None) if "tls_levels" in rules.tables else None
 
 
-def _test(rules: LiveRules, values: Mapping[str, Any]) -> list[Row]:
+def _run_test(rules: LiveRules, values: Mapping[str, Any]) -> list[Row]:
     rule = tls_level(rules, path_from_arguments(values))
     return [] if rule is None else [{"id": rule.id, "level": rule.level}]
 
@@ -56,6 +56,6 @@ RuleType(
         "show the TLS level for a destination; exits with 1 if no rule matches",
         "no TLS rule matches; delivery-security applies",
         {name: argument for name, argument in path_arguments(needs_domain=True).items() if name in ("domain", "site")},
-        _test,
+        _run_test,
     ),
 )

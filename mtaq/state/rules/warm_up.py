@@ -83,19 +83,21 @@ def cap_on(today: date, warm_up: WarmUp) -> int | None:
     return warm_up.steps[min(day, len(warm_up.steps) - 1)] if day >= 0 else None
 
 
-def build_growth_steps(first: int, factor: float, target: int) -> tuple[int, ...]:
-    """Return daily caps that start at *first* and grow by *factor* until they reach *target*.
+def build_growth_steps(initial_cap: int, factor: float, target: int) -> tuple[int, ...]:
+    """Return daily caps that start at *initial_cap* and grow by *factor* until they reach *target*.
 
     Raises:
         ValueError: The caps do not reach *target* within ``MAX_ITEMS`` days.
     """
-    steps = [first]
+    steps = [initial_cap]
     while steps[-1] < target and len(steps) <= MAX_ITEMS:
         steps.append(min(int(steps[-1] * factor), target))
         if steps[-1] <= steps[-2]:
             break
-    if first < 1 or steps[-1] < target or len(steps) > MAX_ITEMS:
-        raise ValueError(f"{first} does not grow to {target} within {MAX_ITEMS} days at a daily factor of {factor:g}")
+    if initial_cap < 1 or steps[-1] < target or len(steps) > MAX_ITEMS:
+        raise ValueError(
+            f"{initial_cap} does not grow to {target} within {MAX_ITEMS} days at a daily factor of {factor:g}"
+        )
     return tuple(steps)
 
 

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from mtaq.cli import main
-from mtaq.cli.helpers import missing_config_warning
+from mtaq.cli.helpers import get_missing_config_warning
 from mtaq.cli.main import COMMANDS, build_full_parser
 from mtaq.config import load
 from mtaq.net.run_directory import register_supervisor
@@ -130,10 +130,10 @@ def test_settings_stand_before_the_verb_or_behind_it(capsys, tmp_path, typed):
 
 def test_a_change_without_configuration_names_its_folder():
     """Whoever forgets ``--config`` learns that his instance gets nothing."""
-    doubt = missing_config_warning(load(path=os.devnull, environ={}, overrides=()))
+    doubt = get_missing_config_warning(load(path=os.devnull, environ={}, overrides=()))
     assert doubt is not None
     assert "/var/lib/mtaq" in doubt
-    assert missing_config_warning(load(path=os.devnull, environ={"MTAQ_SMTP_PORT": "2525"}, overrides=())) is None
+    assert get_missing_config_warning(load(path=os.devnull, environ={"MTAQ_SMTP_PORT": "2525"}, overrides=())) is None
 
 
 def test_status_promises_no_more_than_it_knows(capsys, tmp_path):

@@ -18,7 +18,7 @@ def test_messages_of_pythons_older_classes() -> None:
     mail["From"] = "Jörg Müller <a@example.org>"
     mail["To"] = Header("Änn <b@example.net>", "utf-8")
     mail["To"] = "c@example.net"
-    found = build_outbox_messages(mail, None, None, {}, now=datetime(2026, 3, 1, tzinfo=UTC), random=bytes(16))
+    found = build_outbox_messages(mail, None, None, {}, now=datetime(2026, 3, 1, tzinfo=UTC), random_bytes=bytes(16))
     assert [(message["envelope"], message["recipient"]) for message in found] == [
         ("a@example.org", "b@example.net"),
         ("a@example.org", "c@example.net"),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from mtaq.console import formatting
-from mtaq.console.pages.charts import area_path, line_path, round_up
+from mtaq.console.pages.charts import build_area_path, build_line_path, round_up
 
 
 @pytest.mark.parametrize(
@@ -18,10 +18,10 @@ def test_nearly_all_is_never_all(part: float | None, text: str) -> None:
 
 def test_what_is_not_known_is_a_gap() -> None:
     """A line ends there and begins again; one number alone is a dash."""
-    line = line_path([1, 1, None, 1, 1], 2, width=100, height=100)
+    line = build_line_path([1, 1, None, 1, 1], 2, width=100, height=100)
     assert line.count("M") == 2
-    assert "h" in line_path([None, 1, None], 2, width=100, height=100)
-    assert area_path([1, 1, None, 1, 1], 2, width=100, height=100).count("Z") == 2
+    assert "h" in build_line_path([None, 1, None], 2, width=100, height=100)
+    assert build_area_path([1, 1, None, 1, 1], 2, width=100, height=100).count("Z") == 2
 
 
 @pytest.mark.parametrize(("value", "top"), [(0, 2), (3, 3), (18_400, 20_000), (61, 80)])

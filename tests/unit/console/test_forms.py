@@ -18,8 +18,8 @@ from mtaq.console.formatting import pluralize
 from mtaq.console.pages import undo
 from mtaq.console.pages.form_layouts import FORM_LAYOUTS
 from mtaq.console.pages.forms import (
-    form_fields,
-    form_values,
+    build_form_fields,
+    build_form_values,
     format_command,
     parse_rule_form,
 )
@@ -76,7 +76,7 @@ def test_form_command_and_editor_agree(name: str, form: dict[str, str]) -> None:
     entry = kind.build_rule(typed.values, now)
     args = build_full_parser().parse_args(shlex.split(format_command(kind, typed.texts))[1:])
     assert [replace(each, created_at=now) for each in build_rules(args, kind)] == [entry]
-    again = parse_rule_form(kind, form_values(kind, format_rule_row(kind, entry)))
+    again = parse_rule_form(kind, build_form_values(kind, format_rule_row(kind, entry)))
     assert not again.errors
     assert kind.build_rule(again.values, now) == entry
 
@@ -85,7 +85,7 @@ def test_form_command_and_editor_agree(name: str, form: dict[str, str]) -> None:
 def test_every_argument_has_one_labelled_field(name: str) -> None:
     """The layout names no unknown argument and omits none."""
     layout = FORM_LAYOUTS[name]
-    fields = [field.name for fields in form_fields(RULE_TYPES[name]) for field in fields]
+    fields = [field.name for fields in build_form_fields(RULE_TYPES[name]) for field in fields]
     assert fields == [label.name for label in layout.main + layout.advanced]
     assert len(set(fields)) == len(fields)
 

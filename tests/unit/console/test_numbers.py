@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from mtaq.console.health.dashboard import reconcile
-from mtaq.console.queues.monitor import age_of_oldest
+from mtaq.console.queues.monitor import estimate_oldest_age_s
 from mtaq.console.stats.ring_storage import restore, save
 from mtaq.console.stats.rings import TimeSeriesCounters
 from mtaq.console.stats.site_names import abbreviate_hosts, provider_name
@@ -103,9 +103,9 @@ def test_many_sites_keep_the_busiest() -> None:
 
 def test_the_oldest_message_came_when_as_many_came_since() -> None:
     """A queue that is emptied in order tells its age by its length."""
-    assert age_of_oldest(0, [5, 5, 5], 1) == 0
-    assert age_of_oldest(10, [5, 5, 5], 1) == 2
-    assert age_of_oldest(100, [5, 5, 5], 1) is None
+    assert estimate_oldest_age_s(0, [5, 5, 5], 1) == 0
+    assert estimate_oldest_age_s(10, [5, 5, 5], 1) == 2
+    assert estimate_oldest_age_s(100, [5, 5, 5], 1) is None
 
 
 def test_sites_have_the_names_that_people_use() -> None:

@@ -9,7 +9,7 @@ import dkim
 import pytest
 
 from mtaq.mailauth.arc import check_arc
-from mtaq.mailauth.arc_chain import MAX_INSTANCES, find_chain, highest_instance, is_chain_terminated
+from mtaq.mailauth.arc_chain import MAX_INSTANCES, find_chain, find_highest_instance, is_chain_terminated
 from mtaq.mailauth.arc_seal import ChainVerdict, NotSealed, build_arc_set
 from mtaq.mailauth.dkim_message import SignedMessage
 from mtaq.mailauth.dkim_sign import CannotSign, Signer, build_signatures
@@ -111,7 +111,7 @@ def test_nobody_adds_to_a_chain_that_was_given_up() -> None:
 def test_fields_that_are_no_chain() -> None:
     """They are not passed over: what follows them is broken from the beginning."""
     content = b"ARC-Seal: nonsense\r\n" + MESSAGE
-    assert highest_instance(SignedMessage(content)) == 0
+    assert find_highest_instance(SignedMessage(content)) == 0
     assert said(sealed(content, "fail"), b"arc-seal")["cv"] == "fail"
     assert said(sealed(content, "none"), b"arc-seal")["cv"] == "fail"
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mtaq.mailauth.arc_seal_results import results_from_checks, results_from_headers
+from mtaq.mailauth.arc_seal_results import format_results_from_checks, merge_results_headers
 from mtaq.mailauth.authres import parse_authres
 from mtaq.mailauth.dkim import DkimResult, SignatureResult
 from mtaq.mailauth.dkim_message import SignedMessage
@@ -21,7 +21,7 @@ NOW = datetime(2025, 12, 1, tzinfo=UTC)
 
 
 def told(checks: list[Any], **changes: Any) -> list[Verdict]:
-    read = parse_authres(results_from_checks("mx.example.com", checks, **changes))
+    read = parse_authres(format_results_from_checks("mx.example.com", checks, **changes))
     assert read.authserv_id == "mx.example.com"
     return list(read.verdicts)
 
@@ -56,13 +56,13 @@ def test_the_chain_that_was_verified_here() -> None:
     """What was found at sealing stands for what was not found before."""
     assert told([{"spf": "pass"}], arc="fail") == [Verdict("arc", "fail"), Verdict("spf", "pass")]
     assert told([{"arc": "none"}], arc="fail") == [Verdict("arc", "fail")]
-    assert results_from_checks("mx.example.com", []) == b"mx.example.com;\r\n none"
+    assert format_results_from_checks("mx.example.com", []) == b"mx.example.com;\r\n none"
 
 
 @given(st.dictionaries(st.sampled_from(["spf", "smtp.helo", "dkim", "domain", "header.i"]), st.text()))
 def test_nothing_gets_out_of_its_place(item: dict[str, str]) -> None:
     """Whatever stands in a check, the field can be read and has one line end for each fold."""
-    results = results_from_checks("mx.example.com", [item | {"spf": "pass"}])
+    results = format_results_from_checks("mx.example.com", [item | {"spf": "pass"}])
     assert len(parse_authres(results).verdicts) == 1
     assert b"\n" not in results.replace(b"\r\n ", b"")
 
@@ -79,7 +79,7 @@ def test_fields_of_ours_are_taken_together() -> None:
         "mx.example.net; spf=fail", "garbage here", "mx.example.com; none",
         'mx.example.com; dkim=fail reason="a; b" header.d=y.test',
     )  # fmt: skip
-    assert results_from_headers(message, "mx.example.com").replace(b"\r\n\t", b" ") == (
+    assert merge_results_headers(message, "mx.example.com").replace(b"\r\n\t", b" ") == (
         b'mx.example.com; spf=pass (a; "b") smtp.mfrom=x@y.test; dkim=fail reason="a; b" header.d=y.test'
     )
 
@@ -95,4 +95,4 @@ def test_fields_of_ours_are_taken_together() -> None:
 )
 def test_the_chain_in_fields(values: list[str], arc: str | None, expected: bytes) -> None:
     """It is told where they do not say."""
-    assert results_from_headers(fields(*values), "mx.example.com", arc=arc) == expected
+    assert merge_results_headers(fields(*values), "mx.example.com", arc=arc) == expected

@@ -15,10 +15,10 @@ from hypothesis import strategies as st
 from mtaq.mailauth import dkim_canonical
 from mtaq.mailauth.dkim_canonical import (
     RawField,
-    body_hashes,
     build_field_index,
     canonicalize_body,
     canonicalize_field,
+    compute_body_hashes,
     parse_canonicalization,
     parse_raw_fields,
     select_signed_fields,
@@ -78,14 +78,16 @@ def test_blocks_that_follow_are_part_of_the_body(body: bytes, sizes: list[int], 
     for size in sizes:
         blocks.append(body[start : start + size])
         start += size
-    assert body_hashes(b"", 0, [*blocks, body[start:]], relaxed=relaxed) == body_hashes(body, 0, relaxed=relaxed)
+    assert compute_body_hashes(b"", 0, [*blocks, body[start:]], relaxed=relaxed) == compute_body_hashes(
+        body, 0, relaxed=relaxed
+    )
 
 
 @given(BODIES, st.booleans(), st.sets(st.integers(0, 70), max_size=4))
 def test_hashes_are_of_the_canonical_body(body: bytes, relaxed: bool, lengths: set[int]) -> None:
     """The whole and each beginning that exists are hashed in one pass."""
     octets = canonical(body, relaxed)
-    hashes = body_hashes(b"x" + body, 1, relaxed=relaxed, lengths=lengths)
+    hashes = compute_body_hashes(b"x" + body, 1, relaxed=relaxed, lengths=lengths)
     assert hashes.size_bytes == len(octets)
     assert hashes.full == hashlib.sha256(octets).digest()
     assert hashes.prefixes == {n: hashlib.sha256(octets[:n]).digest() for n in lengths if n <= len(octets)}
@@ -172,7 +174,7 @@ def calls(work: Callable[[], Any]) -> int:
 def test_work_grows_with_the_body_alone(line: bytes, relaxed: bool) -> None:
     """Twice the body is twice the work, whatever it is made of."""
     some = line * (2**20 // len(line))
-    once = calls(lambda: body_hashes(some, 0, relaxed=relaxed, lengths=(1, 1_000_000)))
-    twice = calls(lambda: body_hashes(some * 2, 0, relaxed=relaxed, lengths=(1, 1_000_000)))
+    once = calls(lambda: compute_body_hashes(some, 0, relaxed=relaxed, lengths=(1, 1_000_000)))
+    twice = calls(lambda: compute_body_hashes(some * 2, 0, relaxed=relaxed, lengths=(1, 1_000_000)))
     assert twice <= 2 * once + 20
     assert once < 2_000

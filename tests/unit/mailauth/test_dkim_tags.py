@@ -9,15 +9,15 @@ from hypothesis import strategies as st
 from mtaq.mailauth.dkim_tags import (
     MAX_TAG_LIST_BYTES,
     TagError,
-    base64_tag,
     clear_b_tag,
     decode_dkim_quoted_printable,
+    get_required_tag,
     list_tag,
-    name_tag,
     normalize_domain,
-    number_tag,
+    parse_base64_tag,
+    parse_name_tag,
+    parse_number_tag,
     parse_tags,
-    required_tag,
 )
 
 
@@ -60,28 +60,28 @@ def test_without_b_only_that_value_goes(value: bytes, emptied: bytes) -> None:
 def test_values_are_read_by_kind() -> None:
     """Base64 without its blanks, numbers, lists between colons, and what is missing."""
     tags = parse_tags("b=YW Jj; t=12; h= From : :to ; d=Mañana.Example".encode())
-    assert base64_tag(tags, "b") == b"abc"
-    assert number_tag(tags, "t", 12) == 12
-    assert number_tag(tags, "x", 12) is None
+    assert parse_base64_tag(tags, "b") == b"abc"
+    assert parse_number_tag(tags, "t", 12) == 12
+    assert parse_number_tag(tags, "x", 12) is None
     assert list_tag(tags, "h") == ("From", "to")
     assert list_tag(tags, "z") == ()
-    assert name_tag(tags, "d", 2) == "xn--maana-pta.example"
+    assert parse_name_tag(tags, "d", 2) == "xn--maana-pta.example"
     with pytest.raises(TagError):
-        required_tag(tags, "s")
+        get_required_tag(tags, "s")
 
 
 @pytest.mark.parametrize("value", ["-1", "1 2", "", "٣", "1" * 13, "0x1"])
 def test_what_is_no_number_is_refused(value: str) -> None:
     """A number is ASCII digits, as many as fit."""
     with pytest.raises(TagError):
-        number_tag({"t": value}, "t", 12)
+        parse_number_tag({"t": value}, "t", 12)
 
 
 @pytest.mark.parametrize("value", ["a", "a===", "äöü=", "a_b=", "YWJj;"])
 def test_what_is_no_base64_is_refused(value: str) -> None:
     """Letters that are not of the alphabet are not passed over."""
     with pytest.raises(TagError):
-        base64_tag({"b": value}, "b")
+        parse_base64_tag({"b": value}, "b")
 
 
 @pytest.mark.parametrize(

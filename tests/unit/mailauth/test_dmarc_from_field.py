@@ -10,9 +10,9 @@ from mtaq.mailauth.from_field import (
     MAX_DOMAINS,
     MAX_FIELD_BYTES,
     AuthorDomains,
-    a_label_domain,
     find_author_domains,
     parse_from_header,
+    to_a_label_domain,
 )
 from mtaq.mime.headers import MAX_TRACE_BYTES
 
@@ -234,7 +234,7 @@ def test_reading_is_bounded(content: bytes) -> None:
 )
 def test_a_label_domain(text: str, domain: str | None) -> None:
     """A domain has one spelling, and what is none has none."""
-    assert a_label_domain(text) == domain
+    assert to_a_label_domain(text) == domain
 
 
 PIECES = st.sampled_from([*'@<>(),;:.\\"[] \t\x00', "a", "b.test", "=?utf-8?q?x?=", "ü", "\r\n "])
@@ -245,4 +245,4 @@ def test_any_octets_are_authors_or_a_problem(value: bytes) -> None:
     """Whatever the octets, there are domains in their one spelling, or there is a problem."""
     for found in (parse_from_header(value), find_author_domains(b"From: " + value + b"\r\n\r\nbody")):
         assert bool(found.domains) is (found.problem is None)
-        assert all(a_label_domain(domain) == domain for domain in found.domains)
+        assert all(to_a_label_domain(domain) == domain for domain in found.domains)

@@ -9,11 +9,11 @@ from hypothesis import strategies as st
 from mtaq.mime.entity import (
     MAX_PARTS,
     find_delimiters,
+    iter_part_spans,
+    iter_preamble_and_epilogue_spans,
     parse_boundary,
     parse_entity,
     parse_parameters,
-    part_spans,
-    preamble_and_epilogue_spans,
 )
 
 BODY = b"preamble\r\n--b\r\none\r\n--b  \r\n\r\n--bc\r\n--b--x\r\n--b--\r\nepilogue\r\n"
@@ -24,9 +24,9 @@ def test_parts_and_gaps() -> None:
     content = b"Content-Type: multipart/mixed\r\n\r\n" + BODY
     entity = parse_entity(content, 0, len(content))
     cuts = find_delimiters(content, b"b", entity.body_start, entity.end)
-    pieces = [content[start:end] for start, end in part_spans(content, cuts, entity.end)]
+    pieces = [content[start:end] for start, end in iter_part_spans(content, cuts, entity.end)]
     assert pieces == [b"one", b"\r\n--bc\r\n--b--x"]
-    assert [content[start:end] for start, end in preamble_and_epilogue_spans(content, cuts, entity)] == [
+    assert [content[start:end] for start, end in iter_preamble_and_epilogue_spans(content, cuts, entity)] == [
         b"preamble",
         b"epilogue\r\n",
     ]
@@ -97,7 +97,7 @@ def test_any_octets(content: bytes, boundary: bytes) -> None:
     entity = parse_entity(content, 0, len(content))
     assert 0 <= entity.header_end <= entity.body_start <= entity.end == len(content)
     cuts = find_delimiters(content, boundary, entity.body_start, entity.end)
-    places = [*part_spans(content, cuts, entity.end), *preamble_and_epilogue_spans(content, cuts, entity)]
+    places = [*iter_part_spans(content, cuts, entity.end), *iter_preamble_and_epilogue_spans(content, cuts, entity)]
     assert all(entity.body_start <= start <= end <= entity.end for start, end in places)
     for start, end in places:
         parse_entity(content, start, end)

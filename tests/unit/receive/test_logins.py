@@ -13,7 +13,7 @@ from mtaq.receive.clients import AbuseTracker
 from mtaq.receive.logins import AuthHandler
 from mtaq.receive.message import SessionContext
 from mtaq.smtp import codes
-from mtaq.smtp.scram import ScramKeys, fake_keys
+from mtaq.smtp.scram import ScramKeys, make_fake_keys
 from mtaq.smtp.server_events import PasswordLogin, ScramFinished, ScramKeysRequest
 from tests.unit.receive.fakes import Counts, Lines, State, event_log, facts, policy
 
@@ -43,7 +43,7 @@ class BackEnds:
     async def scram_keys(self, user: str) -> ScramKeys | None:
         """Know everybody."""
         self.asked.append((user,))
-        return fake_keys(user, secret=b"")
+        return make_fake_keys(user, secret=b"")
 
 
 class World:
@@ -115,7 +115,7 @@ async def test_without_protection_the_session_ends_all_the_same() -> None:
 async def test_scram() -> None:
     """Keys are handed on; a proof is a login like any other, and a wrong one a failure like any other."""
     world = World()
-    assert await world.say(WANTED) == fake_keys("ada", secret=b"")
+    assert await world.say(WANTED) == make_fake_keys("ada", secret=b"")
     assert await world.say(ScramFinished("SCRAM-SHA-256", "ada", ok=True)) == codes.AUTH_SUCCEEDED
     assert await world.say(ScramFinished("SCRAM-SHA-256", "ada", ok=False)) == codes.LOGIN_FAILED
     assert await world.say(ScramFinished("SCRAM-SHA-256", "ada", ok=False)) == codes.TOO_MANY_LOGINS

@@ -10,7 +10,7 @@ import pytest
 from mtaq.model.identity import transaction_id
 from tests.unit.reports.mails import STATUS, dsn_mail, mixed, part, read
 
-OUR_ID = transaction_id("relay1", now=datetime(2026, 3, 1, tzinfo=UTC), random=bytes(range(16)))
+OUR_ID = transaction_id("relay1", now=datetime(2026, 3, 1, tzinfo=UTC), random_bytes=bytes(range(16)))
 RETURNED = f"""Received: from relay1.example by mx.remote.example id 7\r
 Received: from client by relay1.example with ESMTP\r
  id {OUR_ID}\r

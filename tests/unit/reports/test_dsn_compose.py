@@ -20,7 +20,7 @@ from mtaq.reports.dsn_compose import MAX_RETURN_BYTES, MAX_RETURN_HEADER_BYTES, 
 from mtaq.reports.dsn_input import DsnType, OriginalMessage, RecipientStatus
 
 NOW = datetime(2026, 3, 1, 12, 0, 30, 999, tzinfo=UTC)
-OUR_ID = transaction_id("relay1", now=NOW, random=bytes(range(16)))
+OUR_ID = transaction_id("relay1", now=NOW, random_bytes=bytes(range(16)))
 CONTENT = (
     f"Received: from laptop by relay1.example.org with ESMTP\r\n\tid {OUR_ID}; x\r\n"
     "From: ada@example.org\r\nTo: gone@remote.example\r\nSubject: =?utf-8?q?caf=C3=A9?=\r\n"

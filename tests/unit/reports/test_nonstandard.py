@@ -10,7 +10,7 @@ import pytest
 
 from mtaq.model.address import Address
 from mtaq.reports import may_be_report, nonstandard
-from mtaq.reports.verp import verp_recipient
+from mtaq.reports.verp import decode_verp_recipient
 from tests.unit.reports.mails import dsn_mail, read
 
 QMAIL = (
@@ -108,7 +108,7 @@ def test_a_notice_by_the_standard_tells_the_return_address_as_well() -> None:
 )
 def test_variable_return_paths(local_part: str, recipient: str | None) -> None:
     """The two common forms are understood, and nothing that only resembles them."""
-    assert verp_recipient(Address(local_part, "local.example")) == recipient
+    assert decode_verp_recipient(Address(local_part, "local.example")) == recipient
 
 
 def test_hostile_bounces(caplog: pytest.LogCaptureFixture) -> None:

@@ -12,16 +12,16 @@ from mtaq.sink.addresses import SinkAddress, SinkAddressRange, parse_listen_addr
 from mtaq.sink.extensions import check_disabled_extensions, filter_ehlo_reply, parse_auth_parameter
 from mtaq.sink.faults import Fault, FaultContext, FaultInjector
 from mtaq.sink.host import MINUTE_S, ClientLimits
-from mtaq.sink.profile import Profile, profile_for
+from mtaq.sink.profile import Profile, resolve_profile
 from mtaq.sink.script import (
     PROVIDER_REPLIES,
     ScriptError,
     expand_shorthand_options,
+    get_provider_rule,
     parse_line,
     parse_script,
-    provider_rule,
 )
-from mtaq.sink.scripted import content_size
+from mtaq.sink.scripted import measure_content_size
 
 HERE = SinkAddress("127.0.0.2", 25)
 KINDS_OF_TEXTS = {"greylist", "rate", "unknown", "quota", "reputation", "spam", "auth", "connections"}
@@ -160,18 +160,18 @@ def test_settings_hold_where_they_are_meant() -> None:
     """The last word counts, and logins and extensions add up."""
     text = "size: 1MB\nsize at=127.0.0.3-9: 2MB\nwithout: DSN, size\nwithout: chunking\nlogin: a:b:c\nlogin: d:e\n"
     script = parse_script(text, "")
-    profile = profile_for(HERE, Profile(), script.settings)
+    profile = resolve_profile(HERE, Profile(), script.settings)
     assert profile.max_size_bytes == 1 << 20
     assert profile.without == {"DSN", "SIZE", "CHUNKING"}
     assert profile.logins == {"a": "b:c", "d": "e"}
     assert "b:c" not in repr(profile)
-    assert profile_for(SinkAddress("127.0.0.9", 25), Profile(), script.settings).max_size_bytes == 2 << 20
+    assert resolve_profile(SinkAddress("127.0.0.9", 25), Profile(), script.settings).max_size_bytes == 2 << 20
 
 
 @pytest.mark.parametrize("name", PROVIDER_REPLIES)
 def test_texts_are_replies_of_their_kind(name: str) -> None:
     """Each is a refusal at a stage where a script can give it, under a kind that the guide explains."""
-    rule = provider_rule(name)
+    rule = get_provider_rule(name)
     assert rule.fault.reply is not None
     assert rule.fault.reply.code >= 400
     assert rule.fault.reply.status is None or rule.fault.reply.status[0] == str(rule.fault.reply.code)[0]
@@ -182,7 +182,7 @@ def test_texts_are_replies_of_their_kind(name: str) -> None:
 def test_no_text_of_that_name() -> None:
     """The names that exist are told."""
     with pytest.raises(ValueError, match="gmail:rate"):
-        provider_rule("gmail:lunch")
+        get_provider_rule("gmail:lunch")
 
 
 def test_short_options_are_rules() -> None:
@@ -291,11 +291,11 @@ def test_messages_are_counted_by_connection_and_by_minute() -> None:
 def test_content_ends_at_its_dot_however_it_comes(content: bytes) -> None:
     """Commands behind the final dot are never taken for content, whole or byte by byte."""
     behind = b"MAIL FROM:<a@b>\r\n.\r\n"
-    assert content_size(content + behind, at_start=True) == len(content)
+    assert measure_content_size(content + behind, at_start=True) == len(content)
     held, taken = bytearray(), b""
     for octet in content + behind:
         held.append(octet)
-        size = content_size(held, at_start=not taken)
+        size = measure_content_size(held, at_start=not taken)
         taken += bytes(held[:size])
         del held[:size]
         if taken.endswith(b"\r\n.\r\n") or taken == b".\r\n":

@@ -17,9 +17,9 @@ from mtaq.smtp.scram import (
     ScramKeys,
     ServerExchange,
     derive_keys,
-    fake_keys,
+    derive_salt,
+    make_fake_keys,
     new_nonce,
-    salt_for,
 )
 
 SALT = b64decode("W22ZaJ0SNY7soEsUEjb6gQ==")
@@ -159,12 +159,12 @@ def test_any_octets(first: bytes, final: bytes) -> None:
 
 def test_a_user_that_does_not_exist_looks_like_one_that_does() -> None:
     """The fake salt is the same every time, depends on the user and the secret, and no password fits it."""
-    fake = fake_keys("nobody", secret=b"secret")
-    assert fake == fake_keys("nobody", secret=b"secret")
-    assert fake.salt == salt_for("nobody", secret=b"secret")
+    fake = make_fake_keys("nobody", secret=b"secret")
+    assert fake == make_fake_keys("nobody", secret=b"secret")
+    assert fake.salt == derive_salt("nobody", secret=b"secret")
     assert len(fake.salt) == len(SALT)
     assert fake.iterations == ITERATIONS
-    assert len({fake_keys(user, secret=key).salt for user in ("a", "b") for key in (b"1", b"2")}) == 4
+    assert len({make_fake_keys(user, secret=key).salt for user in ("a", "b") for key in (b"1", b"2")}) == 4
     exchange, server_first = begun(keys=fake)
     assert exchange.server_final(client_final("pencil", CLIENT_FIRST.decode(), server_first)) is None
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from mtaq.model.login import AuthVerdict
-from mtaq.smtp.scram import fake_keys
+from mtaq.smtp.scram import make_fake_keys
 from mtaq.smtpauth import hardcoded
 from mtaq.smtpauth.hardcoded import HardcodedBackend
 
@@ -37,7 +37,7 @@ async def test_salts_are_those_that_unknown_users_have():
     """A user who is added or removed keeps its salt, so salts do not tell who exists; nor does another process's."""
     form, other = (HardcodedBackend({"ada": password}, scram_secret=SECRET) for password in ("secret", "other"))
     keys, others = await form.scram_keys("ada"), await other.scram_keys("ada")
-    fake = fake_keys("ada", secret=SECRET)
+    fake = make_fake_keys("ada", secret=SECRET)
     assert keys is not None
     assert others is not None
     assert keys.salt == others.salt == fake.salt
@@ -51,7 +51,7 @@ async def test_an_unknown_user_is_found_out_no_sooner_than_a_known_one(monkeypat
 
     def derive_keys(password, *, salt):
         derived.append(password)
-        return fake_keys(password, secret=salt)
+        return make_fake_keys(password, secret=salt)
 
     monkeypatch.setattr(hardcoded, "derive_keys", derive_keys)
     form = HardcodedBackend({"ada": "secret", "bob": "x"}, scram_secret=SECRET)

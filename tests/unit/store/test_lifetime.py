@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from mtaq.store.lifetime import Retention, group_entries, marker_name, referenced_names
+from mtaq.store.lifetime import Retention, find_referenced_names, group_entries, make_marker_name
 from mtaq.store.objects import StoredObject
 
 NAME = "ab" * 16
@@ -26,7 +26,7 @@ DAY = timedelta(days=1)
 )
 def test_decision(day: int, marked_on: list[int], referenced: bool, action: str):
     released_note = f"{NAME}~{'0' * 16}~of~1"
-    names = [NAME, released_note, *(marker_name(NAME, WRITTEN + each * DAY) for each in marked_on)]
+    names = [NAME, released_note, *(make_marker_name(NAME, WRITTEN + each * DAY) for each in marked_on)]
     [entry] = group_entries(StoredObject(name, 1, WRITTEN) for name in names)
     assert released_note in entry.markers
     assert Retention(5 * DAY, 7 * DAY).decide(entry, referenced=referenced, now=WRITTEN + day * DAY) == action
@@ -37,4 +37,4 @@ def test_decision(day: int, marked_on: list[int], referenced: bool, action: str)
     "body", ['{"key": "%s.1.2"}', '{"mime": {"attachments": [{"key":"%s"}]}}', '{"key": "%s', r'["{\"key\":\"%s\"}"]']
 )
 def test_references_are_found_anywhere_in_a_body(body: str, encoding: str):
-    assert referenced_names((body % NAME).encode(encoding)) == {NAME}
+    assert find_referenced_names((body % NAME).encode(encoding)) == {NAME}

@@ -19,7 +19,7 @@ from mtaq.config.logins import FileAuthConfig
 from mtaq.console.app import create_app
 from mtaq.console.auth.credentials import Credentials
 from mtaq.console.auth.login import FAILURE_DELAY_S, MAX_FAILURES
-from mtaq.console.auth.permissions import required_scope_for
+from mtaq.console.auth.permissions import get_required_scope
 from mtaq.console.auth.send_scope import PRIVILEGED_PROPERTIES
 from mtaq.console.auth.sessions import SESSION_COOKIE, SESSION_TTL_S, Sessions
 from mtaq.console.console import Console
@@ -206,9 +206,9 @@ def test_a_session_ends_and_cannot_be_made_up(tmp_path: Path) -> None:
 
 def test_a_new_way_to_change_something_is_not_open_by_mistake() -> None:
     """What no rule names takes somebody who may operate."""
-    assert required_scope_for("GET", "/whatever") == "view"
-    assert required_scope_for("POST", "/api/v1/whatever") == "operate"
-    assert required_scope_for("DELETE", "/api/v1/tokens/x") == "admin"
+    assert get_required_scope("GET", "/whatever") == "view"
+    assert get_required_scope("POST", "/api/v1/whatever") == "operate"
+    assert get_required_scope("DELETE", "/api/v1/tokens/x") == "admin"
 
 
 def test_database_entries_hold_no_token(tmp_path: Path, console: Open) -> None:
@@ -363,8 +363,8 @@ def test_rule_pages_need_the_same_role_as_the_api() -> None:
     """Otherwise a form offers what it cannot save."""
     for path, page in PAGES.items():
         for name in page.tabs:
-            api_scope = required_scope_for("POST", f"/api/v1/{name.replace('_', '-')}")
-            assert required_scope_for("POST", f"/{path}") == api_scope, name
+            api_scope = get_required_scope("POST", f"/api/v1/{name.replace('_', '-')}")
+            assert get_required_scope("POST", f"/{path}") == api_scope, name
 
 
 def test_metrics_without_credentials_are_401(console: Open) -> None:

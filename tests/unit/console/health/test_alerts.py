@@ -12,7 +12,7 @@ import pytest
 
 from mtaq.config import load
 from mtaq.console.console import Console
-from mtaq.console.health.expiry import seconds_until_full
+from mtaq.console.health.expiry import estimate_seconds_until_full
 from mtaq.console.health.trends import check_trends
 from mtaq.console.mail.digest import build_digest
 from mtaq.console.mail.index import MailIndex
@@ -147,8 +147,8 @@ def test_connections_are_reported_before_they_run_out(scene: Scene) -> None:
 
 def test_disk_growth_is_extrapolated(scene: Scene) -> None:
     """Only from a long enough trend."""
-    assert seconds_until_full(deque([(0, 100), (3600, 100)])) is None
-    assert seconds_until_full(deque([(0, 100), (60, 50)])) is None
-    scene.state.resources.disk_full_s = seconds_until_full(deque([(0, 100), (3600, 50)]))
+    assert estimate_seconds_until_full(deque([(0, 100), (3600, 100)])) is None
+    assert estimate_seconds_until_full(deque([(0, 100), (60, 50)])) is None
+    scene.state.resources.disk_full_s = estimate_seconds_until_full(deque([(0, 100), (3600, 50)]))
     assert scene.state.resources.disk_full_s == 3600
     assert scene.trends() == ["disk"]

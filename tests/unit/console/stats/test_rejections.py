@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from mtaq.console.stats.rejections import MAX_TRACKED, RETENTION_S, RejectionTracker
+from mtaq.console.stats.rejections import MAX_TRACKED_KEYS, RETENTION_S, RejectionTracker
 
 
 def test_those_who_come_most_go_first() -> None:
@@ -17,7 +17,7 @@ def test_those_who_come_most_go_first() -> None:
 def test_an_attack_fills_no_memory_and_is_forgotten() -> None:
     """The last ones are kept, for an hour."""
     refusals = RejectionTracker()
-    for number in range(MAX_TRACKED + 5):
+    for number in range(MAX_TRACKED_KEYS + 5):
         refusals.add(100, str(number), "blocked", 1)
-    assert len(refusals.recent(100)) == MAX_TRACKED
+    assert len(refusals.recent(100)) == MAX_TRACKED_KEYS
     assert refusals.recent(101 + RETENTION_S) == []

@@ -53,7 +53,7 @@ def test_marks_do_not_lie_over_each_other() -> None:
     """A text without room is in the table alone; the newest has it first."""
     marks = [Mark(at=AT + timedelta(hours=hours), text=f"change {hours}") for hours in (2, 3, 12)]
     numbers: list[int | None] = [5] * 144
-    chart = charts.traffic_chart(
+    chart = charts.build_traffic_chart(
         Rates(starts_at=AT, step_s=600, series={"received": numbers, "delivered": numbers}, marks=marks)
     )
     assert chart.period == "Last day"

@@ -11,7 +11,7 @@ import pytest
 
 from mtaq.config import DeliverOptions, load
 from mtaq.config.errors import ConfigErrors
-from mtaq.console.pages.forms import format_command, parse_arguments, rule_arguments
+from mtaq.console.pages.forms import format_command, get_rule_arguments, parse_arguments
 from mtaq.console.rules.editing import build_rule, format_rule_row
 from mtaq.deliver.routing.limits import possible_limits, route_limits
 from mtaq.deliver.routing.router import Route, build_smarthost_route
@@ -192,7 +192,7 @@ def test_commands_never_show_secrets(tmp_path: Path) -> None:
 
 def test_console_takes_secrets_as_values() -> None:
     rule_type, form = RULE_TYPES["routes"], {"name": "a", "provider": "ses", "username": "a", "password": "/etc/passwd"}
-    parsed = parse_arguments(rule_arguments(rule_type), form)
+    parsed = parse_arguments(get_rule_arguments(rule_type), form)
     assert build_rule(rule_type, parsed.values).password == "/etc/passwd"
     assert "/etc/passwd" not in format_command(rule_type, parsed.texts)
 
