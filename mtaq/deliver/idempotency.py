@@ -90,6 +90,11 @@ def owner_headers(delivery: QueueDelivery, key: bytes, message: OutboxMessage) -
     return {OWNER_HEADER: owner_id}
 
 
+def copy_owner_headers(delivery: QueueDelivery) -> dict[str, str | int | bool]:
+    """Return the headers that preserve the claim of a message that is republished unchanged."""
+    return {name: delivery.headers[name] for name in (OWNER_HEADER, EXACT_OWNER_HEADER) if name in delivery.headers}
+
+
 def _compute_claim_digest(message: OutboxMessage) -> bytes:
     recipient = message.recipient.rpartition("@")
     digest = hashlib.sha256(f"{recipient[0]}@{recipient[2].lower()}".encode("utf-8", "surrogatepass"))

@@ -27,6 +27,7 @@ from mtaq.broker.port import Broker
 from mtaq.deliver.bounces import build_dsn, is_undeliverable_bounce
 from mtaq.deliver.classify import id_seed
 from mtaq.deliver.delays.parking import Headers, copy_parking_headers, site_headers
+from mtaq.deliver.idempotency import copy_owner_headers
 from mtaq.deliver.intake import REDELIVERED_HEADER, identifying_log_fields
 from mtaq.deliver.names import DeliveryNames
 from mtaq.deliver.shared_journal import SharedJournal
@@ -401,6 +402,7 @@ def _copy_for_republish(
         headers={
             **_trace_headers(delivery),
             **({SCRIPT_HEADER: delivery.headers[SCRIPT_HEADER]} if SCRIPT_HEADER in delivery.headers else {}),
+            **copy_owner_headers(delivery),
             **(copy_parking_headers(delivery.headers) if headers is None else headers),
             REDELIVERED_HEADER: True,
         },

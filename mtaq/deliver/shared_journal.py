@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import secrets
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -303,7 +304,10 @@ class SharedJournal:
         if is_accepted is None:
             self._fall_back(claim)
             claim.has_local_entry = True
-            await self._copier.record(key, outcome, settled=settled, owner=self._lease.id, log_fields=_describe(claim))
+            # A row that this claim did not write belongs to another copy, even if this process sent that one too.
+            is_unclaimed = claim.row is None and bool(claim.claimed.delivery.publish_id)
+            owner = secrets.randbits(63) if is_unclaimed else self._lease.id
+            await self._copier.record(key, outcome, settled=settled, owner=owner, log_fields=_describe(claim))
             await self._gaps.announce()
         elif claim.has_sent:  # this process was cut off or taken for dead
             self._events.write(DELIVERY_UNCERTAIN, **_describe(claim), reason="elsewhere")
@@ -338,7 +342,9 @@ class SharedJournal:
             claim.copies = _estimate_copies(row, is_in_doubt=is_in_doubt)
 
         was_sending = row is not None and row.state in (SENDING, INTERRUPTED)
-        may_be_identical = entry is not None and not is_first_delivery(delivery)
+        # A first delivery may have been redelivered elsewhere before this process noticed that it lost the broker.
+        are_all_copies_handled = row is not None and row.copies <= row.number
+        may_be_identical = entry is not None and (are_all_copies_handled or not is_first_delivery(delivery))
         if was_sending or (delivery.redelivered and self._claims.was_sending(key)):
             claim.risk = "interrupted"
         elif is_in_doubt or may_be_identical:

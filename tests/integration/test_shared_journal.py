@@ -21,6 +21,7 @@ from mtaq.cluster import journal_copy, journal_gaps, lease
 from mtaq.cluster.database import SharedDatabase
 from mtaq.cluster.journal_table import JournalTable
 from mtaq.deliver import other_instances, shared_journal
+from mtaq.deliver.idempotency import OWNER_HEADER
 from mtaq.deliver.other_instances import PeerInstances
 from mtaq.deliver.shared_journal import SharedJournal
 from mtaq.model.errors import BrokerUnavailable
@@ -363,6 +364,29 @@ async def test_uncounted_identical_messages_are_not_dropped(cluster):
     assert (cluster.received, host.uncertain) == ({"bob": 2}, [("bob", "elsewhere")])
 
 
+async def test_a_first_delivery_without_an_id_is_logged_if_its_redelivery_overtook_it(cluster):
+    unaware, other = await cluster.add("a"), await cluster.add("b")
+    await other.deliver("bob", publish_id="", redelivered=True)
+    await unaware.deliver("bob", publish_id="")
+    assert (cluster.received, unaware.uncertain) == ({"bob": 2}, [("bob", "elsewhere")])
+    for host in (unaware, other):  # separate messages, which are counted
+        await host.deliver("twice", publish_id="")
+    assert (cluster.received["twice"], other.uncertain) == (2, [])
+
+
+async def test_a_message_delayed_by_a_live_owner_keeps_its_idempotency_key(cluster):
+    owner, other = await cluster.add("a"), await cluster.add("b")
+    other.world.service._resources.sleep = lambda seconds: asyncio.sleep(0)
+    headers = {**FLAGGED, OWNER_HEADER: "key:00:11"}
+    cluster.mx.gate.clear()
+    owner.consume("bob", headers=headers)
+    await cluster.until_count(1, "mtaq_journal WHERE state = 's'")
+    await other.deliver("bob", headers=headers, redelivered=True)
+    cluster.mx.gate.set()
+    [delayed] = other.world.queues.stored["outbox"]
+    assert delayed.queue_message.headers[OWNER_HEADER] == "key:00:11"
+
+
 # Outages.
 
 
@@ -410,6 +434,18 @@ async def test_a_duplicate_sent_during_an_outage_is_logged_when_the_journal_is_c
     host, other = await cluster.add("a"), await cluster.add("b")
     await host.cut_off()
     await asyncio.gather(host.deliver("bob"), other.deliver("bob", headers=FLAGGED))
+    await cluster.until_gaps(1)
+    host.link.is_cut = False
+    await cluster.until_gaps(0)
+    assert (cluster.received, host.uncertain) == ({"bob": 2}, [("bob", "elsewhere")])
+
+
+async def test_a_duplicate_is_logged_if_one_process_sent_both_copies_around_an_outage(cluster):
+    host, _ = await cluster.add("a"), await cluster.add("witness")
+    await host.deliver("bob", headers=FLAGGED)
+    await cluster.until_count(1, "mtaq_journal WHERE state = 'd'")
+    await host.cut_off()
+    await host.deliver("bob", headers=FLAGGED)
     await cluster.until_gaps(1)
     host.link.is_cut = False
     await cluster.until_gaps(0)
