@@ -22,6 +22,7 @@ FIFTH_LOCKS_OUT = [codes.LOGIN_FAILED] * 4 + [codes.TOO_MANY_LOGINS]
 async def links(postgresql, monkeypatch):
     monkeypatch.setattr("mtaq.cluster.database.RECONNECT_INTERVAL_S", 0.02)
     monkeypatch.setattr("mtaq.cluster.expiry.INTERVAL_S", 0.1)
+    monkeypatch.setattr("mtaq.cluster.logins.TIMEOUT_S", 60.0)
     async with database_links(postgresql.create_database()) as opened:
         yield opened
 
