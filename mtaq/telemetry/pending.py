@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from mtaq.telemetry.events import Record
 from mtaq.telemetry.history_files import list_history_files, parse_line
@@ -100,7 +100,7 @@ def fold_pending(records: Iterable[Record], now: datetime, inbox: str | None, ou
                 del with_script[id]
             else:
                 with_script[id]["event"] = event
-        elif event in _UNFINISHED or event in _FINISHED:
+        elif event in _UNFINISHED or event in _FINISHED or is_recovered_result(record):
             key = "" if id.startswith(SYNTHETIC_ID_PREFIX) else id, str(record.get("forward_path") or "").lower()
             copies = pending.pop(key, [])
             is_new = not copies or (not id and "shape" in record)
@@ -113,6 +113,12 @@ def fold_pending(records: Iterable[Record], now: datetime, inbox: str | None, ou
                 pending[key] = copies
     in_inbox = (record for id, record in with_script.items() if id not in local_ids)
     return [*in_inbox, *(record for copies in pending.values() for record in copies)]
+
+
+def is_recovered_result(record: Mapping[str, Any]) -> bool:
+    """Return whether *record* repeats a final result from the journal, which a killed host may not have recorded."""
+    is_final = record.get("outcome") in ("delivered", "failed")
+    return is_final and record.get("event") == "delivery.duplicate" and bool(record.get("message_id"))
 
 
 def _kept_fields(record: Record) -> Record:

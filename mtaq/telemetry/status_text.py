@@ -25,8 +25,8 @@ SUPPRESSED = "suppressed"
 _HEADLINES = {
     "dropped": "Accepted, then dropped by a hook.",
     "purged": "Deleted from the queue by an operator.",
-    "consumed": "Consumed by your script, with no delivery attempt on this host.",
-    "unknown": "Unknown: the message left its queue, but this host recorded no result.",
+    "consumed": "Consumed by your script, and no delivery attempt was recorded.",
+    "unknown": "Unknown: the message left its queue, but no result was recorded.",
     "cancelling": "Cancelled; the message will not be sent, and its result is pending.",
     "paused": "On hold: delivery is paused.",
     CANCELLED: "Cancelled by an operator.",

@@ -11,12 +11,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from mtaq.console.mail.indexing import SCHEMA, Indexer
+from mtaq.console.mail.indexing import ROWS_PER_SECOND, SCHEMA, Indexer
 from mtaq.console.stats import report_counts, site_hours
 from mtaq.telemetry.query import fold_case
 
 #: The schema version. An index with a different version is rebuilt.
-SCHEMA_VERSION = 7
+SCHEMA_VERSION = 8
 
 #: Evict at least this much at once, so that eviction is rare.
 _MIN_EVICTION_FRACTION = 0.05
@@ -83,8 +83,9 @@ class MailIndex:
         used = self.size_bytes()
         if used > size_bytes:
             fraction = max(_MIN_EVICTION_FRACTION, 1 - size_bytes / used)
-            low, high = self._query_row_range()
-            self._db.execute("DELETE FROM messages WHERE number <= ?", (low + int((high - low) * fraction),))
+            (count,) = self._db.execute("SELECT count(*) FROM messages").fetchone()
+            last_evicted = "SELECT number FROM messages ORDER BY number LIMIT 1 OFFSET ?"
+            self._db.execute(f"DELETE FROM messages WHERE number <= ({last_evicted})", (int((count - 1) * fraction),))  # noqa: S608
         self._db.execute("PRAGMA incremental_vacuum")
 
     def compact_counts(self, now: float, age_s: float) -> None:
@@ -101,22 +102,8 @@ class MailIndex:
         return site_hours.baseline_failure_rates(self._db, now)
 
     def first_since(self, at: float) -> int:
-        """Return the approximate row number of the first message at or after *at*."""
-        low, high = self._query_row_range()
-        while low <= high:
-            middle = (low + high) // 2
-            row = self._db.execute("SELECT at FROM messages WHERE number >= ? LIMIT 1", (middle,)).fetchone()
-            low, high = (middle + 1, high) if row[0] < at else (low, middle - 1)
-        return int(low)
-
-    def _query_row_range(self) -> tuple[int, int]:
-        """Return the first and last row numbers, or (1, 0) if the index is empty."""
-        # Use two subqueries; SQLite scans the whole table for min() and max() together.
-        statement = (
-            "SELECT coalesce((SELECT min(number) FROM messages), 1), coalesce((SELECT max(number) FROM messages), 0)"
-        )
-        low, high = self._db.execute(statement).fetchone()
-        return int(low), int(high)
+        """Return the lowest possible row number of a message that arrived in the second of *at* or later."""
+        return int(at) * ROWS_PER_SECOND
 
     def size_bytes(self) -> int:
         """Return the number of bytes in use, excluding free pages."""

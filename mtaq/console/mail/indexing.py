@@ -1,7 +1,8 @@
 """Turn history events into the rows of the message index.
 
 Events may arrive in any order: newer values win and missing ones are filled in. A row's *state* is its API ``outcome``,
-and the state and *cause* together determine the status shown.
+and the state and *cause* together determine the status shown. If the events come from several hosts, their times are
+first corrected for clock skew; see ``mtaq.telemetry.event_order``.
 """
 
 # ruff: noqa: S608 - statements are built from constants, and all values are bound
@@ -15,23 +16,30 @@ from operator import itemgetter
 from typing import Any
 
 from mtaq.console.stats import report_counts, site_hours
-from mtaq.telemetry.pending import SYNTHETIC_ID_PREFIX
+from mtaq.telemetry.event_order import EVENT_STAGES, MAX_CLOCK_SKEW, MessageProgress, Stage
+from mtaq.telemetry.pending import SYNTHETIC_ID_PREFIX, is_recovered_result
 from mtaq.telemetry.query import fold_case, split_recipients
 from mtaq.telemetry.status_text import failure_cause
 
 WAITING, DELIVERED, FAILED, REFUSED, CONSUMED, UNKNOWN = range(6)
 STATES = ("waiting", "delivered", "failed", "refused", "consumed", "unknown")
 
-# Rows are in time order to within a few seconds, so the time needs no index. ``last`` is the time of a worker's latest
-# event, and ``noted`` that of an operator's or the console's. ``owner`` is NULL unless the message was injected.
+#: A row's number is the second of its arrival times this, plus a counter. Rows are therefore in time order even if a
+#: host's history arrives late, and the time needs no index.
+ROWS_PER_SECOND = 1 << 20
+
+# ``last`` is the time of a worker's latest event, and ``noted`` that of an operator's or the console's. ``node`` is the
+# host whose clock gave that time, or NULL if it was corrected. ``owner`` is NULL unless the message was injected.
 SCHEMA = """
 CREATE TABLE sites (id INTEGER PRIMARY KEY, name TEXT UNIQUE NOT NULL);
+CREATE TABLE nodes (id INTEGER PRIMARY KEY, name TEXT UNIQUE NOT NULL);
 CREATE TABLE files (name TEXT PRIMARY KEY, position INTEGER NOT NULL) WITHOUT ROWID;
 CREATE TABLE messages (
   number INTEGER PRIMARY KEY, id TEXT NOT NULL COLLATE NOCASE, recipient TEXT NOT NULL, at REAL NOT NULL,
   last REAL NOT NULL, state INTEGER NOT NULL, cause TEXT, sender TEXT, size INTEGER, subject TEXT, folded_subject TEXT,
   tags TEXT, client TEXT, header_id TEXT, queue TEXT, owner TEXT, keeps_content INTEGER, next_at REAL, site INTEGER,
-  host TEXT, source TEXT, attempts INTEGER, code INTEGER, enhanced TEXT, answer TEXT, noted REAL, is_cancelled INTEGER
+  host TEXT, source TEXT, attempts INTEGER, code INTEGER, enhanced TEXT, answer TEXT, noted REAL, is_cancelled INTEGER,
+  node INTEGER
 );
 CREATE UNIQUE INDEX by_id ON messages (id, recipient);
 CREATE INDEX by_recipient ON messages (recipient);
@@ -47,19 +55,30 @@ Row = dict[str, Any]
 
 #: The columns that describe the message itself, and those that each delivery event replaces.
 _DETAIL_COLUMNS = ("size", "subject", "folded_subject", "client", "header_id", "queue", "owner", "keeps_content")
-_ATTEMPT_COLUMNS = ("last", "state", "cause", "next_at", "site", "host", "source", "code", "enhanced", "answer")
+_ATTEMPT_COLUMNS = ("last", "state", "cause", "next_at", "site", "host", "source", "code", "enhanced", "answer", "node")
 _COLUMNS = ("id", "recipient", "at", "sender", "tags", "attempts", *_DETAIL_COLUMNS, *_ATTEMPT_COLUMNS)
 _EMPTY_ROW = dict.fromkeys(_COLUMNS)
 
 _KEY = "id = :id AND recipient = :recipient"
-_INSERT_INTO = f"INSERT OR IGNORE INTO messages ({', '.join(_COLUMNS)})"
-_INSERT = f"{_INSERT_INTO} VALUES (:{', :'.join(_COLUMNS)})"
+_NEXT_NUMBER = (
+    f"(SELECT coalesce(max(number) + 1, CAST({{at}} AS INTEGER) * {ROWS_PER_SECOND}) FROM messages"
+    f" WHERE number >= CAST({{at}} AS INTEGER) * {ROWS_PER_SECOND}"
+    f" AND number < CAST({{at}} + 1 AS INTEGER) * {ROWS_PER_SECOND})"
+)
+_INSERT_INTO = f"INSERT OR IGNORE INTO messages ({', '.join(_COLUMNS)}, number)"
+_INSERT = f"{_INSERT_INTO} VALUES (:{', :'.join(_COLUMNS)}, {_NEXT_NUMBER.format(at=':at')})"
 #: Skips a message, by making its ID NULL, if an attempt was read first; a script may have changed its recipient.
 #: Positional parameters are much faster than named ones.
 _INSERT_RECEIVED = (
     f"{_INSERT_INTO} VALUES (iif(?{_COLUMNS.index('state') + 1} <> {REFUSED}"
     " AND EXISTS (SELECT 1 FROM messages WHERE id = ?1), NULL, ?1),"
-    f" {', '.join(f'?{number}' for number in range(2, len(_COLUMNS) + 1))})"
+    f" {', '.join(f'?{number}' for number in range(2, len(_COLUMNS) + 1))},"
+    f" {_NEXT_NUMBER.format(at='?' + str(_COLUMNS.index('at') + 1))})"
+)
+#: Moves a row whose first event turns out to be much earlier. Searches tolerate a smaller difference.
+_RENUMBER = (
+    f"UPDATE OR IGNORE messages SET number = {_NEXT_NUMBER.format(at=':at')}"
+    f" WHERE {{key}} AND number > (:at + 60) * {ROWS_PER_SECOND}"
 )
 _FILL_DETAILS_SQL = "UPDATE messages SET at = min(at, :at), tags = coalesce(tags, :tags), " + ", ".join(
     f"{name} = coalesce({name}, :{name})" for name in _DETAIL_COLUMNS
@@ -71,12 +90,12 @@ _UPDATE_ATTEMPT_SQL = (
     f" WHERE {_KEY} AND last <= :last"
 )
 _IS_OPEN = f"state IN ({WAITING}, {CONSUMED}, {UNKNOWN})"
-#: A hold or deferral from before a purge must not revive the message.
-_IS_NOT_PURGED_SINCE = f"(cause IS NOT 'purged' OR noted < :last OR :state <> {WAITING})"
+#: A hold or deferral from before a purge, or before a result recovered from the journal, must not revive the message.
+_IS_NOT_CLOSED_SINCE = f"(coalesce(cause, '') NOT IN ('purged', 'recovered') OR noted < :last OR :state <> {WAITING})"
 #: A first event after the final outcome belongs to a new message that reuses the ID. The old row gets a suffix.
 _ARCHIVE_SQL = (
     f"UPDATE OR IGNORE messages SET id = id || '.0' || number WHERE {_KEY} AND state IN ({DELIVERED}, {FAILED})"
-    " AND max(last, coalesce(noted, 0)) < :last AND cause IS NOT 'dead'"
+    " AND max(last, coalesce(noted, 0)) < :last AND cause IS NOT 'dead' AND cause IS NOT 'recovered'"
 )
 #: A consumer script may change the recipient.
 _CHANGE_RECIPIENT = (
@@ -88,12 +107,38 @@ _FIND_WITHOUT_ID = (
     f" AND id LIKE '{SYNTHETIC_ID_PREFIX}%' AND (:attempts IS NULL OR coalesce(attempts, 0) < :attempts)"
     " ORDER BY last LIMIT 1"
 )
+_MAX_SKEW_S, _CORRECTION_S = MAX_CLOCK_SKEW.total_seconds(), 0.001
+#: Finds a message without an ID of which a later attempt was read first. Only a first event has ``keeps_content``.
+_FIND_RETRIED_WITHOUT_ID = (
+    f"SELECT id FROM messages WHERE recipient = :recipient AND +sender = :sender AND id LIKE '{SYNTHETIC_ID_PREFIX}%'"
+    f" AND last > :last - {_MAX_SKEW_S} AND coalesce(attempts, 1) > coalesce(:attempts, 0)"
+    " AND (:keeps_content IS NULL OR keeps_content IS NULL) ORDER BY last LIMIT 1"
+)
+_FIND_PROGRESS = (
+    "SELECT iif(cause = 'purged', noted, last), node, state, cause, attempts, coalesce(owner, client) FROM messages"
+    " WHERE id = :id AND (recipient = :recipient OR cause = 'script') ORDER BY recipient <> :recipient LIMIT 1"
+)
+_IS_LATER_MESSAGE = (
+    f"SELECT 1 FROM messages WHERE {_KEY} AND state IN ({DELIVERED}, {FAILED}) AND attempts = 1"
+    " AND coalesce(cause, '') NOT IN ('dead', 'purged', 'recovered')"
+)
+_RAISE_ATTEMPTS = (
+    f"UPDATE messages SET attempts = :attempts WHERE {_KEY} AND coalesce(attempts, 0) < :attempts"
+    " AND cause IS NOT 'queued'"
+)
 #: What each note changes, and which messages it applies to.
 _NOTES = {
     "message.cancelled": ("is_cancelled = 1", f"state = {WAITING}"),
-    "message.purged": (f"state = {FAILED}, cause = 'purged'", f"({_IS_OPEN} OR cause = 'dead') AND last <= :last"),
+    "message.purged": (
+        f"state = {FAILED}, cause = 'purged', node = :node",
+        f"({_IS_OPEN} OR cause = 'dead') AND last <= :last",
+    ),
     "message.consumed": (f"state = {CONSUMED}", f"state = {WAITING} AND cause = 'script'"),
     "message.missing": (f"state = {UNKNOWN}", f"state = {WAITING} AND last <= :last"),
+    "delivery.duplicate": (
+        "state = :state, cause = 'recovered', next_at = NULL, code = NULL, enhanced = NULL, answer = NULL",
+        _IS_OPEN,
+    ),
 }
 #: The status of a message of which only a note is known.
 _NOTE_STATES = {"message.cancelled": (WAITING, "queued"), "message.purged": (FAILED, "purged")}
@@ -108,6 +153,8 @@ _DELIVERY_EVENTS = {
     "delivery.failed": (FAILED, ""),
     "delivery.parked": (WAITING, ""),
 }
+_RETRY_EVENTS = ("delivery.deferred", "delivery.parked")
+_QUEUED_CAUSES = ("script", "queued")
 _MAX_TEXT_CHARS = 300
 _MAX_CACHED_SITES = 10_000
 
@@ -119,6 +166,8 @@ class Indexer:
         self._db = db
         self._outbox = outbox
         self._sites: dict[str, int] = {}
+        self._nodes: dict[str, int] = {}
+        self._has_several_nodes = False
 
     def apply(self, records: Iterable[Record]) -> None:
         """Index *records*, which are in chronological order."""
@@ -136,7 +185,9 @@ class Indexer:
                 if event != "delivery.parked":
                     counted = (row["site"], row["code"], row["enhanced"], row["answer"])
                     attempts.append(site_hours.CountedAttempt(row["last"], event[9:], *counted))
-                if (new_row := received.get((row["id"], row["recipient"]))) is not None:
+                new_row = received.get((row["id"], row["recipient"]))
+                # With several clocks, the order of two delivery events has to be checked first.
+                if new_row is not None and (not self._has_several_nodes or new_row["cause"] in _QUEUED_CAUSES):
                     _merge_event(new_row, row)
                     merged.append((record, row))
                 else:
@@ -147,12 +198,17 @@ class Indexer:
                 changes.append(
                     (record, self._parse_event({**record, "reply_text": record.get("reason")}, FAILED, "dead"))
                 )
+            elif event == "delivery.duplicate":
+                if is_recovered_result(record):
+                    state = DELIVERED if record["outcome"] == "delivered" else FAILED
+                    changes.append((record, self._parse_event(record, state, "recovered") | {"attempts": None}))
             elif event in _NOTES or event == "message.injected":
                 changes.append((record, self._parse_event(record, *_NOTE_STATES.get(event, (WAITING, "queued")))))
         if self._db.executemany(_INSERT_RECEIVED, map(itemgetter(*_COLUMNS), received.values())).rowcount < len(
             received
         ):
             self._db.executemany(f"{_FILL_DETAILS_SQL} WHERE id = :id AND state <> {REFUSED}", received.values())
+            self._db.executemany(_RENUMBER.format(key=f"id = :id AND state <> {REFUSED}"), received.values())
             changes = sorted([*merged, *changes], key=lambda change: change[1]["last"])
         for record, row in changes:
             self._apply_change(record, row)
@@ -163,6 +219,8 @@ class Indexer:
         event = record["event"]
         if not row["id"]:
             row["id"] = self._find_synthetic_id(record, row)
+        if self._has_several_nodes and event != "message.cancelled" and event in EVENT_STAGES:
+            self._correct_clock_skew(EVENT_STAGES[event], row)
         if event == "message.injected":
             self._db.execute(_ARCHIVE_SQL, row)
             self._insert_or_fill(row | {"owner": record.get("user", "")})
@@ -177,15 +235,46 @@ class Indexer:
         else:
             if row["attempts"] in (None, 1):
                 self._db.execute(_ARCHIVE_SQL, row)
-            if not self._db.execute(f"{_UPDATE_ATTEMPT_SQL} AND {_IS_NOT_PURGED_SINCE}", row).rowcount:
-                self._insert_or_fill(row)
+            if not self._db.execute(f"{_UPDATE_ATTEMPT_SQL} AND {_IS_NOT_CLOSED_SINCE}", row).rowcount:
+                self._add_new_or_late(row)
+
+    def _correct_clock_skew(self, stage: Stage, row: Row) -> None:
+        """Move the event *row* before or after the message's latest event, if their hosts' clocks misorder them."""
+        stored = self._db.execute(_FIND_PROGRESS, row).fetchone()
+        if stored is None:
+            return
+        stored_at, node, state, cause, attempts, submitter = stored
+        is_reused_id = stage == Stage.QUEUED and submitter is not None
+        if node == row["node"] or abs(stored_at - row["last"]) > _MAX_SKEW_S or is_reused_id:
+            return
+        if state in (DELIVERED, FAILED) and cause != "dead":
+            stored_progress = MessageProgress(Stage.FINISHED, None if cause == "purged" else attempts)
+        else:
+            stored_progress = MessageProgress(Stage.QUEUED if cause in _QUEUED_CAUSES else Stage.UNFINISHED, attempts)
+        progress = MessageProgress(stage, row["attempts"])
+        if row["last"] < stored_at and stored_progress.precedes(progress):
+            row |= {"last": stored_at + _CORRECTION_S, "node": None}
+        elif row["last"] >= stored_at and progress.precedes(stored_progress):
+            row |= {"last": stored_at - _CORRECTION_S, "node": None}
+
+    def _add_new_or_late(self, row: Row) -> None:
+        """Add a delivery event that is either the first of its message, or older than what is stored."""
+        if not self._has_several_nodes:
+            self._insert_or_fill(row)
+        elif row["state"] != WAITING and self._db.execute(_IS_LATER_MESSAGE, row).fetchone():
+            # The ID was used again, and that result was read first. Do what _ARCHIVE_SQL would have done.
+            self._db.execute(_INSERT, row | {"id": f"{row['id']}.0{int(row['last'] * 1e6)}"})
+        elif not self._insert_or_fill(row) and row["state"] == WAITING:
+            self._db.execute(_RAISE_ATTEMPTS, row)
 
     def _apply_note(self, event: str, row: Row) -> None:
         assignments, condition = _NOTES[event]
         statement = f"UPDATE messages SET {assignments}, noted = :last WHERE {_KEY} AND {condition}"
-        if self._update(statement, row) or event not in _NOTE_STATES:
+        if self._update(statement, row) or event in ("message.consumed", "message.missing"):
             return
-        if self._db.execute(_INSERT, row | {"last": 0}).rowcount:  # its earlier events are yet to be read
+        if event == "delivery.duplicate":
+            self._db.execute(_INSERT, row)
+        elif self._db.execute(_INSERT, row | {"last": 0}).rowcount:  # its earlier events are yet to be read
             self._db.execute(f"UPDATE messages SET {assignments}, noted = :last WHERE {_KEY}", row)
 
     def _update(self, statement: str, row: Row) -> bool:
@@ -198,9 +287,13 @@ class Indexer:
             return True
         return bool(db.execute(_CHANGE_RECIPIENT, row).rowcount and db.execute(statement, row).rowcount)
 
-    def _insert_or_fill(self, row: Row) -> None:
-        if not self._db.execute(_INSERT, row).rowcount:
-            self._db.execute(f"{_FILL_DETAILS_SQL} WHERE {_KEY}", row)
+    def _insert_or_fill(self, row: Row) -> bool:
+        """Insert *row*, or fill in the details that the stored row lacks; return whether it was inserted."""
+        if self._db.execute(_INSERT, row).rowcount:
+            return True
+        self._db.execute(f"{_FILL_DETAILS_SQL} WHERE {_KEY}", row)
+        self._db.execute(_RENUMBER.format(key=_KEY), row)
+        return False
 
     def _find_synthetic_id(self, record: Record, row: Row) -> str:
         """Return an ID for a message that has none.
@@ -208,6 +301,8 @@ class Indexer:
         Unless the message is new, reuse the ID of a waiting message with the same envelope.
         """
         existing_row = None if "shape" in record else self._db.execute(_FIND_WITHOUT_ID, row).fetchone()
+        if existing_row is None and self._has_several_nodes and record["event"] in _RETRY_EVENTS:
+            existing_row = self._db.execute(_FIND_RETRIED_WITHOUT_ID, row).fetchone()
         return str(existing_row[0]) if existing_row is not None else f"{SYNTHETIC_ID_PREFIX}{int(row['last'] * 1e6)}"
 
     def _parse_inbound(self, record: Record) -> list[Row]:
@@ -252,7 +347,14 @@ class Indexer:
             "code": get("reply_code"),
             "enhanced": get("enhanced_code"),
             "answer": _truncate(get("reply_text")),
+            "node": self._nodes.get(node := str(get("node"))) or self._add_node(node),
         }
+
+    def _add_node(self, name: str) -> int:
+        self._db.execute("INSERT OR IGNORE INTO nodes (name) VALUES (?)", (name,))
+        self._nodes = dict(self._db.execute("SELECT name, id FROM nodes"))
+        self._has_several_nodes = len(self._nodes) > 1
+        return self._nodes[name]
 
     def _get_site_id(self, name: str) -> int:
         site_id = self._sites.get(name)

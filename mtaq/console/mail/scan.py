@@ -94,12 +94,10 @@ class Scanner:
         is_rare = state not in (None, DELIVERED)
         table = "messages INDEXED BY undelivered" if is_rare else "messages NOT INDEXED"
         clauses = f"FROM {table} WHERE {in_state} AND number < ? AND number >= ?"
+        scanned = clauses if is_rare else f"FROM {table} WHERE number < ? AND number >= ?"
+        find_batch_end = f"SELECT number {scanned} ORDER BY number DESC LIMIT 1 OFFSET {SCAN_BATCH_SIZE - 1}"
         while upper > lowest:
-            lower = upper - SCAN_BATCH_SIZE
-            if is_rare:
-                statement = f"SELECT number {clauses} ORDER BY number DESC LIMIT 1 OFFSET {SCAN_BATCH_SIZE}"
-                lower = next((row[0] for row in self._index.query(statement, (upper, lowest))), lowest)
-            lower = max(lower, lowest)
+            lower = next((row[0] for row in self._index.query(find_batch_end, (upper, lowest))), lowest)
             yield f"{clauses} AND {self._where}", [upper, lower, *self._values], lower if lower > lowest else None
             upper = lower
 

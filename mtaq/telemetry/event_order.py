@@ -1,0 +1,113 @@
+"""Order one message's events when they come from hosts whose clocks differ.
+
+Timestamps decide, unless two events from different hosts are close in time and a message can only pass through them in
+the opposite order: it is queued before it is attempted, and deferred before it is delivered.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator
+from datetime import datetime, timedelta
+from enum import IntEnum
+from typing import NamedTuple
+
+from mtaq.telemetry.events import Record
+from mtaq.telemetry.status_text import event_time
+
+#: The largest difference between two hosts' clocks that is corrected.
+MAX_CLOCK_SKEW = timedelta(seconds=60)
+
+
+class Stage(IntEnum):
+    """The stages of a message, in order."""
+
+    QUEUED = 0
+    UNFINISHED = 1
+    FINISHED = 2
+
+
+EVENT_STAGES = {
+    **dict.fromkeys(("message.accepted", "message.injected"), Stage.QUEUED),
+    **dict.fromkeys(("delivery.parked", "delivery.deferred", "message.cancelled", "outbox.dead"), Stage.UNFINISHED),
+    **dict.fromkeys(("delivery.delivered", "delivery.failed", "message.purged"), Stage.FINISHED),
+}
+
+
+class MessageProgress(NamedTuple):
+    """How far a message had come at an event. *attempt* is ``None`` unless the event has an attempt number."""
+
+    stage: Stage
+    attempt: int | None
+
+    def precedes(self, other: MessageProgress) -> bool:
+        """Return whether a message can only reach *other* after this."""
+        if self.stage == Stage.UNFINISHED and self.attempt and other.attempt:
+            return self.attempt < other.attempt
+        return self.stage < other.stage
+
+
+def order_message_events(events: Iterable[Record], accepted: Record | None = None) -> list[Record]:
+    """Return the events of one message in the order in which they happened.
+
+    An event whose timestamp contradicts that order gets the timestamp of the event before it.
+
+    Args:
+        accepted: The event of its inbound transaction, which is not returned.
+    """
+    ordered: list[Record] = []
+    for event in sorted(events, key=event_time):
+        ordered.insert(_find_position(ordered, event), event)
+    previous = accepted if accepted and ordered and accepted.get("node") != ordered[0].get("node") else None
+    for position, event in enumerate(ordered):
+        if previous is not None and event_time(event) < event_time(previous):
+            ordered[position] = event | {"at": previous["at"]}
+        previous = ordered[position]
+    return ordered
+
+
+def _find_position(earlier: list[Record], event: Record) -> int:
+    """Return where *event* belongs among the events with earlier timestamps."""
+    result, progress = len(earlier), _progress_of(event)
+    if progress is None:
+        return result
+    for position in reversed(range(len(earlier))):
+        other, other_progress = earlier[position], _progress_of(earlier[position])
+        if other_progress is None:
+            continue
+        if other.get("node") == event.get("node") or event_time(event) - event_time(other) > MAX_CLOCK_SKEW:
+            break
+        if progress.precedes(other_progress):
+            result = position
+    is_reused_id = progress.stage == Stage.QUEUED and result < len(earlier) and any(map(_is_queued, earlier))
+    return len(earlier) if is_reused_id else result
+
+
+def _progress_of(event: Record) -> MessageProgress | None:
+    stage, attempt = EVENT_STAGES.get(str(event.get("event"))), event.get("attempt")
+    return None if stage is None else MessageProgress(stage, attempt if isinstance(attempt, int) else None)
+
+
+def _is_queued(event: Record) -> bool:
+    return EVENT_STAGES.get(str(event.get("event"))) == Stage.QUEUED
+
+
+def order_events(records: Iterable[Record]) -> Iterator[Record]:
+    """Yield chronological *records* so that each message's events are in the order in which they happened.
+
+    The order between messages is not kept.
+    """
+    held: OrderedDict[tuple[str, str], tuple[datetime, list[Record]]] = OrderedDict()
+    for record in records:
+        at = event_time(record)
+        while held and at - next(iter(held.values()))[0] > MAX_CLOCK_SKEW:
+            yield from order_message_events(held.popitem(last=False)[1][1])
+        if record.get("event") == "message.accepted":  # it precedes the held events of all its recipients
+            yield record
+            continue
+        key = str(record.get("message_id")), str(record.get("forward_path")).lower()
+        _, events = held.pop(key, (at, []))
+        events.append(record)
+        held[key] = at, events
+    for _, events in held.values():
+        yield from order_message_events(events)
