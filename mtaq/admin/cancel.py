@@ -19,6 +19,7 @@ from typing import Literal, NamedTuple
 from mtaq.admin.dead_letters import NON_MAIL_TYPES
 from mtaq.admin.history import describe_content, describe_envelope, record_events
 from mtaq.broker.port import REMOVE, Broker, Removal
+from mtaq.cluster.history import SYNC_INTERVAL_S, shares_history
 from mtaq.config import Settings
 from mtaq.deliver.delays.auto_requeue import SweepLock
 from mtaq.deliver.delays.requeue import REPUBLISH_HEADERS, QueuedMail
@@ -128,7 +129,8 @@ async def cancel_messages(
                 raise
             canceller.report.warnings.append(f"Dead letters and new mail in the outbox were not searched: {error}")
         if not dry_run and (not request.ids or canceller.missing_ids()):
-            await asyncio.sleep(started_at + _HISTORY_DELAY_S - time.monotonic())
+            delay_s = _HISTORY_DELAY_S + (1.2 * SYNC_INTERVAL_S if shares_history(settings) else 0)
+            await asyncio.sleep(started_at + delay_s - time.monotonic())
             await canceller.cancel(await find_pending())
     finally:
         await canceller.finish()
@@ -212,7 +214,7 @@ class _Canceller:
                 found.append(PendingMessage.from_record(record))
 
         await self._broker.scan(outbox, collect, republish_headers=REPUBLISH_HEADERS)
-        # Delayed mail is in the history, unless that is disabled or on another host.
+        # Delayed mail is in the history, unless that is disabled or not shared between hosts.
         if missing_ids or not self.pending:
             # The lock keeps this scan from hiding messages from the workers' sweep.
             async with SweepLock(Path(self._settings.process.run_directory)).acquire():

@@ -5,13 +5,14 @@ from __future__ import annotations
 import functools
 import threading
 from collections.abc import Iterable, Mapping
-from datetime import datetime, timedelta
+from datetime import datetime
 from itertools import islice
 from pathlib import Path
 from typing import Any
 
 import orjson
 
+from mtaq.cluster.history import history_limits
 from mtaq.config import Settings
 from mtaq.mime.extract import extracted_shared
 from mtaq.model.codec import get_inline_content, get_stored_header, is_stored
@@ -27,18 +28,14 @@ _write_lock = threading.Lock()
 
 def record_events(settings: Settings, event: Event, records: Iterable[Record], *, at: datetime) -> None:
     """Append an *event* for each of *records* to the history. This call blocks, and never raises on a full disk."""
-    options = settings.log
-    limits = HistoryLimits(
-        options.history_size, timedelta(seconds=options.history_age), timedelta(seconds=options.history_dialogues)
-    )
-    writer = _get_writer(Path(settings.process.data_directory) / "history", limits)
+    writer = _get_writer(Path(settings.process.data_directory) / "history", history_limits(settings))
     common_fields = {
         "at": at,
         "event": event.name,
         "level": LEVEL_NAMES[event.level],
         "node": settings.process.server_id,
     }
-    hidden = () if options.history_subjects else ("subject",)
+    hidden = () if settings.log.history_subjects else ("subject",)
     remaining = iter(records)
     while batch := list(islice(remaining, MAX_PENDING)):
         with _write_lock:
@@ -54,6 +51,11 @@ def record_injection(settings: Settings, body: bytes, owner: str, at: datetime) 
     record = describe_envelope(properties) | describe_content(properties)
     record |= {"queue": settings.queues.rabbitmq_outbox, "user": owner or None}
     record_events(settings, MESSAGE_INJECTED, [record], at=at)
+
+
+def has_recorded_events() -> bool:
+    """Return whether this process has called ``record_events``."""
+    return bool(_get_writer.cache_info().currsize)
 
 
 @functools.lru_cache(maxsize=1)

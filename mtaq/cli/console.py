@@ -14,6 +14,7 @@ from mtaq.cli.parser import Subparsers
 from mtaq.cli.run import CONSOLE_MISSING, become_user, create_directories
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.config import Settings
+from mtaq.model.errors import ConfigError
 from mtaq.model.times import utc_now
 from mtaq.net.control import ControlChannel
 from mtaq.runtime import exits
@@ -56,6 +57,9 @@ def _console(args: argparse.Namespace) -> int:
         become_user(settings.process.user)
         print(f"{'https' if listeners[0].implicit_tls else 'http'}://{listeners[0]}/", flush=True)
         run_in_loop(_serve(settings, listeners))
+    except ConfigError as error:
+        print(f"mtaq console: {error}", file=sys.stderr)
+        return exits.CONFIG
     except OSError as error:
         print(f"mtaq console: {exits.format_os_error(error)}", file=sys.stderr)
         return exits.status_for_os_error(error)

@@ -59,8 +59,10 @@ class ConsoleState:
         return self._gauges
 
     def workers(self, now: int) -> list[ProcessStatus]:
-        """Return this instance's mail workers that have reported recently."""
-        processes = self.traffic.nodes(now).get(self.settings.process.server_id, [])
+        """Return this instance's mail workers that have reported recently, or the cluster's if it has none."""
+        nodes = self.traffic.nodes(now)
+        cluster = [process for node in nodes.values() for process in node] if self.database else []
+        processes = nodes.get(self.settings.process.server_id, cluster)
         return [
             process for process in processes if process.broker is not None and now - process.seen_at <= SILENT_AFTER_S
         ]

@@ -1,7 +1,7 @@
 """Stream live statistics from each process to the console: one JSON line per second over a Unix socket.
 
-The relay never blocks on this. It counts nothing unless a console is connected, and drops frames if the console is
-slow.
+The relay never blocks on this. It drops frames if the console is slow, and counts nothing unless a console is connected
+or the frames are relayed to other hosts.
 """
 
 from __future__ import annotations
@@ -27,11 +27,16 @@ MAX_FRAME_BYTES = 4 << 20
 
 Frame = dict[str, Any]
 """``node``, ``process``, ``pid``, ``at`` (whole seconds), the exact interval ``from`` and ``until``, ``Tally.drain``
-and the process's status fields."""
+and the process's status fields. ``relayed`` means that the supervisor broadcasts the frame to other hosts, and
+``stopped`` that the process has shut down cleanly."""
 
 
 async def stream_stats(
-    events: EventLog, directory: Path, process: str, get_status: Callable[[], dict[str, Any]] = dict
+    events: EventLog,
+    directory: Path,
+    process: str,
+    get_status: Callable[[], dict[str, Any]] = dict,
+    relay: Callable[[str], None] | None = None,
 ) -> None:
     """Send the event counts to the console every second, until cancelled.
 
@@ -39,6 +44,7 @@ async def stream_stats(
         directory: The ``run-directory``.
         process: The process name, such as ``deliver 1``.
         get_status: Returns additional fields for each frame.
+        relay: Also receives each frame, as JSON.
     """
     path = directory / SOCKET_NAME
     writer: asyncio.StreamWriter | None = None
@@ -48,18 +54,22 @@ async def stream_stats(
             await asyncio.sleep(1 - time.time() % 1)
             if writer is None:
                 writer = await _try_connect(path)
-                events.tally = None if writer is None else Tally()
-                counting_since = time.time()
             elif writer.is_closing():
-                writer = events.tally = None
-            elif events.tally is not None:
+                writer = None
+            if writer is None and relay is None:
+                events.tally = None
+            elif events.tally is None:
+                events.tally, counting_since = Tally(), time.time()
+            else:
                 now = time.time()
                 frame = {"node": events.node, "process": process, "pid": os.getpid(), "at": int(now)}
-                frame |= {"from": counting_since, "until": now}
+                frame |= {"from": counting_since, "until": now, "relayed": relay is not None}
                 counting_since = now
                 line = format_json_line(frame | get_status() | events.tally.drain())
-                if writer.transport.get_write_buffer_size() + len(line) <= MAX_FRAME_BYTES:
+                if writer is not None and writer.transport.get_write_buffer_size() + len(line) <= MAX_FRAME_BYTES:
                     writer.write(line)
+                if relay is not None and len(line) <= MAX_FRAME_BYTES // 4:  # quoted, it must fit a control message
+                    relay(line.decode())
     finally:
         events.tally = None
         if writer is not None:

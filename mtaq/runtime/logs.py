@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import atexit
 from collections.abc import Callable, Sequence
-from datetime import datetime, timedelta
+from datetime import datetime
 from pathlib import Path
 
+from mtaq.cluster.history import history_limits
 from mtaq.config import Settings
 from mtaq.model.errors import ConfigError
 from mtaq.model.extras import describe_missing_extra
 from mtaq.telemetry.events import EventLog, Record, open_sink
-from mtaq.telemetry.history import HistoryLimits, HistoryWriter
+from mtaq.telemetry.history import HistoryWriter
 from mtaq.telemetry.libraries import capture_library_logs
 
 
@@ -37,13 +38,7 @@ def start_history(
 ) -> HistoryWriter:
     """Start recording message events in the history under the name *process*. The caller must close it."""
     options = settings.log
-    limits = HistoryLimits(
-        options.history_size,
-        timedelta(seconds=options.history_age),
-        timedelta(seconds=options.history_dialogues),
-        subjects=options.history_subjects,
-    )
-    history = HistoryWriter(history_directory(settings), process, limits, clock)
+    history = HistoryWriter(history_directory(settings), process, history_limits(settings), clock)
     if options.traces_endpoint is not None:
         history.listeners.append(_create_trace_exporter(options.traces_endpoint, node=settings.process.server_id))
     if options.history_size or history.listeners:

@@ -21,7 +21,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from mtaq.broker.setup import prepare_queues
+from mtaq.broker.setup import create_broker, prepare_queues
+from mtaq.cluster.database import is_clustered
+from mtaq.cluster.history import HistorySharing
+from mtaq.cluster.stats import StatsRelay, stats_exchange
 from mtaq.config import ConfigErrors, Settings, changed_keys, check_merged, merge_live
 from mtaq.model.errors import ConfigError, TopologyMismatch
 from mtaq.model.times import utc_now
@@ -115,6 +118,7 @@ class Supervisor:
         prepare_queues: Callable[[Settings, EventLog], Awaitable[None]],
         metrics_directory: str,
         console: Sequence[Listener] = (),
+        stats_relay: StatsRelay | None = None,
     ) -> None:
         """Prepare a worker for each role and number in *worker_numbers*, and a console if it has listeners."""
         self._settings = settings
@@ -123,6 +127,7 @@ class Supervisor:
         self._reload = reload
         self._prepare_queues = prepare_queues
         self._metrics_directory = metrics_directory
+        self._stats_relay = stats_relay
         self._reload_count = 0
         self._previous_settings: Settings | None = None  # for rolling back the last reload
         self._worker_error = ""  # why a worker rejected the last reload
@@ -384,6 +389,7 @@ class Supervisor:
             number=worker.number,
             is_first=worker.is_first,
             secret=self._secret.hex(),
+            relays_stats=self._stats_relay is not None,
             queues="ready" if self._queues_ready else "",
         )
         worker.process, worker.control = process, control
@@ -399,6 +405,8 @@ class Supervisor:
                 self._roll_back_reload(message["refused"])
             elif "answer" in message:
                 self.queries.on_reply(worker, message)
+            elif "frame" in message and self._stats_relay is not None:
+                self._stats_relay.add(message["frame"])
             else:
                 worker.last_report, worker.reported_at = message, time.monotonic()
                 if worker.ready:
@@ -427,6 +435,8 @@ async def supervise(
     events = open_log(settings, clock=utc_now)
     run_directory = Path(settings.process.run_directory)
     registries = {role: WorkerNumbers(run_directory, role) for role in roles}
+    history = HistorySharing(settings, events) if is_clustered(settings) else None
+    stats_relay = start_stats_relay(settings)
     supervisor = Supervisor(
         settings,
         worker_numbers={role: registries[role].reserve(settings.process.smtp_threads) for role in roles},
@@ -436,6 +446,7 @@ async def supervise(
         prepare_queues=prepare_queues,
         metrics_directory=metrics_directory,
         console=console,
+        stats_relay=stats_relay,
     )
     monitor = open_monitor(settings, supervisor)
     socket = ControlSocket(run_directory / f"{name}.sock", supervisor.handle_request)
@@ -443,16 +454,33 @@ async def supervise(
     events.write(SERVICE_STARTED, role="+".join(roles), pid=os.getpid(), version=__version__)
     for warning in startup_warnings(settings, roles):
         events.write(CONFIG_LOADED, warnings=warning)
-    stats_task = asyncio.create_task(stream_stats(events, run_directory, name))
+    relay = None if stats_relay is None else stats_relay.add
+    stats_task = asyncio.create_task(stream_stats(events, run_directory, name, relay=relay))
+    if history is not None:
+        history.start()
+    status = None
     try:
-        return await supervisor.run()
+        status = await supervisor.run()
+        return status
     finally:
         stats_task.cancel()
+        if history is not None:
+            await asyncio.to_thread(history.close)
+        if stats_relay is not None:
+            await stats_relay.close(is_clean=status == exits.OK)
         await socket.close()
         for registry in registries.values():
             registry.close()
         if monitor is not None:
             monitor.close()
+
+
+def start_stats_relay(settings: Settings) -> StatsRelay | None:
+    """Start sending statistics to the other hosts' consoles, if this instance is part of a cluster."""
+    exchange = settings.state.cluster_exchange
+    if not is_clustered(settings) or exchange is None or settings.queues.rabbitmq_address[0].startswith("embedded:"):
+        return None
+    return StatsRelay(create_broker(settings, "supervisor"), stats_exchange(exchange))
 
 
 def startup_warnings(settings: Settings, roles: Sequence[str]) -> Iterator[str]:

@@ -93,6 +93,7 @@ async def run_worker(role: str, fd: int) -> None:
         stream_stats(
             events, Path(settings.process.run_directory), f"{role} {startup['number']}",
             lambda: {"broker": service.broker_state.value},
+            (lambda line: control.send(frame=line)) if startup.get("relays_stats") else None,
         )
     )  # fmt: skip
     await stop.wait()

@@ -6,7 +6,8 @@ independently of the application log. Events that cannot be written are dropped,
 disk budget is split into shares, with separate ones for rejections (which untrusted clients can cause) and for the
 short-lived transcripts of delivered messages.
 
-Files are JSON lines named ``<share>.<start time>.<process>.jsonl``; ``telemetry.history_files`` reads them.
+Files are JSON lines named ``<share>.<start time>.<process>.jsonl``; ``telemetry.history_files`` reads them. In a
+cluster, ``cluster.history`` adds copies of the other hosts' files.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ FILES_PER_SHARE: Final = 16
 CLEANUP_INTERVAL: Final = timedelta(minutes=5)
 #: The fraction of free disk space that the history must leave for mail.
 _RESERVED_FOR_MAIL: Final = 3 / 4
-_MODE: Final = 0o640
+FILE_MODE: Final = 0o640
 _MESSAGE_ID_HEADER: Final = re.compile(rb"(?:\A|\n)(?i:message-id)[ \t]*:\s*(\S+)")
 
 
@@ -82,12 +83,14 @@ class HistoryLimits(NamedTuple):
         age: The retention period for messages and rejections.
         transcript_age: The retention period for delivered messages' transcripts; zero disables them.
         subjects: Whether to record subjects.
+        files_per_share: How many full files make up a share's size.
     """
 
     size_bytes: int
     age: timedelta
     transcript_age: timedelta
     subjects: bool = True
+    files_per_share: int = FILES_PER_SHARE
 
 
 class HistoryWriter:
@@ -151,7 +154,7 @@ class HistoryWriter:
                     self._append(share, buffer.getvalue(), now)
             if now >= self._clean_at:
                 self._clean_at = now + CLEANUP_INTERVAL
-                self._prune(now)
+                prune_history(self._directory, self._limits, now)
         except OSError:
             pass  # for example a full disk; mail flow continues
         for listener in self.listeners if entries else ():
@@ -166,7 +169,7 @@ class HistoryWriter:
             path = self._directory / f"{share}.{now:%Y%m%dT%H%M%S}.{self._process}.jsonl"
             self._clean_at = now
         self._current[share] = path
-        descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, _MODE)
+        descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
         try:
             os.write(descriptor, text)
         finally:
@@ -174,30 +177,38 @@ class HistoryWriter:
 
     def _is_full(self, path: Path, share: Share, now: datetime) -> bool:
         started_at = file_start_time(path)
-        if started_at is None or now - started_at > self._age(share) / FILES_PER_SHARE:
+        if started_at is None or now - started_at > retention(self._limits, share) / FILES_PER_SHARE:
             return True
-        return path.stat().st_size > self._limits.size_bytes * SHARES[share] / FILES_PER_SHARE
-
-    def _age(self, share: Share) -> timedelta:
-        return self._limits.transcript_age if share == "dialogues" else self._limits.age
-
-    def _prune(self, now: datetime) -> None:
-        """Delete any process's files that exceed the age or size limit, oldest first."""
-        disk = os.statvfs(self._directory)
-        sizes = {path: path.stat().st_size for path in self._directory.glob("*.jsonl")}
-        available_bytes = (disk.f_bavail * disk.f_frsize + sum(sizes.values())) * (1 - _RESERVED_FOR_MAIL)
-        size_bytes = min(self._limits.size_bytes, available_bytes) if disk.f_blocks else self._limits.size_bytes
-        for share, fraction in SHARES.items():
-            remaining_bytes = size_bytes * fraction
-            for path in sorted((path for path in sizes if path.name.startswith(f"{share}.")), reverse=True):
-                remaining_bytes -= sizes[path]
-                started_at = file_start_time(path)
-                is_old = started_at is None or now - started_at > self._age(share) * (1 + 1 / FILES_PER_SHARE)
-                if remaining_bytes < 0 or is_old:
-                    path.unlink(missing_ok=True)
+        return path.stat().st_size > self._limits.size_bytes * SHARES[share] / self._limits.files_per_share
 
 
-@lru_cache(maxsize=64)
+def retention(limits: HistoryLimits, share: Share) -> timedelta:
+    """Return the retention period of *share*."""
+    return limits.transcript_age if share == "dialogues" else limits.age
+
+
+def max_file_age(limits: HistoryLimits, share: Share) -> timedelta:
+    """Return how long after its start a file contains only expired lines."""
+    return retention(limits, share) * (1 + 1 / FILES_PER_SHARE)
+
+
+def prune_history(directory: Path, limits: HistoryLimits, now: datetime) -> None:
+    """Delete any process's files that exceed the age or size limit, oldest first. *now* is naive UTC."""
+    disk = os.statvfs(directory)
+    sizes = {path: path.stat().st_size for path in directory.glob("*.jsonl")}
+    available_bytes = (disk.f_bavail * disk.f_frsize + sum(sizes.values())) * (1 - _RESERVED_FOR_MAIL)
+    size_bytes = min(limits.size_bytes, available_bytes) if disk.f_blocks else limits.size_bytes
+    for share, fraction in SHARES.items():
+        remaining_bytes = size_bytes * fraction
+        for path in sorted((path for path in sizes if path.name.startswith(f"{share}.")), reverse=True):
+            remaining_bytes -= sizes[path]
+            started_at = file_start_time(path)
+            is_old = started_at is None or now - started_at > max_file_age(limits, share)
+            if remaining_bytes < 0 or is_old:
+                path.unlink(missing_ok=True)
+
+
+@lru_cache(maxsize=1024)
 def file_start_time(path: Path) -> datetime | None:
     """Return a history file's start time as naive UTC, or ``None`` for other files."""
     try:

@@ -17,9 +17,12 @@ from typing import BinaryIO
 
 import orjson
 
+from mtaq.telemetry.event_order import MAX_CLOCK_SKEW
 from mtaq.telemetry.events import Record
 from mtaq.telemetry.history import SHARES, Share, file_start_time
 
+#: In the copy of another host's file, this and a number follow the process name.
+COPY_MARK = "@"
 MAX_RESULTS = 2000
 SEARCH_TIMEOUT_S = 20.0
 _RECENT_BYTES = 512 * 1024
@@ -34,6 +37,16 @@ def list_history_files(directory: Path, shares: Iterable[Share] = tuple(SHARES))
     """Return the history files, newest first."""
     paths = [path for share in shares for path in directory.glob(f"{share}.*.jsonl")]
     return sorted(paths, key=lambda path: path.name.split(".")[1], reverse=True)
+
+
+def is_copy(path: Path) -> bool:
+    """Return whether a history file is a copy of another host's."""
+    return COPY_MARK in path.name
+
+
+def process_of(path: Path) -> str:
+    """Return the name of the process that wrote a history file or its original, such as ``deliver-1``."""
+    return path.name.split(".")[2].partition(COPY_MARK)[0]
 
 
 class HistorySearch:
@@ -53,6 +66,8 @@ class HistorySearch:
         """Create a search. A UTC *time_range* restricts it to the parts of files that may cover that range."""
         self.is_truncated = False
         self._directory = directory
+        if time_range is not None and any(map(is_copy, list_history_files(directory))):
+            time_range = time_range[0] - MAX_CLOCK_SKEW, time_range[1] + MAX_CLOCK_SKEW
         self._time_range = time_range
         self._deadline = time.monotonic() + timeout_s
 

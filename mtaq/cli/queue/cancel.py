@@ -6,6 +6,7 @@ import argparse
 import asyncio
 import json
 import sys
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from mtaq.broker.port import Broker
@@ -13,12 +14,16 @@ from mtaq.cli.commands import COMMANDS
 from mtaq.cli.helpers import current_author, exit_with_usage_error
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue.helpers import run_with_broker
+from mtaq.cli.shared_history import refresh_history
 from mtaq.cli.terminal import sanitize_text
 from mtaq.cli.trace.search_terms import add_search_command, parse_query_or_exit
+from mtaq.cluster.history import shares_history
 from mtaq.config import Settings
 from mtaq.model.times import utc_now
 from mtaq.runtime import exits
 from mtaq.runtime.logs import history_directory
+from mtaq.telemetry.event_order import order_events
+from mtaq.telemetry.events import Record
 from mtaq.telemetry.history_files import HistorySearch
 from mtaq.telemetry.message_trace import transaction_id_of
 from mtaq.telemetry.pending import PendingMessage, fold_pending, read_history
@@ -87,6 +92,11 @@ def _run(args: argparse.Namespace, request: CancelRequest, author: Author, *, dr
 def _find_pending(settings: Settings, request: CancelRequest) -> list[PendingMessage]:
     directory, query = history_directory(settings), request.query
     inbox, outbox = settings.queues.rabbitmq_inbox, settings.queues.rabbitmq_outbox
+
+    def fold(events: Iterable[Record]) -> list[Record]:
+        return fold_pending(order_events(events) if shares_history(settings) else events, utc_now(), inbox, outbox)
+
+    refresh_history(settings)
     if query is None:
         needles = [transaction_id_of(id) for id in request.ids]
         events = HistorySearch(directory).find(needles, shares=("mail",), limit=_MAX_EVENTS_BY_ID)
@@ -94,11 +104,9 @@ def _find_pending(settings: Settings, request: CancelRequest) -> list[PendingMes
         for event in events:
             if event.get("event") == "message.accepted" and (id := event.get("message_id")) in request.ids:
                 ids.update(f"{id}.{number}" for number, _ in enumerate(split_recipients(event), 1))
-        records = [
-            message for message in fold_pending(events, utc_now(), inbox, outbox) if message.get("message_id") in ids
-        ]
+        records = [message for message in fold(events) if message.get("message_id") in ids]
     else:
-        records = list(filter(query.matches, fold_pending(read_history(directory), utc_now(), inbox, outbox)))
+        records = list(filter(query.matches, fold(read_history(directory))))
     return [PendingMessage.from_record(record) for record in records]
 
 

@@ -10,11 +10,13 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from mtaq.admin.history import has_recorded_events
 from mtaq.broker.connect import connection
 from mtaq.broker.port import Broker, ScanSelector
 from mtaq.cli.helpers import audit_operation, current_author
 from mtaq.cli.run import become_user, create_directories
 from mtaq.cli.settings import load_or_exit
+from mtaq.cli.shared_history import SharedHistory
 from mtaq.config import Settings
 from mtaq.deliver.delays.requeue import REPUBLISH_HEADERS
 from mtaq.model.errors import BrokerError, BrokerUnavailable, ConfigError, UnconfirmedPublish
@@ -61,6 +63,10 @@ def run_with_broker(
     except OSError as error:
         print(f"mtaq: {exits.format_os_error(error)}", file=sys.stderr)
         sys.exit(exits.status_for_os_error(error))
+    finally:
+        if has_recorded_events():
+            with SharedHistory(settings) as history:
+                history.flush()
 
 
 def switch_to_service_user(settings: Settings) -> None:

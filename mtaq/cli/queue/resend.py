@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
 import json
 import sys
 
@@ -12,6 +13,7 @@ from mtaq.cli.commands import COMMANDS
 from mtaq.cli.helpers import add_command
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue.helpers import run_with_broker
+from mtaq.cli.shared_history import refresh_history
 from mtaq.config import Settings
 from mtaq.runtime import exits
 from mtaq.runtime.logs import history_directory
@@ -39,6 +41,7 @@ def _is_pending(settings: Settings, id: str) -> bool:
 
 def _run_resend(args: argparse.Namespace) -> int:
     async def operation(settings: Settings, broker: Broker) -> list[ResendResult]:
+        await asyncio.to_thread(refresh_history, settings)
         unfinished = [id for id in args.ids if _is_pending(settings, id)]
         return await resend_messages(broker, settings, args.ids, unfinished=unfinished, dry_run=args.dry_run)
 

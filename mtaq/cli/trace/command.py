@@ -17,10 +17,12 @@ from mtaq.cli.helpers import read_database
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue.helpers import run_with_broker
 from mtaq.cli.settings import load_or_exit
+from mtaq.cli.shared_history import SharedHistory
 from mtaq.cli.terminal import sanitize_text
 from mtaq.cli.trace.log_search import list_rotated_files, search
 from mtaq.cli.trace.output import print_traces
 from mtaq.cli.trace.search_terms import add_search_command, parse_query_or_exit
+from mtaq.cluster.history import SYNC_INTERVAL_S, shares_history
 from mtaq.config import Settings
 from mtaq.deliver.delays.parking import UNTIL_HEADER
 from mtaq.deliver.delays.requeue import QueuedMail
@@ -59,10 +61,13 @@ def _run_trace(args: argparse.Namespace) -> int:
         print("mtaq trace: expected an address or a message ID", file=sys.stderr)
         return exits.USAGE
     directory = history_directory(settings)
-    history = find_traces(directory, query, limit=MAX_TRACES)
-    if not history.traces:  # a very recent event may not have been written yet
-        time.sleep(1.2 * WRITE_INTERVAL_S)
+    with SharedHistory(settings) as shared:
+        shared.refresh()
         history = find_traces(directory, query, limit=MAX_TRACES)
+        if not history.traces:  # a very recent event may not have been written yet
+            time.sleep(1.2 * WRITE_INTERVAL_S + (1.2 * SYNC_INTERVAL_S if shares_history(settings) else 0))
+            shared.refresh()
+            history = find_traces(directory, query, limit=MAX_TRACES)
     traces, lines = list(history.traces), [{"file": str(directory), **record} for record in history.records]
     paths: list[Path] = []
     if args.logs or not traces:

@@ -14,6 +14,7 @@ from collections.abc import Callable
 
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import load_or_exit
+from mtaq.cli.shared_history import SharedHistory
 from mtaq.cli.terminal import sanitize_text
 from mtaq.cli.trace.search_terms import add_search_command, parse_query_or_exit
 from mtaq.model.times import utc_now
@@ -46,14 +47,17 @@ def _tail(args: argparse.Namespace) -> int:
             "mtaq tail: the history is disabled (history-size is 0); see the application log instead", file=sys.stderr
         )
         return exits.UNAVAILABLE
-    follower = HistoryFollower(history_directory(settings), include_recent=True)
     show = _show_json if args.json else _show
-    _show_matching(follower.read(), query, show, limit=MAX_LINES if query.since is not None else INITIAL_LINES)
-    while True:
-        time.sleep(POLL_INTERVAL_S)
-        omitted = _show_matching(follower.read(), query, show, limit=MAX_LINES)
-        if omitted:
-            print(f"mtaq: {omitted} more are not shown; add a search term to narrow the output", file=sys.stderr)
+    with SharedHistory(settings) as shared:
+        shared.refresh()
+        follower = HistoryFollower(history_directory(settings), include_recent=True)
+        _show_matching(follower.read(), query, show, limit=MAX_LINES if query.since is not None else INITIAL_LINES)
+        while True:
+            time.sleep(POLL_INTERVAL_S)
+            shared.keep_fresh()
+            omitted = _show_matching(follower.read(), query, show, limit=MAX_LINES)
+            if omitted:
+                print(f"mtaq: {omitted} more are not shown; add a search term to narrow the output", file=sys.stderr)
 
 
 def _show_matching(records: list[Record], query: Query, show: Callable[[Record], None], *, limit: int) -> int:

@@ -1,7 +1,8 @@
 """Record the messages that leave a queue without a delivery event.
 
 A consumer script can be any AMQP client on any host, so it reports nothing. But once its queue has been seen empty,
-every earlier message has been consumed. A later delivery event overrides what is recorded here.
+every earlier message has been consumed. A later delivery event overrides what is recorded here. If hosts share
+their history, one of their consoles does this for all.
 """
 
 from __future__ import annotations
@@ -54,6 +55,7 @@ class DepartureWatcher:
         self._drained_at: dict[str, float] = {}
         self._outbox_empty_since: float | None = None
         self._dead_letters = 0
+        self._needs_rescan = False
 
     async def run(self) -> None:
         """Check until cancelled."""
@@ -68,13 +70,20 @@ class DepartureWatcher:
     async def check(self, now: float) -> None:
         """Record the messages that had left their queues before *now*."""
         settings, monitor = self._state.settings, self._state.queues
-        if monitor.unavailable_since is not None or not monitor.depths or not await self._state.history.catch_up(1.0):
+        history = self._state.history
+        if history.sharing is not None and not history.sharing.is_watcher:
+            self._outbox_empty_since, self._dead_letters = None, 0
             return
+        if monitor.unavailable_since is not None or not monitor.depths or not await history.catch_up(1.0):
+            return
+        lag_s = self._state.traffic.max_clock_lag_s()  # a slow clock makes a new message look old
         outbox, dead = settings.queues.rabbitmq_outbox, settings.queues.rabbitmq_dead
         watched = script_queues(settings)
         depths = await monitor.broker.depths([outbox, dead, *watched])
-        if total_depth(depths[dead]) != self._dead_letters:
+        has_changed = total_depth(depths[dead]) != self._dead_letters
+        if has_changed or self._needs_rescan:
             await self._record_rejected_by_script()
+            self._needs_rescan = has_changed and history.sharing is not None  # their history may not have arrived yet
             self._dead_letters = total_depth(depths[dead])
         is_drained = {name for name, depth in depths.items() if depth is not None and not depth.ready}
         self._drained_at |= dict.fromkeys(is_drained & watched, now)
@@ -84,7 +93,7 @@ class DepartureWatcher:
                 # Mail that a script passed on gets its first event only when it leaves the outbox.
                 is_final = settings.queues.rabbitmq_inbox not in names
                 if names and (is_final or outbox in is_drained):
-                    before = min(now - SETTLE_S, *(self._drained_at.get(name, 0.0) for name in names))
+                    before = min(now - SETTLE_S, *(self._drained_at.get(name, 0.0) for name in names)) - lag_s
                     rows = await self._query(_WITH_SCRIPT, before, queue, BATCH_SIZE)
                     if self._dead_letters > MAX_DEAD_LETTERS:  # they may be among the unread dead letters
                         await self._record(MESSAGE_MISSING, rows, {})
@@ -96,7 +105,7 @@ class DepartureWatcher:
             # A message that is being delivered is in no queue's count.
             before = now - settings.deliver.delivery_attempt_timeout - SETTLE_S
             if self._outbox_empty_since < before:
-                await self._record(MESSAGE_MISSING, await self._query(_IN_OUTBOX, before, BATCH_SIZE), {})
+                await self._record(MESSAGE_MISSING, await self._query(_IN_OUTBOX, before - lag_s, BATCH_SIZE), {})
 
     async def _record_rejected_by_script(self) -> None:
         """Record the messages that ``mtaq.client`` dead-lettered because the consumer script failed on them."""

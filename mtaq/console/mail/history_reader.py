@@ -17,6 +17,7 @@ from typing import Any
 
 import orjson
 
+from mtaq.cluster.history import HistorySharing
 from mtaq.console.mail.chunks import read_oldest_chunks
 from mtaq.console.mail.digest import MailDigest, build_digest
 from mtaq.console.mail.index import MailIndex
@@ -45,6 +46,7 @@ class HistoryReader:
         replies: Recent SMTP replies by site.
         baseline_failure_rates: Last week's failure rate for each site that had failures.
         is_behind: Whether unread data remained after the last read.
+        sharing: Adds the other hosts' history to *directory*; ``None`` if the history is not shared.
     """
 
     def __init__(
@@ -56,12 +58,14 @@ class HistoryReader:
         age: timedelta,
         on_events: Callable[[Records], None],
         outbox: str = "outbox",
+        sharing: HistorySharing | None = None,
     ) -> None:
         """Initialize. *on_events* is called with recent events from the reader thread."""
         self.digest = MailDigest()
         self.replies = ReplyStats()
         self.baseline_failure_rates: Mapping[str, float] = {}
         self.is_behind = False
+        self.sharing = sharing
         self._directory = directory
         self._index_path = index
         self._size_bytes = max(_MIN_INDEX_BYTES, int(size_bytes * _INDEX_FRACTION))
@@ -76,22 +80,31 @@ class HistoryReader:
     def start(self) -> None:
         """Start the reader thread."""
         self._thread.start()
+        if self.sharing is not None:
+            self.sharing.start()
 
     def close(self) -> None:
         """Stop the reader thread."""
         self._stopping.set()
         self._wake.set()
+        if self.sharing is not None:
+            self.sharing.close()
         self._thread.join(timeout=5)
 
     async def catch_up(self, timeout_s: float) -> bool:
-        """Wait until everything now in the history files is indexed; return false after *timeout_s*."""
+        """Wait until everything now in the history is indexed.
+
+        Return false after *timeout_s*, or if the other hosts' history cannot be fetched.
+        """
+        deadline = time.monotonic() + timeout_s
+        is_complete = self.sharing is None or await self.sharing.catch_up(timeout_s / 2)
         started_at = time.monotonic()
         self._wake.set()
         while self._read_until < started_at and self._thread.is_alive():
-            if time.monotonic() - started_at > timeout_s:
+            if time.monotonic() > deadline:
                 return False
             await asyncio.sleep(_CATCH_UP_POLL_S)
-        return True
+        return is_complete
 
     def _run(self) -> None:
         while not self._stopping.is_set():

@@ -2,7 +2,7 @@
 
 Statistics are missed because processes count events only while a console is connected, and because a killed console
 loses what it has not saved. Each frame (batch of counters) that a process sends states the interval it covers, so the
-gaps are known exactly for every process.
+gaps are known exactly for every process. Other hosts' gaps are filled only if their history is shared.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+from mtaq.cluster.history import SETTLE_S, HistorySharing
 from mtaq.console.stats.replies import ReplyStats
 from mtaq.console.stats.traffic import HOUR_S, TrafficStats
 from mtaq.net.frames import Frame
@@ -29,11 +30,15 @@ from mtaq.telemetry.event_types import (
 )
 from mtaq.telemetry.events import Record
 from mtaq.telemetry.history import file_start_time
-from mtaq.telemetry.history_files import list_history_files, parse_line, seek_to_time
+from mtaq.telemetry.history_files import is_copy, list_history_files, parse_line, process_of, seek_to_time
 from mtaq.telemetry.tally import ATTEMPT_EVENTS, Tally
 
 #: Processes write their history within this time.
 FLUSH_S = 2.0
+_CATCH_UP_TIMEOUT_S = 60.0
+
+#: The process, as in ``CountedIntervals``, and the start and end by its clock.
+Gap = tuple[str, float, float]
 
 _COUNTED_EVENTS = {
     event.name: event
@@ -44,25 +49,37 @@ _COUNTED_EVENTS = {
 class Backfill:
     """Fills the gaps in *traffic* and *replies* from the history in *directory*."""
 
-    def __init__(self, traffic: TrafficStats, replies: ReplyStats, directory: Path) -> None:
+    def __init__(
+        self, traffic: TrafficStats, replies: ReplyStats, directory: Path, sharing: HistorySharing | None = None
+    ) -> None:
         self._traffic = traffic
         self._replies = replies
         self._directory = directory
+        self._sharing = sharing
+        self._local_node = ""
+        self._noticed_at: dict[Gap, float] = {}
         self._started_at = replies.live_since = time.time()
 
     def add_frame(self, frame: Frame) -> None:
-        """Note the interval that a local process's frame covers, and any gap before it."""
-        if "from" not in frame:  # an older release
-            return
+        """Note the interval that a frame covers, and any gap before it."""
         coverage, process = self._traffic.coverage, str(frame["process"]).replace(" ", "-")
+        if "lag_s" not in frame:
+            self._local_node = frame["node"]
+        elif self._sharing is not None:
+            process += f"@{frame['node']}"
+        else:
+            return
         counted_until = coverage.counted_until.get(process, coverage.saved_at)
-        if frame["from"] > counted_until:
+        if frame.get("from", 0) > counted_until:  # older releases do not state the interval
             coverage.missing.append((process, counted_until, frame["from"]))
-        coverage.counted_until[process] = frame["until"]
+            self._noticed_at[coverage.missing[-1]] = time.time()
+        coverage.counted_until[process] = frame.get("until") or frame["at"]
 
     async def run(self) -> None:
         """Restore the replies, and then fill each gap that appears, until cancelled."""
         await asyncio.sleep(FLUSH_S)
+        if self._sharing is not None:
+            await self._sharing.catch_up(_CATCH_UP_TIMEOUT_S)
         await start_in_thread(self.replay_replies)
         while True:
             await self.fill_gaps(time.time())
@@ -76,15 +93,30 @@ class Backfill:
 
     async def fill_gaps(self, now: float) -> None:
         """Count the events of the gaps whose history has been written."""
-        missing = self._traffic.coverage.missing
-        while missing and missing[0][2] <= now - FLUSH_S:
-            process, since, until = missing[0]
+        coverage = self._traffic.coverage
+        for gap in [gap for gap in coverage.missing if self._is_written(gap, now)]:
+            process, since, until = gap
             counts = await start_in_thread(lambda: self._count(process, max(since, now - HOUR_S), until))  # noqa: B023
             for at, rows in counts.items():
                 self._traffic.add_counts(at, rows)
-            del missing[0]
-            if not missing and len(self._traffic.nodes(int(now))) == 1:  # other hosts have their own history
+            coverage.missing.remove(gap)
+            self._noticed_at.pop(gap, None)
+            has_all_history = self._sharing is not None or len(self._traffic.nodes(int(now))) == 1
+            if not coverage.missing and has_all_history:
                 self._close_chart_gaps(now)
+        # Containers get new names. Forgetting an old one is safe, since only the last hour is ever filled.
+        coverage.counted_until = {
+            process: until
+            for process, until in coverage.counted_until.items()
+            if "@" not in process or until > now - 2 * HOUR_S
+        }
+
+    def _is_written(self, gap: Gap, now: float) -> bool:
+        """Return whether the history of *gap* is in the directory."""
+        process, _, until = gap
+        if self._sharing is None or "@" not in process:
+            return until <= now - FLUSH_S
+        return self._sharing.is_settled and now - self._noticed_at.get(gap, self._started_at) >= SETTLE_S
 
     def _count(self, process: str, since: float, until: float) -> dict[int, list[Any]]:
         tallies: defaultdict[int, Tally] = defaultdict(Tally)
@@ -101,12 +133,15 @@ class Backfill:
 
     def _read(self, process: str | None, since: float, until: float) -> Iterator[tuple[float, Record]]:
         """Yield the counted events that *process*, or any process, logged in an interval."""
+        name, _, node = (process or "").partition("@")
         for path in reversed(list_history_files(self._directory, ["mail"])):
-            if process not in (None, path.name.split(".")[2]):
+            if process is not None and (name != process_of(path) or (node and not is_copy(path))):
                 continue
+            # Copies come from all hosts, including this one if it has lost its disk.
+            node_field = f'"node":"{node or self._local_node}"'.encode() if process and is_copy(path) else b""
             with contextlib.suppress(OSError), path.open("rb") as file:
                 seek_to_time(file, f"{datetime.fromtimestamp(since - FLUSH_S, UTC):%Y-%m-%dT%H:%M:%S}".encode())
-                for record in filter(None, map(parse_line, file)):
+                for record in filter(None, map(parse_line, (line for line in file if node_field in line))):
                     if record.get("event") in _COUNTED_EVENTS:
                         at = datetime.fromisoformat(record["at"]).timestamp()
                         if at > until + FLUSH_S:

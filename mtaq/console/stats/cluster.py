@@ -1,55 +1,62 @@
 """Share statistics between the consoles of instances that use the same broker.
 
-Each console broadcasts its processes' counter frames once a second, on an exchange named after ``cluster-exchange``. An
-instance is therefore only visible if it runs a console. Lost frames are not retransmitted.
+Counter frames are broadcast once a second, on an exchange named after ``cluster-exchange``. With a PostgreSQL database,
+each supervisor does that; see ``mtaq.cluster.stats``. Otherwise the consoles do, so an instance is only visible if it
+runs one. Lost frames are not retransmitted.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import time
 from collections.abc import Callable
 
 import orjson
 
 from mtaq.broker.port import Broker
-from mtaq.model.errors import BrokerError
+from mtaq.cluster.stats import BROADCAST_INTERVAL_S, broadcast_frames, stats_exchange
+from mtaq.config import Settings
 from mtaq.model.queue_message import BrokerState
 from mtaq.net.frames import Frame
 
-BROADCAST_INTERVAL_S = 1.0
-BROADCAST_TIMEOUT_S = 5.0
-
 
 class ClusterStats:
-    """Exchanges counter frames with the other consoles."""
+    """Exchanges counter frames with the other hosts, and passes each frame to *on_frame* once.
 
-    def __init__(self, broker: Broker, exchange: str, node: str, on_frame: Callable[[Frame], None]) -> None:
-        """Initialize for the local instance *node*. *on_frame* receives the frames of other instances."""
+    The frames of other hosts get this host's time as ``at``, and ``lag_s``: how far their clock is behind, plus the
+    time in transit.
+    """
+
+    def __init__(self, broker: Broker, settings: Settings, on_frame: Callable[[Frame], None]) -> None:
         self._broker = broker
-        self._exchange = exchange
-        self._node = node
+        self._exchange = stats_exchange(settings.state.cluster_exchange)
+        self._local_nodes: set[str] = set()
         self._on_frame = on_frame
         self._frames: list[Frame] = []
+        self._is_running = False
 
-    def enqueue(self, frame: Frame) -> None:
-        """Queue a local process's frame for the next broadcast."""
-        self._frames.append(frame)
+    def add_local_frame(self, frame: Frame) -> None:
+        """Handle the frame of a process that shares the console's ``run-directory``."""
+        self._local_nodes.add(frame["node"])
+        self._on_frame(frame)
+        if self._is_running and not frame.get("relayed"):
+            self._frames.append(frame)
 
     async def run(self) -> None:
         """Send and receive frames until cancelled."""
-        while self._broker.state is not BrokerState.UP:
-            self._frames.clear()
+        while not self._is_running:  # waits at least once, so that the local processes have connected
             await asyncio.sleep(BROADCAST_INTERVAL_S)
+            self._is_running = self._broker.state is BrokerState.UP
         self._broker.subscribe(self._exchange, self._on_broadcast)
         while True:
             await asyncio.sleep(BROADCAST_INTERVAL_S)
             frames, self._frames = self._frames, []
-            if frames:
-                with contextlib.suppress(BrokerError):  # statistics are best effort
-                    await self._broker.broadcast(self._exchange, orjson.dumps(frames), timeout_s=BROADCAST_TIMEOUT_S)
+            await broadcast_frames(self._broker, self._exchange, frames)
 
     def _on_broadcast(self, body: bytes) -> None:
+        now = time.time()
         for frame in orjson.loads(body) if body else ():
-            if frame["node"] != self._node:
+            if frame["node"] not in self._local_nodes:
+                self._on_frame(frame | {"at": int(now), "lag_s": now - frame.get("until", frame["at"])})
+            elif frame.get("stopped"):  # the only frame that does not also arrive directly
                 self._on_frame(frame)

@@ -74,21 +74,28 @@ class InstanceEvent(NamedTuple):
 
 @dataclass(slots=True)
 class ProcessStatus:
-    """A process and its last reported state."""
+    """A process and its last reported state.
+
+    Attributes:
+        lag_s: How far its host's clock may be behind this one.
+        has_stopped: Whether it has shut down cleanly.
+    """
 
     node: str
     name: str
     pid: int
     seen_at: int
     broker: str | None
+    lag_s: float = 0.0
+    has_stopped: bool = False
 
 
 @dataclass
 class CountedIntervals:
-    """Which events of the local processes have been counted; see ``backfill``. Times are Unix times.
+    """Which events have been counted; see ``backfill``. Times are Unix times.
 
     Attributes:
-        counted_until: The end of the last frame, by process.
+        counted_until: The end of the last frame, by process. On another host, its name ends with ``@`` and the node.
         saved_at: When the counters restored at startup were saved. Used for processes not in ``counted_until``.
         missing: The process, start and end of each interval that is still to be counted.
     """
@@ -182,7 +189,9 @@ class TrafficStats:
         previous = self.processes.get((node, name))
         if SUPERVISOR_NAME.fullmatch(name) and previous is not None and previous.pid != int(frame["pid"]):
             self.timeline.add_restart(at, node)
-        self.processes[node, name] = ProcessStatus(node, name, int(frame["pid"]), at, frame.get("broker"))
+        self.processes[node, name] = ProcessStatus(
+            node, name, int(frame["pid"]), at, frame.get("broker"), frame.get("lag_s", 0.0), "stopped" in frame
+        )
         self.add_counts(at, frame["counts"])
         self._sites.rebalance(at)
         self._sources.rebalance(at)
@@ -260,14 +269,18 @@ class TrafficStats:
         return [counts for (_, source), counts in self._sources.counts.items() if source == address]
 
     def nodes(self, now: int) -> dict[str, list[ProcessStatus]]:
-        """Return the processes of each node, dropping those that stopped reporting long ago."""
+        """Return the processes of each node, except those that shut down cleanly or stopped reporting long ago."""
         by_node: dict[str, list[ProcessStatus]] = {}
         for key, process in list(self.processes.items()):
             if now - process.seen_at > DROP_AFTER_S:
                 del self.processes[key]
-            else:
+            elif not process.has_stopped:
                 by_node.setdefault(process.node, []).append(process)
         return by_node
+
+    def max_clock_lag_s(self) -> float:
+        """Return how far the slowest host's clock may be behind this one."""
+        return max([0.0, *(process.lag_s for process in self.processes.values())])
 
 
 def ratio(counts: TimeSeriesCounters, part: str, whole: str, now: int, seconds: int) -> float | None:

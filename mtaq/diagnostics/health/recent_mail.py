@@ -13,12 +13,14 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from mtaq.cluster.history_directory import is_synced
 from mtaq.telemetry.events import Record
-from mtaq.telemetry.history_files import list_history_files, parse_line
+from mtaq.telemetry.history_files import is_copy, list_history_files, parse_line, process_of
 
 #: How much is read for each process: a few hundred events.
 TAIL_BYTES = 256 << 10
 _MAX_FILES = 64
+_MAX_COPY_AGE_S = 10.0
 _MAX_REPLY_CHARS = 200
 
 _OUTCOMES = {"delivery.delivered": "delivered", "delivery.deferred": "deferred", "delivery.failed": "failed"}
@@ -100,7 +102,12 @@ def read_recent_mail(directory: Path) -> RecentMail:
 def _list_tails(directory: Path) -> Iterator[tuple[str, Path, int, int]]:
     """Yield the process, file and byte range of the last ``TAIL_BYTES`` that each process wrote."""
     remaining_bytes: dict[str, int] = {}
-    for path in list_history_files(directory, ["mail"])[:_MAX_FILES]:
+    paths = list_history_files(directory, ["mail"])
+    # Other hosts' deliveries would hide a problem of this host, so use them only if it delivers nothing itself.
+    delivers = any(not is_copy(path) and process_of(path).startswith("deliver") for path in paths)
+    if delivers or not is_synced(directory, _MAX_COPY_AGE_S):
+        paths = [path for path in paths if not is_copy(path)]
+    for path in paths[:_MAX_FILES]:
         process = path.name.split(".")[2]
         if (wanted_bytes := remaining_bytes.get(process, TAIL_BYTES)) > 0:
             with contextlib.suppress(OSError):

@@ -1,0 +1,99 @@
+"""Exchange the message history with the other hosts from a command, which may run on a host without a relay."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import sys
+from collections.abc import Callable, Coroutine, Iterator
+from pathlib import Path
+
+from mtaq.cli.run import create_directories, raise_descriptor_limit
+from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase
+from mtaq.cluster.history import SYNC_INTERVAL_S, HistorySync, shares_history
+from mtaq.cluster.history_table import HistoryTable
+from mtaq.config import Settings
+from mtaq.model.errors import ConfigError
+from mtaq.runtime import exits
+
+
+class SharedHistory:
+    """A command's access to the shared history; does nothing on a single host.
+
+    Failures are reported on standard error, once, and the command continues with the local files. Calls block, and
+    must not be made from a running event loop.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._runner = asyncio.Runner()
+        self._database: SharedDatabase | None = None
+        self._sync: HistorySync | None = None
+        self._has_warned = False
+
+    def __enter__(self) -> SharedHistory:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        if self._database is not None:
+            self._runner.run(self._database.close())
+        self._runner.close()
+
+    def refresh(self) -> None:
+        """Bring the local history up to date."""
+        self._run(HistorySync.sync, "other hosts' history may be incomplete")
+
+    def keep_fresh(self) -> None:
+        """Like ``refresh``, but leave the work to a console that is running on this host."""
+        if self._sync is None or not self._sync.is_fresh(1.2 * SYNC_INTERVAL_S):
+            self.refresh()
+
+    def flush(self) -> None:
+        """Send what the command has written."""
+        self._run(HistorySync.flush, "other hosts will see this in their history later")
+
+    def _run(self, operation: Callable[[HistorySync], Coroutine[None, None, None]], consequence: str) -> None:
+        if not shares_history(self._settings):
+            return
+        directory = Path(self._settings.process.data_directory)
+        try:
+            if self._sync is None:
+                raise_descriptor_limit()  # a search may open the files of all hosts at once
+                self._database = SharedDatabase(self._settings.database_address)
+                self._sync = HistorySync(self._settings, HistoryTable(self._database))
+            if not directory.exists():
+                create_directories(self._settings)
+            if self._database is not None and not self._database.is_available:
+                self._runner.run(asyncio.sleep(SYNC_INTERVAL_S))  # it reconnects only while the loop is running
+            with _act_as_owner(directory):
+                self._runner.run(operation(self._sync))
+        except (DatabaseUnavailable, ConfigError, OSError) as error:
+            if not self._has_warned:
+                reason = exits.format_os_error(error) if isinstance(error, OSError) else error
+                print(f"mtaq: warning: {consequence}: {reason}", file=sys.stderr)
+            self._has_warned = True
+        else:
+            self._has_warned = False
+
+
+def refresh_history(settings: Settings) -> None:
+    """Bring the local history up to date; see ``SharedHistory``."""
+    with SharedHistory(settings) as history:
+        history.refresh()
+
+
+@contextlib.contextmanager
+def _act_as_owner(directory: Path) -> Iterator[None]:
+    """If running as root, act as the owner of *directory*, so that the relay can write the files that are created."""
+    status, group = directory.stat(), os.getegid()
+    if os.geteuid() != 0 or status.st_uid == 0:
+        yield
+        return
+    os.setegid(status.st_gid)
+    os.seteuid(status.st_uid)
+    try:
+        yield
+    finally:
+        os.seteuid(0)
+        os.setegid(group)
