@@ -40,6 +40,11 @@ class SharedHistory:
             self._runner.run(self._database.close())
         self._runner.close()
 
+    @property
+    def is_database_down(self) -> bool:
+        """Whether the last call could not reach the database."""
+        return self._database is not None and not self._database.is_available
+
     def refresh(self) -> None:
         """Bring the local history up to date."""
         self._run(HistorySync.sync, "other hosts' history may be incomplete")
@@ -64,7 +69,7 @@ class SharedHistory:
                 self._sync = HistorySync(self._settings, HistoryTable(self._database))
             if not directory.exists():
                 create_directories(self._settings)
-            if self._database is not None and not self._database.is_available:
+            if self.is_database_down:
                 self._runner.run(asyncio.sleep(SYNC_INTERVAL_S))  # it reconnects only while the loop is running
             with _act_as_owner(directory):
                 self._runner.run(operation(self._sync))

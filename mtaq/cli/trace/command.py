@@ -68,6 +68,7 @@ def _run_trace(args: argparse.Namespace) -> int:
             time.sleep(1.2 * WRITE_INTERVAL_S + (1.2 * SYNC_INTERVAL_S if shares_history(settings) else 0))
             shared.refresh()
             history = find_traces(directory, query, limit=MAX_TRACES)
+        can_read_rules = not shared.is_database_down  # an outage must not hide the local history
     traces, lines = list(history.traces), [{"file": str(directory), **record} for record in history.records]
     paths: list[Path] = []
     if args.logs or not traces:
@@ -79,7 +80,7 @@ def _run_trace(args: argparse.Namespace) -> int:
         run_with_broker(args, lambda settings, broker: _search_queues(settings, broker, query)) if args.queues else []
     )
     recipients = sorted({*(trace.recipient for trace in traces), *(row["recipient"] for row in queued)} - {""})
-    suppressed = [name for name in recipients if _is_suppressed(settings, name)]
+    suppressed = [name for name in recipients if can_read_rules and _is_suppressed(settings, name)]
     if args.json:
         traces_json = [_trace_to_json(trace) for trace in traces]
         report = {"stories": traces_json, "lines": lines, "waits": queued, "suppressed": suppressed}
