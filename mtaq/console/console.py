@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from mtaq.cluster.database import SharedDatabase, is_clustered
+from mtaq.cluster.history import HistorySharing, shares_history
 from mtaq.config import Settings
 from mtaq.console.auth.viewer import viewer
 from mtaq.console.health.alerts import HealthMonitor
@@ -134,16 +135,14 @@ class Console:
             age=timedelta(seconds=settings.log.history_age),
             on_events=self._live_streams.publish_events,
             outbox=settings.queues.rabbitmq_outbox,
+            sharing=HistorySharing(settings, events, is_console=True) if shares_history(settings) else None,
         )
         self._state = ConsoleState(
             settings, TrafficStats(), QueueMonitor(settings), history, ResourceMonitor(settings), self.database
         )
         self._chart_store = ChartStore(self._state.traffic, data_directory / "console.rings")
-        self._frames = FrameServer(Path(settings.process.run_directory), self._on_frame)
-        self._cluster = ClusterStats(
-            self._state.queues.broker, f"{settings.state.cluster_exchange}.console", settings.process.server_id,
-            self._state.traffic.add_frame,
-        )  # fmt: skip
+        self._cluster = ClusterStats(self._state.queues.broker, settings, self._on_frame)
+        self._frames = FrameServer(Path(settings.process.run_directory), self._cluster.add_local_frame)
         self._rules = RuleService(settings.database_address)
         self.change_rules = self._rules.change
         self.test_rule_values = self._rules.test
@@ -158,7 +157,7 @@ class Console:
         self.jobs: list[Callable[[], Coroutine[Any, Any, None]]] = []
         self.identity = IdentityStatus(self._state, settings, events, self.keys)
         self._health = HealthMonitor(self._state, events)
-        self._backfill = Backfill(self._state.traffic, history.replies, data_directory / "history")
+        self._backfill = Backfill(self._state.traffic, history.replies, data_directory / "history", history.sharing)
         self._dead_letter_cache: tuple[float, list[DeadGroup]] = (-DEAD_LETTER_CACHE_S, [])
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -190,7 +189,6 @@ class Console:
     def _on_frame(self, frame: dict[str, Any]) -> None:
         self._state.traffic.add_frame(frame)
         self._backfill.add_frame(frame)
-        self._cluster.enqueue(frame)
 
     async def stop(self) -> None:
         """Stop the background tasks and save the statistics."""
