@@ -59,6 +59,27 @@ async def test_a_connection_that_was_closed_while_idle_is_replaced(database, pos
     assert await database.query("SELECT 1") == [(1,)]
 
 
+async def test_a_query_that_fails_while_it_is_cancelled_stays_cancelled(database):
+    """Otherwise background tasks carry on, and shutdown waits for them for ever."""
+    stubborn = """DO $$ BEGIN PERFORM pg_sleep(3600);
+        EXCEPTION WHEN query_canceled THEN RAISE EXCEPTION 'another error'; END $$"""
+    query = asyncio.create_task(database.query(stubborn, timeout_s=PATIENCE_S))
+    sleeping = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND datname = current_database()"
+    await until(lambda: database.query(sleeping))
+    query.cancel()
+    await asyncio.wait([query])
+    assert query.cancelled()
+
+
+async def test_text_is_decoded_whatever_the_encoding_of_the_database(database, postgresql):
+    [(name,)] = await database.query("SELECT current_database() || '_ascii'")
+    await database.query(f"CREATE DATABASE {name} ENCODING 'SQL_ASCII' TEMPLATE template0", timeout_s=PATIENCE_S)
+    unencoded = SharedDatabase(postgresql.address(name))
+    rows = await unencoded.query("SELECT %s::text", ["reçu"])
+    await unencoded.close()
+    assert rows == [("reçu",)]
+
+
 async def test_dropped_tables_are_created_again(database):
     await database.query("DROP TABLE mtaq_example")
     with pytest.raises(DatabaseUnavailable):

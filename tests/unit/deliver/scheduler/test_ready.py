@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import random
 import time
@@ -70,6 +71,15 @@ def test_what_was_sent_away_is_back_before_the_site_runs_dry():
     waits = [queue.postpone_overflow(job(times=50), rng).wait_s for _ in range(6000)]
     assert max(waits[:150]) <= ready.INITIAL_OVERFLOW_DELAY_S
     assert 150 < max(waits[3000:]) <= ready.MAX_OVERFLOW_DELAY_S
+
+
+async def test_a_cancelled_job_does_not_lead_the_jobs_that_are_put_back():
+    queue, jobs = ready_queue(), [job() for _ in range(3)]
+    for each in jobs:
+        each.future = asyncio.get_running_loop().create_future()
+    jobs[0].future.cancel()
+    queue.jobs.put_back_combined(jobs, 3)
+    assert queue.jobs.first.members == jobs[1:]
 
 
 def test_strain():
