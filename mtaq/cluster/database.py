@@ -52,8 +52,10 @@ def parse_postgresql_address(address: str) -> dict[str, Any]:
         from psycopg.conninfo import conninfo_to_dict
     except ImportError as error:
         raise ConfigError(describe_missing_extra("postgresql"), key=_CONFIG_KEY) from error
+    # Without the encoding, a SQL_ASCII database returns text as bytes.
+    defaults = {"connect_timeout": TIMEOUT_S, "application_name": "mtaq", "client_encoding": "utf8"}
     try:
-        return {"connect_timeout": TIMEOUT_S, "application_name": "mtaq"} | conninfo_to_dict(address)
+        return defaults | conninfo_to_dict(address)
     except psycopg.ProgrammingError:
         # The driver's message contains the address, including the password.
         raise ConfigError(
@@ -130,7 +132,7 @@ class SharedDatabase:
         async with self._capacity:
             if self._outage_reason is not None:
                 raise DatabaseUnavailable(self._outage_reason)
-            connection = None
+            connection, cancellations = None, _count_cancellations()
             try:
                 connection = self._take_idle() or await self._connect()
                 timer = asyncio.get_running_loop().call_later(timeout_s, _abort_connection, connection)
@@ -147,6 +149,8 @@ class SharedDatabase:
                     self._start_outage(reason)
                 else:
                     self._handle_statement_error(error.sqlstate, reason)
+                if _count_cancellations() > cancellations:  # the driver's error took the cancellation's place
+                    raise asyncio.CancelledError from error
                 raise DatabaseUnavailable(reason) from error
             finally:
                 if connection is not None:
@@ -213,13 +217,18 @@ class SharedDatabase:
                     await connection.execute("SELECT 1")
                 finally:
                     timer.cancel()
-        except self._driver.Error:
+        except (self._driver.Error, OSError):
             return False
         return True
 
     def _close_idle(self) -> None:
         while self._idle:
             self._idle.pop().pgconn.finish()
+
+
+def _count_cancellations() -> int:
+    task = asyncio.current_task()
+    return 0 if task is None else task.cancelling()
 
 
 async def _limit_transaction(connection: AsyncConnection[Any], timeout_s: float) -> None:

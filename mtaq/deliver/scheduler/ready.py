@@ -185,6 +185,7 @@ class JobQueue:
 
     def put_back_combined(self, jobs: list[Job], batch_size: int) -> None:
         """Put back *jobs*, which have no followers, in order and in transactions of *batch_size* recipients."""
+        jobs = [job for job in jobs if not job.future.done()]  # a cancelled leader would strand its followers
         for start in reversed(range(0, len(jobs), batch_size)):
             jobs[start].followers = jobs[start + 1 : start + batch_size]
             self.put_back(jobs[start])
