@@ -41,6 +41,7 @@ from mtaq.deliver.scheduler.ready import (
     MIN_CAPACITY,
     NO_SHARE_DELAY_S,
     SLOW_SITES_PREFETCH_SHARE,
+    TIME_SLICE_S,
     ConnectionGroup,
     Job,
     ReadyQueue,
@@ -553,7 +554,10 @@ class Dispatcher:
             else MIN_CAPACITY
         )
         for group in list(self._groups.values()):
-            if group.should_yield_share(-math.inf, now, self.options, self._counters):
+            has_jobs = any(bool(each.jobs) for each in group.queues.values())  # without any, a time slice is no use
+            if group.should_yield_share(
+                now - TIME_SLICE_S if has_jobs else -math.inf, now, self.options, self._counters
+            ):
                 _close_one_idle(group.queues.values())
             for queue in group.queues.values():
                 self._backoff.refresh(queue)
