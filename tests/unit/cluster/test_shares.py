@@ -182,6 +182,7 @@ async def test_a_backlog_uses_the_rate_without_exceeding_it(cluster, amount, bus
     assert min(len(instance.sent) for instance in busy) >= 0.5 * 2 * amount / busy_count
 
 
+@pytest.mark.long
 async def test_a_late_instance_gets_its_part_of_a_rate_that_is_in_use(cluster):
     a, b = await cluster.start("ab")
     await cluster.run(60, backlog([a], per_minute(30)), round_s=1)
