@@ -10,8 +10,9 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from mtaq.cluster.database import SharedDatabase, is_clustered
+from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase, is_clustered
 from mtaq.cluster.history import HistorySharing, shares_history
+from mtaq.cluster.shares.store import ShareStore
 from mtaq.config import Settings
 from mtaq.console.auth.viewer import viewer
 from mtaq.console.health.alerts import HealthMonitor
@@ -270,12 +271,12 @@ class Console:
         """Return details of *site* with rates for *span*, or ``None`` if it has had no mail."""
         now, limits, warm_ups = int(time.time()), [], {}
         pauses: Sequence[EntryRow] = ()
-        with contextlib.suppress(StateUnavailable, TimeoutError):
+        with contextlib.suppress(StateUnavailable, DatabaseUnavailable, TimeoutError):
             pauses = await self._rules.list_site_pauses(site)
             rules = build_live_rules(await self._rules.read(*LIMIT_RULE_TYPES), utc_now)
             sources = sorted(self._state.traffic.counts_by_source(site))
             default_connections = self.settings_now.deliver.delivery_connections_per_site
-            gauges = self._state.gauges()
+            gauges = self._state.gauges() if self.database is None else await ShareStore(self.database).read_usage()
             backlog = self._state.history.digest.sites.get(site)
             is_held = backlog is not None and "throttle" in backlog.causes
             limits = get_limit_usage(rules, gauges, site, sources, default_connections, is_held=is_held)
