@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from difflib import get_close_matches
 from typing import Any
 
-from mtaq.console.formatting import pluralize, spell_count
+from mtaq.console.formatting import pluralize
 from mtaq.console.mail.index import MailIndex
 from mtaq.console.mail.query import Condition, build_conditions
 from mtaq.console.mail.scan import PAGE_SIZE as PAGE_SIZE
@@ -91,7 +91,7 @@ def _build_headline(rows: Sequence[MessageRow], page: ResultPage, query: Query, 
         text = f"All {total:,} {older_prefix}messages reached {destination}."
         return Headline(text=text, tone="gone")
     if recipient_text and not is_truncated:
-        count_text = spell_count(delivered_count, "").strip()
+        count_text = f"{delivered_count:,}" if delivered_count else "None"
         return Headline(
             text=f"{count_text} of {total:,} {older_prefix}messages reached the mail server{recipient_text}."
         )

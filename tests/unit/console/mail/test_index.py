@@ -339,3 +339,10 @@ def test_files_are_read_in_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         positions |= {name: positions[name] + len(chunk) for name, chunk in read.items()}
         times += sorted(json.loads(line)["at"] for chunk in read.values() for line in chunk.splitlines())
     assert (len(times), times) == (104, sorted(times))
+
+
+def test_the_headline_counts_the_messages_that_reached_one_recipient(index: MailIndex) -> None:
+    index.add([ACCEPTED, ACCEPTED | {"message_id": f"relay1.{1:026}"}])
+    assert find(index, "to:ann@example.com").headline.text.startswith("None of 2 ")
+    index.add([DELIVERED])
+    assert find(index, "to:ann@example.com").headline.text.startswith("1 of 2 ")
