@@ -29,10 +29,10 @@ class MemoryBudget:
         self.used_bytes = 0
         self.is_full = False
         self._numbers = count(1)
-        self._leases: dict[int, Lease] = {}
+        self._leases: dict[int, MemoryLease] = {}
         self._waiters: list[_Waiter] = []
 
-    def _grant(self, lease: Lease, size_bytes: int) -> bool:
+    def _grant(self, lease: MemoryLease, size_bytes: int) -> bool:
         """Add *size_bytes* to *lease* if the budget allows it. The oldest lease may exceed the budget."""
         is_oldest = next(iter(self._leases)) == lease.number
         if not is_oldest and self.used_bytes + size_bytes > self.limit_bytes:
@@ -54,7 +54,7 @@ class MemoryBudget:
         self.is_full = bool(self._waiters) or self.used_bytes >= self.limit_bytes
 
 
-class Lease:
+class MemoryLease:
     """One session's share of the budget.
 
     Attributes:
@@ -111,9 +111,9 @@ class Lease:
 
 
 class _Waiter(NamedTuple):
-    """A pending request. Lease numbers are unique, so waiters sort by lease age."""
+    """A pending request. MemoryLease numbers are unique, so waiters sort by lease age."""
 
     number: int
     size_bytes: int
-    lease: Lease
+    lease: MemoryLease
     granted: asyncio.Future[None]

@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from mtaq.limits.memory import Lease
+from mtaq.limits.memory import MemoryLease
 from mtaq.model.errors import StoreError
 from mtaq.model.message import ConnectionInfo
 from mtaq.model.reply import Reply
@@ -96,7 +96,7 @@ class SmtpConnection(asyncio.Protocol):
         self._context: SessionContext | None = None
         self._context_key: tuple[Any, ...] = ()  # inputs of the cached context
         self._hook = policy.hook.for_session() if policy.hook is not None else None
-        self._lease = Lease(service.memory)
+        self._lease = MemoryLease(service.memory)
         self._incoming_message: StreamedMessage | None = None  # content being streamed to the message store
         self._task: asyncio.Task[None] | None = None
         self._final_reply: Reply | None = None  # sent when the running task finishes

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from mtaq.limits.memory import Lease, MemoryBudget
+from mtaq.limits.memory import MemoryBudget, MemoryLease
 
 
 async def settle() -> None:
@@ -18,7 +18,7 @@ async def settle() -> None:
 async def test_what_fits_is_granted_at_once() -> None:
     """It grows with the content, never shrinks before the end, and is given back as a whole, once."""
     budget = MemoryBudget(100)
-    first, second = Lease(budget), Lease(budget)
+    first, second = MemoryLease(budget), MemoryLease(budget)
     for size_bytes, used_bytes in ((0, 0), (10, 10), (60, 60), (30, 60)):
         assert first.try_reserve(size_bytes)
         assert budget.used_bytes == used_bytes
@@ -34,7 +34,7 @@ async def test_what_fits_is_granted_at_once() -> None:
 async def test_who_began_first_gets_room_first() -> None:
     """Not the one who asked first, and not the one who needs least."""
     budget = MemoryBudget(100)
-    holder, *others = leases = [Lease(budget) for _ in range(4)]
+    holder, *others = leases = [MemoryLease(budget) for _ in range(4)]
     assert all(lease.try_reserve(1) for lease in leases)
     assert holder.try_reserve(97)
     order: list[int] = []
@@ -48,7 +48,7 @@ async def test_who_began_first_gets_room_first() -> None:
     holder.release()
     await settle()
     assert order == [0]
-    late = Lease(budget)
+    late = MemoryLease(budget)
     assert not late.try_reserve(1)
     others[0].release()
     await asyncio.gather(*tasks)
@@ -60,7 +60,7 @@ async def test_who_began_first_gets_room_first() -> None:
 async def test_the_oldest_never_waits() -> None:
     """Two that hold half each and want more do not wait for each other; the bound is exceeded by one message."""
     budget = MemoryBudget(100)
-    first, second = Lease(budget), Lease(budget)
+    first, second = MemoryLease(budget), MemoryLease(budget)
     assert first.try_reserve(50)
     assert second.try_reserve(50)
     waiting = asyncio.create_task(second.reserve(100, timeout_s=60))
@@ -75,7 +75,7 @@ async def test_the_oldest_never_waits() -> None:
 async def test_one_that_waits_and_becomes_the_oldest_goes_on() -> None:
     """However large it is."""
     budget = MemoryBudget(100)
-    first, second = Lease(budget), Lease(budget)
+    first, second = MemoryLease(budget), MemoryLease(budget)
     assert first.try_reserve(100)
     waiting = asyncio.create_task(second.reserve(1000, timeout_s=60))
     await settle()
@@ -86,7 +86,7 @@ async def test_one_that_waits_and_becomes_the_oldest_goes_on() -> None:
 async def test_who_waits_in_vain_holds_nothing() -> None:
     """Even what it had is given back, and those behind have their turn."""
     budget = MemoryBudget(100)
-    first, second, third = (Lease(budget) for _ in range(3))
+    first, second, third = (MemoryLease(budget) for _ in range(3))
     assert first.try_reserve(85)
     assert second.try_reserve(5)
     second_waits = asyncio.create_task(second.reserve(20, timeout_s=0.01))
@@ -101,7 +101,7 @@ async def test_who_waits_in_vain_holds_nothing() -> None:
 async def test_who_is_cancelled_leaves_nothing_behind(room: str) -> None:
     """Whether room came just before, just after or never: releasing the lease is enough."""
     budget = MemoryBudget(100)
-    first, second, third = (Lease(budget) for _ in range(3))
+    first, second, third = (MemoryLease(budget) for _ in range(3))
     assert first.try_reserve(100)
     task = asyncio.create_task(second.reserve(50, timeout_s=60))
     await settle()
