@@ -64,6 +64,14 @@ def is_combinable(message: OutboxMessage) -> bool:
     return last.get("code") in (421, 432) or last.get("category") in ("rate", "greylist")
 
 
+def list_option_names(message: OutboxMessage) -> tuple[str, ...]:
+    """Return the JSON property names of a message that another program wrote; nothing if mtaq created it.
+
+    Such messages are taken for copies of one mail only if they set the same options.
+    """
+    return () if _is_mtaq_id(message.message_id) else tuple(sorted(message.properties.keys() - {"dsn"}))
+
+
 def fingerprint(transaction: Transaction, *, across_domains: bool) -> Hashable | None:
     """Return a cheap key that is equal for transactions that ``can_combine``, or ``None`` if this one must go alone.
 
@@ -110,6 +118,7 @@ def _parameters(transaction: Transaction) -> tuple[object, ...]:
         transaction.ret,
         transaction.envid,
         transaction.prepare_for_peer,
+        transaction.option_names,
     )
 
 

@@ -15,7 +15,7 @@ import orjson
 
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
-from mtaq.deliver.combine import count_copies, is_combinable
+from mtaq.deliver.combine import count_copies, is_combinable, list_option_names
 from mtaq.mime.edit import edit_headers
 from mtaq.model.address import Address
 from mtaq.model.errors import BadMessage
@@ -176,6 +176,7 @@ def build_transaction(
         dsn=(RecipientDsn(message.dsn.notify, message.dsn.orcpt),),
         copies=count_copies(message, content),
         is_combinable=is_combinable(message),
+        option_names=list_option_names(message),
     )
 
 

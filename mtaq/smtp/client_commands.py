@@ -56,6 +56,7 @@ class Transaction:
         copies: How many recipients the message was submitted for; ``None`` if there were several but the number is
             unknown.
         is_combinable: Whether it may share a transaction with identical messages.
+        option_names: Must be equal for messages that share a transaction.
     """
 
     reverse_path: Address | None
@@ -76,6 +77,7 @@ class Transaction:
     dsn: tuple[RecipientDsn, ...] = ()
     copies: int | None = 1
     is_combinable: bool = True
+    option_names: tuple[str, ...] = ()
 
     @property
     def size_bytes(self) -> int:

@@ -104,6 +104,7 @@ LONG = "Subject: hi\r\n\r\n" + "line\r\n" * 200 + "%s\r\n" + "line\r\n" * 200
         ({}, {"recipient": "r1@example.net"}),
         ({}, {"recipient": "jörg@example.com"}),
         ({"envelope": ""}, {}),
+        ({"message-id": "from-a-script"}, {"keepmime": True}),
     ],
     ids=lambda properties: "-".join(properties),
 )
