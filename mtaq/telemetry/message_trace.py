@@ -11,6 +11,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, NamedTuple
 
 from mtaq.model.times import humanize_duration
+from mtaq.telemetry.event_order import order_message_events
 from mtaq.telemetry.event_types import EVENTS
 from mtaq.telemetry.events import Record
 from mtaq.telemetry.query import split_recipients
@@ -179,7 +180,7 @@ def _build_trace(
     *,
     recipient: str = "",
 ) -> MessageTrace:
-    events = sorted(events, key=event_time)
+    events = order_message_events(events, inbound)
     steps = [] if inbound is None else [_build_inbound_step(inbound)]
     for event in events:
         if "shape" in event and (script_step := _build_script_step(event, inbound)) is not None:
@@ -215,6 +216,8 @@ def _find_deciding_event(events: Sequence[Record]) -> Record | None:
             last = last or event
         elif name in NOTE_OUTCOMES or name in ("outbox.dead", "message.cancelled"):
             last = last if is_finished or previous == "message.purged" else event
+        elif name == "delivery.duplicate":  # it lacks the details, so it decides only if the result was not recorded
+            last = event if not is_finished and event.get("outcome") in _FINAL_OUTCOMES else last
         elif event.get("outcome") in _TONES or name == "delivery.parked":
             is_cancelling = previous == "message.cancelled" and event.get("outcome") not in _FINAL_OUTCOMES
             last = last if is_cancelling else event
@@ -276,7 +279,8 @@ def _build_script_step(event: Record, inbound: Record | None) -> TraceStep | Non
     else:
         return None
     if inbound is not None:
-        at = max(at, event_time(inbound))  # a fast script can finish before the acceptance is logged
+        # A fast script can finish before the acceptance is logged, and its host's clock may differ.
+        at = max(min(at, event_time(event)), event_time(inbound))
         has_header_changes = any(
             change.name.startswith("header ") for change in changed
         )  # header changes also alter the content size
@@ -332,7 +336,7 @@ _NOTE_STEPS = {
     "message.cancelled": ("Cancelled", "Cancellation was requested{by}."),
     "message.purged": ("Purged", "Deleted from {queue}{by}."),
     "message.consumed": ("Consumed", "A script took it from {queue}."),
-    "message.missing": ("Missing", "It is no longer in its queue, and this host recorded no result."),
+    "message.missing": ("Missing", "It is no longer in its queue, and no result was recorded."),
 }
 _DSN_PHRASES = {"failure": "could not be delivered", "delay": "is delayed", "success": "was delivered"}
 

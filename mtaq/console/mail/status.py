@@ -40,7 +40,7 @@ _DISPLAYS: dict[Status, _Display] = {
     "purged": _Display("Purged from the queue", "lost", "purged"),
     "rejected": _Display("Rejected by mtaq", "lost", "refused"),
     "consumed": _Display("Consumed by your script", "plain", "consumed"),
-    "unknown": _Display("Unknown: left its queue without a result on this host", "plain", "unknown"),
+    "unknown": _Display("Unknown: left its queue without a recorded result", "plain", "unknown"),
 }
 _STATUS_BY_STATE: dict[int, Status] = {
     WAITING: "held", DELIVERED: "delivered", FAILED: "failed", REFUSED: "rejected", CONSUMED: "consumed",
