@@ -269,7 +269,9 @@ class _Canceller:
             try:
                 await self._write(lambda database: database.audit_operation(entry))
             except (StateUnavailable, TimeoutError):
-                report.warnings.append("This was not recorded in the audit log because the database is unavailable.")
+                report.warnings.append(
+                    "This action was not recorded in the audit log because the database is unavailable."
+                )
         report.messages += [CancelledMessage(id, "", "not_queued") for id in sorted(self.missing_ids())]
 
     async def _write(self, work: Callable[[Database], None]) -> None:

@@ -68,7 +68,7 @@ class DeliverOptions:
             "`ses`. Other keys and rules override it; `mtaq route providers` lists the values.")
     smarthost_port: int = option(
         lambda text: port(text) if text else 0, "", default_doc="25, or the provider's", reload=True, example="587",
-        doc="Port of smarthosts that are listed without one.")
+        doc="Default port for smarthosts that are listed without a port.")
     smarthost_username: str | None = option(
         optional(credential), "", reload=True, rfc="RFC 4954", example="mtaq",
         doc="SMTP AUTH username for the smarthost. A password is sent with PLAIN or LOGIN, and an OAuth2 token "

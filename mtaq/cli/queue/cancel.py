@@ -39,9 +39,16 @@ _MAX_EVENTS_BY_ID = 100_000
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``cancel`` command."""
     parser = add_search_command(subparsers, "cancel", _cancel, COMMANDS["cancel"].summary)
-    parser.add_argument("words", metavar="TERM", nargs="*", help="search terms as for mtaq trace, such as tag:spring")
     parser.add_argument(
-        "--id", dest="ids", metavar="ID", action="append", default=[], help="this message ID; may be repeated"
+        "words", metavar="TERM", nargs="*", help="search terms in the syntax of `mtaq trace`, such as tag:spring"
+    )
+    parser.add_argument(
+        "--id",
+        dest="ids",
+        metavar="ID",
+        action="append",
+        default=[],
+        help="the ID of a message to cancel; may be repeated",
     )
     parser.add_argument("--bounce", action="store_true", help="send a bounce for each message")
     parser.add_argument("--dry-run", action="store_true", help="count the messages without cancelling them")

@@ -58,7 +58,7 @@ class DepartureWatcher:
         self._needs_rescan = False
 
     async def run(self) -> None:
-        """Check until cancelled."""
+        """Check the queues periodically until cancelled."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
             try:

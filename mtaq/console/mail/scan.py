@@ -83,7 +83,7 @@ class Scanner:
         return bool(self._index.query(probe, condition.values)[0][0] < MAX_COUNT)
 
     def _iter_batches(self, state: int | None) -> Iterator[tuple[str, list[str | float], int | None]]:
-        """Yield the FROM and WHERE clauses of each batch, their values, and the row at which the rest begins."""
+        """Yield each batch's FROM and WHERE clauses, their parameters, and the row at which the next batch begins."""
         upper, lowest = self._highest, self._lowest
         in_state = "1" if state is None else state_sql(state)
         if self._selective is not None:
@@ -102,7 +102,7 @@ class Scanner:
             upper = lower
 
     def scan(self, state: int | None, deadline: float, *, min_batches: int = 1) -> _ScanResult:
-        """Count the matches in *state* (``None`` for any state), and fetch one page of them plus one row."""
+        """Count the matches in *state* (``None`` for any state), and fetch one page of them plus one extra row."""
         numbers: list[int] = []
         counts: Counter[int] = Counter()
         for batch, (clauses, values, rest) in enumerate(self._iter_batches(state), 1):

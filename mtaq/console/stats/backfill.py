@@ -76,7 +76,7 @@ class Backfill:
         coverage.counted_until[process] = frame.get("until") or frame["at"]
 
     async def run(self) -> None:
-        """Restore the replies, and then fill each gap that appears, until cancelled."""
+        """Restore the SMTP reply counts, then fill gaps in the statistics as they appear, until cancelled."""
         await asyncio.sleep(FLUSH_S)
         if self._sharing is not None:
             await self._sharing.catch_up(_CATCH_UP_TIMEOUT_S)
@@ -86,7 +86,7 @@ class Backfill:
             await asyncio.sleep(FLUSH_S / 2)
 
     def replay_replies(self) -> None:
-        """Count the replies of the hour before the console started. Blocks."""
+        """Count the SMTP replies from the hour before the console started. This call blocks."""
         for at, record in self._read(None, self._started_at - HOUR_S, self._started_at):
             if record["event"] in ATTEMPT_EVENTS:
                 self._replies.add_past(record, at)
