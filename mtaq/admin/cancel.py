@@ -1,7 +1,7 @@
 """Cancel queued mail, for ``mtaq cancel``, the console and the API.
 
-Messages are found in the history first, because that is fast enough to stop a campaign. The queues are scanned only for
-what the history cannot know: dead letters, and mail that no delivery worker has seen yet.
+Messages are found in the history first, because that is fast enough to stop a campaign. The queues are scanned only
+for messages that the history does not cover: dead letters, and mail that no delivery worker has seen yet.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _HISTORY_DELAY_S = 1.2 * WRITE_INTERVAL_S
 #: Search terms that can be checked against a queued message alone.
 _ENVELOPE_TERMS = frozenset({"to", "from", "address", "tag"})
 _CONTENT_TERMS = frozenset({"id", "address", "message-id", "subject", "text"})
-_INEXACT_CAUTION = (
+_INEXACT_MATCH_WARNING = (
     "Some of these messages have no message-id, so other queued mail with the same sender, recipient and tags"
     " may be cancelled as well or instead."
 )
@@ -148,36 +148,36 @@ class _Canceller:
         self._can_match_queued = _can_match_queued(request.query)
         self._copies: Counter[CancellationKey] = Counter()
         self._known_dead: list[PendingMessage] = []
-        self._deleted: list[Record] = []
+        self._deleted_records: list[Record] = []
         self.pending: list[PendingMessage] = []
         self.report = CancelReport()
 
     def missing_ids(self) -> set[str]:
         """Return the requested IDs that have not been found."""
-        found = {message.id for message in self.pending} | {record["message_id"] for record in self._deleted}
-        requested = set(self._request.ids)
-        return requested - found - {transaction_id_of(id) for id in found - requested if id}
+        found = {message.id for message in self.pending} | {record["message_id"] for record in self._deleted_records}
+        requested_ids = set(self._request.ids)
+        return requested_ids - found - {transaction_id_of(id) for id in found - requested_ids if id}
 
     async def cancel(self, found: Iterable[PendingMessage]) -> None:
         """Cancel the messages in *found*, skipping any that this request or an earlier one has already cancelled."""
         copies: Counter[CancellationKey] = Counter()
-        new: list[PendingMessage] = []
+        new_messages: list[PendingMessage] = []
         for message in sorted(found, key=lambda message: not message.is_cancelled):
             if message.is_dead:
                 self._known_dead.append(message)
                 continue
-            key = _key_of(message)
+            key = _get_cancellation_key(message)
             copies[key] += 1
             is_known = key not in self._copies and (message.id, ANY_RECIPIENT) in self._copies
             if copies[key] > self._copies[key] and not is_known and not message.is_cancelled:
-                new.append(message)
+                new_messages.append(message)
         self._copies |= copies
-        if new and not self._dry_run:
-            await self._save(new, copies)
-        self.pending += new
+        if new_messages and not self._dry_run:
+            await self._save(new_messages, copies)
+        self.pending += new_messages
 
-    async def _save(self, new: Sequence[PendingMessage], copies: Counter[CancellationKey]) -> None:
-        keys = [key for key in {_key_of(message) for message in new} for _ in range(copies[key])]
+    async def _save(self, new_messages: Sequence[PendingMessage], copies: Counter[CancellationKey]) -> None:
+        keys = [key for key in {_get_cancellation_key(message) for message in new_messages} for _ in range(copies[key])]
         at, bounce = utc_now(), self._request.bounce
         await self._write(lambda database: add_cancellations(database, keys, bounce=bounce, now=at))
         if (exchange := self._settings.state.cluster_exchange) is not None:
@@ -190,7 +190,7 @@ class _Canceller:
                 "forward_path": queued_message.recipient,
                 "user": self._user,
             }
-            for queued_message in new
+            for queued_message in new_messages
             if queued_message.id and not queued_message.is_consumed
         )
         await asyncio.to_thread(record_events, self._settings, MESSAGE_CANCELLED, records, at=at)
@@ -209,8 +209,8 @@ class _Canceller:
             return
         found: list[PendingMessage] = []
 
-        def collect(queued: ScannedMessage) -> None:
-            if (record := self._select(queued, missing_keys)) is not None:
+        def collect(scanned_message: ScannedMessage) -> None:
+            if (record := self._select(scanned_message, missing_keys)) is not None:
                 found.append(PendingMessage.from_record(record))
 
         await self._broker.scan(outbox, collect, republish_headers=REPUBLISH_HEADERS)
@@ -224,27 +224,33 @@ class _Canceller:
     async def _delete_dead_letters(self) -> None:
         queue = self._settings.queues.rabbitmq_dead
         # A script's copies may share an ID, so a search result selects only the dead letter for its own recipient.
-        keys = {(id, ANY_RECIPIENT) for id in self._request.ids} | {*map(_key_of, [*self._known_dead, *self.pending])}
+        keys = {(id, ANY_RECIPIENT) for id in self._request.ids} | {
+            *map(_get_cancellation_key, [*self._known_dead, *self.pending])
+        }
 
-        def choose(queued: ScannedMessage) -> Removal | None:
-            record = None if queued.type in NON_MAIL_TYPES else self._select(queued, keys, queued.correlation_id)
+        def select_removal(scanned_message: ScannedMessage) -> Removal | None:
+            record = (
+                None
+                if scanned_message.type in NON_MAIL_TYPES
+                else self._select(scanned_message, keys, scanned_message.correlation_id)
+            )
             if record is None:
                 return None
-            self._deleted.append(record | {"queue": queue, "user": self._user})
+            self._deleted_records.append(record | {"queue": queue, "user": self._user})
             return None if self._dry_run else REMOVE
 
-        await self._broker.scan(queue, choose)
+        await self._broker.scan(queue, select_removal)
         if not self._dry_run:
-            await asyncio.to_thread(record_events, self._settings, MESSAGE_PURGED, self._deleted, at=utc_now())
+            await asyncio.to_thread(record_events, self._settings, MESSAGE_PURGED, self._deleted_records, at=utc_now())
 
     def _select(
-        self, queued: ScannedMessage, keys: Collection[CancellationKey], fallback_id: str = ""
+        self, scanned_message: ScannedMessage, keys: Collection[CancellationKey], fallback_id: str = ""
     ) -> Record | None:
         """Return the history fields of a queued message if it has one of *keys* or matches the query."""
-        mail, query = QueuedMail(queued), self._request.query
+        mail, query = QueuedMail(scanned_message), self._request.query
         record = describe_envelope(mail.properties)
         id = record["message_id"] = record["message_id"] or fallback_id
-        if not id or not any(key in keys for key in _keys_matching(record)):
+        if not id or not any(key in keys for key in _list_matching_keys(record)):
             if query is None or not self._can_match_queued:
                 return None
             needs_content = any(term.kind in _CONTENT_TERMS for term in query.terms)
@@ -255,15 +261,20 @@ class _Canceller:
     async def finish(self) -> None:
         """Complete the report and write the audit log."""
         report = self.report
-        deleted_keys = {key for record in self._deleted if record["message_id"] for key in _keys_matching(record)}
+        deleted_keys = {
+            key for record in self._deleted_records if record["message_id"] for key in _list_matching_keys(record)
+        }
         report.messages += [
             CancelledMessage(message.id, message.recipient, "consumed" if message.is_consumed else "cancelled")
             for message in self.pending
-            if _key_of(message) not in deleted_keys
+            if _get_cancellation_key(message) not in deleted_keys
         ]
-        report.messages += [CancelledMessage(r["message_id"], r["forward_path"], "deleted") for r in self._deleted]
+        report.messages += [
+            CancelledMessage(record["message_id"], record["forward_path"], "deleted")
+            for record in self._deleted_records
+        ]
         if any(not message.id or message.id.startswith(SYNTHETIC_ID_PREFIX) for message in self.pending):
-            report.cautions.append(_INEXACT_CAUTION)
+            report.cautions.append(_INEXACT_MATCH_WARNING)
         if report.messages and not self._dry_run:
             entry = f"{len(report.messages):,} cancelled: {self._request.command}"
             try:
@@ -284,15 +295,15 @@ class _Canceller:
         await run_in_thread(run, timeout_s=DATABASE_TIMEOUT_S)
 
 
-def _key_of(message: PendingMessage) -> CancellationKey:
+def _get_cancellation_key(message: PendingMessage) -> CancellationKey:
     if message.is_with_script:
         return message.id, ANY_RECIPIENT
     id = "" if message.id.startswith(SYNTHETIC_ID_PREFIX) else message.id
     return cancellation_key(id, message.recipient, message.sender, [message.tags])
 
 
-def _keys_matching(record: Record) -> tuple[CancellationKey, CancellationKey]:
-    """Return the cancellation keys that match *record*: its ID with its own recipient, and with any recipient."""
+def _list_matching_keys(record: Record) -> tuple[CancellationKey, CancellationKey]:
+    """Return the two cancellation keys for the ID of *record*: one for its recipient, and one for any recipient."""
     id = record["message_id"]
     return cancellation_key(id, record["forward_path"], "", ()), (id, ANY_RECIPIENT)
 

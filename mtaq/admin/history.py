@@ -1,4 +1,4 @@
-"""Record in the message history what happens to mail outside the workers, such as an injection or a purge."""
+"""Add events that happen outside the workers, such as injections and purges, to the message history."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import orjson
 
 from mtaq.cluster.history import history_limits
 from mtaq.config import Settings
-from mtaq.mime.extract import extracted_shared
+from mtaq.mime.extract import extract_shared_fields
 from mtaq.model.codec import get_inline_content, get_stored_header, is_stored
 from mtaq.model.errors import BadMessage
 from mtaq.model.times import utc_now
@@ -35,12 +35,14 @@ def record_events(settings: Settings, event: Event, records: Iterable[Record], *
         "level": LEVEL_NAMES[event.level],
         "node": settings.process.server_id,
     }
-    hidden = () if settings.log.history_subjects else ("subject",)
-    remaining = iter(records)
-    while batch := list(islice(remaining, MAX_PENDING)):
+    hidden_fields = () if settings.log.history_subjects else ("subject",)
+    record_iterator = iter(records)
+    while batch := list(islice(record_iterator, MAX_PENDING)):
         with _write_lock:
             for record in batch:
-                fields = {name: value for name, value in record.items() if value is not None and name not in hidden}
+                fields = {
+                    name: value for name, value in record.items() if value is not None and name not in hidden_fields
+                }
                 writer.pending.append(("mail", common_fields | fields, None))
             writer.write()
 
@@ -84,7 +86,7 @@ def describe_envelope(properties: Mapping[str, Any]) -> Record:
 def describe_content(properties: Mapping[str, Any]) -> Record:
     """Return a message's subject and ``Message-ID`` as history fields. Unrendered templates are left out."""
     mime = properties.get("mime")
-    headers = mime if isinstance(mime, dict) else extracted_shared(read_header_section(properties), "")
+    headers = mime if isinstance(mime, dict) else extract_shared_fields(read_header_section(properties), "")
     values = {"subject": headers.get("subject"), "header_id": clean_header_id(headers.get("message-id"))}
     is_template = properties.get("data") is not None
     return {

@@ -49,13 +49,13 @@ class MessagePreview(NamedTuple):
     text: str
 
 
-def preview_message(queued: ScannedMessage) -> MessagePreview:
+def preview_message(scanned_message: ScannedMessage) -> MessagePreview:
     """Summarise a queued message."""
-    mail = QueuedMail(queued)
+    mail = QueuedMail(scanned_message)
     subject, author, text = (
         _parse_content(mail.properties)
         if mail.properties
-        else ("", "", mask_invalid_json(queued.body.decode(errors="replace")))
+        else ("", "", mask_invalid_json(scanned_message.body.decode(errors="replace")))
     )
     details = {name: str(value) for name, value in _collect_facts(mail, author) if value not in ("", None)}
     return MessagePreview(subject, details, text)
@@ -73,7 +73,7 @@ def _redact_value(name: str, value: Any) -> Any:
 
 
 def _collect_facts(mail: QueuedMail, author: str) -> Iterator[tuple[str, object]]:
-    properties, queued = mail.properties, mail.raw
+    properties, scanned_message = mail.properties, mail.raw
     yield "from", properties.get("envelope")
     yield "author", author
     yield "to", mail.recipient
@@ -86,12 +86,16 @@ def _collect_facts(mail: QueuedMail, author: str) -> Iterator[tuple[str, object]
         names = ("time", "state", "result", "code", "status", "description")
         yield "attempts", len(results)
         yield "last", " ".join(str(results[-1][name]) for name in names if name in results[-1])
-    refused = properties.get("refused")
-    yield "why here", queued.headers.get("reason") or (refused.get("reason") if isinstance(refused, dict) else None)
+    rejection_details = properties.get("refused")
+    yield (
+        "why here",
+        scanned_message.headers.get("reason")
+        or (rejection_details.get("reason") if isinstance(rejection_details, dict) else None),
+    )
     if is_stored(properties):
         yield "content", f"mtaq store get {properties['key']}"
-    if queued.delay_s > 0:
-        yield "waits", f"{_format_duration(queued.delay_s)}: {_DELAY_REASONS[mail.cause]}"
+    if scanned_message.delay_s > 0:
+        yield "waits", f"{_format_duration(scanned_message.delay_s)}: {_DELAY_REASONS[mail.cause]}"
 
 
 def _format_duration(seconds: float) -> str:

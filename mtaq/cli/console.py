@@ -34,10 +34,10 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     summary = "run only the web console"
     parser = subparsers.add_parser("console", help=summary, description=summary)
     add_settings_arguments(parser)
-    parser.set_defaults(func=_console)
+    parser.set_defaults(func=_run_console)
 
 
-def _console(args: argparse.Namespace) -> int:
+def _run_console(args: argparse.Namespace) -> int:
     settings = load_or_exit(args)
     if find_spec("fastapi") is None or find_spec("uvicorn") is None:
         print(f"mtaq console: {CONSOLE_MISSING}", file=sys.stderr)
@@ -69,28 +69,32 @@ def _console(args: argparse.Namespace) -> int:
 async def _serve(settings: Settings, listeners: list[Listener]) -> None:
     from mtaq.console.main import WebConsole
 
-    stop = asyncio.Event()
+    stop_event = asyncio.Event()
     for signum in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(signum, stop.set)
-    await WebConsole(settings, open_log(settings, clock=utc_now)).run(listeners, stop)
+        asyncio.get_running_loop().add_signal_handler(signum, stop_event.set)
+    await WebConsole(settings, open_log(settings, clock=utc_now)).run(listeners, stop_event)
 
 
 async def run_console_worker(
-    control: ControlChannel, settings: Settings, startup: dict[str, Any], events: EventLog, stop: asyncio.Event
+    control_channel: ControlChannel,
+    settings: Settings,
+    startup: dict[str, Any],
+    events: EventLog,
+    stop_event: asyncio.Event,
 ) -> None:
     """Run the console as a worker until the supervisor stops it or exits."""
     from mtaq.console.main import WebConsole
     from mtaq.net.listeners import Listener
 
     async def listen() -> None:
-        while await control.receive() is not None:
+        while await control_channel.receive() is not None:
             pass
-        stop.set()
+        stop_event.set()
 
     listen_task = asyncio.create_task(listen())
     listeners = [Listener.from_fd(fd, implicit_tls=implicit_tls) for fd, implicit_tls in startup["listeners"]]
-    await WebConsole(settings, events).run(listeners, stop)
+    await WebConsole(settings, events).run(listeners, stop_event)
     listen_task.cancel()
     with suppress(asyncio.CancelledError):
         await listen_task
-    control.close()
+    control_channel.close()

@@ -56,7 +56,7 @@ def add_command(
     return parser
 
 
-def argument_type(parse: Callable[[str], T]) -> Callable[[str], T]:
+def make_argument_type(parse: Callable[[str], T]) -> Callable[[str], T]:
     """Wrap *parse* as an argparse type, so that its ``ValueError`` message becomes the usage error."""
 
     def check(text: str) -> T:
@@ -112,7 +112,7 @@ def get_missing_config_warning(settings: Settings) -> str | None:
     return f"no configuration was found, so this changes {settings.process.data_directory}; specify one with --config"
 
 
-def current_author() -> Author:
+def get_current_author() -> Author:
     """Return the current user for the audit log; under ``sudo``, the user who invoked it."""
     from mtaq.state.audit_log import Author  # slow to import, and most commands don't need it
 
@@ -143,7 +143,7 @@ def _run_or_exit(
     from mtaq.state.database import StateUnavailable  # slow to import, and most commands don't need it
     from mtaq.state.store import TooManyRules
 
-    author = current_author() if notify else None
+    author = get_current_author() if notify else None
     try:
         if os.geteuid() == 0:
             if settings.state.database_address is None:

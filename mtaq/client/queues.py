@@ -30,7 +30,7 @@ from mtaq.client.message import REDELIVERED_HEADER, Message
 from mtaq.client.prefetch import DEFAULT_PREFETCH
 from mtaq.client.renamed import renamed_arguments
 from mtaq.client.results import DeliveryResult
-from mtaq.config.storage import storage_address
+from mtaq.config.storage import parse_storage_address
 from mtaq.model.errors import BadMessage, ConfigError, TopologyMismatch
 from mtaq.model.identity import RANDOM_BYTES
 from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage, QueueSpec
@@ -88,7 +88,7 @@ def _open_store(address: str, timeout_s: float) -> MessageStore | None:
     if not address:
         return None
     try:
-        return MessageStore(storage_address(address), timeout_s=timeout_s, threads=_STORE_THREADS)
+        return MessageStore(parse_storage_address(address), timeout_s=timeout_s, threads=_STORE_THREADS)
     except ValueError as error:
         raise ConfigError(str(error), key="storage-address") from error
 

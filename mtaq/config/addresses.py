@@ -28,12 +28,12 @@ class HostPort(NamedTuple):
     port: int
 
 
-def port(text: str) -> int:
+def parse_port(text: str) -> int:
     """Parse a port number, 1-65535."""
     return _parse_port_number(text)
 
 
-def ports(text: str) -> tuple[int, ...]:
+def parse_ports(text: str) -> tuple[int, ...]:
     """Parse ports and ranges such as ``25,2525,1024-1026``, keeping their order and dropping duplicates."""
     result: list[int] = []
     for item in split_list(text, ","):
@@ -45,7 +45,7 @@ def ports(text: str) -> tuple[int, ...]:
     return tuple(dict.fromkeys(result))
 
 
-def ip_addresses(text: str) -> tuple[str, ...]:
+def parse_ip_addresses(text: str) -> tuple[str, ...]:
     """Parse ``;``-separated IP addresses into canonical form (RFC 5952)."""
     return tuple(dict.fromkeys(_parse_ip(item) for item in split_list(text, ";")))
 
@@ -57,14 +57,14 @@ def _parse_ip(text: str) -> str:
         raise ValueError(f"{text!r} is not an IP address; expected addresses separated by ;") from None
 
 
-def ranges(text: str) -> IpRanges:
+def parse_ranges(text: str) -> IpRanges:
     """Parse ``;``-separated CIDR networks or IP addresses. An empty list matches nothing."""
     return IpRanges(_parse_network(item) for item in split_list(text, ";"))
 
 
-def mappable_ranges(text: str) -> IpRanges:
-    """Like ``ranges``, but also accept the keyword ``non-loopback``."""
-    return IpRanges(ALL_NETWORKS, excluding=LOOPBACK) if text == "non-loopback" else ranges(text)
+def parse_mappable_ranges(text: str) -> IpRanges:
+    """Like ``parse_ranges``, but also accept the keyword ``non-loopback``."""
+    return IpRanges(ALL_NETWORKS, excluding=LOOPBACK) if text == "non-loopback" else parse_ranges(text)
 
 
 def _parse_network(text: str) -> Network:
@@ -78,7 +78,7 @@ def _parse_network(text: str) -> Network:
         raise ValueError(f"{text!r} has host bits set; expected {suggestion}") from None
 
 
-def host(text: str) -> str:
+def parse_host_or_ip(text: str) -> str:
     """Parse a hostname or IP address, removing any brackets."""
     unbracketed_text = _strip_brackets(text)
     try:
@@ -93,12 +93,12 @@ def host(text: str) -> str:
         return unbracketed_text.rstrip(".").lower()
 
 
-def sink_host(text: str) -> str | None:
-    """Like ``host``, but return ``None`` for an empty value or MailerQ's ``0.0.0.0``."""
-    return host(text) if text not in ("", "0.0.0.0") else None  # noqa: S104 - compared with, not bound to
+def parse_sink_host(text: str) -> str | None:
+    """Like ``parse_host_or_ip``, but return ``None`` for an empty value or MailerQ's ``0.0.0.0``."""
+    return parse_host_or_ip(text) if text not in ("", "0.0.0.0") else None  # noqa: S104 - compared with, not bound to
 
 
-def smtp_name(text: str) -> str:
+def parse_smtp_name(text: str) -> str:
     """Parse a banner or EHLO name: a domain or an address literal like ``[192.0.2.1]`` (RFC 5321 §4.1.3)."""
     if text.startswith("[") and text.endswith("]"):
         tag, address = ("IPv6:", text[6:-1]) if text[1:6].lower() == "ipv6:" else ("", text[1:-1])
@@ -115,7 +115,7 @@ def smtp_name(text: str) -> str:
     raise ValueError(f"{text!r} is not a valid hostname; expected one like mail.example.com, or [192.0.2.1]")
 
 
-def nameservers(text: str) -> tuple[HostPort, ...]:
+def parse_nameservers(text: str) -> tuple[HostPort, ...]:
     """Parse comma-separated resolver IP addresses, each with an optional port (default 53)."""
     servers = []
     for item in split_list(text, ","):
@@ -137,7 +137,7 @@ def listen_address(text: str) -> HostPort:
     return HostPort(_parse_ip(host_text), _parse_port_number(port_text))
 
 
-def console_ip(text: str) -> str:
+def parse_console_ip(text: str) -> str:
     """Parse the console's listen address; ``0.0.0.0`` and ``::`` mean all interfaces."""
     try:
         return str(parse_unmapped_ip(_strip_brackets(text)))
@@ -159,7 +159,7 @@ def _strip_brackets(text: str) -> str:
     return text[1:-1] if text.startswith("[") and text.endswith("]") else text
 
 
-def broker_addresses(text: str) -> tuple[str, ...]:
+def parse_broker_addresses(text: str) -> tuple[str, ...]:
     """Parse the ``amqp(s)://`` URLs of a RabbitMQ cluster's nodes, or a single ``embedded:///directory``.
 
     Raises:

@@ -32,9 +32,9 @@ def check_ports(draft: DraftSettings, problems: ConfigProblems) -> None:
     listen, metrics = draft.settings.listen, draft.settings.process.metrics_port
     for assignment in draft.assignments.values():
         if assignment.port is not None and assignment.port not in draft.ports():
-            configured = ", ".join(map(str, draft.ports())) or "none"
+            port_list = ", ".join(map(str, draft.ports())) or "none"
             problem = (
-                f"port {assignment.port} is neither in smtp-port nor in smtp-secure-port; expected one of: {configured}"
+                f"port {assignment.port} is neither in smtp-port nor in smtp-secure-port; expected one of: {port_list}"
             )
             problems.error(problem, source=assignment.source, line=assignment.line, key=assignment.name)
     for port in sorted(set(listen.smtp_port) & set(listen.smtp_secure_port)):
@@ -205,9 +205,9 @@ def check_queues(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Check for queue name conflicts, such as results being published to the outbox."""
     queues = draft.settings.queues
     accepted = (queues.rabbitmq_inbox, queues.rabbitmq_local, queues.rabbitmq_reports)
-    for key in (*_MAY_BE_OUTBOX, *_NEVER_OUTBOX):
+    for key in (*_KEYS_ALLOWING_OUTBOX, *_KEYS_FORBIDDING_OUTBOX):
         name = getattr(queues, key.replace("-", "_")) or ""
-        if name == queues.rabbitmq_outbox and key in _NEVER_OUTBOX:
+        if name == queues.rabbitmq_outbox and key in _KEYS_FORBIDDING_OUTBOX:
             draft.report_error(
                 problems, "is the outbox, so messages would be delivered again; expected another queue", key
             )
@@ -217,9 +217,9 @@ def check_queues(draft: DraftSettings, problems: ConfigProblems) -> None:
             )
         elif is_outbox_subqueue(name, queues.rabbitmq_outbox):
             outbox = queues.rabbitmq_outbox
-            reserved = f"{urgent_queue(outbox)}, {outbox}.host.* and {outbox}.delay.*"
+            reserved_names = f"{urgent_queue(outbox)}, {outbox}.host.* and {outbox}.delay.*"
             draft.report_error(
-                problems, f"{reserved} are the outbox's urgent, host and delay queues; expected another name", key
+                problems, f"{reserved_names} are the outbox's urgent, host and delay queues; expected another name", key
             )
 
 
@@ -232,7 +232,7 @@ def check_queue_type(draft: DraftSettings, problems: ConfigProblems) -> None:
 
 
 def check_smarthost(draft: DraftSettings, problems: ConfigProblems) -> None:
-    """Check that the smarthost login is complete and that a smarthost is set."""
+    """Check that the smarthost credentials are complete, and that they are not set without a smarthost."""
     deliver = draft.settings.deliver
     try:
         LoginSettings.read_from(deliver, "smarthost_").resolve("smarthost-")
@@ -273,12 +273,12 @@ def check_attempt_timeout(draft: DraftSettings, problems: ConfigProblems) -> Non
         problems.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)
 
 
-_MAY_BE_OUTBOX = ("rabbitmq-inbox", "rabbitmq-local", "rabbitmq-dsn", "rabbitmq-tls-reports")
-_NEVER_OUTBOX = (
+_KEYS_ALLOWING_OUTBOX = ("rabbitmq-inbox", "rabbitmq-local", "rabbitmq-dsn", "rabbitmq-tls-reports")
+_KEYS_FORBIDDING_OUTBOX = (
     "rabbitmq-reports", "rabbitmq-refused", "rabbitmq-results", "rabbitmq-success", "rabbitmq-failure",
     "rabbitmq-retry", "rabbitmq-dead",
 )  # fmt: skip
-_QUEUES = ("rabbitmq-outbox", *_MAY_BE_OUTBOX, *_NEVER_OUTBOX)
+_QUEUES = ("rabbitmq-outbox", *_KEYS_ALLOWING_OUTBOX, *_KEYS_FORBIDDING_OUTBOX)
 
 CHECKS: tuple[tuple[tuple[str, ...], Callable[[DraftSettings, ConfigProblems], None]], ...] = (
     (("smtp-port", "smtp-secure-port", "metrics-port"), check_ports),

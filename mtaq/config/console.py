@@ -9,12 +9,12 @@ from ipaddress import ip_address
 from typing import Literal, NamedTuple, get_args
 from urllib.parse import urlsplit
 
-from mtaq.config.addresses import console_ip, port, ranges
-from mtaq.config.logins import AuthBackendConfig, auth_backends, mask_auth_backends
-from mtaq.config.mailboxes import cipher_string
+from mtaq.config.addresses import parse_console_ip, parse_port, parse_ranges
+from mtaq.config.logins import AuthBackendConfig, mask_auth_backends, parse_auth_backends
+from mtaq.config.mailboxes import validate_cipher_string
 from mtaq.config.option import option
 from mtaq.config.ranges import IpRanges
-from mtaq.config.values import absolute_path, optional, split_list
+from mtaq.config.values import optional, parse_absolute_path, split_list
 
 Role = Literal["view", "operate", "admin"]
 ROLES: tuple[Role, ...] = get_args(Role)
@@ -39,7 +39,7 @@ class RoleRule(NamedTuple):
     domains: tuple[str, ...] = ()
 
 
-def role_rules(text: str) -> tuple[RoleRule, ...]:
+def parse_role_rules(text: str) -> tuple[RoleRule, ...]:
     """Parse ``ann=admin, support*=view, carol=view@example.com+example.org``. The first match wins."""
     rules = []
     for item in split_list(text, ","):
@@ -63,12 +63,12 @@ _match_public_url = re.compile(
 ).fullmatch
 
 
-def public_url(text: str) -> str:
+def parse_public_url(text: str) -> str:
     """Parse the console's URL into the form that browsers use, without a default port or trailing slash."""
     match = _match_public_url(text)
     if match is None:
         raise ValueError("invalid URL; expected one like https://example.com/mtaq/, without credentials or a query")
-    scheme, port_number = match[1].lower(), match[3] and port(match[3])
+    scheme, port_number = match[1].lower(), match[3] and parse_port(match[3])
     suffix = "" if port_number in (None, 443 if scheme == "https" else 80) else f":{port_number}"
     return f"{scheme}://{match[2].lower()}{suffix}{match[4]}"
 
@@ -81,41 +81,41 @@ class ConsoleOptions:
     """The web console and REST API. They run in a separate process and require the `console` extra."""
 
     www_port: int | None = option(
-        optional(port), "", default_doc="no console", example="8485",
+        optional(parse_port), "", default_doc="no console", example="8485",
         doc="HTTP port of the web console. `mtaq run` starts the console and restarts it if it exits; mail flow "
             "does not depend on it.")
     www_secure_port: int | None = option(
-        optional(port), "", default_doc="no HTTPS", example="8486",
+        optional(parse_port), "", default_doc="no HTTPS", example="8486",
         doc="HTTPS port of the web console. When set, `www-port` redirects to it.")
     www_ip: str = option(
-        console_ip, "127.0.0.1",
+        parse_console_ip, "127.0.0.1",
         doc="IP address the web console listens on. Without `www-auth` it always listens on loopback only.")
     www_url: str | None = option(
-        optional(public_url), "", default_doc="no reverse proxy", example="https://admin.example.com/mtaq/",
+        optional(parse_public_url), "", default_doc="no reverse proxy", example="https://admin.example.com/mtaq/",
         doc="Public URL of the web console behind a reverse proxy. If it has a path, all pages, cookies and API routes "
             "are below it; the proxy may pass that path on or remove it.")
     www_proxies: IpRanges = option(  # noqa: RUF009 - immutable
-        ranges, "", unit="`;`", default_doc="none", example="127.0.0.1;10.0.0.0/24",
+        parse_ranges, "", unit="`;`", default_doc="none", example="127.0.0.1;10.0.0.0/24",
         doc="Reverse proxies whose `X-Forwarded-For`, `X-Forwarded-Proto` and `X-Forwarded-Host` headers are trusted. "
             "Unless the proxy is listed, failed logins from all of its clients count towards one lockout.")
     www_auth: tuple[AuthBackendConfig, ...] = option(
-        auth_backends, "", default_doc="no authentication, localhost only", secret=mask_auth_backends,
+        parse_auth_backends, "", default_doc="no authentication, localhost only", secret=mask_auth_backends,
         example="hardcoded://ann:secret,bob:secret",
         doc="Authentication backends for the console, with the same syntax as `smtp-auth`. Separate several with "
             "spaces; they are tried in order.")
     www_roles: tuple[RoleRule, ...] = option(
-        role_rules, "*=view", unit="`,`", example="ann=admin, bob=operate, support*=view, carol=view@example.com",
+        parse_role_rules, "*=view", unit="`,`", example="ann=admin, bob=operate, support*=view, carol=view@example.com",
         doc="Roles of console users: `view` can read everything except secrets; `operate` can also manage rules "
             "and queues and send mail; `admin` can also manage tokens, keys, routes and sender permissions. "
             "Append `@` and domains joined by `+` to restrict a user to those domains' mail. The first match wins; "
             "users with no match cannot log in.")
     www_certificate: str | None = option(
-        optional(absolute_path), "", example="/etc/ssl/console.pem", doc="PEM certificate for `www-secure-port`.")
+        optional(parse_absolute_path), "", example="/etc/ssl/console.pem", doc="PEM certificate for `www-secure-port`.")
     www_private_key: str | None = option(
-        optional(absolute_path), "", aliases=("www-privatekey",), example="/etc/ssl/console.key",
+        optional(parse_absolute_path), "", aliases=("www-privatekey",), example="/etc/ssl/console.key",
         doc="Private key for `www-certificate`, without a passphrase.")
     www_ciphers: str | None = option(
-        optional(cipher_string), "", default_doc="OpenSSL's default", example="ECDHE+AESGCM:ECDHE+CHACHA20",
+        optional(validate_cipher_string), "", default_doc="OpenSSL's default", example="ECDHE+AESGCM:ECDHE+CHACHA20",
         doc="OpenSSL cipher string for TLS 1.2 on `www-secure-port`; see `smtp-ciphers`.")
 
     def role_of(self, user: str) -> RoleRule | None:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Literal, get_args
 from urllib.parse import unquote, urlsplit
 
-from mtaq.config.values import choice, fractional_seconds, split_list
+from mtaq.config.values import choice, parse_fractional_seconds, split_list
 
 #: RFC 5321 §4.5.3.2.2: clients wait five minutes for the reply to MAIL, and as long for RCPT.
 MAX_TIMEOUT_S = 300
@@ -92,7 +92,7 @@ HookTarget = PythonTarget | ExecTarget | HttpTarget
 Step = HookTarget | SanitizeHtml | ParseFull
 
 
-def hook(text: str) -> HookTarget:
+def parse_hook(text: str) -> HookTarget:
     """Parse a hook URL."""
     scheme, slashes, after_scheme = text.partition("://")
     if not slashes or scheme not in _PARSERS:
@@ -100,7 +100,7 @@ def hook(text: str) -> HookTarget:
     return _PARSERS[scheme](text, after_scheme)
 
 
-def pipeline(text: str) -> tuple[Step, ...]:
+def parse_pipeline(text: str) -> tuple[Step, ...]:
     """Parse comma-separated pipeline steps. A literal comma is written ``%2C``."""
     return tuple(_parse_step(item) for item in split_list(text, ","))
 
@@ -112,7 +112,7 @@ def _parse_step(text: str) -> Step:
     if text == "parse-full":
         return ParseFull()
     try:
-        return hook(text)
+        return parse_hook(text)
     except ValueError as error:
         raise ValueError(str(error).replace(_EXPECTED_HOOK, _EXPECTED_STEP)) from None
 
@@ -155,9 +155,9 @@ _PARSERS: dict[str, Callable[[str, str], HookTarget]] = {
 }
 
 
-def hook_timeout(text: str) -> float:
+def parse_hook_timeout(text: str) -> float:
     """Parse a hook timeout, which must not exceed the SMTP client timeout."""
-    timeout_s = fractional_seconds(text)
+    timeout_s = parse_fractional_seconds(text)
     if timeout_s > MAX_TIMEOUT_S:
         raise ValueError(
             f"{text!r} is longer than SMTP clients wait for a reply; expected at most {MAX_TIMEOUT_S} seconds"

@@ -6,10 +6,18 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
-from mtaq.config.addresses import host, ip_addresses, mappable_ranges, port, ports, ranges, smtp_name
-from mtaq.config.hooks import HookTarget, Step, hook, hook_timeout, mask_hooks, pipeline
-from mtaq.config.logins import AuthBackendConfig, auth_backends, mask_auth_backends
-from mtaq.config.mailboxes import Archive, archive, cipher_string, envelope_senders, tags
+from mtaq.config.addresses import (
+    parse_host_or_ip,
+    parse_ip_addresses,
+    parse_mappable_ranges,
+    parse_port,
+    parse_ports,
+    parse_ranges,
+    parse_smtp_name,
+)
+from mtaq.config.hooks import HookTarget, Step, mask_hooks, parse_hook, parse_hook_timeout, parse_pipeline
+from mtaq.config.logins import AuthBackendConfig, mask_auth_backends, parse_auth_backends
+from mtaq.config.mailboxes import Archive, parse_archive, parse_envelope_senders, parse_tag_list, validate_cipher_string
 from mtaq.config.message_checks import (
     Check,
     RecipientClass,
@@ -17,21 +25,21 @@ from mtaq.config.message_checks import (
     Repair,
     auth_results,
     checks,
-    rejects,
-    repairs,
-    service_url,
+    parse_rejecting_checks,
+    parse_repairs,
+    parse_service_url,
 )
 from mtaq.config.option import option
 from mtaq.config.ranges import IpRanges
 from mtaq.config.values import (
-    absolute_path,
-    boolean,
-    byte_count,
     choice,
     integer,
     optional,
-    seconds,
-    seconds_or_zero,
+    parse_absolute_path,
+    parse_boolean,
+    parse_byte_count,
+    parse_seconds_or_zero,
+    parse_whole_seconds,
 )
 from mtaq.model.address import Address
 
@@ -43,7 +51,7 @@ RelayPolicy = Literal["authenticated", "range", "none"]
 ExtractMode = Literal["true", "false", "trusted"]
 ParseMode = Literal["none", "headers", "full"]
 
-_relay: Callable[[str], RelayPolicy] = choice("authenticated", "range", "none")
+_parse_relay_policy: Callable[[str], RelayPolicy] = choice("authenticated", "range", "none")
 
 
 def extract_mode(text: str) -> ExtractMode:
@@ -51,7 +59,7 @@ def extract_mode(text: str) -> ExtractMode:
     if text.lower() == "trusted":
         return "trusted"
     try:
-        return "true" if boolean(text) else "false"
+        return "true" if parse_boolean(text) else "false"
     except ValueError:
         raise ValueError(f"{text!r} is not valid; expected true, false or trusted") from None
 
@@ -65,13 +73,14 @@ class ListenOptions:
     """Listen addresses, ports and connection limits."""
 
     smtp_ip: tuple[str, ...] = option(
-        ip_addresses, "", default_doc="all addresses", unit="IP addresses, `;`", example="192.0.2.10;2001:db8::10",
+        parse_ip_addresses, "", default_doc="all addresses", unit="IP addresses, `;`",
+        example="192.0.2.10;2001:db8::10",
         doc="Local IP addresses to listen on, IPv4 and IPv6.")
     smtp_port: tuple[int, ...] = option(
-        ports, "25", unit="ports and ranges, `,`", example="25,2525,1024-1026",
+        parse_ports, "25", unit="ports and ranges, `,`", example="25,2525,1024-1026",
         doc="Plaintext SMTP ports; STARTTLS is offered when a certificate is set. May be empty.")
     smtp_secure_port: tuple[int, ...] = option(
-        ports, "", unit="ports and ranges, `,`", rfc="RFC 8314 §3.3", example="465",
+        parse_ports, "", unit="ports and ranges, `,`", rfc="RFC 8314 §3.3", example="465",
         doc="Implicit TLS (SMTPS) ports. Requires `smtp-certificate` and `smtp-key`.")
     smtp_connections: int = option(
         integer(1, 1_000_000), "1000",
@@ -86,7 +95,7 @@ class ListenOptions:
         integer(0, 300), "5", unit="seconds",
         doc="How long a client over the connection limit waits for a free slot before getting `421 4.7.0`.")
     smtp_memory: int = option(
-        byte_count, "256MB", unit="bytes",
+        parse_byte_count, "256MB", unit="bytes",
         doc="Memory limit for incoming message content, divided evenly among the SMTP server processes. At the "
             "limit, new messages wait, and get `452 4.3.1` if the wait times out.")
 
@@ -99,15 +108,15 @@ class ReceiveOptions:
     """
 
     smtp_hostname: str | None = option(
-        optional(smtp_name), "", per_port=True, reload=True, rfc="RFC 5321 §4.3.1", example="mail.example.com",
+        optional(parse_smtp_name), "", per_port=True, reload=True, rfc="RFC 5321 §4.3.1", example="mail.example.com",
         default_doc="reverse DNS of the local IP, then the system hostname",
         doc="Hostname used in the banner, the EHLO reply and the Received header.")
     smtp_range: IpRanges = option(
-        ranges, "", default_doc="nobody", unit="networks, `;`", per_port=True, reload=True, aliases=("smtp-ranges",),
-        example="127.0.0.0/8;192.168.0.0/16",
+        parse_ranges, "", default_doc="nobody", unit="networks, `;`", per_port=True, reload=True,
+        aliases=("smtp-ranges",), example="127.0.0.0/8;192.168.0.0/16",
         doc="Networks allowed to connect. Other clients get `554 5.7.1` and are disconnected. Empty denies everyone.")
     smtp_proxy: IpRanges = option(
-        ranges, "", default_doc="nobody", unit="networks, `;`", reload=True, example="192.0.2.5",
+        parse_ranges, "", default_doc="nobody", unit="networks, `;`", reload=True, example="192.0.2.5",
         doc="Trusted proxies that use the PROXY protocol, version 1 or 2. The addresses in the header are used "
             "for `smtp-range`, limits, IP mapping, logs and JSON. A proxy connection without the header is "
             "closed; from other clients the header is an SMTP syntax error.")
@@ -120,15 +129,15 @@ class ReceiveOptions:
         doc="Maximum messages per client IP (per /64 for IPv6) in any 60 seconds, across all ports and processes. "
             "Bursts are allowed; further messages get `450 4.7.1`.")
     smtp_certificate: str | None = option(
-        optional(absolute_path), "", per_port=True, rfc="RFC 3207", example="/etc/mtaq/mail.example.com.pem",
+        optional(parse_absolute_path), "", per_port=True, rfc="RFC 3207", example="/etc/mtaq/mail.example.com.pem",
         doc="PEM file with the TLS certificate and its chain. A renewed file is reloaded within a second; "
             "changing the path requires a restart.")
     smtp_key: str | None = option(
-        optional(absolute_path), "", per_port=True, aliases=("smtp-privatekey",),
+        optional(parse_absolute_path), "", per_port=True, aliases=("smtp-privatekey",),
         example="/etc/mtaq/mail.example.com.key",
         doc="PEM file with the private key for `smtp-certificate`, without a passphrase.")
     smtp_ciphers: str | None = option(
-        optional(cipher_string), "", per_port=True, reload=True, default_doc="OpenSSL's default",
+        optional(validate_cipher_string), "", per_port=True, reload=True, default_doc="OpenSSL's default",
         example="ECDHE+AESGCM:ECDHE+CHACHA20",
         doc="OpenSSL cipher string for TLS 1.2 and older. It does not affect TLS 1.3.")
     smtp_tls_min: MinTlsVersion = option(
@@ -136,20 +145,21 @@ class ReceiveOptions:
         doc="Minimum TLS version. `1.0` and `1.1` are insecure and also enable weak ciphers; use them only on a "
             "separate port for legacy devices.")
     smtp_tls_client_ca: str | None = option(
-        optional(absolute_path), "", per_port=True, reload=True, rfc="RFC 8446 §4.3.2",
+        optional(parse_absolute_path), "", per_port=True, reload=True, rfc="RFC 8446 §4.3.2",
         example="/etc/mtaq/clients-ca.pem",
         doc="PEM file of CAs for client certificate authentication. A client with a certificate from one of these "
             "CAs is authenticated. Clients without a certificate can still connect; a certificate from another "
             "CA fails the handshake. Reloaded like `smtp-certificate`.")
     smtp_auth: tuple[AuthBackendConfig, ...] = option(
-        auth_backends, "", unit="space-separated backends, tried in order", per_port=True, reload=True,
+        parse_auth_backends, "", unit="space-separated backends, tried in order", per_port=True, reload=True,
         secret=mask_auth_backends, rfc="RFC 4954", example="file:///etc/mtaq/users",
         doc="SMTP AUTH backends: `hardcoded://user:password,…`, `file:///path`, `exec:///path`, "
             "`http(s)://host/path`, `ldap(s)://host:port/base_dn`, `radius://identifier:secret@host:port`, "
             "`users://name,pattern*`. AUTH is offered only over TLS, so the port needs a certificate, unless "
             "`smtp-auth-plaintext-range` is set.")
     smtp_auth_plaintext_range: IpRanges = option(
-        ranges, "", default_doc="nobody", unit="networks, `;`", per_port=True, reload=True, example="192.168.20.0/24",
+        parse_ranges, "", default_doc="nobody", unit="networks, `;`", per_port=True, reload=True,
+        example="192.168.20.0/24",
         doc="Networks whose clients may use SMTP AUTH without TLS, for legacy devices. Their passwords cross the "
             "network unencrypted.")
     smtp_auth_failures: int = option(
@@ -157,14 +167,14 @@ class ReceiveOptions:
         doc="Number of failed logins within 10 minutes after which a client IP gets `421 4.7.0` for that username. "
             "If every attempt used different credentials, the IP is blocked for 10 minutes.")
     smtp_auth_required: bool = option(
-        boolean, "false", per_port=True, reload=True, rfc="RFC 6409 §4.3",
+        parse_boolean, "false", per_port=True, reload=True, rfc="RFC 6409 §4.3",
         doc="Require authentication for all mail, even to local addresses; other clients get `530 5.7.0` at MAIL. "
             "Intended for the submission ports, 587 and 465.")
     smtp_enabled: bool = option(
-        boolean, "true", per_port=True,
+        parse_boolean, "true", per_port=True,
         doc="Set to `false` to disable a port: `smtp-enabled@2525: false`.")
     smtp_relay: RelayPolicy | None = option(
-        optional(_relay), "", per_port=True, reload=True,
+        optional(_parse_relay_policy), "", per_port=True, reload=True,
         default_doc="`authenticated` if `smtp-auth` is set, otherwise `range`",
         doc="Clients that may relay to non-local addresses: `authenticated` (others get `530 5.7.0`), `range` "
             "(every client in `smtp-range`) or `none` (`550 5.7.1`).")
@@ -176,7 +186,7 @@ class ReceiveOptions:
             "RFC-compliant local parts of up to 64 bytes. Control characters, `<` and `>` in an address are "
             "always rejected.")
     smtp_repair: tuple[Repair, ...] = option(
-        repairs, "all", unit="keywords, `,`", per_port=True, reload=True, example="long-lines,bcc",
+        parse_repairs, "all", unit="keywords, `,`", per_port=True, reload=True, example="long-lines,bcc",
         doc="Repairs to apply to malformed mail, logged in the `repaired` field: `all`, `none`, or any of "
             "`line-ends`, `long-lines`, `date`, `message-id`, `bcc` and `commands`. `line-ends`, `date` and "
             "`message-id` apply only to trusted clients.")
@@ -189,28 +199,28 @@ class ReceiveOptions:
         choice("any", "qualified", "resolvable"), "qualified", per_port=True, reload=True, rfc="RFC 5321 §2.3.5",
         doc="How to validate recipient domains, as for `smtp-sender-domain`. Invalid ones get `550 5.1.2`.")
     smtp_probe_senders: tuple[Address, ...] = option(
-        envelope_senders, "", unit="addresses, `;`", reload=True, example="double-bounce@relay.example.com",
+        parse_envelope_senders, "", unit="addresses, `;`", reload=True, example="double-bounce@relay.example.com",
         doc="Envelope senders used for address verification probes: RCPT is answered normally, but DATA gets `554 "
             "5.7.1`.")
     smtp_maxsize: int = option(
-        byte_count, "100MB", unit="bytes", per_port=True, reload=True, rfc="RFC 1870",
+        parse_byte_count, "100MB", unit="bytes", per_port=True, reload=True, rfc="RFC 1870",
         doc="Maximum message size, advertised with SIZE; larger messages get `552 5.3.4`. The advertised size is "
             "reduced if the encoded message would exceed `rabbitmq-maxsize`.")
     smtp_max_recipients: int = option(
         integer(1, 1_000_000), "1000", per_port=True, reload=True, rfc="RFC 5321 §4.5.3.1.8",
         doc="Maximum recipients per transaction; further recipients get `452 4.5.3`.")
     smtp_protection: bool = option(
-        boolean, "true", per_port=True, reload=True,
+        parse_boolean, "true", per_port=True, reload=True,
         doc="Reject clients on the blocklist (`mtaq block`) with `554 5.7.1`, and automatically block clients with "
             "`421 4.7.0` for 10 minutes after failed logins (`smtp-auth-failures`) or repeated protocol abuse.")
     smtp_timeout: int = option(
-        seconds, "300", unit="seconds", per_port=True, reload=True, rfc="RFC 5321 §4.5.3.2.7",
+        parse_whole_seconds, "300", unit="seconds", per_port=True, reload=True, rfc="RFC 5321 §4.5.3.2.7",
         doc="Idle timeout. The session is closed with `421 4.4.2`.")
     smtp_session_timeout: int = option(
-        seconds, "3600", unit="seconds", per_port=True, reload=True,
+        parse_whole_seconds, "3600", unit="seconds", per_port=True, reload=True,
         doc="Maximum session duration, so that slow clients cannot hold a connection forever.")
     smtp_greeting_delay: float = option(
-        seconds_or_zero, "0", unit="seconds", per_port=True, reload=True, rfc="RFC 5321 §4.3.1", example="2",
+        parse_seconds_or_zero, "0", unit="seconds", per_port=True, reload=True, rfc="RFC 5321 §4.3.1", example="2",
         doc="Delay before the greeting, to detect clients that send commands too early; they get `554 5.5.1`. Not "
             "applied on `smtp-secure-port` or behind a proxy. With 0, only clients that have already sent data "
             "when the connection is accepted are rejected.")
@@ -218,10 +228,10 @@ class ReceiveOptions:
         integer(1, 1000), "50", reload=True, rfc="RFC 5321 §6.3",
         doc="Maximum number of Received headers. A message with more is rejected as a mail loop with `554 5.4.6`.")
     smtp_tags: tuple[str, ...] = option(
-        tags, "", unit="tags, `,`", per_port=True, reload=True, example="newsletter,customer-9",
+        parse_tag_list, "", unit="tags, `,`", per_port=True, reload=True, example="newsletter,customer-9",
         doc="Tags added to every received message.")
     smtp_archive: Archive | None = option(
-        optional(archive), "", per_port=True, example="journal@archive.example.com",
+        optional(parse_archive), "", per_port=True, example="journal@archive.example.com",
         doc="Archive a copy of every accepted message. An email address is added as an extra recipient, without "
             "DSNs. A value without `@` names a queue, which receives each recipient's JSON.")
     smtp_extract: ExtractMode = option(
@@ -230,7 +240,8 @@ class ReceiveOptions:
             "does so only for authenticated clients and those in `smtp-extract-range`; for other clients they are "
             "removed and ignored. `false` leaves them in the message.")
     smtp_extract_range: IpRanges = option(
-        ranges, "", default_doc="nobody", unit="networks, `;`", per_port=True, reload=True, example="192.168.0.0/16",
+        parse_ranges, "", default_doc="nobody", unit="networks, `;`", per_port=True, reload=True,
+        example="192.168.0.0/16",
         doc="Clients whose `x-mq-*` headers are honored without authentication under `smtp-extract: trusted`.")
     smtp_parse: ParseMode = option(
         choice("none", "headers", "full"), "headers", per_port=True, reload=True,
@@ -241,7 +252,8 @@ class ReceiveOptions:
         doc="Checks to run on each received message: `spf`, `dkim`, `dmarc`, `arc`, `iprev` and `spam`. Results "
             "are recorded in `checks`; use `smtp-check-reject` to reject mail.")
     smtp_check_reject: tuple[RejectingCheck, ...] = option(
-        rejects, "", unit="keywords, `,`", per_port=True, reload=True, rfc="RFC 7372", example="dmarc,spam",
+        parse_rejecting_checks, "", unit="keywords, `,`", per_port=True, reload=True, rfc="RFC 7372",
+        example="dmarc,spam",
         doc="Checks that reject a message: `spf` (result `fail`: `550 5.7.23`), `dmarc` (failure under a reject "
             "policy: `550 5.7.1`) and `spam` (over the threshold: `550 5.7.1`). Authenticated clients are exempt "
             "from `spf` and `dmarc`.")
@@ -250,44 +262,45 @@ class ReceiveOptions:
         doc="Recipients whose mail gets an Authentication-Results header: `local`, `nonlocal`. Incoming headers "
             "that claim to be from this server are always removed.")
     smtp_received_spf: bool = option(
-        boolean, "false", per_port=True, reload=True, rfc="RFC 7208 §9.1",
+        parse_boolean, "false", per_port=True, reload=True, rfc="RFC 7208 §9.1",
         doc="Also add a Received-SPF header for the recipients selected by `smtp-auth-results`.")
     smtp_authserv_id: str | None = option(
-        optional(smtp_name), "", reload=True, default_doc="the session's hostname", rfc="RFC 8601 §2.5",
+        optional(parse_smtp_name), "", reload=True, default_doc="the session's hostname", rfc="RFC 8601 §2.5",
         example="mx1.example.com",
         doc="This server's identifier in Authentication-Results. Incoming headers with this identifier or any "
             "port's `smtp-hostname` are removed, so servers that relay to each other need different names.")
     spamassassin_host: str = option(
-        host, "localhost", reload=True, doc="Host running SpamAssassin's spamd, used for the `spam` check.")
-    spamassassin_port: int = option(port, "783", reload=True, doc="Port of SpamAssassin's spamd.")
+        parse_host_or_ip, "localhost", reload=True, doc="Host running SpamAssassin's spamd, used for the `spam` check.")
+    spamassassin_port: int = option(parse_port, "783", reload=True, doc="Port of SpamAssassin's spamd.")
     rspamd_address: str | None = option(
-        optional(service_url), "", reload=True, secret=mask_hooks, example="http://localhost:11333",
+        optional(parse_service_url), "", reload=True, secret=mask_hooks, example="http://localhost:11333",
         doc="`http(s)://host:port` of Rspamd's normal worker. When set, the `spam` check uses Rspamd instead of spamd.")
     smtp_hook: HookTarget | None = option(
-        optional(hook), "", per_port=True, reload=True, secret=mask_hooks, example="exec:///usr/local/lib/mtaq/decide",
+        optional(parse_hook), "", per_port=True, reload=True, secret=mask_hooks,
+        example="exec:///usr/local/lib/mtaq/decide",
         doc="Hook that accepts or rejects senders, recipients and messages: `python://module:object`, "
             "`exec:///path` or `http(s)://host/path`. If the hook does not respond, the client gets `451 4.7.1`.")
     smtp_pipeline: tuple[Step, ...] = option(
-        pipeline, "", unit="steps, `,`", per_port=True, reload=True, secret=mask_hooks,
+        parse_pipeline, "", unit="steps, `,`", per_port=True, reload=True, secret=mask_hooks,
         example="sanitize-html=basic,parse-full",
         doc="Steps to run, in order, on each accepted message before it is queued; each can modify or drop it. "
             "Built in: `sanitize-html`, optionally with a level (`sanitize-html=strict|basic|relaxed`, default "
             "`basic`), and `parse-full`. Custom steps use the `smtp-hook` syntax.")
     smtp_hook_timeout: float = option(
-        hook_timeout, "10", unit="seconds", per_port=True, reload=True, rfc="RFC 5321 §4.5.3.2",
+        parse_hook_timeout, "10", unit="seconds", per_port=True, reload=True, rfc="RFC 5321 §4.5.3.2",
         doc="Timeout for each hook call and pipeline step. At most 300.")
     smtp_mappable_ips: IpRanges = option(
-        mappable_ranges, "non-loopback", unit="networks, `;`", reload=True,
+        parse_mappable_ranges, "non-loopback", unit="networks, `;`", reload=True,
         example="192.0.2.0/24;2001:db8::/64",
         doc="Mail received on a local IP in these networks is sent from the same IP, which is recorded in the "
             "message's `ips`. `non-loopback` means every address except 127.0.0.0/8 and ::1; empty disables "
             "mapping. A process that cannot bind the IP logs this and uses `smtp-default-ips`, unless another host "
             "of the cluster has had that IP.")
     smtp_unmappable_ips: IpRanges = option(
-        ranges, "", unit="networks, `;`", reload=True, example="192.0.2.28",
+        parse_ranges, "", unit="networks, `;`", reload=True, example="192.0.2.28",
         doc="Networks excluded from `smtp-mappable-ips`.")
     dsn_advertise: bool = option(
-        boolean, "true", reload=True, rfc="RFC 3461",
+        parse_boolean, "true", reload=True, rfc="RFC 3461",
         doc="Advertise the DSN extension to trusted clients: those that are authenticated, are in "
             "`smtp-extract-range`, or may relay from an `smtp-range` that does not cover the Internet.")
 

@@ -115,7 +115,7 @@ _find_control = re.compile("[\\x00-\\x1f\\x7f-\\x9f]").search
 _DEFAULT_PORTS = {"ldap": 389, "ldaps": 636, "radius": 1812}
 
 
-def auth_backends(text: str) -> tuple[AuthBackendConfig, ...]:
+def parse_auth_backends(text: str) -> tuple[AuthBackendConfig, ...]:
     """Parse space-separated backend URLs.
 
     Raises:

@@ -34,7 +34,7 @@ class Archive:
     address: Address | None = None
 
 
-def mailbox(text: str) -> Address:
+def parse_address(text: str) -> Address:
     """Parse ``local-part@domain``, with optional angle brackets, normalized as by ``mtaq.smtp.grammar``."""
     unbracketed_text = text[1:-1] if text.startswith("<") and text.endswith(">") else text
     match = _MAILBOX.fullmatch(unbracketed_text)
@@ -50,17 +50,17 @@ def _to_u_labels(domain: str) -> str:
         return domain
 
 
-def envelope_senders(text: str) -> tuple[Address, ...]:
+def parse_envelope_senders(text: str) -> tuple[Address, ...]:
     """Parse ``;``-separated envelope senders. The null sender is rejected because bounces use it."""
     senders = []
     for item in split_list(text, ";"):
         if item == "<>":
             raise ValueError("'<>' would match every bounce, not just probes; expected email addresses")
-        senders.append(mailbox(item))
+        senders.append(parse_address(item))
     return tuple(dict.fromkeys(senders))
 
 
-def tags(text: str) -> tuple[str, ...]:
+def parse_tag_list(text: str) -> tuple[str, ...]:
     """Parse comma-separated tags of up to 255 printable characters, dropping duplicates."""
     result = tuple(dict.fromkeys(split_list(text, ",")))
     for item in result:
@@ -71,12 +71,12 @@ def tags(text: str) -> tuple[str, ...]:
     return result
 
 
-def archive(text: str) -> Archive:
+def parse_archive(text: str) -> Archive:
     """Parse an archive destination: an address if it contains ``@``, otherwise a queue name."""
-    return Archive(address=mailbox(text)) if "@" in text else Archive(queue=queue_name(text))
+    return Archive(address=parse_address(text)) if "@" in text else Archive(queue=queue_name(text))
 
 
-def cipher_string(text: str) -> str:
+def validate_cipher_string(text: str) -> str:
     """Validate an OpenSSL cipher string for TLS 1.2. It does not affect TLS 1.3."""
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).set_ciphers(text)

@@ -39,19 +39,19 @@ def _make_subset_parser(*choices: Keyword) -> Callable[[str], tuple[Keyword, ...
 
 
 checks: Callable[[str], tuple[Check, ...]] = _make_subset_parser(*CHECKS)
-rejects: Callable[[str], tuple[RejectingCheck, ...]] = _make_subset_parser(*get_args(RejectingCheck))
+parse_rejecting_checks: Callable[[str], tuple[RejectingCheck, ...]] = _make_subset_parser(*get_args(RejectingCheck))
 auth_results: Callable[[str], tuple[RecipientClass, ...]] = _make_subset_parser(*get_args(RecipientClass))
 _parse_repair_list: Callable[[str], tuple[Repair, ...]] = _make_subset_parser(*REPAIRS)
 
 
-def repairs(text: str) -> tuple[Repair, ...]:
+def parse_repairs(text: str) -> tuple[Repair, ...]:
     """Parse ``all``, ``none`` or a subset of ``REPAIRS``."""
     if text.lower() == "all":
         return REPAIRS
     return () if text.lower() == "none" else _parse_repair_list(text)
 
 
-def service_url(text: str) -> str:
+def parse_service_url(text: str) -> str:
     """Parse ``http(s)://host:port``, with optional credentials and path prefix.
 
     Raises:

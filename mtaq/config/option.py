@@ -93,7 +93,7 @@ def option(
     return field(default_factory=lambda: parser(definition.default_text), metadata={"option": definition})
 
 
-def section_options(section: type[Any]) -> tuple[Option, ...]:
+def list_section_options(section: type[Any]) -> tuple[Option, ...]:
     """Return a section's options in declaration order."""
     return tuple(
         replace(item.metadata["option"], key=item.name.replace("_", "-"), attribute=item.name)

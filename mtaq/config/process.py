@@ -10,17 +10,17 @@ from typing import Literal
 from mtaq.config.addresses import HostPort, listen_address
 from mtaq.config.option import option
 from mtaq.config.values import (
-    absolute_path,
-    boolean,
-    byte_count_or_zero,
     choice,
-    http_url,
     integer,
     log_targets,
     optional,
-    seconds,
-    seconds_or_zero,
-    server_id,
+    parse_absolute_path,
+    parse_boolean,
+    parse_byte_count_or_zero,
+    parse_seconds_or_zero,
+    parse_whole_seconds,
+    validate_http_url,
+    validate_server_id,
 )
 
 LogFormat = Literal["auto", "json", "console"]
@@ -35,7 +35,7 @@ def cpu_count() -> int:
     return len(os.sched_getaffinity(0))
 
 
-def host_server_id() -> str:
+def derive_server_id() -> str:
     """Derive a ``server-id`` from the hostname, replacing invalid characters with dashes."""
     return re.sub("[^A-Za-z0-9-]+", "-", os.uname().nodename)[:31].strip("-") or "mtaq"
 
@@ -49,16 +49,16 @@ class ProcessOptions:
     """Directories, worker processes and server identity."""
 
     data_directory: str = option(
-        absolute_path, "/var/lib/mtaq",
+        parse_absolute_path, "/var/lib/mtaq",
         doc="Directory for persistent data, such as the delivery journal.")
     run_directory: str = option(
-        absolute_path, "/run/mtaq",
+        parse_absolute_path, "/run/mtaq",
         doc="Runtime directory. Processes that share it form one instance and share its connection limits.")
     user: str | None = option(
         optional(str), "", default_doc="the current user", example="mtaq",
         doc="System user to switch to after binding the ports.")
     server_id: str = option(
-        server_id, host_server_id, default_doc="the hostname", example="relay1",
+        validate_server_id, derive_server_id, default_doc="the hostname", example="relay1",
         doc="Prefix of message IDs: 1 to 31 letters, digits or dashes, unique per host.")
     smtp_threads: int = option(
         integer(1, 4096), lambda: str(cpu_count()), default_doc="number of CPUs", example="2",
@@ -85,19 +85,19 @@ class LogOptions:
     log_level: LogLevel = option(
         choice("debug", "info", "warning", "error"), "info", reload=True, doc="Minimum log level.")
     history_size: int = option(
-        byte_count_or_zero, "1GB",
+        parse_byte_count_or_zero, "1GB",
         doc="Maximum disk space in `data-directory` for the message history used by `mtaq trace`, `mtaq tail` and "
             "the console. Never exceeds a quarter of the free space. 0 disables the history.")
     history_age: int = option(
-        seconds, "2592000", unit="seconds", doc="Retention period of the message history.")
+        parse_whole_seconds, "2592000", unit="seconds", doc="Retention period of the message history.")
     history_dialogues: int = option(
-        seconds_or_zero, "43200", unit="seconds",
+        parse_seconds_or_zero, "43200", unit="seconds",
         doc="Retention period of SMTP transcripts for delivered messages. Transcripts of failed attempts are kept "
             "as long as the history. Credentials and message content are never recorded.")
     history_subjects: bool = option(
-        boolean, "yes", doc="Record subjects in the message history, so that they can be searched.")
+        parse_boolean, "yes", doc="Record subjects in the message history, so that they can be searched.")
     traces_endpoint: str | None = option(
-        optional(http_url), "", example="http://127.0.0.1:4318",
+        optional(validate_http_url), "", example="http://127.0.0.1:4318",
         doc="OpenTelemetry endpoint (OTLP over HTTP) that receives a trace for each message. Requires the "
             "`traces` extra.")
     traces_percent: int = option(

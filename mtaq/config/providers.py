@@ -63,17 +63,17 @@ def _read_presets() -> Mapping[str, Mapping[str, Any]]:
 
 
 @cache
-def smarthost_providers() -> Mapping[str, SmarthostProvider]:
+def load_smarthost_providers() -> Mapping[str, SmarthostProvider]:
     """Return the smarthost presets by name."""
     return {name: SmarthostProvider(name=name, **values) for name, values in _read_presets()["smarthosts"].items()}
 
 
 @cache
-def mailbox_providers() -> Sequence[MailboxProvider]:
+def load_mailbox_providers() -> Sequence[MailboxProvider]:
     """Return the presets for direct delivery."""
     return [MailboxProvider(name=name, **values) for name, values in _read_presets()["mailbox_providers"].items()]
 
 
-def provider_name(text: str) -> str:
+def parse_provider_name(text: str) -> str:
     """Parse the name of a smarthost preset."""
-    return choice(*smarthost_providers())(text)
+    return choice(*load_smarthost_providers())(text)

@@ -6,15 +6,15 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
-from mtaq.config.addresses import broker_addresses, mask_urls
-from mtaq.config.message_checks import service_url
+from mtaq.config.addresses import mask_urls, parse_broker_addresses
+from mtaq.config.message_checks import parse_service_url
 from mtaq.config.option import option
-from mtaq.config.values import boolean, byte_count, choice, integer, optional, queue_name
+from mtaq.config.values import choice, integer, optional, parse_boolean, parse_byte_count, queue_name
 
 QueueType = Literal["quorum", "classic"]
 Encoding = Literal["gzip"]
 
-_encoding: Callable[[str], Encoding] = choice("gzip")
+_parse_encoding_name: Callable[[str], Encoding] = choice("gzip")
 
 
 # Formatting is off to keep each option compact. option() returns a dataclass field.
@@ -26,16 +26,16 @@ class QueueOptions:
     """The broker and its queues."""
 
     rabbitmq_address: tuple[str, ...] = option(
-        broker_addresses, "amqp://guest:guest@localhost/", unit="URLs, `,`", secret=mask_urls,
+        parse_broker_addresses, "amqp://guest:guest@localhost/", unit="URLs, `,`", secret=mask_urls,
         example="amqps://mtaq:secret@rabbit1.example.com/mail,amqps://mtaq:secret@rabbit2.example.com/mail",
         doc="Broker URL: `amqp://` or `amqps://user:password@host:port/vhost`. For a cluster, list the nodes; "
             "they are tried in order. `?cafile=`, `&certfile=` and `&keyfile=` set PEM files for `amqps://`. "
             "`embedded:///path/to/directory` selects the built-in durable single-host queue, for evaluation and "
             "small installations.")
     rabbitmq_verify: bool = option(
-        boolean, "true", doc="Check the broker's certificate on `amqps://`.")
+        parse_boolean, "true", doc="Check the broker's certificate on `amqps://`.")
     rabbitmq_management: str | None = option(
-        optional(service_url), "", secret=mask_urls, default_doc=(
+        optional(parse_service_url), "", secret=mask_urls, default_doc=(
             "the `rabbitmq-address` host, port 15672 (15671 with TLS)"
         ),
         example="https://rabbit1.example.com:15671",
@@ -83,24 +83,24 @@ class QueueOptions:
         optional(queue_name), "", default_doc="the default exchange", example="mtaq",
         doc="Publish through this exchange, with the queue's name as routing key.")
     rabbitmq_declare: bool = option(
-        boolean, "true",
+        parse_boolean, "true",
         doc="Declare and verify the queues and exchange at startup. A mismatch is a fatal error.")
     rabbitmq_type: QueueType = option(
         choice("quorum", "classic"), "quorum",
         doc="Type of queue to declare. Delay queues are always quorum queues.")
     rabbitmq_durable: bool = option(
-        boolean, "true", doc=(
+        parse_boolean, "true", doc=(
             "Declare queues that survive a broker restart. Quorum queues are always durable, as are all queues on "
             "RabbitMQ versions that disallow transient ones."
         ))
     rabbitmq_persistent: bool = option(
-        boolean, "true", doc="Publish persistent messages, which survive a broker restart.")
+        parse_boolean, "true", doc="Publish persistent messages, which survive a broker restart.")
     rabbitmq_maxpriority: int | None = option(
         optional(integer(1, 255)), "", example="4",
         doc="Number of priority levels in classic queues (`x-max-priority`); ignored for quorum queues. Urgent "
             "mail (priority 5 or higher) overtakes other mail in the outbox regardless of this setting.")
     rabbitmq_encoding: Encoding | None = option(
-        optional(_encoding), "", example="gzip",
+        optional(_parse_encoding_name), "", example="gzip",
         doc="Compress published messages. Consumed messages are decompressed according to their `content-encoding`.")
     rabbitmq_qos: int = option(
         integer(1, 2000), "1000",
@@ -109,7 +109,7 @@ class QueueOptions:
     rabbitmq_throttle: int = option(
         integer(1, 65535), "100", doc="Maximum unconfirmed publishes per channel.")
     rabbitmq_maxsize: int = option(
-        byte_count, "16MB", unit="bytes",
+        parse_byte_count, "16MB", unit="bytes",
         doc="The broker's maximum message size: 16MB by default on RabbitMQ 4, 128MB on 3.x. The advertised SMTP "
             "SIZE is reduced so that the encoded message fits.")
     rabbitmq_heartbeat: int = option(

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from mtaq.config.errors import MAX_ERRORS_SHOWN, ConfigProblems
 from mtaq.config.table import ALIASES, OPTIONS, REJECTED_KEYS, find_replacement, is_key, suggest_key
-from mtaq.config.values import boolean
+from mtaq.config.values import parse_boolean
 from mtaq.model.table import to_utf8
 
 ENVIRONMENT = "environment"
@@ -224,7 +224,7 @@ def read_command_line(overrides: Sequence[str], problems: ConfigProblems) -> lis
     for argument in overrides:
         name, equals, text = argument.removeprefix("--").partition("=")
         option = OPTIONS.get(ALIASES.get(name.partition("@")[0], name.partition("@")[0]))
-        if not equals and option is not None and option.parser is not boolean:
+        if not equals and option is not None and option.parser is not parse_boolean:
             problems.error(f"no value; expected --{name}=value", source=COMMAND_LINE, key=name)
             continue
         for assignment in _parse_assignment(

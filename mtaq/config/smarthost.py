@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from mtaq.config.addresses import host, port
-from mtaq.config.providers import smarthost_providers
+from mtaq.config.addresses import parse_host_or_ip, parse_port
+from mtaq.config.providers import load_smarthost_providers
 from mtaq.model.ip import parse_unmapped_ip
 
 #: The service names that Postfix users write instead of a port.
@@ -41,22 +41,22 @@ def parse_smarthosts(text: str) -> tuple[SmarthostAddress, ...]:
 def _parse_address(text: str) -> SmarthostAddress:
     match = _ADDRESS.fullmatch(text)
     if match is None:  # a bare IPv6 address, or invalid
-        return SmarthostAddress(host(text))
+        return SmarthostAddress(parse_host_or_ip(text))
     service = match[3]
-    port_number = None if service is None else _SERVICE_PORTS.get(service.lower()) or port(service)
-    return SmarthostAddress(host(match[1] or match[2]), port_number)
+    port_number = None if service is None else _SERVICE_PORTS.get(service.lower()) or parse_port(service)
+    return SmarthostAddress(parse_host_or_ip(match[1] or match[2]), port_number)
 
 
-def smarthost_list(text: str) -> str:
+def parse_smarthost_list(text: str) -> str:
     """Validate a list of smarthosts and return its canonical form."""
     return ", ".join(map(str, parse_smarthosts(text)))
 
 
-def token_url(text: str) -> str:
+def validate_token_url(text: str) -> str:
     """Validate an OAuth2 token endpoint: HTTPS (RFC 6749 §3.2), or HTTP on this host. The value is never echoed."""
     try:
         parts = urlsplit(text)
-        name = host(parts.hostname or "")
+        name = parse_host_or_ip(parts.hostname or "")
         is_valid = parts.port != 0 and "@" not in parts.netloc and re.fullmatch("[!-~]+", text) is not None
     except ValueError:
         is_valid = False
@@ -72,7 +72,7 @@ def _is_loopback(name: str) -> bool:
         return name == "localhost"
 
 
-def tenant(text: str) -> str:
+def validate_tenant(text: str) -> str:
     """Validate a Microsoft Entra tenant ID or domain."""
     if not re.fullmatch("[A-Za-z0-9][A-Za-z0-9.-]{0,252}", text):
         raise ValueError(f"{text!r} is not a valid tenant; expected an ID or a domain like example.onmicrosoft.com")
@@ -160,7 +160,7 @@ class LoginSettings:
         return OAuth2Login(user=self.username, token_file=self.oauth2_token_file)
 
     def _resolve_grant(self, user: str, setting: str, prefix: str) -> OAuth2Login:
-        provider = smarthost_providers().get(self.provider or "")
+        provider = load_smarthost_providers().get(self.provider or "")
         if self.oauth2_client_id is None:
             raise LoginError(setting, f"incomplete OAuth2 settings; expected {prefix}oauth2-client-id as well")
         if self.oauth2_client_secret is None and self.oauth2_refresh_token is None:
@@ -186,7 +186,7 @@ class LoginSettings:
         )
 
 
-def route_name(text: str) -> str:
+def validate_route_name(text: str) -> str:
     """Validate the name of a route."""
     if not re.fullmatch(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,62}[A-Za-z0-9])?", text):
         raise ValueError(

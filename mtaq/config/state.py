@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from urllib.parse import urlsplit
 
 from mtaq.config.option import option
-from mtaq.config.values import optional, queue_name, seconds
+from mtaq.config.values import optional, parse_whole_seconds, queue_name
 
 _FORMAT_HINT = "expected sqlite:///path/to/file, or postgresql://user:password@host:port/database"
 _PASSWORD_PARAMETER = re.compile(r"password=[^&]*", re.IGNORECASE)
 
 
-def database_address(text: str) -> str:
+def validate_database_address(text: str) -> str:
     """Validate a ``sqlite:///path/to/file`` or libpq-style PostgreSQL URL.
 
     Raises:
@@ -53,14 +53,14 @@ class StateOptions:
     """Storage for rules that can be changed at runtime, such as local addresses, the blocklist and EHLO names."""
 
     database_address: str | None = option(
-        optional(database_address), "", default_doc="`mtaq.db` in `data-directory`", secret=mask_database,
+        optional(validate_database_address), "", default_doc="`mtaq.db` in `data-directory`", secret=mask_database,
         aliases=("database",),
         example="postgresql://mtaq:secret@db.example.com/mtaq",
         doc="Rule database: `sqlite:///path/to/file` for a single host, or "
             "`postgresql://user:password@host:port/database` for several instances. mtaq creates and migrates the "
             "tables.")
     database_ttl: int = option(
-        seconds, "600", unit="seconds",
+        parse_whole_seconds, "600", unit="seconds",
         doc="Maximum interval between full reloads of the rule database. Changes made with mtaq commands take "
             "effect within two seconds.")
     cluster_exchange: str | None = option(

@@ -13,7 +13,7 @@ from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
 from mtaq.config.addresses import mask_urls
 from mtaq.config.option import option
-from mtaq.config.values import byte_count, choice, integer, optional, queue_name, seconds, split_list
+from mtaq.config.values import choice, integer, optional, parse_byte_count, parse_whole_seconds, queue_name, split_list
 
 StorageKind = Literal["dir", "s3", "gs", "azure", "http"]
 StoragePolicy = Literal["all", "in", "out", "none"]
@@ -58,7 +58,7 @@ class StorageAddress:
     secret: str = field(default="", repr=False)
 
 
-def storage_address(text: str) -> StorageAddress:
+def parse_storage_address(text: str) -> StorageAddress:
     """Parse ``dir:///path``, ``s3://access:secret@region/bucket``, ``gs://``, ``azure://`` or ``http(s)://``.
 
     Raises:
@@ -173,7 +173,7 @@ class StorageOptions:
     """The message store keeps large content outside the queues; see [Large messages](../guide/message-store.md)."""
 
     storage_address: StorageAddress | None = option(
-        optional(storage_address), "", unit="URL", secret=mask_storage, example="dir:///var/lib/mtaq/store",
+        optional(parse_storage_address), "", unit="URL", secret=mask_storage, example="dir:///var/lib/mtaq/store",
         doc="Message store URL: `dir:///path`; `s3://access:secret@region/bucket`, with `?endpoint=https://host` "
             "for S3-compatible servers; `gs://bucket?account=/service-account.json`; "
             "`azure://account:key@container`; or `http://user:password@host/path` for WebDAV. All hosts must use "
@@ -183,9 +183,9 @@ class StorageOptions:
         doc="When to write to the store. `in`: while receiving a message. `out`: when deferring a message. `all`: "
             "both. `none`: never (read-only).")
     storage_threshold: int = option(
-        byte_count, "1MB", doc="Messages larger than this are kept in the store.")
+        parse_byte_count, "1MB", doc="Messages larger than this are kept in the store.")
     storage_ttl: int = option(
-        seconds, "604800", unit="seconds",
+        parse_whole_seconds, "604800", unit="seconds",
         doc="How long content is kept beyond `max-delivertime`. Content that a queued message refers to is kept "
             "regardless.")
     storage_queues: tuple[str, ...] = option(
@@ -193,8 +193,8 @@ class StorageOptions:
         doc="Your own RabbitMQ queues that hold messages with stored content. The sweep that deletes unused "
             "content reads them as well as mtaq's queues.")
     storage_timeout: int = option(
-        seconds, "20", unit="seconds", doc="Timeout for reading or writing one chunk of content.")
+        parse_whole_seconds, "20", unit="seconds", doc="Timeout for reading or writing one chunk of content.")
     storage_reschedule: int = option(
-        seconds, "120", unit="seconds", doc="Retry delay for a message whose content could not be read.")
+        parse_whole_seconds, "120", unit="seconds", doc="Retry delay for a message whose content could not be read.")
     storage_threads: int = option(
         integer(1, 1000), "8", doc="Maximum concurrent store reads and writes per process.")

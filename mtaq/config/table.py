@@ -12,7 +12,7 @@ from typing import Any
 from mtaq.config.console import ConsoleOptions
 from mtaq.config.delivery import DeliverOptions, DnsOptions
 from mtaq.config.inbound import ListenOptions, ReceiveOptions
-from mtaq.config.option import Option, section_options
+from mtaq.config.option import Option, list_section_options
 from mtaq.config.process import LogOptions, ProcessOptions
 from mtaq.config.queues import QueueOptions
 from mtaq.config.spool import SpoolOptions
@@ -34,7 +34,9 @@ SECTIONS: dict[str, type[Any]] = {
 }
 """The section class for each ``Settings`` attribute, in documentation order."""
 
-SECTION_OPTIONS: dict[str, tuple[Option, ...]] = {name: section_options(section) for name, section in SECTIONS.items()}
+SECTION_OPTIONS: dict[str, tuple[Option, ...]] = {
+    name: list_section_options(section) for name, section in SECTIONS.items()
+}
 
 OPTIONS: dict[str, Option] = {row.key: row for rows in SECTION_OPTIONS.values() for row in rows}
 """All options by key."""

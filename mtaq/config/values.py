@@ -22,7 +22,7 @@ _TEN_YEARS_S = 10 * 365 * 86400
 _NUMBER = re.compile(r"[0-9]{1,15}", re.ASCII)
 
 
-def boolean(text: str) -> bool:
+def parse_boolean(text: str) -> bool:
     """Parse ``true/false``, ``1/0`` or ``yes/no``, ignoring case."""
     try:
         return _BOOLEANS[text.lower()]
@@ -41,7 +41,7 @@ def integer(minimum: int, maximum: int) -> Callable[[str], int]:
     return parse
 
 
-def byte_count(text: str) -> int:
+def parse_byte_count(text: str) -> int:
     """Parse a positive size in bytes, with an optional ``KB``, ``MB`` or ``GB`` suffix (powers of 1024)."""
     match = _SIZE_PATTERN.fullmatch(text)
     size = int(match[1]) * _SIZE_UNITS[(match[2] or "").upper()] if match else 0
@@ -50,12 +50,12 @@ def byte_count(text: str) -> int:
     return size
 
 
-def byte_count_or_zero(text: str) -> int:
-    """Like ``byte_count``, but allow 0 (disabled)."""
-    return 0 if re.fullmatch("0+", text) else byte_count(text)
+def parse_byte_count_or_zero(text: str) -> int:
+    """Like ``parse_byte_count``, but allow 0 (disabled)."""
+    return 0 if re.fullmatch("0+", text) else parse_byte_count(text)
 
 
-def fractional_seconds(text: str) -> float:
+def parse_fractional_seconds(text: str) -> float:
     """Parse a positive duration of up to ten years, such as ``1.5``, ``10m``, ``2h`` or ``1d``."""
     match = _DURATION_PATTERN.fullmatch(text)
     duration_s = float(match[1]) * _DURATION_UNITS[match[2] or ""] if match else -1.0
@@ -66,10 +66,10 @@ def fractional_seconds(text: str) -> float:
     return duration_s
 
 
-def seconds(text: str) -> int:
+def parse_whole_seconds(text: str) -> int:
     """Parse a duration in whole seconds, from one second to ten years; ``m``, ``h`` and ``d`` suffixes are allowed."""
     try:
-        duration_s = fractional_seconds(text)
+        duration_s = parse_fractional_seconds(text)
     except ValueError:
         duration_s = 0.0
     if duration_s < 1 or duration_s != int(duration_s):
@@ -77,14 +77,14 @@ def seconds(text: str) -> int:
     return int(duration_s)
 
 
-def seconds_or_zero(text: str) -> int:
-    """Like ``seconds``, but allow 0 (disabled)."""
-    return 0 if re.fullmatch("0+[smhd]?", text) else seconds(text)
+def parse_seconds_or_zero(text: str) -> int:
+    """Like ``parse_whole_seconds``, but allow 0 (disabled)."""
+    return 0 if re.fullmatch("0+[smhd]?", text) else parse_whole_seconds(text)
 
 
-def seconds_list(text: str) -> tuple[int, ...]:
+def parse_seconds_list(text: str) -> tuple[int, ...]:
     """Parse one or more comma-separated durations in whole seconds."""
-    durations = tuple(seconds(item) for item in split_list(text, ","))
+    durations = tuple(parse_whole_seconds(item) for item in split_list(text, ","))
     if not durations:
         raise ValueError("no duration given; expected seconds separated by commas")
     return durations
@@ -112,7 +112,7 @@ def optional(parser: Callable[[str], T]) -> Callable[[str], T | None]:
     return parse
 
 
-def credential(text: str) -> str:
+def validate_credential(text: str) -> str:
     """Validate a username or password, rejecting control characters."""
     if not text.isprintable():
         raise ValueError("the value contains control characters; expected plain text")
@@ -124,14 +124,14 @@ def mask_all(text: str) -> str:
     return "***" if text else ""
 
 
-def absolute_path(text: str) -> str:
+def parse_absolute_path(text: str) -> str:
     """Require an absolute path, so that it does not depend on the working directory."""
     if not text.startswith("/"):
         raise ValueError(f"{text!r} is not an absolute path; expected one that starts with /")
     return text
 
 
-def http_url(text: str) -> str:
+def validate_http_url(text: str) -> str:
     """Validate an HTTP(S) URL without credentials."""
     if not re.fullmatch(r"https?://[^\s/@?#]+(/[^\s?#@]*)?", text):
         raise ValueError(f"{text!r} is not an HTTP URL; expected one such as http://127.0.0.1:4318")
@@ -147,7 +147,7 @@ def queue_name(text: str) -> str:
     return text
 
 
-def server_id(text: str) -> str:
+def validate_server_id(text: str) -> str:
     """Validate a message ID prefix: 1-31 letters, digits or dashes, so that IDs fit in 64 characters."""
     if not re.fullmatch("[A-Za-z0-9-]{1,31}", text):
         raise ValueError(f"{text!r} is not a valid server ID; expected 1 to 31 letters, digits or dashes")
@@ -191,7 +191,7 @@ class DeliveryTimeouts(NamedTuple):
     dot: float = 600
 
 
-def delivery_timeouts(text: str) -> DeliveryTimeouts:
+def parse_delivery_timeouts(text: str) -> DeliveryTimeouts:
     """Parse ``connect=30,dot=10m``. Unlisted phases keep their defaults."""
     timeouts: dict[str, int] = {}
     for item in split_list(text, ","):
@@ -203,7 +203,7 @@ def delivery_timeouts(text: str) -> DeliveryTimeouts:
             )
         if name in timeouts:
             raise ValueError(f"{name!r} is given twice; expected only one timeout per phase")
-        timeouts[name] = seconds(value)
+        timeouts[name] = parse_whole_seconds(value)
     return DeliveryTimeouts(**timeouts)
 
 

@@ -68,13 +68,13 @@ class WebConsole:
         console = Console(self._settings, self._events)
         app = create_app(console, self._events)
         secure = [listener for listener in listeners if listener.implicit_tls]
-        plain = [listener for listener in listeners if not listener.implicit_tls]
+        plain_listeners = [listener for listener in listeners if not listener.implicit_tls]
         servers = []
         if secure:
             servers.append((self._create_server(app, self._load_tls()), secure))
-        if plain:
+        if plain_listeners:
             plain_app = _redirect_to_https(app, secure[0].port, self._settings.console) if secure else app
-            servers.append((self._create_server(plain_app), plain))
+            servers.append((self._create_server(plain_app), plain_listeners))
         await console.start()
         serving = [
             asyncio.create_task(server.serve([listener.sock for listener in server_listeners]))

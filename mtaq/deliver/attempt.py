@@ -169,42 +169,42 @@ class AttemptRunner:
         """
         delivery_rules = self._delivery_rules
         while True:
-            rewritten, options = message, self.options
+            rewritten_message, options = message, self.options
             context = _AttemptContext(deadline, expires_at, parked, urgent)
             has_rules = bool(delivery_rules.rules.tables)  # skip rule lookups when no rules exist
             try:
                 if has_rules:
-                    if (cancelled := check_cancelled(delivery_rules.rules, message)) is not None:
-                        return cancelled, message
-                    rewritten = delivery_rules.apply_rewrites(message, options)
-                sender, recipient = parse_envelope(rewritten, options)
+                    if (cancelled_result := check_cancelled(delivery_rules.rules, message)) is not None:
+                        return cancelled_result, message
+                    rewritten_message = delivery_rules.apply_rewrites(message, options)
+                sender, recipient = parse_envelope(rewritten_message, options)
                 domain = recipient.domain
                 context.sender_domain = "" if sender is None else sender.domain
                 if has_rules:
-                    rejection = delivery_rules.check_recipient(recipient, context.sender_domain, rewritten)
+                    rejection = delivery_rules.check_recipient(recipient, context.sender_domain, rewritten_message)
                     if rejection is not None:
-                        return rejection, rewritten
+                        return rejection, rewritten_message
                     pause = delivery_rules.check_pause(
-                        DeliveryPath(domain), context.sender_domain, rewritten, self._clock()
+                        DeliveryPath(domain), context.sender_domain, rewritten_message, self._clock()
                     )
                     if pause is not None:
                         raise pause
 
-                rules = self._router.select(rewritten, sender, domain)
-                transaction = build_transaction(rewritten, sender, recipient, on_content)
+                rules = self._router.select(rewritten_message, sender, domain)
+                transaction = build_transaction(rewritten_message, sender, recipient, on_content)
                 for rule in rules[:-1]:
                     if rule is not None and not self._accounts.should_fail_over(rule.name):
-                        result = await self._try_route(rewritten, transaction, rule, context)
+                        result = await self._try_route(rewritten_message, transaction, rule, context)
                         if not _failed_before_mail(result):
-                            return result, rewritten
-                result = await self._try_route(rewritten, transaction, rules[-1], context)
+                            return result, rewritten_message
+                result = await self._try_route(rewritten_message, transaction, rules[-1], context)
                 if len(rules) > 1 and _failed_before_mail(result):
                     result = replace(result, final=False)  # an earlier route may recover
-                return result, rewritten
+                return result, rewritten_message
             except HostFailure as failure:
-                return failure.result, rewritten
+                return failure.result, rewritten_message
             except StoreError as error:
-                return replace(result_from_store_error(error), site=context.site), rewritten
+                return replace(result_from_store_error(error), site=context.site), rewritten_message
             except OutOfFiles as shortage:
                 raise self._postpone_for_fd_shortage(shortage, context.site) from shortage
             except RulesChanged:
@@ -213,17 +213,17 @@ class AttemptRunner:
                 raise
             except Exception as bug:  # unclassified failures are transient
                 self._events.bug(bug, message_id=message.message_id)
-                return _INTERNAL_ERROR, rewritten
+                return _INTERNAL_ERROR, rewritten_message
 
     async def _try_route(
         self, message: OutboxMessage, transaction: Transaction, rule: RouteRule | None, context: _AttemptContext
     ) -> AttemptResult:
         """Send *transaction* on the route of *rule*, or through the message's own smarthost."""
-        rules, parked, domain = self._delivery_rules.rules, context.parked, transaction.forward_paths[0].domain
+        rules, parking_state, domain = self._delivery_rules.rules, context.parked, transaction.forward_paths[0].domain
         context.site, context.route_name = "", None if rule is None else rule.name
         try:
             route = await self._lookups.run(
-                domain, partial(self._router.route, domain, message.smarthost, rule), parked
+                domain, partial(self._router.route, domain, message.smarthost, rule), parking_state
             )
             site = context.site = route.site
             if rule is not None and rule.replace_sender is not None:
@@ -235,9 +235,9 @@ class AttemptRunner:
             find_tls_requirement = partial(
                 self._tls.build_requirement, transaction, route, required_tls_level(message, route, self.options, level)
             )
-            tls_requirement = await self._lookups.run(domain, find_tls_requirement, parked)
+            tls_requirement = await self._lookups.run(domain, find_tls_requirement, parking_state)
 
-            sources = self._select_sources(message, parked)
+            sources = self._select_sources(message, parking_state)
             result = await self._send(message, transaction, route, tls_requirement, sources.preferred, context)
             if result.result == "accepted":
                 result.site = site
@@ -275,12 +275,12 @@ class AttemptRunner:
                 DeliveryPath(domain, route.site, source, (), context.route_name, route.is_smarthost),
                 self._clock(),
             )
-            limits, daily = route_limits(rules, path, route, self.options), None
+            limits, todays_cap = route_limits(rules, path, route, self.options), None
             if rules.tables:
                 if (pause := delivery_rules.check_pause(path, context.sender_domain, message, now)) is not None:
                     postponements.append(pause)
                     continue
-                daily = daily_cap(rules, path, today=now.astimezone(UTC).date())
+                todays_cap = daily_cap(rules, path, today=now.astimezone(UTC).date())
             if search is not None and source is not None and not await search.should_try_here(source):
                 continue
             result = self.ip_backoff.cached_rejection(source, route, now)
@@ -293,7 +293,7 @@ class AttemptRunner:
                         tls=tls_requirement,
                         deadline=context.deadline,
                         limits=limits,
-                        daily=daily,
+                        daily=todays_cap,
                         parked=context.parked,
                         early_s=0.0 if context.parked is None else (context.parked.until - now).total_seconds(),
                         expires_in_s=(context.expires_at - now).total_seconds(),
@@ -335,7 +335,7 @@ class AttemptRunner:
     def _knows_all_owners(self) -> bool:
         return self._hosts is None or self._hosts.is_current
 
-    def _select_sources(self, message: OutboxMessage, parked: ParkingState | None) -> SourceIps:
+    def _select_sources(self, message: OutboxMessage, parking_state: ParkingState | None) -> SourceIps:
         pool = None
         if message.pool is not None and not message.ips:
             pool = find_pool(self._delivery_rules.rules, message.pool)
@@ -347,11 +347,15 @@ class AttemptRunner:
         sources = choose_sources(message, self.options.smtp_default_ips, self._rng, pool=pool)
         if message.attempts:
             sources = sources.prefer(last_greylisted_ip(message.properties["results"]))
-        if parked is None:
+        if parking_state is None:
             return sources
-        if parked.visited_hosts and parked.source in sources.fallback and parked.source not in sources.preferred:
+        if (
+            parking_state.visited_hosts
+            and parking_state.source in sources.fallback
+            and parking_state.source not in sources.preferred
+        ):
             sources = SourceIps(sources.fallback)  # another host has found the mapped IP unusable
-        return sources.prefer(parked.source)
+        return sources.prefer(parking_state.source)
 
     def _log_fallback(self, message: OutboxMessage, sources: SourceIps, result: AttemptResult) -> None:
         self._events.write(
@@ -417,5 +421,5 @@ def _select_failure(failures: Sequence[AttemptResult], postponements: Sequence[P
     if rejection is not None:
         return rejection
     if postponements:
-        raise min(postponements, key=lambda postponed: postponed.wait_s)
+        raise min(postponements, key=lambda postponement: postponement.wait_s)
     return next((result for result in failures if result.state != "bind"), failures[-1])

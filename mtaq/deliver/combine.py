@@ -58,10 +58,10 @@ def is_combinable(message: OutboxMessage) -> bool:
     It may not if its last attempt was deferred after the content was sent, for a reason that may concern only one
     recipient. Otherwise a single broken mailbox would keep all recipients deferred until they expire.
     """
-    last = message.properties["results"][-1] if message.attempts else None
-    if not isinstance(last, Mapping) or last.get("state") not in ("data", "message"):
+    last_result = message.properties["results"][-1] if message.attempts else None
+    if not isinstance(last_result, Mapping) or last_result.get("state") not in ("data", "message"):
         return True
-    return last.get("code") in (421, 432) or last.get("category") in ("rate", "greylist")
+    return last_result.get("code") in (421, 432) or last_result.get("category") in ("rate", "greylist")
 
 
 def list_option_names(message: OutboxMessage) -> tuple[str, ...]:
@@ -82,24 +82,27 @@ def fingerprint(transaction: Transaction, *, across_domains: bool) -> Hashable |
         across_domains: Whether recipient domains may be mixed. This is true only for smarthosts, because the MX hosts
             of Google and Microsoft accept only one domain per transaction.
     """
-    recipient, content, stored = transaction.forward_paths[0], transaction.content, transaction.stored
+    recipient, content, stored_body = transaction.forward_paths[0], transaction.content, transaction.stored
     if not transaction.is_combinable or transaction.reverse_path is None or not recipient.is_ascii:
         return None
-    if stored is not None and stored.key is None:
+    if stored_body is not None and stored_body.key is None:
         return None
     return (
         transaction.reverse_path,
         "" if across_domains else recipient.domain,
         len(content),
         hash(content[:_FINGERPRINT_BYTES]),
-        hash(content[-_FINGERPRINT_BYTES:]) if stored is None else stored.key,
+        hash(content[-_FINGERPRINT_BYTES:]) if stored_body is None else stored_body.key,
     )
 
 
 def can_combine(transaction: Transaction, others: Sequence[Transaction]) -> bool:
     """Return whether *transaction* can join *others*, which have the same fingerprint and are combined already."""
-    first, recipient = others[0], transaction.forward_paths[0]
-    if _parameters(transaction) != _parameters(first) or transaction.content != first.content:
+    first_transaction, recipient = others[0], transaction.forward_paths[0]
+    if (
+        _get_envelope_parameters(transaction) != _get_envelope_parameters(first_transaction)
+        or transaction.content != first_transaction.content
+    ):
         return False
     # A server would merge two copies for the same mailbox.
     local_part = recipient.local_part.lower()
@@ -110,7 +113,7 @@ def can_combine(transaction: Transaction, others: Sequence[Transaction]) -> bool
     )
 
 
-def _parameters(transaction: Transaction) -> tuple[object, ...]:
+def _get_envelope_parameters(transaction: Transaction) -> tuple[object, ...]:
     return (
         transaction.body,
         transaction.smtputf8,
@@ -178,19 +181,19 @@ def plan_resend(results: Sequence[AttemptResult]) -> Resend:
     terminates.
     """
     total = len(results)
-    failed = [index for index, result in enumerate(results) if result.result != "accepted"]
+    failed_indexes = [index for index, result in enumerate(results) if result.result != "accepted"]
     over_limit = _find_over_limit(results)
-    after_rcpt = [index for index in failed if results[index].state in ("data", "message")]
-    if after_rcpt and (shared := results[after_rcpt[0]]).has_remote_reply:
-        if _reports_recipient_count(shared):
+    after_rcpt = [index for index in failed_indexes if results[index].state in ("data", "message")]
+    if after_rcpt and (shared_result := results[after_rcpt[0]]).has_remote_reply:
+        if _reports_recipient_count(shared_result):
             return Resend(sorted(after_rcpt + over_limit), (total + 1) // 2, is_server_limit=True)
-        names_recipient = any(OTHER_RECIPIENT in results[index].description for index in after_rcpt)
-        if len(after_rcpt) > 1 and (names_recipient or _may_concern_one_recipient(shared)):
+        mentions_other_recipient = any(OTHER_RECIPIENT in results[index].description for index in after_rcpt)
+        if len(after_rcpt) > 1 and (mentions_other_recipient or _may_concern_one_recipient(shared_result)):
             return Resend(sorted(after_rcpt + over_limit), 1)
     # Servers hang up after too many rejected recipients, which is no reason to defer the valid ones.
-    cut_off = [index for index in failed if _is_cut_off(results[index])]
-    if cut_off and len(cut_off) < total:
-        return Resend(sorted(cut_off + over_limit), over_limit[0] if over_limit else total)
+    cut_off_indexes = [index for index in failed_indexes if _is_cut_off(results[index])]
+    if cut_off_indexes and len(cut_off_indexes) < total:
+        return Resend(sorted(cut_off_indexes + over_limit), over_limit[0] if over_limit else total)
     if over_limit and _reports_recipient_count(results[over_limit[0]]):
         # A server that accepts recipients after this reply objects to their domains rather than their number.
         is_count = len(over_limit) == total - over_limit[0]

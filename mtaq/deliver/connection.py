@@ -74,7 +74,7 @@ class OutboundConnection:
         self._session = session
         self._timeouts = timeouts
         self._peer_info = peer_info._replace(source=stream.local_ip, destination=stream.remote_ip)
-        self._broken = False
+        self._is_broken = False
         self._recipient_count = 1
         self._now = asyncio.get_running_loop().time
 
@@ -84,7 +84,7 @@ class OutboundConnection:
         max_transactions = self._session.extensions.max_transactions
         if max_transactions is not None and self.message_count >= max_transactions:  # RFC 9422 MAILMAX
             return False
-        return self._session.ready and not self._broken
+        return self._session.ready and not self._is_broken
 
     @property
     def extensions(self) -> PeerExtensions:
@@ -94,7 +94,7 @@ class OutboundConnection:
     @property
     def is_busy(self) -> bool:
         """Whether a transaction is in progress."""
-        return not self._session.ready and not self._broken
+        return not self._session.ready and not self._is_broken
 
     @property
     def offers_tls(self) -> bool:
@@ -168,13 +168,13 @@ class OutboundConnection:
             async with asyncio.timeout_at(min(deadline, self._now() + self._timeouts.tls)):
                 await self._stream.start_tls(context, check.server_name)
         except OSError as error:
-            self._broken = True
+            self._is_broken = True
             raise HostFailure(self._network_failure(error, "starttls"), error) from error
         self._record_tls_info(verified=False)
         tls = self._stream.tls
         problem = check.verify_peer(tls, now) if tls is not None else None
         if problem is not None:
-            self._broken = True
+            self._is_broken = True
             self._add_transcript_note(f"not trusted: {problem.text}")
             raise UntrustedCertificate(problem, self._peer_snapshot())
         self._record_tls_info(verified=check.verifies)
@@ -227,7 +227,7 @@ class OutboundConnection:
         try:
             await self._exchange(deadline)
         except (OSError, RemoteProtocolError) as error:
-            self._broken = True
+            self._is_broken = True
             raise HostFailure(self._network_failure(error, self._session.step.state), error) from error
 
     async def deliver(self, transaction: Transaction, deadline: float) -> list[AttemptResult]:
@@ -259,7 +259,7 @@ class OutboundConnection:
         try:
             await self._exchange(deadline, transaction.on_content, transaction.stored)
         except (OSError, RemoteProtocolError) as error:
-            self._broken = True
+            self._is_broken = True
             error_result = self._network_failure(error, session.step.state)
         except StoreError as store_error:
             self.abort()  # the server discards an unterminated message (RFC 5321 §4.1.1.4)
@@ -276,20 +276,20 @@ class OutboundConnection:
         if response is None:
             assert error_result is not None, "the recipient must have a reply if no error occurred"
             return error_result
-        stale = response.reply.code == 421 and self._is_stale(response.state)
-        return result_from_reply(response.state, response.reply, peer, stale=stale)
+        is_stale = response.reply.code == 421 and self._is_stale(response.state)
+        return result_from_reply(response.state, response.reply, peer, stale=is_stale)
 
     def _is_stale(self, state: State) -> bool:
         return self.message_count > 1 and state == "mailfrom"
 
     async def _exchange(
-        self, deadline: float, on_content: OnContent | None = None, stored: StoredBody | None = None
+        self, deadline: float, on_content: OnContent | None = None, stored_body: StoredBody | None = None
     ) -> None:
         """Send the session's pending output and read replies until none is outstanding.
 
         Args:
             on_content: See ``Transaction.on_content``. Its exceptions leave the transaction unfinished.
-            stored: A body in the message store, sent after the session's in-memory content.
+            stored_body: A body in the message store, sent after the session's in-memory content.
 
         Raises:
             StoreError: The stored body is unavailable or corrupt.
@@ -310,7 +310,7 @@ class OutboundConnection:
                     transcript.append((self._now(), SENT, data))
                 self._stream.write(data)
                 if session.sending_content:
-                    await self._send_content(deadline, None if stored is None else stored.stream())
+                    await self._send_content(deadline, None if stored_body is None else stored_body.stream())
             if not session.pending:
                 return
             phase = session.step.phase
@@ -320,12 +320,12 @@ class OutboundConnection:
             while not session.receive_data(await self._read(read_deadline)):
                 pass
 
-    async def _send_content(self, deadline: float, stored: AsyncIterator[bytes] | None) -> None:
+    async def _send_content(self, deadline: float, stored_body: AsyncIterator[bytes] | None) -> None:
         """Send the remaining content blocks, stopping early if the server rejects the message."""
         session = self._session
         while session.sending_content:
-            if session.needs_content and stored is not None:
-                session.add_content(await anext(stored, None))
+            if session.needs_content and stored_body is not None:
+                session.add_content(await anext(stored_body, None))
             readable = self._stream.wait_readable()
             drain_task = asyncio.ensure_future(self._stream.drain())
             drain_task.add_done_callback(_ignore_exception)
@@ -356,11 +356,11 @@ class OutboundConnection:
         futures: set[asyncio.Future[Any]] = {readable, wake}
         await asyncio.wait(futures, timeout=idle_s, return_when=asyncio.FIRST_COMPLETED)
         if readable.done():
-            self._broken = True
+            self._is_broken = True
 
     async def close(self) -> None:
         """Send QUIT if the session allows it, then close the connection."""
-        if not self._broken and not self._session.pending:
+        if not self._is_broken and not self._session.pending:
             self._session.quit()
             with contextlib.suppress(OSError, RemoteProtocolError):
                 await self._exchange(self._now() + QUIT_TIMEOUT_S)
@@ -368,7 +368,7 @@ class OutboundConnection:
 
     def abort(self) -> None:
         """Close the connection immediately."""
-        self._broken = True
+        self._is_broken = True
         self._stream.abort()
 
     def _peer_snapshot(self) -> PeerInfo:
@@ -384,7 +384,7 @@ class OutboundConnection:
 
     def _network_failure(self, error: Exception, state: State) -> AttemptResult:
         result = _classify_network_error(error)
-        stale = result == "lost" and self._is_stale(state)
+        is_stale = result == "lost" and self._is_stale(state)
         text = "no answer in time" if result == "timeout" else str(error) or type(error).__name__
         self._add_transcript_note(text)
         return AttemptResult(
@@ -392,7 +392,7 @@ class OutboundConnection:
             result=result,
             status=_STATUS_BY_RESULT.get(result),
             description=text,
-            stale=stale,
+            stale=is_stale,
             peer=self._peer_snapshot(),
         )
 

@@ -132,13 +132,13 @@ def parse_envelope(message: OutboxMessage, options: DeliverOptions) -> tuple[Add
     try:
         recipient = parse_mailbox(message.recipient, strict=options.validate_recipient == "strict", smtputf8=True)
     except ValueError as error:
-        raise _invalid_address(f"recipient: {error}", "5.1.3") from error
+        raise _make_invalid_address_failure(f"recipient: {error}", "5.1.3") from error
     if not message.envelope:
         return None, recipient
     try:
         return parse_mailbox(message.envelope, strict=options.validate_envelope == "strict", smtputf8=True), recipient
     except ValueError as error:
-        raise _invalid_address(f"envelope: {error}", "5.1.7") from error
+        raise _make_invalid_address_failure(f"envelope: {error}", "5.1.7") from error
 
 
 def build_transaction(
@@ -154,10 +154,10 @@ def build_transaction(
     Raises:
         BadMessage: The header edits cannot be applied.
     """
-    content, stored = message.content, message.stored
+    content, stored_body = message.content, message.stored
     if message.body != "binarymime":
-        if stored is not None:
-            stored = with_crlf(stored, content)
+        if stored_body is not None:
+            stored_body = with_crlf(stored_body, content)
         content = normalize_line_endings(content)
     if message.header_edits:
         content = edit_headers(content, message.header_edits, smtputf8=message.smtputf8)
@@ -165,7 +165,7 @@ def build_transaction(
         reverse_path=sender,
         forward_paths=(recipient,),
         content=content,
-        stored=stored,
+        stored=stored_body,
         stored_bytes=0 if message.stored is None else message.stored.size_bytes,
         body=message.body,
         smtputf8=message.smtputf8,
@@ -180,7 +180,7 @@ def build_transaction(
     )
 
 
-def _invalid_address(text: str, status: str) -> HostFailure:
+def _make_invalid_address_failure(text: str, status: str) -> HostFailure:
     return HostFailure(
         AttemptResult(state="process", result="invalid", code=553, status=status, description=text, final=True)
     )

@@ -28,7 +28,7 @@ LEAVE_TIMEOUT_S = 1.0
 #: How long after the switch to the shared journal the redeliveries from before it are expected.
 UPGRADE_WINDOW_S = 60.0
 
-_JOIN, _LEAVE = b"delivery here", b"delivery leaves"
+_JOIN_MESSAGE, _LEAVE = b"delivery here", b"delivery leaves"
 _SHARED_ID_PREFIX = b"shared-"
 
 
@@ -53,7 +53,7 @@ class PeerInstances:
         event, _, peer_id = body.rpartition(b" ")
         if not body:
             self._schedule_announcement()
-        elif event in (_JOIN, _LEAVE) and peer_id != self._journal_id:
+        elif event in (_JOIN_MESSAGE, _LEAVE) and peer_id != self._journal_id:
             with contextlib.suppress(OSError):  # if the disk is full, this process still knows the peer
                 self._marker_path.touch()
             if event == _LEAVE:
@@ -83,7 +83,7 @@ class PeerInstances:
 
     def _schedule_announcement(self) -> None:
         self._announced_at = time.monotonic()
-        task = asyncio.get_running_loop().create_task(self._broadcast(_JOIN))
+        task = asyncio.get_running_loop().create_task(self._broadcast(_JOIN_MESSAGE))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
@@ -124,7 +124,7 @@ class UnsharedPeers(PeerInstances):
         event, _, peer_id = body.rpartition(b" ")
         if not body:
             self._schedule_announcement()
-        elif event in (_JOIN, _LEAVE) and not peer_id.startswith(_SHARED_ID_PREFIX):
+        elif event in (_JOIN_MESSAGE, _LEAVE) and not peer_id.startswith(_SHARED_ID_PREFIX):
             self._on_peer(peer_id, event == _LEAVE)
             if event == _LEAVE:
                 self._peer_ids.discard(peer_id)

@@ -45,13 +45,13 @@ REDELIVERED: Final = counter(
     "mtaq_delivery_redelivered", "Messages redelivered by the broker, by what is known of the earlier attempt.",
     ("outcome",),
 )  # fmt: skip
-_REDELIVERED: Final = {outcome: REDELIVERED.labels(outcome) for outcome in ("known", "not-sent", "unknown")}
+_REDELIVERED_COUNTERS: Final = {outcome: REDELIVERED.labels(outcome) for outcome in ("known", "not-sent", "unknown")}
 
 DSNS: Final = counter("mtaq_notices", "Bounces and other DSNs generated (RFC 3464).", ("kind",))
-_DSNS: Final = {kind: DSNS.labels(kind) for kind in ("failure", "delay", "success")}
+_DSN_COUNTERS: Final = {kind: DSNS.labels(kind) for kind in ("failure", "delay", "success")}
 
 PARKED: Final = counter("mtaq_delivery_parked", "Messages parked without a delivery attempt.", ("reason",))
-_PARKED: Final = {reason: PARKED.labels(reason) for reason in PARKING_REASONS}
+_PARKED_COUNTERS: Final = {reason: PARKED.labels(reason) for reason in PARKING_REASONS}
 
 REROUTED: Final = counter("mtaq_delivery_rerouted", "Messages passed to the host that has their source IP.")
 
@@ -76,9 +76,9 @@ class DeliveryLogger:
         self._counts = {outcome_name: BatchedCounter(ATTEMPTS.labels(outcome_name)) for outcome_name in _OUTCOME_EVENTS}
         self._next_log_at: dict[tuple[str, str | None], float] = {}
 
-    def log_parked(self, claimed: ClaimedMessage, postponed: Postponed, until: datetime) -> None:
+    def log_parked(self, claimed: ClaimedMessage, postponement: Postponed, until: datetime) -> None:
         """Log and count a parked message."""
-        _PARKED[postponed.reason].inc()
+        _PARKED_COUNTERS[postponement.reason].inc()
         message = claimed.message
         self._events.write(
             DELIVERY_PARKED,
@@ -87,14 +87,14 @@ class DeliveryLogger:
             reverse_path=message.envelope,
             forward_path=message.recipient,
             tags=",".join(message.tags) or None,
-            site=postponed.site or None,
-            egress_source=postponed.source,
-            reason=postponed.reason,
+            site=postponement.site or None,
+            egress_source=postponement.source,
+            reason=postponement.reason,
             next_attempt_at=until,
         )
-        if postponed.reason == "throttle" and self._should_log_throttle(postponed):
+        if postponement.reason == "throttle" and self._should_log_throttle(postponement):
             self._events.write(
-                DELIVERY_THROTTLED, site=postponed.site, egress_source=postponed.source, next_attempt_at=until
+                DELIVERY_THROTTLED, site=postponement.site, egress_source=postponement.source, next_attempt_at=until
             )
 
     def log_rerouted(self, message: OutboxMessage, source: str | None, queue: str) -> None:
@@ -126,8 +126,8 @@ class DeliveryLogger:
                 next_attempt_at=until,
             )
 
-    def _should_log_throttle(self, postponed: Postponed) -> bool:
-        now, key = self._now(), (postponed.site, postponed.source)
+    def _should_log_throttle(self, postponement: Postponed) -> bool:
+        now, key = self._now(), (postponement.site, postponement.source)
         if now < self._next_log_at.get(key, 0.0):
             return False
         if len(self._next_log_at) >= MAX_TRACKED_SITES:
@@ -137,7 +137,7 @@ class DeliveryLogger:
 
     def log_redelivery(self, message: OutboxMessage, sent: Literal[True] | DuplicateRisk | None) -> None:
         """Count a broker redelivery, and log it if it may cause duplicate mail."""
-        _REDELIVERED["known" if sent is True else "unknown" if sent else "not-sent"].inc()
+        _REDELIVERED_COUNTERS["known" if sent is True else "unknown" if sent else "not-sent"].inc()
         if sent and sent is not True:
             self._events.write(
                 DELIVERY_UNCERTAIN,
@@ -200,7 +200,7 @@ class DeliveryLogger:
             self._log_dsn(message, outcome["notice"])
 
     def _log_dsn(self, message: OutboxMessage, dsn: Mapping[str, str]) -> None:
-        _DSNS[dsn["kind"]].inc()
+        _DSN_COUNTERS[dsn["kind"]].inc()
         self._events.write(
             MESSAGE_RETURNED,
             message_id=message.message_id,

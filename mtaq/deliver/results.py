@@ -129,15 +129,15 @@ class ResultPublisher:
             await self._publish_parked(claimed, outcome)
             self._journal.settle(claimed.key)
             return
-        unpublished: list[str | None] = []  # publishes that even the dead-letter queue rejected
+        unpublished_queues: list[str | None] = []  # publishes that even the dead-letter queue rejected
         if "changes" in outcome:
             claimed = replace(claimed, message=_apply_changes(claimed, outcome))
         if outcome["outcome"] == "deferred":
-            unpublished.append(await self._publish_retry(claimed, outcome))
+            unpublished_queues.append(await self._publish_retry(claimed, outcome))
         if "notice" in outcome:
-            unpublished.append(await self._publish_dsn(claimed, outcome))
+            unpublished_queues.append(await self._publish_dsn(claimed, outcome))
         if is_undeliverable_bounce(claimed.message, outcome):
-            unpublished.append(await self._dead_letter_bounce(claimed, outcome))
+            unpublished_queues.append(await self._dead_letter_bounce(claimed, outcome))
         if queues := self._result_queues(claimed.message, outcome):
             queue_message = _build_follow_up(claimed, _encode_result_body(claimed.message, outcome), RESULT_TYPE)
             queue_message = replace(
@@ -147,14 +147,14 @@ class ResultPublisher:
             for queue in queues:
                 rejection = await self._publish(queue, queue_message)
                 if rejection is not None:
-                    unpublished.append(
+                    unpublished_queues.append(
                         await self._recover_from_rejection(
                             rejection, queue, queue_message, claimed, outcome, build_short_body
                         )
                     )
-        if any(unpublished):
-            await self._dead_letter_original(claimed.delivery, "; ".join(filter(None, unpublished)))
-        if queues or unpublished:
+        if any(unpublished_queues):
+            await self._dead_letter_original(claimed.delivery, "; ".join(filter(None, unpublished_queues)))
+        if queues or unpublished_queues:
             self._journal.settle(claimed.key)
 
     def _result_queues(self, message: OutboxMessage, outcome: Outcome) -> list[str]:
@@ -225,15 +225,15 @@ class ResultPublisher:
             type=delivery.type or OUTBOX_TYPE,
             correlation_id=delivery.correlation_id,
             priority=delivery.priority,
-            headers={**_trace_headers(delivery), "reason": reason[:MAX_REASON_CHARS]},
+            headers={**_get_trace_headers(delivery), "reason": reason[:MAX_REASON_CHARS]},
         )
         await self._publish(self._names.dead, queue_message, max_rejections=math.inf)
 
     async def _publish_retry(self, claimed: ClaimedMessage, outcome: Outcome) -> str | None:
         """Publish the retry; return the reason if it could be neither published nor dead-lettered."""
         changes = {
-            "results": _all_results(claimed.message, outcome),
-            "nextattempt": _next_attempt_property(claimed.message, outcome),
+            "results": _list_all_results(claimed.message, outcome),
+            "nextattempt": _build_next_attempt_property(claimed.message, outcome),
             "seen": outcome["seen"],
         }
         publish_id = _derive_publish_id(claimed, outcome, b"retry")
@@ -262,7 +262,7 @@ class ResultPublisher:
             type=DSN_TYPE,
             correlation_id=dsn.message_id,
             publish_id=_derive_publish_id(claimed, outcome, b"notice"),
-            headers={**_trace_headers(claimed.delivery), REDELIVERED_HEADER: True},
+            headers={**_get_trace_headers(claimed.delivery), REDELIVERED_HEADER: True},
         )
         rejection = await self._publish(queue, queue_message)
         build_short_dsn = partial(build_dsn, claimed.message, outcome, with_content=False)
@@ -400,7 +400,7 @@ def _copy_for_republish(
         publish_id=delivery.publish_id or None,
         priority=delivery.priority,
         headers={
-            **_trace_headers(delivery),
+            **_get_trace_headers(delivery),
             **({SCRIPT_HEADER: delivery.headers[SCRIPT_HEADER]} if SCRIPT_HEADER in delivery.headers else {}),
             **copy_owner_headers(delivery),
             **(copy_parking_headers(delivery.headers) if headers is None else headers),
@@ -418,11 +418,11 @@ def _build_follow_up(
         correlation_id=_truncate_id(claimed.message.message_id) or claimed.delivery.correlation_id,
         publish_id=publish_id,
         priority=claimed.delivery.priority,
-        headers=_trace_headers(claimed.delivery),
+        headers=_get_trace_headers(claimed.delivery),
     )
 
 
-def _trace_headers(delivery: QueueDelivery) -> dict[str, str | int | bool]:
+def _get_trace_headers(delivery: QueueDelivery) -> dict[str, str | int | bool]:
     """Return the headers propagated from receipt to result, which exclude the broker's own."""
     traceparent = delivery.headers.get(TRACE_HEADER)
     return {} if traceparent is None else {TRACE_HEADER: traceparent}
@@ -433,28 +433,30 @@ def _encode_result_body(message: OutboxMessage, outcome: Outcome) -> bytes:
     extracted_fields = None if has_extracted else extracted(message.content, message.envelope, message.recipient)
     if outcome["outcome"] == "deferred":
         message = _with_next_attempt(message, outcome)
-    return encode_result(message, _all_results(message, outcome), extracted_fields)
+    return encode_result(message, _list_all_results(message, outcome), extracted_fields)
 
 
 def _encode_short_result_body(message: OutboxMessage, outcome: Outcome) -> bytes:
     """Encode the result without its large parts: ``keepmime`` content and ``extracted``."""
     properties = {name: value for name, value in message.properties.items() if name != "extracted"}
-    shortened = replace(message, properties=properties, keep_content=False)
+    shortened_message = replace(message, properties=properties, keep_content=False)
     if outcome["outcome"] == "deferred":
-        shortened = _with_next_attempt(shortened, outcome)
-    return encode_result(shortened, _all_results(message, outcome), None)
+        shortened_message = _with_next_attempt(shortened_message, outcome)
+    return encode_result(shortened_message, _list_all_results(message, outcome), None)
 
 
 def _with_next_attempt(message: OutboxMessage, outcome: Outcome) -> OutboxMessage:
     """Return *message* with the time of its next attempt."""
-    return replace(message, properties={**message.properties, "nextattempt": _next_attempt_property(message, outcome)})
+    return replace(
+        message, properties={**message.properties, "nextattempt": _build_next_attempt_property(message, outcome)}
+    )
 
 
-def _next_attempt_property(message: OutboxMessage, outcome: Outcome) -> dict[str, Any]:
+def _build_next_attempt_property(message: OutboxMessage, outcome: Outcome) -> dict[str, Any]:
     return {**(message.properties.get("nextattempt") or {}), "time": outcome["next"]}
 
 
-def _all_results(message: OutboxMessage, outcome: Outcome) -> list[Any]:
+def _list_all_results(message: OutboxMessage, outcome: Outcome) -> list[Any]:
     return [*(message.properties.get("results") or []), outcome["result"]]
 
 

@@ -14,7 +14,7 @@ from mtaq.mailauth.dkim_message import SignedMessage
 from mtaq.mailauth.dkim_sign import Signer, build_signatures
 from mtaq.mailauth.dkim_sign_key import load_key
 from mtaq.model.dns import DnsAnswer
-from mtaq.smtp.grammar import a_label_domain
+from mtaq.smtp.grammar import to_a_label_domain
 from mtaq.state.rules.dkim import DkimKey, build_txt_record
 
 
@@ -34,7 +34,7 @@ def check_signing_key(answer: DnsAnswer, key: DkimKey, now: datetime) -> Finding
 
 
 def _verify_sample(key: DkimKey, record: bytes, now: datetime) -> bool:
-    domain = a_label_domain(key.domain)
+    domain = to_a_label_domain(key.domain)
     sample = f"From: postmaster@{domain}\r\nSubject: DKIM test\r\n\r\nThis message is never sent.\r\n".encode()
     signer = Signer(domain=domain, selector=key.selector, key=load_key(key.pem))
     [signature] = build_signatures(SignedMessage(sample), [signer], now=now)

@@ -13,7 +13,7 @@ from mtaq.config.hooks import ParseFull, SanitizeHtml
 from mtaq.hooks.code import HookBackend, HookPoint, HookResponse
 from mtaq.hooks.json_text import estimate_content_size
 from mtaq.hooks.threads import HookThreadPool
-from mtaq.mime.extract import extracted_shared
+from mtaq.mime.extract import extract_shared_fields
 from mtaq.mime.sanitize import Level, sanitize_html
 from mtaq.model.codec import decode_content, encode_content
 
@@ -51,5 +51,5 @@ def sanitize_step(message: Mapping[str, Any], *, level: Level) -> dict[str, Any]
 
 def parse_step(message: Mapping[str, Any]) -> dict[str, Any]:
     """Add the parsed body to ``extracted``, keeping values set by other steps."""
-    extracted = extracted_shared(decode_content(message), message["envelope"], full=True)
+    extracted = extract_shared_fields(decode_content(message), message["envelope"], full=True)
     return {"extracted": {**(message.get("extracted") or {}), **extracted}}

@@ -28,7 +28,7 @@ class MemoryBudget:
         self.limit_bytes = limit_bytes
         self.used_bytes = 0
         self.is_full = False
-        self._numbers = count(1)
+        self._sequence_numbers = count(1)
         self._leases: dict[int, MemoryLease] = {}
         self._waiters: list[_Waiter] = []
 
@@ -73,7 +73,7 @@ class MemoryLease:
         if size_bytes <= self.held_bytes:
             return True
         if not self.number:
-            self.number = next(budget._numbers)
+            self.number = next(budget._sequence_numbers)
             budget._leases[self.number] = self
         if budget._waiters and budget._waiters[0].number < self.number:
             return False

@@ -23,17 +23,17 @@ _SUMMARY_HEADERS: Final = frozenset(("from", "to", "cc", "subject", "date", "mes
 
 
 def extracted(content: bytes, envelope: str, recipient: str, *, full: bool = False) -> dict[str, Any]:
-    """Return the ``extracted`` property for one recipient; see ``extracted_shared``.
+    """Return the ``extracted`` property for one recipient; see ``extract_shared_fields``.
 
     Args:
         envelope: The envelope sender, empty for the null sender.
         recipient: The envelope recipient.
         full: Whether to parse the body too.
     """
-    return extracted_shared(content, envelope, full=full) | {"recipient": address_parts(recipient)}
+    return extract_shared_fields(content, envelope, full=full) | {"recipient": address_parts(recipient)}
 
 
-def extracted_shared(content: bytes, envelope: str, *, full: bool = False) -> dict[str, Any]:
+def extract_shared_fields(content: bytes, envelope: str, *, full: bool = False) -> dict[str, Any]:
     """Return the fields of the ``extracted`` property that are the same for all recipients.
 
     ``from``, ``subject``, ``date`` and ``message-id`` come from the first such header, if any. ``from``, ``to`` and

@@ -197,17 +197,17 @@ class ScannedMessage(Protocol):
 
 
 def copy_for_republish(
-    scanned: ScannedMessage, headers: Mapping[str, str | int | bool], *, type: str = ""
+    scanned_message: ScannedMessage, headers: Mapping[str, str | int | bool], *, type: str = ""
 ) -> QueueMessage:
     """Copy a scanned message for republishing, with new *headers* and *type* as its default type."""
     return QueueMessage(
-        body=scanned.body,
-        type=scanned.type or type,
-        correlation_id=scanned.correlation_id,
-        publish_id=scanned.publish_id or None,
-        priority=scanned.priority,
+        body=scanned_message.body,
+        type=scanned_message.type or type,
+        correlation_id=scanned_message.correlation_id,
+        publish_id=scanned_message.publish_id or None,
+        priority=scanned_message.priority,
         headers=headers,
-        extra_properties=scanned.extra_properties,
+        extra_properties=scanned_message.extra_properties,
     )
 
 

@@ -17,7 +17,7 @@ from mtaq.model.address import Address
 from mtaq.model.errors import NoSuchDomain, ResolverError
 from mtaq.model.reply import Reply
 from mtaq.smtp import codes
-from mtaq.smtp.grammar import a_label_domain
+from mtaq.smtp.grammar import to_a_label_domain
 
 #: Well within the five minutes that a client waits for a MAIL or RCPT reply (RFC 5321 §4.5.3.2).
 TIMEOUT_S = 20.0
@@ -49,7 +49,7 @@ class DomainCheck:
         if requirement == "qualified":
             return None
         try:
-            domain = a_label_domain(address.domain)
+            domain = to_a_label_domain(address.domain)
         except ValueError:
             return rejection
         if _is_bare_ipv4(domain):

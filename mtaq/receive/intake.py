@@ -47,7 +47,7 @@ from mtaq.receive.steps import (
     update_extracted,
 )
 from mtaq.smtp import codes
-from mtaq.smtp.grammar import a_label_domain
+from mtaq.smtp.grammar import to_a_label_domain
 from mtaq.smtp.server_events import MailTransaction
 from mtaq.state.state import State
 from mtaq.store.content import MessageStore
@@ -385,7 +385,7 @@ def build_accepted_reply(message: ReceivedMessage, *, smtputf8: bool) -> Reply:
     for recipient in message.recipients:
         address = recipient.address
         if not smtputf8 and not address.domain.isascii():
-            address = address._replace(domain=a_label_domain(address.domain))
+            address = address._replace(domain=to_a_label_domain(address.domain))
         line = f"{recipient.message_id} for {address}"
         line_bytes = len(line.encode()) + REPLY_LINE_OVERHEAD_BYTES
         length += line_bytes

@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 from typing import Any, Literal, NamedTuple, get_args
 
 from mtaq.config import ReceiveOptions
-from mtaq.config.values import boolean, choice, integer, queue_name
+from mtaq.config.values import choice, integer, parse_boolean, queue_name
 from mtaq.mime.mq_fields import PREFIX, parse_mq_field, split_mq_fields
 from mtaq.mime.words import decode_words
 from mtaq.model.address import format_address
@@ -322,8 +322,8 @@ HEADER_SPECS: Mapping[str, _HeaderSpec] = {
         f"up to {MAX_HEADERS} comma-separated intervals in seconds",
     ),
     "idempotency-key": _HeaderSpec(("idempotency-key",), _make_text_parser(1000), "1 to 1000 characters"),
-    "inlinecss": _HeaderSpec(("inlinecss",), _make_stateless_parser(boolean), _EXPECTED_BOOLEAN),
-    "keepmime": _HeaderSpec(("keepmime",), _make_stateless_parser(boolean), _EXPECTED_BOOLEAN),
+    "inlinecss": _HeaderSpec(("inlinecss",), _make_stateless_parser(parse_boolean), _EXPECTED_BOOLEAN),
+    "keepmime": _HeaderSpec(("keepmime",), _make_stateless_parser(parse_boolean), _EXPECTED_BOOLEAN),
     "priority": _HeaderSpec(("priority",), _make_stateless_parser(integer(0, 255)), "a whole number from 0 to 255"),
     "security": _HeaderSpec(
         ("security",), _make_stateless_parser(choice(*get_args(Security))), f"one of {', '.join(get_args(Security))}"

@@ -16,7 +16,7 @@ from mtaq.mailauth.authres_forged import remove_forged_results
 from mtaq.mailauth.origin import Origin
 from mtaq.mailauth.spf import SpfResult
 from mtaq.mailauth.spf_received import format_received_spf
-from mtaq.mime.extract import EXTRACTED_NAMES, extracted_shared
+from mtaq.mime.extract import EXTRACTED_NAMES, extract_shared_fields
 from mtaq.mime.headers import header_end
 from mtaq.mime.mq_fields import strip_mq_fields
 from mtaq.mime.received import build_missing_headers, build_received_header, build_return_path_header
@@ -98,9 +98,9 @@ async def update_extracted(message: ReceivedMessage, parse_mode: str) -> None:
         parse_mode == "full" or (isinstance(previous_extracted, dict) and "attachments" in previous_extracted)
     )
     if parse_fully and len(message.content) > THREAD_THRESHOLD_BYTES:
-        extracted = await asyncio.to_thread(extracted_shared, message.content, message.envelope, full=True)
+        extracted = await asyncio.to_thread(extract_shared_fields, message.content, message.envelope, full=True)
     else:
-        extracted = extracted_shared(message.content, message.envelope, full=parse_fully)
+        extracted = extract_shared_fields(message.content, message.envelope, full=parse_fully)
     if isinstance(previous_extracted, dict):
         extracted |= {name: value for name, value in previous_extracted.items() if name not in EXTRACTED_NAMES}
     message.properties["extracted"] = extracted

@@ -246,16 +246,16 @@ class Supervisor:
     def _on_reload(self) -> dict[str, Any]:
         """Read the configuration and pass it to the workers; return the reply for ``mtaq reload``."""
         try:
-            new = self._reload()
+            new_settings = self._reload()
         except ConfigErrors as errors:
             return self._reject_reload(str(errors))
-        changes, merged = changed_keys(self._settings, new), merge_live(self._settings, new)
+        changes, merged_settings = changed_keys(self._settings, new_settings), merge_live(self._settings, new_settings)
         try:
-            check_merged(merged)
+            check_merged(merged_settings)
         except ConfigErrors as errors:
             return self._reject_reload(f"needs a restart: {errors}")
         self._previous_settings, self._worker_error = self._settings, ""
-        self._apply_settings(merged)
+        self._apply_settings(merged_settings)
         self._events.write(CONFIG_LOADED, changed=", ".join(changes.live), needs_restart=", ".join(changes.restart))
         return {"needs_restart": changes.restart}
 
@@ -274,8 +274,8 @@ class Supervisor:
     def _roll_back_reload(self, reload: int) -> None:
         """Restore the previous settings for all workers after one of them rejected reload number *reload*."""
         if reload == self._reload_count and self._previous_settings is not None:
-            previous, self._previous_settings = self._previous_settings, None
-            self._apply_settings(previous)
+            previous_settings, self._previous_settings = self._previous_settings, None
+            self._apply_settings(previous_settings)
 
     @staticmethod
     def _signal(worker: Worker, signum: int) -> None:

@@ -62,10 +62,10 @@ async def run_worker(role: str, fd: int) -> None:
     """Run the service for *role*: ``receive``, ``deliver`` or ``console``."""
     from mtaq.model.times import utc_now
 
-    stop = asyncio.Event()
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
-    control = await ControlChannel.open(fd)
-    startup = await control.receive()
+    stop_event = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop_event.set)
+    control_channel = await ControlChannel.open(fd)
+    startup = await control_channel.receive()
     if startup is None:
         return
     settings = Settings.from_raw(startup["settings"])
@@ -73,7 +73,7 @@ async def run_worker(role: str, fd: int) -> None:
     if role == "console":
         from mtaq.cli.console import run_console_worker
 
-        await run_console_worker(control, settings, startup, events, stop)
+        await run_console_worker(control_channel, settings, startup, events, stop_event)
         return
     startup.setdefault("is_first", startup["number"] == 1)  # an older supervisor may still be running after an upgrade
     history = start_history(events, settings, f"{role}-{startup['number']}", clock=utc_now)
@@ -82,29 +82,29 @@ async def run_worker(role: str, fd: int) -> None:
     await service.start()
     tune_garbage_collector()
     tasks = [
-        asyncio.create_task(handle_control_messages(control, service, settings, startup, events, stop)),
-        asyncio.create_task(watch_broker(control, service, events)),
+        asyncio.create_task(handle_control_messages(control_channel, service, settings, startup, events, stop_event)),
+        asyncio.create_task(watch_broker(control_channel, service, events)),
     ]
     for task in tasks:
-        task.add_done_callback(lambda task: stop.set() if log_task_failure(task, events) else None)
+        task.add_done_callback(lambda task: stop_event.set() if log_task_failure(task, events) else None)
     if startup["is_first"]:
         tasks.append(asyncio.create_task(watch_peers(service, settings, events, role)))
     stats_task = asyncio.create_task(
         stream_stats(
             events, Path(settings.process.run_directory), f"{role} {startup['number']}",
             lambda: {"broker": service.broker_state.value},
-            (lambda line: control.send(frame=line)) if startup.get("relays_stats") else None,
+            (lambda line: control_channel.send(frame=line)) if startup.get("relays_stats") else None,
         )
     )  # fmt: skip
-    await stop.wait()
+    await stop_event.wait()
     stats_task.cancel()
     for task in tasks:
         task.cancel()
-    control.send(ready=False, broker=service.broker_state.value)
+    control_channel.send(ready=False, broker=service.broker_state.value)
     await service.stop()
     await asyncio.gather(*tasks, return_exceptions=True)
     history.close()
-    control.close()
+    control_channel.close()
 
 
 def tune_garbage_collector() -> None:
@@ -130,12 +130,12 @@ def build_service(
 
 
 async def handle_control_messages(
-    control: ControlChannel,
+    control_channel: ControlChannel,
     service: ReceiveWorker | DeliveryWorker,
     settings: Settings,
     startup: dict[str, Any],
     events: EventLog,
-    stop: asyncio.Event,
+    stop_event: asyncio.Event,
 ) -> None:
     """Handle messages from the supervisor until the control channel closes."""
     message: dict[str, Any] | None = startup
@@ -144,21 +144,21 @@ async def handle_control_messages(
         while message is not None:
             if message.get("queues") == "ready" and open_task is None:
                 open_task = asyncio.create_task(service.queues_ready())
-                open_task.add_done_callback(lambda task: stop.set() if log_task_failure(task, events) else None)
+                open_task.add_done_callback(lambda task: stop_event.set() if log_task_failure(task, events) else None)
             if "ask" in message:
-                control.send(answer=message["id"], rows=list(service.show(message["ask"])))
+                control_channel.send(answer=message["id"], rows=list(service.show(message["ask"])))
             if "settings" in message and message is not startup:
-                merged = merge_live(settings, Settings.from_raw(message["settings"]))
+                merged_settings = merge_live(settings, Settings.from_raw(message["settings"]))
                 try:
-                    service.reload(merged)
+                    service.reload(merged_settings)
                 except ConfigError as error:  # a file that the settings name is unusable; nothing has changed
                     events.write(CONFIG_REFUSED, error=str(error))
-                    control.send(refused=message["reload"], error=str(error))
+                    control_channel.send(refused=message["reload"], error=str(error))
                 else:
-                    settings = merged
+                    settings = merged_settings
                     events.set_level(settings.log.log_level)
-            message = await control.receive()
-        stop.set()
+            message = await control_channel.receive()
+        stop_event.set()
     finally:
         if open_task is not None:
             open_task.cancel()
@@ -174,7 +174,9 @@ def log_task_failure(task: asyncio.Task[None], events: EventLog) -> bool:
     return error is not None
 
 
-async def watch_broker(control: ControlChannel, service: ReceiveWorker | DeliveryWorker, events: EventLog) -> None:
+async def watch_broker(
+    control_channel: ControlChannel, service: ReceiveWorker | DeliveryWorker, events: EventLog
+) -> None:
     """Report the broker's state and the open incidents to the supervisor, and log changes of the state."""
     from mtaq.broker.health import OutageLog
 
@@ -196,7 +198,9 @@ async def watch_broker(control: ControlChannel, service: ReceiveWorker | Deliver
                 )
             last_state = state
         if time.monotonic() >= report_at:
-            control.send(ready=state is BrokerState.UP, broker=state.value, incidents=events.incidents.snapshot())
+            control_channel.send(
+                ready=state is BrokerState.UP, broker=state.value, incidents=events.incidents.snapshot()
+            )
             report_at = time.monotonic() + REPORT_INTERVAL_S
         await asyncio.sleep(POLL_INTERVAL_S)
 

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from mtaq.cli.parser import Subparsers
-from mtaq.config.values import byte_count
+from mtaq.config.values import parse_byte_count
 from mtaq.model.errors import ConfigError
 from mtaq.model.table import decode
 from mtaq.net.listeners import Listener, listen
@@ -113,7 +113,10 @@ def _run_sink(args: argparse.Namespace) -> int:
             _parse_listen_option("--listen-tls", args.listen_tls),
         )
         profile = Profile(
-            hostname=args.hostname, max_size_bytes=byte_count(args.maxsize), certificate=args.certificate, key=args.key
+            hostname=args.hostname,
+            max_size_bytes=parse_byte_count(args.maxsize),
+            certificate=args.certificate,
+            key=args.key,
         )
         script = _script_from_arguments(args)
     except ValueError as error:

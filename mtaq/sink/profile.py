@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
-from mtaq.config.values import byte_count, integer
+from mtaq.config.values import integer, parse_byte_count
 from mtaq.net.tls import TlsVersion
 from mtaq.sink.addresses import SinkAddress, SinkAddressRange
 from mtaq.sink.extensions import EXTENSIONS
@@ -129,7 +129,7 @@ def _parse_tls_version(text: str) -> TlsVersion:
 
 
 def _parse_size(text: str) -> int:
-    size_bytes = byte_count(text)
+    size_bytes = parse_byte_count(text)
     if size_bytes < 1:
         raise ValueError("expected a size, such as 10MB")
     return size_bytes

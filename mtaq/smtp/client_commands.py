@@ -18,7 +18,7 @@ from mtaq.model.address import Address
 from mtaq.model.errors import LocalProtocolError
 from mtaq.model.reply import Reply, reply
 from mtaq.smtp.dsn import RecipientDsn, encode_orcpt, encode_xtext
-from mtaq.smtp.grammar import a_label_domain
+from mtaq.smtp.grammar import to_a_label_domain
 
 if TYPE_CHECKING:
     from mtaq.model.message import Body, StoredBody
@@ -187,7 +187,7 @@ def find_incompatibility(transaction: Transaction, peer: PeerExtensions) -> Repl
         return reply(554, "5.6.1", "the remote server does not accept binary content (BINARYMIME)")
     if peer.size_bytes is not None and len(transaction.content) + transaction.stored_bytes > peer.size_bytes:
         return reply(552, "5.3.4", f"the message exceeds the remote server's size limit of {peer.size_bytes} bytes")
-    if not peer.smtputf8 and not all(_has_ascii_form(path) for path in _paths(transaction)):
+    if not peer.smtputf8 and not all(_has_ascii_form(path) for path in _list_paths(transaction)):
         return reply(553, "5.6.7", "the address is not ASCII, and the remote server does not support SMTPUTF8")
     return None
 
@@ -243,14 +243,14 @@ def _build_mail_command(transaction: Transaction, peer: PeerExtensions, utf8: bo
     return b"".join(parts)
 
 
-def _paths(transaction: Transaction) -> tuple[Address, ...]:
+def _list_paths(transaction: Transaction) -> tuple[Address, ...]:
     reverse_path = transaction.reverse_path
     return transaction.forward_paths if reverse_path is None else (reverse_path, *transaction.forward_paths)
 
 
 def _needs_smtputf8(transaction: Transaction) -> bool:
     """Return whether SMTPUTF8 is required. A non-ASCII domain alone can be sent as A-labels."""
-    for path in _paths(transaction):
+    for path in _list_paths(transaction):
         if not path.local_part.isascii():
             return True
     if not transaction.smtputf8 or transaction.content.isascii():
@@ -263,14 +263,14 @@ def _has_ascii_form(path: Address) -> bool:
     if path.is_ascii:
         return True
     try:
-        a_label_domain(path.domain)
+        to_a_label_domain(path.domain)
     except ValueError:
         return False
     return path.local_part.isascii()
 
 
 def _encode_path(path: Address, utf8: bool) -> bytes:
-    domain = path.domain if utf8 else a_label_domain(path.domain)
+    domain = path.domain if utf8 else to_a_label_domain(path.domain)
     text = f"{path.local_part}@{domain}" if domain else path.local_part
     if "\r" in text or "\n" in text:
         raise LocalProtocolError("unvalidated address contains a line break")

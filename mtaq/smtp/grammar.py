@@ -213,12 +213,12 @@ def _to_a_labels(text: str) -> str:
 def _to_u_labels(domain: str) -> str:
     try:
         u_labels = idna.decode(domain)
-        return u_labels if a_label_domain(u_labels) == domain else domain
+        return u_labels if to_a_label_domain(u_labels) == domain else domain
     except ValueError:  # includes idna.IDNAError
         return domain
 
 
-def a_label_domain(domain: str) -> str:
+def to_a_label_domain(domain: str) -> str:
     """Convert *domain* to A-labels, for a peer without SMTPUTF8 (RFC 5890 §2.3.2.1).
 
     Raises:

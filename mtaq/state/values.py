@@ -12,9 +12,9 @@ from datetime import UTC, date, datetime, timedelta
 from ipaddress import ip_network
 from typing import Any
 
-from mtaq.config.addresses import host, smtp_name
+from mtaq.config.addresses import parse_host_or_ip, parse_smtp_name
 from mtaq.config.ranges import Network, normalize_network
-from mtaq.config.values import byte_count, fractional_seconds, integer
+from mtaq.config.values import integer, parse_byte_count, parse_fractional_seconds
 from mtaq.model.address import Address
 from mtaq.model.ip import parse_unmapped_ip
 from mtaq.model.times import parse_time
@@ -107,7 +107,7 @@ def parse_future_time(text: str) -> datetime:
     """
     now = datetime.now(UTC)
     try:
-        return expiry_after(now, fractional_seconds(text))
+        return expiry_after(now, parse_fractional_seconds(text))
     except (ValueError, OverflowError):
         pass
     try:
@@ -236,7 +236,7 @@ def parse_ip(text: str) -> str:
 
 def parse_ehlo_name(text: str) -> str:
     """Parse an EHLO name: a domain or an address literal."""
-    return smtp_name(text)
+    return parse_smtp_name(text)
 
 
 def parse_scope_domain(text: str) -> str:
@@ -296,14 +296,14 @@ def parse_rate(text: str) -> float:
 
 def parse_bytes(text: str) -> int:
     """Parse a size in bytes. 0 means unlimited."""
-    return 0 if text == "0" else byte_count(text)
+    return 0 if text == "0" else parse_byte_count(text)
 
 
 def parse_host(text: str) -> tuple[str, int | None]:
     """Parse a hostname or IP address with an optional port: ``host:25``, ``[2001:db8::1]:25``."""
     match = re.fullmatch(r"(?:\[([^\]]+)\]|([^:]+))(?::([0-9]+))?", text)
     name, port = (match[1] or match[2], match[3]) if match else (text, None)
-    return host(name), _parse_port(port) if port else None
+    return parse_host_or_ip(name), _parse_port(port) if port else None
 
 
 def parse_code(text: str) -> str:

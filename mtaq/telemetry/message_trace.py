@@ -105,7 +105,7 @@ def build_traces(records: Iterable[Record]) -> list[MessageTrace]:
     """
     accepted: dict[str, Record] = {}  # by transaction ID and by trace ID
     messages: dict[str, list[Record]] = {}
-    rejected: list[Record] = []
+    rejection_records: list[Record] = []
     without_id: list[Record] = []  # without a message ID, each attempt gets its own trace
     transcripts: dict[tuple[Any, Any], Sequence[Line]] = {}
     for record in records:
@@ -119,48 +119,54 @@ def build_traces(records: Iterable[Record]) -> list[MessageTrace]:
             if trace := _get_trace_id(record):
                 accepted.setdefault(trace, record)
         elif name in ("message.refused", "session.refused"):
-            rejected.append(record)
+            rejection_records.append(record)
         elif message_id:
             messages.setdefault(message_id, []).append(record)
         elif record.get("forward_path"):
             without_id.append(record)
-    traces = [_build_rejection_trace(record) for record in rejected]
+    traces = [_build_rejection_trace(record) for record in rejection_records]
     traces += [_build_trace("", None, [record], {}) for record in without_id]
-    untraced = {id(record): dict(enumerate(_recipients(record), 1)) for record in accepted.values()}
+    untraced_recipients = {id(record): dict(enumerate(_list_recipients(record), 1)) for record in accepted.values()}
     for message_id, events in messages.items():
         if not any(event.get("forward_path") for event in events):
             continue  # transaction-level events, such as those of hooks
-        inbound = accepted.get(transaction_id_of(message_id)) or accepted.get(_get_trace_id(events[0]))
-        if inbound is not None:
-            _mark_traced(untraced[id(inbound)], message_id, str(events[-1].get("forward_path")))
-        common = messages.get(transaction_id_of(message_id), []) if message_id != transaction_id_of(message_id) else []
-        traces.append(_build_trace(message_id, inbound, [*common, *events], transcripts))
-    for message_id, inbound in accepted.items():
-        if message_id == inbound.get("message_id"):
-            for number, address in untraced[id(inbound)].items():
-                common = messages.get(message_id, [])
-                traces.append(_build_trace(f"{message_id}.{number}", inbound, common, {}, recipient=address))
+        inbound_record = accepted.get(transaction_id_of(message_id)) or accepted.get(_get_trace_id(events[0]))
+        if inbound_record is not None:
+            _mark_traced(untraced_recipients[id(inbound_record)], message_id, str(events[-1].get("forward_path")))
+        transaction_events = (
+            messages.get(transaction_id_of(message_id), []) if message_id != transaction_id_of(message_id) else []
+        )
+        traces.append(_build_trace(message_id, inbound_record, [*transaction_events, *events], transcripts))
+    for message_id, inbound_record in accepted.items():
+        if message_id == inbound_record.get("message_id"):
+            for recipient_number, address in untraced_recipients[id(inbound_record)].items():
+                transaction_events = messages.get(message_id, [])
+                traces.append(
+                    _build_trace(
+                        f"{message_id}.{recipient_number}", inbound_record, transaction_events, {}, recipient=address
+                    )
+                )
     return sorted(traces, key=lambda message_trace: message_trace.steps[0].at)
 
 
-def _mark_traced(untraced: dict[int, str], message_id: str, address: str) -> None:
-    """Remove a message's recipient from *untraced*.
+def _mark_traced(untraced_recipients: dict[int, str], message_id: str, address: str) -> None:
+    """Remove a message's recipient from *untraced_recipients*.
 
     The recipient number is tried before the address, because a consumer script may have changed the address.
     """
-    number = message_id.rpartition(".")[2]
-    if transaction_id_of(message_id) != message_id and untraced.pop(int(number), None) is not None:
+    recipient_number = message_id.rpartition(".")[2]
+    if transaction_id_of(message_id) != message_id and untraced_recipients.pop(int(recipient_number), None) is not None:
         return
-    for other_number, other_address in untraced.items():
+    for other_number, other_address in untraced_recipients.items():
         if other_address == address:
-            del untraced[other_number]
+            del untraced_recipients[other_number]
             return
 
 
 def transaction_id_of(message_id: str) -> str:
     """Return *message_id* without its recipient number suffix, if it has one."""
-    before, _, number = message_id.rpartition(".")
-    return before if before and number.isdecimal() else message_id
+    prefix, _, recipient_number = message_id.rpartition(".")
+    return prefix if prefix and recipient_number.isdecimal() else message_id
 
 
 def _get_trace_id(record: Record) -> str:
@@ -168,67 +174,70 @@ def _get_trace_id(record: Record) -> str:
     return str(record.get("traceparent") or "")[3:35]
 
 
-def _recipients(record: Record) -> list[str]:
+def _list_recipients(record: Record) -> list[str]:
     return list(dict.fromkeys(split_recipients(record)))
 
 
 def _build_trace(
     message_id: str,
-    inbound: Record | None,
+    inbound_record: Record | None,
     events: Sequence[Record],
     transcripts: Mapping[tuple[Any, Any], Sequence[Line]],
     *,
     recipient: str = "",
 ) -> MessageTrace:
-    events = order_message_events(events, inbound)
-    steps = [] if inbound is None else [_build_inbound_step(inbound)]
+    events = order_message_events(events, inbound_record)
+    steps = [] if inbound_record is None else [_build_inbound_step(inbound_record)]
     for event in events:
-        if "shape" in event and (script_step := _build_script_step(event, inbound)) is not None:
+        if "shape" in event and (script_step := _build_script_step(event, inbound_record)) is not None:
             steps.append(script_step)
         steps.append(_build_event_step(event, transcripts))
     steps.sort(key=lambda step: step.at)
-    sources = [*reversed(events), inbound or {}]
-    last = _find_deciding_event(events)
+    sources = [*reversed(events), inbound_record or {}]
+    last_event = _find_deciding_event(events)
     trace = MessageTrace(
         message_id=message_id,
-        subject=_first_value(sources, "subject"),
-        sender=_first_value(sources, "reverse_path"),
-        recipient=recipient or _first_value([event for event in sources if event is not inbound], "forward_path"),
-        outcome=_get_outcome(last or {}),
+        subject=_find_first_value(sources, "subject"),
+        sender=_find_first_value(sources, "reverse_path"),
+        recipient=recipient
+        or _find_first_value([event for event in sources if event is not inbound_record], "forward_path"),
+        outcome=_get_outcome(last_event or {}),
         headline="",
         answer="",
         steps=steps,
     )
-    if inbound is not None and inbound.get("event") == "message.dropped":
+    if inbound_record is not None and inbound_record.get("event") == "message.dropped":
         trace = trace._replace(outcome="dropped")
-    return trace._replace(headline=build_headline(trace, last), answer=build_customer_reply(status_of(trace, last)))
+    return trace._replace(
+        headline=build_headline(trace, last_event), answer=build_customer_reply(status_of(trace, last_event))
+    )
 
 
 def _find_deciding_event(events: Sequence[Record]) -> Record | None:
     """Return the event that determines a message's status, or ``None`` if nothing has happened to it yet."""
-    last: Record | None = None
+    last_event: Record | None = None
     for event in events:
-        name, previous = event.get("event"), (last or {}).get("event")
-        is_finished = last is not None and last.get("outcome") in _FINAL_OUTCOMES
+        name, previous_name = event.get("event"), (last_event or {}).get("event")
+        is_finished = last_event is not None and last_event.get("outcome") in _FINAL_OUTCOMES
         if name == "message.injected":  # the ID may have been used before
-            last = None
+            last_event = None
         elif name == "message.consumed":
-            last = last or event
+            last_event = last_event or event
         elif name in NOTE_OUTCOMES or name in ("outbox.dead", "message.cancelled"):
-            last = last if is_finished or previous == "message.purged" else event
+            last_event = last_event if is_finished or previous_name == "message.purged" else event
         elif name == "delivery.duplicate":  # it lacks the details, so it decides only if the result was not recorded
-            last = event if not is_finished and event.get("outcome") in _FINAL_OUTCOMES else last
+            last_event = event if not is_finished and event.get("outcome") in _FINAL_OUTCOMES else last_event
         elif event.get("outcome") in _TONES or name == "delivery.parked":
-            is_cancelling = previous == "message.cancelled" and event.get("outcome") not in _FINAL_OUTCOMES
-            last = last if is_cancelling else event
-    return last
+            is_cancelling = previous_name == "message.cancelled" and event.get("outcome") not in _FINAL_OUTCOMES
+            last_event = last_event if is_cancelling else event
+    return last_event
 
 
-def _get_outcome(last: Record) -> str:
-    return NOTE_OUTCOMES.get(str(last.get("event"))) or str(last.get("outcome") or "waiting")
+def _get_outcome(last_event: Record) -> str:
+    return NOTE_OUTCOMES.get(str(last_event.get("event"))) or str(last_event.get("outcome") or "waiting")
 
 
-def _first_value(records: Iterable[Record], name: str) -> str:
+def _find_first_value(records: Iterable[Record], name: str) -> str:
     return next((str(record[name]) for record in records if record.get(name) is not None), "")
 
 
@@ -237,8 +246,8 @@ def _first_value(records: Iterable[Record], name: str) -> str:
 
 def _build_inbound_step(record: Record) -> TraceStep:
     client = ", ".join(str(record[name]) for name in ("helo", "peer_ip") if record.get(name))
-    login = f", authenticated as {record['user']}" if record.get("user") else ""
-    parts = [f"From {client}{login}." if client else "From a file."]
+    auth_text = f", authenticated as {record['user']}" if record.get("user") else ""
+    parts = [f"From {client}{auth_text}." if client else "From a file."]
     results: dict[str, list[str]] = {}
     for check in _CHECKS:
         if record.get(check):
@@ -248,39 +257,41 @@ def _build_inbound_step(record: Record) -> TraceStep:
         return TraceStep(
             event_time(record), "message.dropped", "Dropped", f"{' '.join(parts)} {record.get('hook')} dropped it."
         )
-    took_ms = record.get("duration_ms")
-    after = f" after {humanize_duration(took_ms / 1000)}" if isinstance(took_ms, int | float) else ""
+    duration_ms = record.get("duration_ms")
+    duration_text = f" after {humanize_duration(duration_ms / 1000)}" if isinstance(duration_ms, int | float) else ""
     parts.append(
-        f"Queued in {record['queue']}{after}." if record.get("queue") else "Discarded: no queue is configured."
+        f"Queued in {record['queue']}{duration_text}." if record.get("queue") else "Discarded: no queue is configured."
     )
     return TraceStep(event_time(record), "message.accepted", "Received", " ".join(parts))
 
 
-def _build_script_step(event: Record, inbound: Record | None) -> TraceStep | None:
+def _build_script_step(event: Record, inbound_record: Record | None) -> TraceStep | None:
     """Describe the consumer script's processing, or return ``None`` if there is no sign of a script."""
     started_ms, _, finished_ms = str(event.get("script") or "").partition("-")
     started_at = event_time(event) - timedelta(milliseconds=float(event.get("duration_ms") or 0))
     changed: list[Difference] = []
-    if inbound is not None and "shape" in inbound:
-        changed = diff_shapes(inbound["shape"], event["shape"])
-        if str(event.get("forward_path")).lower() not in map(str.lower, _recipients(inbound)):
+    if inbound_record is not None and "shape" in inbound_record:
+        changed = diff_shapes(inbound_record["shape"], event["shape"])
+        if str(event.get("forward_path")).lower() not in map(str.lower, _list_recipients(inbound_record)):
             changed.insert(
                 0,
-                Difference("recipient", str(inbound.get("forward_path")), str(event.get("forward_path")), "changed"),
+                Difference(
+                    "recipient", str(inbound_record.get("forward_path")), str(event.get("forward_path")), "changed"
+                ),
             )
     if started_ms.isdecimal() and finished_ms.isdecimal():
         at, text = (
             datetime.fromtimestamp(int(finished_ms) / 1000, UTC),
             f"Took {humanize_duration((int(finished_ms) - int(started_ms)) / 1000)}.",
         )
-        title = "Processed by your script" if inbound is not None else "Created by your script"
+        title = "Processed by your script" if inbound_record is not None else "Created by your script"
     elif changed:
         at, text, title = started_at, "", "Processed by your script"
     else:
         return None
-    if inbound is not None:
+    if inbound_record is not None:
         # A fast script can finish before the acceptance is logged, and its host's clock may differ.
-        at = max(min(at, event_time(event)), event_time(inbound))
+        at = max(min(at, event_time(event)), event_time(inbound_record))
         has_header_changes = any(
             change.name.startswith("header ") for change in changed
         )  # header changes also alter the content size
@@ -305,10 +316,12 @@ def _describe_change(change: Difference) -> str:
 def _build_event_step(event: Record, transcripts: Mapping[tuple[Any, Any], Sequence[Line]]) -> TraceStep:
     at, name = event_time(event), str(event.get("event"))
     if event.get("outcome") in _TONES and "state" in event:
-        number = event.get("attempt")
-        transcript = event.get("dialogue") or transcripts.get((str(event.get("message_id")), number), ())
-        title = f"Attempt {number}: {event['outcome']}"
-        return TraceStep(at, name, title, _describe_attempt(event), _TONES[event["outcome"]], number, transcript)
+        attempt_number = event.get("attempt")
+        transcript = event.get("dialogue") or transcripts.get((str(event.get("message_id")), attempt_number), ())
+        title = f"Attempt {attempt_number}: {event['outcome']}"
+        return TraceStep(
+            at, name, title, _describe_attempt(event), _TONES[event["outcome"]], attempt_number, transcript
+        )
     if name == "delivery.parked":
         explanation = _HOLD_REASONS.get(str(event.get("reason")), str(event.get("reason")))
         until = "Until resumed" if event.get("reason") == "pause" else None  # its time is only that of the next check

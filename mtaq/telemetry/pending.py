@@ -18,8 +18,8 @@ SYNTHETIC_ID_PREFIX = "no-id-"
 #: A message that a script consumed this recently may still be on its way to a first delivery attempt.
 IN_FLIGHT_PERIOD = timedelta(minutes=30)
 
-_UNFINISHED = frozenset({"message.injected", "delivery.deferred", "delivery.parked", "outbox.dead"})
-_FINISHED = frozenset({"delivery.delivered", "delivery.failed", "message.purged", "message.missing"})
+_PENDING_EVENTS = frozenset({"message.injected", "delivery.deferred", "delivery.parked", "outbox.dead"})
+_FINAL_EVENTS = frozenset({"delivery.delivered", "delivery.failed", "message.purged", "message.missing"})
 _KEPT_FIELDS = (
     "event", "message_id", "reverse_path", "forward_path", "tags", "subject", "header_id", "site", "mx_host", "peer_ip",
     "egress_source", "reply_code", "enhanced_code", "reply_text", "reason",
@@ -79,39 +79,43 @@ def fold_pending(records: Iterable[Record], now: datetime, inbox: str | None, ou
     Mail in the local or reports queue is left out, because a cancellation cannot keep it from its script.
     """
     pending: dict[tuple[str, str], list[Record]] = {}  # several only if they have no ID
-    with_script: dict[str, Record] = {}
+    awaiting_script: dict[str, Record] = {}
     local_ids: set[str] = set()
     for record in records:
         event, id = record.get("event"), str(record.get("message_id") or "")
         if event == "message.accepted":
             is_local = {inbox, outbox}.isdisjoint(str(record.get("queue")).split())
-            for number, recipient in enumerate(split_recipients(record), 1):
-                own = {"at": record["at"], "message_id": f"{id}.{number}", "forward_path": recipient}
-                with_script[own["message_id"]] = _kept_fields(record) | own
+            for recipient_number, recipient in enumerate(split_recipients(record), 1):
+                recipient_fields = {
+                    "at": record["at"],
+                    "message_id": f"{id}.{recipient_number}",
+                    "forward_path": recipient,
+                }
+                awaiting_script[recipient_fields["message_id"]] = _select_kept_fields(record) | recipient_fields
                 if is_local:
-                    local_ids.add(own["message_id"])
-        elif event == "message.cancelled" and id in with_script:
-            with_script[id]["is_cancelled"] = True
+                    local_ids.add(recipient_fields["message_id"])
+        elif event == "message.cancelled" and id in awaiting_script:
+            awaiting_script[id]["is_cancelled"] = True
         elif event == "message.cancelled" and id:
             for copy in pending.get((id, str(record.get("forward_path") or "").lower()), ()):
                 copy["is_cancelled"] = True
-        elif event == "message.consumed" and id in with_script:
+        elif event == "message.consumed" and id in awaiting_script:
             if inbox not in str(record.get("queue")).split() or now - event_time(record) > IN_FLIGHT_PERIOD:
-                del with_script[id]
+                del awaiting_script[id]
             else:
-                with_script[id]["event"] = event
-        elif event in _UNFINISHED or event in _FINISHED or is_recovered_result(record):
+                awaiting_script[id]["event"] = event
+        elif event in _PENDING_EVENTS or event in _FINAL_EVENTS or is_recovered_result(record):
             key = "" if id.startswith(SYNTHETIC_ID_PREFIX) else id, str(record.get("forward_path") or "").lower()
             copies = pending.pop(key, [])
             is_new = not copies or (not id and "shape" in record)
-            earlier = with_script.pop(id, {"at": record["at"]}) if is_new else copies.pop(0)
+            earlier_record = awaiting_script.pop(id, {"at": record["at"]}) if is_new else copies.pop(0)
             if event == "message.injected":  # a new message that reuses the ID
-                earlier.pop("is_cancelled", None)
-            if event in _UNFINISHED:
-                copies.append(earlier | _kept_fields(record))
+                earlier_record.pop("is_cancelled", None)
+            if event in _PENDING_EVENTS:
+                copies.append(earlier_record | _select_kept_fields(record))
             if copies:
                 pending[key] = copies
-    in_inbox = (record for id, record in with_script.items() if id not in local_ids)
+    in_inbox = (record for id, record in awaiting_script.items() if id not in local_ids)
     return [*in_inbox, *(record for copies in pending.values() for record in copies)]
 
 
@@ -121,5 +125,5 @@ def is_recovered_result(record: Mapping[str, Any]) -> bool:
     return is_final and record.get("event") == "delivery.duplicate" and bool(record.get("message_id"))
 
 
-def _kept_fields(record: Record) -> Record:
+def _select_kept_fields(record: Record) -> Record:
     return {name: record[name] for name in _KEPT_FIELDS if name in record}

@@ -58,33 +58,35 @@ def format_reply(event: Record) -> str:
     return " ".join(str(part) for part in parts if part not in (None, "")) or "no response"
 
 
-def build_headline(trace: MessageTrace, last: Record | None) -> str:
-    """Summarize the delivery status in a sentence. *last* is the latest attempt or hold event."""
+def build_headline(trace: MessageTrace, last_event: Record | None) -> str:
+    """Summarize the delivery status in a sentence. *last_event* is the latest attempt or hold event."""
     elapsed_text = (
         f", {humanize_duration((trace.steps[-1].at - trace.steps[0].at).total_seconds())} after it was received"
     )
     if trace.steps[0].event != "message.accepted":
         elapsed_text = ""
-    if (headline := _HEADLINES.get(status_of(trace, last).outcome)) is not None:
+    if (headline := _HEADLINES.get(status_of(trace, last_event).outcome)) is not None:
         return headline
-    if last is None and trace.steps[0].event == "message.injected":
+    if last_event is None and trace.steps[0].event == "message.injected":
         return "Queued, with no delivery attempt yet."
-    if last is None:
+    if last_event is None:
         return "Received, with no delivery attempt yet: the message is queued or being processed by your script."
-    if last.get("event") == "delivery.parked":
-        label = "Scheduled for" if last.get("reason") == "scheduled" else "Held until"
-        return f"{label} {format_timestamp(last.get('next_attempt_at'))}."
-    if last.get("event") == "outbox.dead":
-        return f"Could not be processed and was moved to the queue {last.get('queue')}: {last.get('reason')}."
-    number = last.get("attempt")
-    attempts = number if isinstance(number, int) and number > 0 else 1
+    if last_event.get("event") == "delivery.parked":
+        label = "Scheduled for" if last_event.get("reason") == "scheduled" else "Held until"
+        return f"{label} {format_timestamp(last_event.get('next_attempt_at'))}."
+    if last_event.get("event") == "outbox.dead":
+        return (
+            f"Could not be processed and was moved to the queue {last_event.get('queue')}: {last_event.get('reason')}."
+        )
+    attempt_number = last_event.get("attempt")
+    attempts = attempt_number if isinstance(attempt_number, int) and attempt_number > 0 else 1
     ordinal = format_ordinal(attempts)
     if trace.outcome == "delivered":
         return f"Delivered on the {ordinal} attempt{elapsed_text}."
     if trace.outcome == "deferred":
         return (
             f"Deferred after {attempts} attempt{'s' * (attempts > 1)}; "
-            f"next retry on {format_timestamp(last['next_attempt_at'])}."
+            f"next retry on {format_timestamp(last_event['next_attempt_at'])}."
         )
     return f"Failed on the {ordinal} attempt{elapsed_text}; it will not be retried."
 
@@ -115,23 +117,23 @@ class MessageStatus(NamedTuple):
     next_at: datetime | None = None
 
 
-def status_of(trace: MessageTrace, last: Record | None) -> MessageStatus:
-    """Return the delivery status of a trace. *last* is the latest attempt or hold event."""
-    initial = MessageStatus("waiting", trace.recipient, trace.subject, trace.steps[0].at)
-    if trace.outcome == "dropped" or last is None:
-        return initial._replace(outcome="dropped" if trace.outcome == "dropped" else "waiting")
-    held = "paused" if last.get("reason") == "pause" else "held"
-    outcomes = {"delivery.parked": held, "outbox.dead": "dead", "message.cancelled": "cancelling"}
-    final_outcome = failure_cause(last) or trace.outcome
-    return initial._replace(
-        outcome=outcomes.get(str(last.get("event")), final_outcome),
-        at=event_time(last),
-        host=str(last.get("mx_host") or ""),
-        site=str(last.get("site") or ""),
-        reply_code=last.get("reply_code"),
-        enhanced_code=str(last.get("enhanced_code") or ""),
-        reply_text=str(last.get("reply_text") or ""),
-        next_at=_parse_time(last.get("next_attempt_at")),
+def status_of(trace: MessageTrace, last_event: Record | None) -> MessageStatus:
+    """Return the delivery status of a trace. *last_event* is the latest attempt or hold event."""
+    initial_status = MessageStatus("waiting", trace.recipient, trace.subject, trace.steps[0].at)
+    if trace.outcome == "dropped" or last_event is None:
+        return initial_status._replace(outcome="dropped" if trace.outcome == "dropped" else "waiting")
+    hold_label = "paused" if last_event.get("reason") == "pause" else "held"
+    outcomes = {"delivery.parked": hold_label, "outbox.dead": "dead", "message.cancelled": "cancelling"}
+    final_outcome = failure_cause(last_event) or trace.outcome
+    return initial_status._replace(
+        outcome=outcomes.get(str(last_event.get("event")), final_outcome),
+        at=event_time(last_event),
+        host=str(last_event.get("mx_host") or ""),
+        site=str(last_event.get("site") or ""),
+        reply_code=last_event.get("reply_code"),
+        enhanced_code=str(last_event.get("enhanced_code") or ""),
+        reply_text=str(last_event.get("reply_text") or ""),
+        next_at=_parse_time(last_event.get("next_attempt_at")),
     )
 
 
@@ -234,8 +236,8 @@ def _parse_time(value: object) -> datetime | None:
 
 def format_timestamp(value: object) -> str:
     """Format a time as ``15 December at 14:02:14 UTC``."""
-    moment = _parse_time(value)
-    return "an unknown date" if moment is None else f"{moment.day} {moment:%B at %H:%M:%S} UTC"
+    timestamp = _parse_time(value)
+    return "an unknown date" if timestamp is None else f"{timestamp.day} {timestamp:%B at %H:%M:%S} UTC"
 
 
 def format_ordinal(number: int) -> str:

@@ -11,7 +11,7 @@ from typing import Any
 
 from mtaq.mime.words import decode_words, encode_words, has_encoded_word
 from mtaq.model.errors import BadMessage
-from mtaq.smtp.grammar import a_label_domain, parse_mailbox
+from mtaq.smtp.grammar import parse_mailbox, to_a_label_domain
 from mtaq.templating.values import to_text
 
 #: The specials of RFC 5322 §3.2.3, which are mapped to private-use code points.
@@ -102,6 +102,6 @@ def _normalize_address(text: str, location: str) -> str:
         parsed = parse_mailbox(text, strict=False, smtputf8=True)
         if not _is_plain_local_part(parsed.local_part):
             parse_mailbox(text, strict=True, smtputf8=True)
-        return str(parsed._replace(domain=a_label_domain(parsed.domain)))
+        return str(parsed._replace(domain=to_a_label_domain(parsed.domain)))
     except ValueError as error:
         raise BadMessage(f"{location}: {text[:80]!r} is not an address: {error}") from error

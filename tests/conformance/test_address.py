@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from mtaq.smtp.grammar import a_label_domain, parse_mailbox
+from mtaq.smtp.grammar import parse_mailbox, to_a_label_domain
 from tests.conformance.vectors import cases, departs
 from tests.support.dialog import DEFAULT_OPTIONS, SessionTransport
 
@@ -56,7 +56,7 @@ def test_domains_are_normalised(case: dict[str, Any]) -> None:
     """The domain comes out with U-labels, and its A-labels are those of the vector."""
     address = parse_mailbox(case["address"], strict=True, smtputf8=True)
     assert address.domain == case["domain"]
-    assert a_label_domain(address.domain) == case["ascii_domain"]
+    assert to_a_label_domain(address.domain) == case["ascii_domain"]
 
 
 @each_case

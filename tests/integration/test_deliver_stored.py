@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from mtaq.config.storage import StorageOptions, storage_address
+from mtaq.config.storage import StorageOptions, parse_storage_address
 from mtaq.mailauth.arc import check_arc
 from mtaq.mailauth.arc_chain import find_chain
 from mtaq.mailauth.dkim import check_dkim, find_signatures
@@ -34,7 +34,7 @@ BODY = b".".join([b"x" * 90 + b"\r\n"] * 33_000) + b".\r\n"
 async def relay(folder: Path, *scripts: Script, **changes: Any) -> AsyncIterator[tuple[World, FakeMx, MessageStore]]:
     """A delivery service with a store in *folder*, and one MX for ``example.com``."""
     prepare_directory(folder, folder / "note")
-    storage = StorageOptions(storage_address=storage_address(f"dir://{folder}"), storage_threshold=100_000)
+    storage = StorageOptions(storage_address=parse_storage_address(f"dir://{folder}"), storage_threshold=100_000)
     store = open_message_store(storage)
     assert store is not None
     async with (

@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 import trustme
 
-from mtaq.config.hooks import hook, pipeline
+from mtaq.config.hooks import parse_hook, parse_pipeline
 from mtaq.hooks.call import FAILURE_DECISION, HOOK_CALLS
 from mtaq.hooks.loading import HookRegistry
 from mtaq.model.decision import Decision, accept, defer, drop, reject
@@ -80,10 +80,10 @@ class World:
         self.hooks = HookRegistry(events=events, max_concurrency=at_once)
 
     def hook(self, text: str, timeout_s: float = 30) -> Any:
-        return self.hooks.hook(hook(text), timeout_s=timeout_s)
+        return self.hooks.hook(parse_hook(text), timeout_s=timeout_s)
 
     def pipeline(self, text: str, timeout_s: float = 30) -> Any:
-        return self.hooks.pipeline(pipeline(text), timeout_s=timeout_s)
+        return self.hooks.pipeline(parse_pipeline(text), timeout_s=timeout_s)
 
     def reason(self) -> str:
         """Why the last call failed."""

@@ -20,7 +20,7 @@ from reference.forms import Property
 from reference.schema import OUTBOX
 
 from mtaq.broker.idempotency import IdempotencyKeys
-from mtaq.config.storage import StorageOptions, storage_address
+from mtaq.config.storage import StorageOptions, parse_storage_address
 from mtaq.model.times import format_time
 from mtaq.net.tls import client_context
 from mtaq.state.rules.pool import Pool, PoolMember
@@ -119,7 +119,7 @@ async def _content_in_base64(folder: Path) -> None:
 @case("key", "mime-header", "mime-header-base64")
 async def _content_in_the_store(folder: Path) -> None:
     prepare_directory(folder / "store", folder / "note")
-    storage = StorageOptions(storage_address=storage_address(f"dir://{folder / 'store'}"))
+    storage = StorageOptions(storage_address=parse_storage_address(f"dir://{folder / 'store'}"))
     store = open_message_store(storage)
     assert store is not None
     key = str(await store.put(b"Subject: hi\r\n\r\nbody\r\n", header_bytes=15, copies=1))

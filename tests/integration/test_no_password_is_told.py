@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from mtaq.config.logins import auth_backends
+from mtaq.config.logins import parse_auth_backends
 from mtaq.model.login import AuthVerdict
 from mtaq.smtpauth.build import build_authenticator
 from tests.support.login_servers import free_port
@@ -75,7 +75,7 @@ async def test_no_password_is_told(form: str, is_there: bool, tmp_path: Path, ca
     told: list[str] = []
     async with echoing() as port:
         text = form.format(port=port if is_there else free_port(), folder=tmp_path)
-        parsed = auth_backends(text)
+        parsed = parse_auth_backends(text)
         authenticator = build_authenticator(
             parsed,
             clock=lambda: 0.0,

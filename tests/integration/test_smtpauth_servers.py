@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import trustme
 
-from mtaq.config.logins import auth_backends
+from mtaq.config.logins import parse_auth_backends
 from mtaq.model.login import AuthVerdict
 from mtaq.smtpauth.authenticator import Authenticator
 from mtaq.smtpauth.build import build_authenticator
@@ -63,7 +63,7 @@ async def ask(reasons: list[str], trusting: ssl.SSLContext) -> AsyncIterator[Ask
 
     async def check(forms: str, user: str, password: str = PASSWORD, *, timeout_s: float = 10.0) -> AuthVerdict:
         authenticator = build_authenticator(
-            auth_backends(forms), clock=lambda: 0.0,
+            parse_auth_backends(forms), clock=lambda: 0.0,
             on_unavailable=lambda form, reason: reasons.append(f"{form}: {reason}"), scram_secret=b"",
             timeout_s=timeout_s, verify=trusting,
         )  # fmt: skip

@@ -13,7 +13,7 @@ from uuid import uuid4
 
 import pytest
 
-from mtaq.config.storage import storage_address
+from mtaq.config.storage import parse_storage_address
 from mtaq.model.errors import ContentLost, StoreUnavailable
 from mtaq.model.stored_key import StoredKey, get_origin_store_id
 from mtaq.store.content import MessageStore
@@ -53,7 +53,7 @@ async def store(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
         address = f"{request.getfixturevalue('webdav')}/{uuid4().hex}"
     else:
         address = request.getfixturevalue("s3").address.replace("?", f"/{uuid4().hex}?")
-    found = MessageStore(storage_address(address), timeout_s=60, threads=2)
+    found = MessageStore(parse_storage_address(address), timeout_s=60, threads=2)
     yield found
     await found.close()
 
@@ -138,7 +138,7 @@ async def test_a_listing_has_our_objects_and_markers_only(store: MessageStore):
 
 async def test_a_server_that_died_is_unavailable(s3: S3Server):
     """And works again when it is back: nothing is remembered of it."""
-    store = MessageStore(storage_address(s3.address), timeout_s=60, threads=2)
+    store = MessageStore(parse_storage_address(s3.address), timeout_s=60, threads=2)
     key = await store.put(CONTENT)
     s3.kill()
     with pytest.raises(StoreUnavailable) as caught:
@@ -152,7 +152,7 @@ async def test_a_server_that_died_is_unavailable(s3: S3Server):
 async def test_a_wrong_bucket_or_password_loses_nothing(s3: S3Server):
     """It says nothing of the content."""
     for address in (s3.address.replace("/mail?", "/other?"), s3.address.replace("secret@", "guess@")):
-        store = MessageStore(storage_address(address), timeout_s=60, threads=2)
+        store = MessageStore(parse_storage_address(address), timeout_s=60, threads=2)
         with pytest.raises(StoreUnavailable):
             await store.check(StoredKey(uuid4().hex))
         await store.close()
@@ -167,7 +167,7 @@ async def test_a_folder_that_is_not_there_is_unavailable(is_mount_point: bool, t
     if is_mount_point:
         folder.mkdir()
     prepare_directory(folder, note)
-    store = MessageStore(storage_address(f"dir://{folder}"), timeout_s=60, threads=2)
+    store = MessageStore(parse_storage_address(f"dir://{folder}"), timeout_s=60, threads=2)
     with pytest.raises(StoreUnavailable):
         await store.check(StoredKey(uuid4().hex))
     with pytest.raises(StoreUnavailable):
@@ -182,7 +182,7 @@ async def test_a_full_disk_is_unavailable(tmp_path: Path):
     if mounted.returncode:
         pytest.skip(f"no small disk here: {mounted.stderr.decode().strip()}")
     prepare_directory(tmp_path, tmp_path / "note")
-    store = MessageStore(storage_address(f"dir://{tmp_path}"), timeout_s=60, threads=2)
+    store = MessageStore(parse_storage_address(f"dir://{tmp_path}"), timeout_s=60, threads=2)
     try:
         with pytest.raises(StoreUnavailable, match="No space"):
             await store.put(CONTENT)
@@ -208,18 +208,18 @@ async def test_a_truncated_object_is_lost_not_unavailable(store: MessageStore, l
 async def test_cloud_variables_do_not_override_the_address(s3: S3Server, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("AWS_ENDPOINT_URL_S3", f"{s3.endpoint}/elsewhere")
     monkeypatch.setenv("AWS_SESSION_TOKEN", "unrelated")
-    writer = MessageStore(storage_address(s3.address), timeout_s=60, threads=1)
+    writer = MessageStore(parse_storage_address(s3.address), timeout_s=60, threads=1)
     key = await writer.put(b"hello")
     assert os.environ["AWS_SESSION_TOKEN"] == "unrelated"
     monkeypatch.undo()
-    reader = MessageStore(storage_address(s3.address), timeout_s=60, threads=1)
+    reader = MessageStore(parse_storage_address(s3.address), timeout_s=60, threads=1)
     assert await read(reader, key) == b"hello"
 
 
 @pytest.mark.parametrize("depth", [0, 1, 2])
 async def test_a_scripts_file_with_a_hex_name_is_found_and_never_listed(depth: int, tmp_path: Path):
     prepare_directory(tmp_path, tmp_path / "note")
-    store = MessageStore(storage_address(f"dir://{tmp_path}?depth={depth}"), timeout_s=60, threads=1)
+    store = MessageStore(parse_storage_address(f"dir://{tmp_path}?depth={depth}"), timeout_s=60, threads=1)
     name = "0123456789abcdef" * 2
     (tmp_path / "en").mkdir()
     for path in (name, f"en/{name}", "nl"):
@@ -232,7 +232,7 @@ async def test_a_scripts_file_with_a_hex_name_is_found_and_never_listed(depth: i
 async def test_a_store_with_an_empty_marker_has_a_stable_id(tmp_path: Path):
     """Earlier releases created such stores."""
     (tmp_path / ".mtaq-store").touch()
-    store = MessageStore(storage_address(f"dir://{tmp_path}"), timeout_s=60, threads=1)
+    store = MessageStore(parse_storage_address(f"dir://{tmp_path}"), timeout_s=60, threads=1)
     before = await store.store_id()
     prepare_directory(tmp_path, tmp_path / "note")
     assert get_origin_store_id((await store.put(b"hello")).name) == before

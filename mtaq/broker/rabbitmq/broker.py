@@ -158,24 +158,24 @@ class RabbitMQBroker:
             if outbox_of_host_queue(queue) is not None:  # polled often, and has no queues of its own to look for
                 depths[queue] = await self._topology.depth(queue)
                 continue
-            depth = depths[queue] = await self._depth(queue)
+            depth = depths[queue] = await self._fetch_depth(queue)
             if depth is not None and await self._topology.has_exchange(rung_name(queue, 0)):
                 host_depths = await self._topology.host_queue_depths(queue)
                 depths[queue] = replace(depth, ready=depth.ready + sum(each.ready for each in host_depths.values()))
                 depths[urgent_queue(queue)] = await self._topology.depth(urgent_queue(queue))
         return depths
 
-    async def _depth(self, queue: str) -> QueueDepth | None:
+    async def _fetch_depth(self, queue: str) -> QueueDepth | None:
         depth = await self._topology.depth(queue)
         if depth is None:
             return None
         delayed: dict[int, int] = {}
-        for number in range(RUNGS):
-            rung = await self._topology.depth(rung_name(queue, number))
+        for rung_number in range(RUNGS):
+            rung = await self._topology.depth(rung_name(queue, rung_number))
             if rung is None:  # no delay queues
                 break
             if rung.ready:
-                delayed[number] = rung.ready
+                delayed[rung_number] = rung.ready
         return replace(depth, delayed=delayed)
 
     async def members(self, queues: Sequence[str]) -> Mapping[str, frozenset[str]]:

@@ -99,7 +99,9 @@ def effective_delivery_limit(queue: QueueInfo) -> int | None:
     if queue.get("type") != "quorum":
         return None
     policy, arguments = queue.get("effective_policy_definition") or {}, queue.get("arguments") or {}
-    limits = [int(n) for n in (policy.get("delivery-limit"), arguments.get("x-delivery-limit")) if n is not None]
+    limits = [
+        int(value) for value in (policy.get("delivery-limit"), arguments.get("x-delivery-limit")) if value is not None
+    ]
     if not limits:
         return DEFAULT_DELIVERY_LIMIT
     return min((limit for limit in limits if limit >= 0), default=None)

@@ -157,24 +157,24 @@ class QueueScanner:
     async def scan_ladder(self, request: ScanRequest) -> ScanCounts:
         """Scan the delay queues, longest delay first."""
         total = ScanCounts()
-        for number in reversed(range(RUNGS)):
+        for rung_number in reversed(range(RUNGS)):
             remaining = None if request.limit is None else request.limit - total.seen
-            if 2 ** (number + 1) * request.unit_s <= MIN_SCANNED_DELAY_S or remaining == 0:
+            if 2 ** (rung_number + 1) * request.unit_s <= MIN_SCANNED_DELAY_S or remaining == 0:
                 break
-            name = rung_name(request.queue, number)
+            name = rung_name(request.queue, rung_number)
             depth = await self._topology.depth(name)
             if depth is None:
                 raise UnconfirmedPublish(f"queue {request.queue} has no delay queues")
             if depth.ready:
-                total += await self._scan(request, name, number, depth, remaining)
+                total += await self._scan(request, name, rung_number, depth, remaining)
         return total
 
     async def _scan(
         self, request: ScanRequest, queue: str, rung: int | None, depth: QueueDepth, limit: int | None
     ) -> ScanCounts:
         await self._link.open()
-        expected = depth.ready if limit is None else min(depth.ready, limit)
-        if not expected:
+        expected_count = depth.ready if limit is None else min(depth.ready, limit)
+        if not expected_count:
             return ScanCounts()
         if limit is not None:
             self._guard.check_preview_allowed(queue)
@@ -183,7 +183,7 @@ class QueueScanner:
             request,
             queue,
             rung,
-            expected,
+            expected_count,
             link=self._link,
             publish=self._publish,
             guard=self._guard,
@@ -197,11 +197,11 @@ class QueueScanner:
         await self._wait_until_requeued(queue, depth.consumers, scan.held_count)
         return scan.counts()
 
-    async def _wait_until_requeued(self, queue: str, consumers: int, held: int) -> None:
+    async def _wait_until_requeued(self, queue: str, consumers: int, held_count: int) -> None:
         """Wait briefly until the held messages are ready again, unless other *consumers* may take them first."""
         for _ in range(_MAX_REQUEUE_POLLS):
             depth = await self._topology.depth(queue)
-            if depth is None or (depth.consumers <= consumers and (consumers or depth.ready >= held)):
+            if depth is None or (depth.consumers <= consumers and (consumers or depth.ready >= held_count)):
                 return
             await asyncio.sleep(_REQUEUE_POLL_S)
 
@@ -219,7 +219,7 @@ class _Scan:
         request: ScanRequest,
         queue: str,
         rung: int | None,
-        expected: int,
+        expected_count: int,
         *,
         link: AmqpLink,
         publish: Callable[..., Awaitable[None]],
@@ -229,25 +229,25 @@ class _Scan:
         self._id = uuid.uuid4().hex
         self._guard = guard
         self._renewal_count = renewal_count
-        self._renewed = 0
+        self._renewed_count = 0
         self._request = request
         self._queue = queue
         self._rung = rung
-        self._expected = expected
+        self._expected_count = expected_count
         self._link = link
         self._publish = publish
         self._loop = asyncio.get_running_loop()
         self._channels: list[ScanChannel] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._failure: Exception | None = None
-        self._changed = asyncio.Event()
-        self._seen = self._moved = self._rejected = 0
+        self._state_changed = asyncio.Event()
+        self._seen_count = self._moved_count = self._rejected_count = 0
         self._seen_bytes = 0
         self._last_delivery_at = self._loop.time()
 
     def counts(self) -> ScanCounts:
         """Return the scan's counts."""
-        return ScanCounts(self._seen, self._moved, self._rejected)
+        return ScanCounts(self._seen_count, self._moved_count, self._rejected_count)
 
     @property
     def held_count(self) -> int:
@@ -263,8 +263,8 @@ class _Scan:
                 await self._open_next_channel()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_TICK_S):
-                    await self._changed.wait()
-            self._changed.clear()
+                    await self._state_changed.wait()
+            self._state_changed.clear()
             for scan_channel in self._channels:
                 scan_channel.settle()
         await self._stop_if_renewing()
@@ -275,7 +275,7 @@ class _Scan:
 
     async def close(self) -> None:
         """Close the channels, requeuing all held messages."""
-        self._expected = self._seen  # only hold any further deliveries
+        self._expected_count = self._seen_count  # only hold any further deliveries
         with contextlib.suppress(BrokerUnavailable), translate_errors("cancelling a consumer"):
             await self._stop_if_renewing()
         self._renewal_count = math.inf  # too late to acknowledge the original
@@ -297,11 +297,11 @@ class _Scan:
 
         Otherwise each ack would fetch another message that also has to be republished.
         """
-        if self._renewed and not self._channels[-1].is_closed:
+        if self._renewed_count and not self._channels[-1].is_closed:
             await self._channels[-1].stop()
 
     async def _is_done(self, is_empty: Callable[[], Awaitable[bool]]) -> bool:
-        if self._failure is not None or self._seen >= self._expected:
+        if self._failure is not None or self._seen_count >= self._expected_count:
             return True
         last_delivery_at = self._last_delivery_at
         idle_s = self._loop.time() - last_delivery_at
@@ -318,16 +318,20 @@ class _Scan:
     async def _open_next_channel(self) -> None:
         """Continue the scan on a new channel."""
         channel, wire = await self._link.channel_with_wire(confirms=False)
-        average_bytes = self._seen_bytes // max(self._seen, 1)
+        average_bytes = self._seen_bytes // max(self._seen_count, 1)
         within_budget = PREFETCH_BYTES // max(average_bytes, 1)
-        limit = MAX_READ_ONLY_PREFETCH if self._channels and not (self._moved or self._renewed) else MAX_PREFETCH
-        prefetch = min(max(within_budget, MIN_PREFETCH), limit, self._expected - self._seen)
+        limit = (
+            MAX_READ_ONLY_PREFETCH
+            if self._channels and not (self._moved_count or self._renewed_count)
+            else MAX_PREFETCH
+        )
+        prefetch = min(max(within_budget, MIN_PREFETCH), limit, self._expected_count - self._seen_count)
         is_last = len(self._channels) + 1 >= MAX_CHANNELS
-        scan_channel = ScanChannel(channel, wire, prefetch, self._receive, self._changed.set, is_last=is_last)
+        scan_channel = ScanChannel(channel, wire, prefetch, self._receive, self._state_changed.set, is_last=is_last)
         previous_channels = self._channels[-1:]
         self._channels.append(scan_channel)  # before deliveries arrive, so that the last channel never fills up
-        for previous in previous_channels:  # stop it first to preserve the message order
-            await previous.stop()
+        for previous_channel in previous_channels:  # stop it first to preserve the message order
+            await previous_channel.stop()
         await scan_channel.start(self._queue)
         self._last_delivery_at = self._loop.time()
 
@@ -337,31 +341,31 @@ class _Scan:
         if delivery.properties.headers.get(RENEWED_BY_HEADER) == self._id:  # our own copy; the original was seen
             scan_channel.hold(delivery, schedule)
             return
-        if self._seen >= self._expected or self._failure is not None:
+        if self._seen_count >= self._expected_count or self._failure is not None:
             self._keep_in_queue(scan_channel, delivery, schedule)
             return
-        self._seen += 1
+        self._seen_count += 1
         self._seen_bytes += len(delivery.body)
-        scanned = self._to_scanned_message(delivery, schedule)
-        action = self._request.select(scanned)
+        scanned_message = self._to_scanned_message(delivery, schedule)
+        action = self._request.select(scanned_message)
         if action is REMOVE:
-            self._moved += 1
+            self._moved_count += 1
             scan_channel.ack(delivery.tag)
         elif action is not None:
             self._start_task(self._move(scan_channel, delivery, action, schedule))
         elif not scan_channel.is_full or len(self._channels) < MAX_CHANNELS:
             self._keep_in_queue(scan_channel, delivery, schedule)
         else:
-            self._start_task(self._republish(scan_channel, delivery, scanned, schedule))
-        if self._seen >= self._expected or scan_channel.is_full:
-            self._changed.set()
+            self._start_task(self._republish(scan_channel, delivery, scanned_message, schedule))
+        if self._seen_count >= self._expected_count or scan_channel.is_full:
+            self._state_changed.set()
 
     def _keep_in_queue(self, scan_channel: ScanChannel, delivery: RawDelivery, schedule: DelaySchedule | None) -> None:
         """Leave a message in the queue, republishing it if it is approaching the delivery limit."""
         if delivery_count(delivery.properties) < self._renewal_count:
             scan_channel.hold(delivery, schedule)
         else:
-            self._renewed += 1
+            self._renewed_count += 1
             self._start_task(self._renew_message(scan_channel, delivery, schedule))
 
     async def _renew_message(
@@ -397,13 +401,13 @@ class _Scan:
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not self._tasks:
-            self._changed.set()
+            self._state_changed.set()
 
     async def _move(
         self, scan_channel: ScanChannel, delivery: RawDelivery, message: QueueMessage, schedule: DelaySchedule | None
     ) -> None:
         if await self._try_publish(self._request.destination or self._request.queue, message, 0.0):
-            self._moved += 1
+            self._moved_count += 1
             scan_channel.ack(delivery.tag)
         else:
             self._keep_in_queue(scan_channel, delivery, schedule)
@@ -412,11 +416,13 @@ class _Scan:
         self,
         scan_channel: ScanChannel,
         delivery: RawDelivery,
-        scanned: RabbitMQScannedMessage,
+        scanned_message: RabbitMQScannedMessage,
         schedule: DelaySchedule | None,
     ) -> None:
         """Republish a message that cannot be held, with its remaining delay."""
-        message = copy_for_republish(scanned, {**scanned.headers, **self._request.republish_headers}, type=OUTBOX_TYPE)
+        message = copy_for_republish(
+            scanned_message, {**scanned_message.headers, **self._request.republish_headers}, type=OUTBOX_TYPE
+        )
         if await self._try_publish(self._request.queue, message, _compute_remaining_delay_s(schedule)):
             scan_channel.ack(delivery.tag)
         else:
@@ -426,7 +432,7 @@ class _Scan:
         try:
             await self._publish(queue, message, timeout_s=PUBLISH_TIMEOUT_S, delay_s=delay_s)
         except UnconfirmedPublish:
-            self._rejected += 1
+            self._rejected_count += 1
             return False
         except BrokerUnavailable as error:
             self._failure = self._failure or error

@@ -186,9 +186,9 @@ class Topology:
             async with self._lock, asyncio.timeout(_DECLARE_TIMEOUT_S):
                 plan = plan_topology(specs, self._options, unit_s=self._unit_s)
                 try:
-                    created = await (self._create_queue(plan) if self._options.declare else self._verify(plan))
+                    was_created = await (self._create_queue(plan) if self._options.declare else self._verify(plan))
                     self.declare_count += 1
-                    return created
+                    return was_created
                 except (ValueError, TypeError) as error:  # AMQP restricts name length and characters
                     raise TopologyMismatch(f"invalid queue name: {error}") from error
                 finally:
@@ -267,9 +267,9 @@ class Topology:
         return depths
 
     async def _create_queue(self, plan: TopologyPlan) -> bool:
-        created = False
+        was_created = False
         for queue in plan.queues:
-            created |= not await self._exists(Queue.Declare(queue=queue.name, passive=True))
+            was_created |= not await self._exists(Queue.Declare(queue=queue.name, passive=True))
             await self._declare_queue(queue)
         for exchange in plan.exchanges:
             await self._call_rpc(
@@ -280,7 +280,7 @@ class Topology:
             await self._call_rpc(
                 f"binding of {binding.destination!r} to {binding.exchange!r}", _build_bind_method(binding)
             )
-        return created
+        return was_created
 
     async def _declare_queue(self, queue: QueuePlan) -> None:
         """Declare *queue*, making a transient queue durable if the broker requires it."""
@@ -303,16 +303,16 @@ class Topology:
     async def _verify(self, plan: TopologyPlan) -> bool:
         for queue in plan.queues:
             if not await self._exists(Queue.Declare(queue=queue.name, passive=True)):
-                missing = _describe_missing("queue", queue.name, {"durable": queue.durable, **queue.arguments})
+                missing_text = _describe_missing("queue", queue.name, {"durable": queue.durable, **queue.arguments})
                 if not queue.optional:
-                    raise TopologyMismatch(missing)
+                    raise TopologyMismatch(missing_text)
                 routes = [
                     f"exchange {binding.exchange} with key {binding.routing_key}"
                     for binding in plan.bindings
                     if binding.destination == queue.name
                 ]
                 _LOG.warning(
-                    "%s. Bind it to %s. Until then urgent mail is not prioritized", missing, " and ".join(routes)
+                    "%s. Bind it to %s. Until then urgent mail is not prioritized", missing_text, " and ".join(routes)
                 )
         for exchange in plan.exchanges:
             if not await self._exists(Exchange.Declare(exchange=exchange.name, passive=True)):

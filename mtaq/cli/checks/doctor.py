@@ -65,8 +65,8 @@ def _run_doctor(args: argparse.Namespace) -> int:
         for topic, findings in report.items():
             for index, finding in enumerate(findings):
                 print_finding("" if index else _CHECK_LABELS.get(topic, topic), finding)
-    failed = any(finding.severity is ERROR for findings in report.values() for finding in findings)
-    return exits.FAILURE if failed else exits.OK
+    has_errors = any(finding.severity is ERROR for findings in report.values() for finding in findings)
+    return exits.FAILURE if has_errors else exits.OK
 
 
 async def run_checks(settings: Settings) -> dict[str, list[Finding]]:

@@ -10,7 +10,7 @@ import json
 import platform
 from collections.abc import Mapping, Sequence
 
-from mtaq.cli.helpers import argument_type, read_database
+from mtaq.cli.helpers import make_argument_type, read_database
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.cli.terminal import print_error, sanitize_text
@@ -21,7 +21,7 @@ from mtaq.model.extras import describe_missing_extra
 from mtaq.model.times import utc_now
 from mtaq.runtime import exits
 from mtaq.runtime.loop import run_in_loop
-from mtaq.smtp.grammar import a_label_domain, parse_domain
+from mtaq.smtp.grammar import parse_domain, to_a_label_domain
 from mtaq.state.values import parse_ip
 
 
@@ -30,12 +30,12 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     summary = "check a sending domain's SPF, DKIM, DMARC and other DNS records; exits with 1 if a check fails"
     parser = subparsers.add_parser("check-domain", help=summary, description=summary)
     parser.set_defaults(func=_check_domain)
-    parser.add_argument("domain", metavar="DOMAIN", type=argument_type(_parse_domain), help="the sending domain")
+    parser.add_argument("domain", metavar="DOMAIN", type=make_argument_type(_parse_domain), help="the sending domain")
     parser.add_argument(
         "--ip",
         action="append",
         metavar="IP",
-        type=argument_type(parse_ip),
+        type=make_argument_type(parse_ip),
         help="source IP to check; may be repeated; default: all configured source IPs, including pools",
     )
     parser.add_argument(
@@ -49,7 +49,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
 
 
 def _parse_domain(text: str) -> str:
-    return a_label_domain(parse_domain(text.rstrip(".")))
+    return to_a_label_domain(parse_domain(text.rstrip(".")))
 
 
 def _check_domain(args: argparse.Namespace) -> int:

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-from mtaq.cli.helpers import argument_type
+from mtaq.cli.helpers import make_argument_type
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.cli.terminal import print_error, sanitize_text
@@ -50,17 +50,19 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     parser.set_defaults(func=_check_message)
     add_argument = parser.add_argument
     add_argument("file", metavar="FILE", help="the message file; - reads standard input")
-    add_argument("--ip", required=True, metavar="IP", type=argument_type(parse_ip), help="the client's IP address")
+    add_argument("--ip", required=True, metavar="IP", type=make_argument_type(parse_ip), help="the client's IP address")
     add_argument("--helo", required=True, metavar="NAME", help="the client's HELO name")
     add_argument(
         "--from",
         required=True,
         metavar="ADDRESS",
         dest="sender",
-        type=argument_type(_parse_sender),
+        type=make_argument_type(_parse_sender),
         help="the envelope sender; <> for the null sender",
     )
-    add_argument("--port", metavar="N", type=argument_type(integer(1, 65_535)), help="use the settings of this port")
+    add_argument(
+        "--port", metavar="N", type=make_argument_type(integer(1, 65_535)), help="use the settings of this port"
+    )
     add_argument("--json", action="store_true", help="print JSON")
     add_settings_arguments(parser)
 

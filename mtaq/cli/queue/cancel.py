@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from mtaq.broker.port import Broker
 from mtaq.cli.commands import COMMANDS
-from mtaq.cli.helpers import current_author, exit_with_usage_error
+from mtaq.cli.helpers import exit_with_usage_error, get_current_author
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue.helpers import run_with_broker
 from mtaq.cli.shared_history import refresh_history
@@ -63,11 +63,11 @@ def _cancel(args: argparse.Namespace) -> int:
     if bool(query.terms) == bool(args.ids):
         exit_with_usage_error("cancel", "specify either search terms or --id")
     request = CancelRequest(ids=args.ids, query=query if query.terms else None, bounce=args.bounce)
-    names_messages = all(term.kind == "id" and not term.negated for term in query.terms)
-    needs_confirmation = not (args.yes or args.dry_run or names_messages)
+    has_only_id_terms = all(term.kind == "id" and not term.negated for term in query.terms)
+    needs_confirmation = not (args.yes or args.dry_run or has_only_id_terms)
     if needs_confirmation and not sys.stdin.isatty():
         exit_with_usage_error("cancel", "cannot ask for confirmation without a terminal; use --yes or --dry-run")
-    author = current_author()
+    author = get_current_author()
     try:
         report = _run(args, request, author, dry_run=args.dry_run or needs_confirmation)
         if needs_confirmation and report.messages:
@@ -110,7 +110,7 @@ def _find_pending(settings: Settings, request: CancelRequest) -> list[PendingMes
         ids = set(request.ids)
         for event in events:
             if event.get("event") == "message.accepted" and (id := event.get("message_id")) in request.ids:
-                ids.update(f"{id}.{number}" for number, _ in enumerate(split_recipients(event), 1))
+                ids.update(f"{id}.{recipient_number}" for recipient_number, _ in enumerate(split_recipients(event), 1))
         records = [message for message in fold(events) if message.get("message_id") in ids]
     else:
         records = list(filter(query.matches, fold(read_history(directory))))
@@ -119,16 +119,27 @@ def _find_pending(settings: Settings, request: CancelRequest) -> list[PendingMes
 
 def _print_report(report: CancelReport, *, as_json: bool, dry_run: bool) -> int:
     """Print *report* and return the exit status."""
-    cancelled, deleted, consumed = report.count("cancelled"), report.count("deleted"), report.count("consumed")
+    cancelled_count, deleted_count, consumed_count = (
+        report.count("cancelled"),
+        report.count("deleted"),
+        report.count("consumed"),
+    )
     if as_json:
         messages = [message._asdict() for message in report.messages]
-        print(json.dumps({"cancelled": cancelled, "deleted": deleted, "dry-run": dry_run, "messages": messages}))
+        print(
+            json.dumps(
+                {"cancelled": cancelled_count, "deleted": deleted_count, "dry-run": dry_run, "messages": messages}
+            )
+        )
     else:
-        print(f"{'would cancel' if dry_run else 'cancelled'} {cancelled} message{'' if cancelled == 1 else 's'}")
-        if deleted:
-            print(f"{'would delete' if dry_run else 'deleted'} {deleted} dead letters")
-        if consumed:
-            print(f"a script has consumed {consumed} more; they are cancelled if they reach the outbox")
+        print(
+            f"{'would cancel' if dry_run else 'cancelled'} {cancelled_count} "
+            f"message{'' if cancelled_count == 1 else 's'}"
+        )
+        if deleted_count:
+            print(f"{'would delete' if dry_run else 'deleted'} {deleted_count} dead letters")
+        if consumed_count:
+            print(f"a script has consumed {consumed_count} more; they are cancelled if they reach the outbox")
     problems = [
         f"{queued_message.id} is not queued"
         for queued_message in report.messages

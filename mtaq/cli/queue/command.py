@@ -11,7 +11,7 @@ from mtaq.admin.inject import Injection, inject_message, prepare_injection
 from mtaq.admin.peek import preview_message, redact_properties
 from mtaq.broker.port import Broker
 from mtaq.cli.commands import COMMANDS
-from mtaq.cli.helpers import add_command, argument_type, print_rows
+from mtaq.cli.helpers import add_command, make_argument_type, print_rows
 from mtaq.cli.message_file import read_messages
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue import export, move
@@ -37,7 +37,11 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     peek_parser = add_command(commands, "peek", _peek, "show the oldest messages in a queue without removing them")
     peek_parser.add_argument("queue", metavar="QUEUE")
     peek_parser.add_argument(
-        "--limit", metavar="N", type=argument_type(parse_limit), default=10, help=("number of messages; default: 10")
+        "--limit",
+        metavar="N",
+        type=make_argument_type(parse_limit),
+        default=10,
+        help=("number of messages; default: 10"),
     )
     peek_parser.add_argument(
         "--delayed", action="store_true", help="show delayed messages instead, longest delay first"

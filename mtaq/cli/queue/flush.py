@@ -9,7 +9,7 @@ import time
 from collections.abc import Sequence
 
 from mtaq.broker.port import Broker
-from mtaq.cli.helpers import add_command, argument_type, exit_with_usage_error
+from mtaq.cli.helpers import add_command, exit_with_usage_error, make_argument_type
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue.helpers import run_with_broker
 from mtaq.config import Settings
@@ -23,15 +23,15 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``flush`` command."""
     parser = add_command(subparsers, "flush", _flush, "retry deferred messages now; throttles and pauses still apply")
     parser.add_argument(
-        "site", nargs="?", metavar="SITE", type=argument_type(parse_site),
+        "site", nargs="?", metavar="SITE", type=make_argument_type(parse_site),
         help="a site name, one of its MX hosts, or an MX wildcard such as *.example.com",
     )  # fmt: skip
     parser.add_argument(
-        "--domain", metavar="DOMAIN", type=argument_type(parse_scope_domain),
+        "--domain", metavar="DOMAIN", type=make_argument_type(parse_scope_domain),
         help="only this recipient domain; *.example.com matches all subdomains",
     )  # fmt: skip
     parser.add_argument(
-        "--source", metavar="IP", type=argument_type(parse_ip), help=("only messages assigned to this source IP")
+        "--source", metavar="IP", type=make_argument_type(parse_ip), help=("only messages assigned to this source IP")
     )
     parser.add_argument(
         "--id", dest="ids", metavar="ID", action="append", default=[], help="only this message ID; may be repeated"

@@ -13,7 +13,7 @@ from typing import TypeVar
 from mtaq.admin.history import has_recorded_events
 from mtaq.broker.connect import connection
 from mtaq.broker.port import Broker, ScanSelector
-from mtaq.cli.helpers import audit_operation, current_author
+from mtaq.cli.helpers import audit_operation, get_current_author
 from mtaq.cli.run import become_user, create_directories
 from mtaq.cli.settings import load_or_exit
 from mtaq.cli.shared_history import SharedHistory
@@ -32,11 +32,11 @@ _SHORT_DELAY_S, _SHORT_DELAY_LEVELS = 4.0, 2
 
 def run_with_broker(
     args: argparse.Namespace,
-    work: Callable[[Settings, Broker], Awaitable[T]],
+    operation: Callable[[Settings, Broker], Awaitable[T]],
     *,
     audit_command: str | Callable[[T], str] = "",
 ) -> T:
-    """Run *work* with a connection to the configured broker. On failure, exit with the matching status.
+    """Run *operation* with a connection to the configured broker. On failure, exit with the matching status.
 
     Args:
         audit_command: The command to record in the audit log, or a function of the result that returns it; empty for
@@ -44,9 +44,9 @@ def run_with_broker(
     """
     settings = load_or_exit(args)
     try:
-        author = current_author() if audit_command else None
+        author = get_current_author() if audit_command else None
         switch_to_service_user(settings)
-        result = run_in_loop(_connect_and_run(settings, work))
+        result = run_in_loop(_connect_and_run(settings, operation))
         if author is not None:
             audit_operation(
                 settings, author, audit_command if isinstance(audit_command, str) else audit_command(result)
@@ -76,9 +76,9 @@ def switch_to_service_user(settings: Settings) -> None:
         become_user(settings.process.user)
 
 
-async def _connect_and_run(settings: Settings, work: Callable[[Settings, Broker], Awaitable[T]]) -> T:
+async def _connect_and_run(settings: Settings, operation: Callable[[Settings, Broker], Awaitable[T]]) -> T:
     async with connection(settings) as broker:
-        return await work(settings, broker)
+        return await operation(settings, broker)
 
 
 async def count_messages(broker: Broker, queue: str) -> int:
@@ -93,7 +93,7 @@ async def count_messages(broker: Broker, queue: str) -> int:
     return depth.ready + sum(depth.delayed.values())
 
 
-async def scan_all(broker: Broker, queue: str, choose: ScanSelector, *, to: str | None = None) -> ScanCounts:
+async def scan_all(broker: Broker, queue: str, select: ScanSelector, *, target_queue: str | None = None) -> ScanCounts:
     """Scan a queue's delayed messages, then its ready ones.
 
     In this order, a message that becomes due during the scan is not missed.
@@ -101,10 +101,12 @@ async def scan_all(broker: Broker, queue: str, choose: ScanSelector, *, to: str 
     total = ScanCounts()
     depth = (await broker.depths([queue]))[queue]
     if depth is not None and depth.delayed:
-        total = await broker.scan(queue, choose, destination=to, delayed=True, republish_headers=REPUBLISH_HEADERS)
+        total = await broker.scan(
+            queue, select, destination=target_queue, delayed=True, republish_headers=REPUBLISH_HEADERS
+        )
         if min(depth.delayed) < _SHORT_DELAY_LEVELS:
             await asyncio.sleep(_SHORT_DELAY_S)
-    return total + await broker.scan(queue, choose, destination=to, republish_headers=REPUBLISH_HEADERS)
+    return total + await broker.scan(queue, select, destination=target_queue, republish_headers=REPUBLISH_HEADERS)
 
 
 class ProgressBar:

@@ -9,7 +9,7 @@ import sys
 from mtaq.admin.dead_letters import NON_MAIL_TYPES
 from mtaq.admin.history import describe_envelope, record_events, script_queues
 from mtaq.broker.port import REMOVE, Broker, Removal
-from mtaq.cli.helpers import add_command, current_author, exit_with_usage_error
+from mtaq.cli.helpers import add_command, exit_with_usage_error, get_current_author
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue.helpers import ProgressBar, count_messages, run_with_broker, scan_all
 from mtaq.cli.queue.requeue import Selection, add_selection_arguments
@@ -63,7 +63,7 @@ def _move(args: argparse.Namespace) -> int:
             return _copy_as_redelivered(message) if selection.select(message) and not args.dry_run else None
 
         try:
-            return await scan_all(broker, args.queue, select, to=args.to)
+            return await scan_all(broker, args.queue, select, target_queue=args.to)
         finally:
             progress.finish()
 
@@ -98,7 +98,7 @@ def _run_purge(args: argparse.Namespace) -> int:
             return exits.FAILURE
     selection = Selection(args)
 
-    user = current_author().name
+    user = get_current_author().name
 
     async def operation(settings: Settings, broker: Broker) -> ScanCounts:
         progress = ProgressBar("scanned", await count_messages(broker, args.queue))

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from mtaq.admin.dead_letters import requeue_dead
 from mtaq.broker.port import Broker
-from mtaq.cli.helpers import add_command, argument_type, exit_with_usage_error
+from mtaq.cli.helpers import add_command, exit_with_usage_error, make_argument_type
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue.helpers import run_with_broker
 from mtaq.config import Settings
@@ -58,9 +58,10 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
 
 def add_selection_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the ``--limit`` and ``--match`` options that ``Selection`` reads."""
-    parser.add_argument("--limit", metavar="N", type=argument_type(parse_limit), help="process at most N messages")
+    parser.add_argument("--limit", metavar="N", type=make_argument_type(parse_limit), help="process at most N messages")
     parser.add_argument(
-        "--match", dest="matches", metavar="NAME=VALUE", action="append", default=[], type=argument_type(parse_match),
+        "--match", dest="matches", metavar="NAME=VALUE", action="append", default=[],
+        type=make_argument_type(parse_match),
         help="only messages with this property, list element or queue header, e.g. tags=spring; NAME=*TEXT* matches "
              "a substring; may be repeated",
     )  # fmt: skip

@@ -42,8 +42,8 @@ def _is_pending(settings: Settings, id: str) -> bool:
 def _run_resend(args: argparse.Namespace) -> int:
     async def operation(settings: Settings, broker: Broker) -> list[ResendResult]:
         await asyncio.to_thread(refresh_history, settings)
-        unfinished = [id for id in args.ids if _is_pending(settings, id)]
-        return await resend_messages(broker, settings, args.ids, unfinished=unfinished, dry_run=args.dry_run)
+        pending_ids = [id for id in args.ids if _is_pending(settings, id)]
+        return await resend_messages(broker, settings, args.ids, unfinished=pending_ids, dry_run=args.dry_run)
 
     results = run_with_broker(
         args, operation, audit_command="" if args.dry_run else f"mtaq resend {' '.join(args.ids)}"

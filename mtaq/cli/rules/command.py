@@ -18,8 +18,8 @@ from typing import Any
 from mtaq.cli.commands import COMMANDS
 from mtaq.cli.helpers import (
     add_command,
-    argument_type,
     exit_with_usage_error,
+    make_argument_type,
     print_removed,
     print_rows,
     query_database,
@@ -108,7 +108,7 @@ def _read_secret(path: str) -> str:
 def add_arguments(parser: argparse.ArgumentParser, arguments: Mapping[str, Argument]) -> None:
     """Add *arguments* to *parser*. Omitted options stay out of the namespace, so the rule's defaults apply."""
     for name, (flags, options) in arguments.items():
-        parser_options = {**options, "type": argument_type(options["type"])} if "type" in options else options
+        parser_options = {**options, "type": make_argument_type(options["type"])} if "type" in options else options
         if flags:
             parser.add_argument(*flags, dest=name, **{"default": argparse.SUPPRESS, **parser_options})
         else:

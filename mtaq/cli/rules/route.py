@@ -9,7 +9,7 @@ from dataclasses import asdict
 from mtaq.cli.helpers import add_command, print_rows
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.rules.command import hyphenate_keys
-from mtaq.config.providers import PRESETS_FILE, mailbox_providers, smarthost_providers
+from mtaq.config.providers import PRESETS_FILE, load_mailbox_providers, load_smarthost_providers
 from mtaq.runtime import exits
 from mtaq.state.rule import Row, RuleType
 from mtaq.state.rules.flood import describe_effect, preset_flood_patterns
@@ -23,7 +23,7 @@ def add_commands(commands: Subparsers[argparse.ArgumentParser], _rule_type: Rule
 
 def _list_providers(args: argparse.Namespace) -> int:
     if args.json:
-        presets = [*map(asdict, smarthost_providers().values()), *map(asdict, mailbox_providers())]
+        presets = [*map(asdict, load_smarthost_providers().values()), *map(asdict, load_mailbox_providers())]
         print(json.dumps([hyphenate_keys(preset) for preset in presets], indent=2))
         return exits.OK
     smarthosts: list[Row] = [
@@ -33,7 +33,7 @@ def _list_providers(args: argparse.Namespace) -> int:
             "security": "verified",
             "limits": f"{Limits(**provider.limits)}, recipients per message {provider.max_recipients}",
         }
-        for provider in smarthost_providers().values()
+        for provider in load_smarthost_providers().values()
     ]
     mailboxes: list[Row] = [
         {
@@ -44,7 +44,7 @@ def _list_providers(args: argparse.Namespace) -> int:
                 f"{pattern.reply}: {describe_effect(pattern)}" for pattern in preset_flood_patterns(provider)
             ),
         }
-        for provider in mailbox_providers()
+        for provider in load_mailbox_providers()
     ]
     for rows in (smarthosts, mailboxes):
         print_rows(rows, as_json=False, empty_text="")

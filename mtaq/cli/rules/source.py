@@ -6,7 +6,7 @@ import argparse
 import asyncio
 import sys
 
-from mtaq.cli.helpers import add_command, argument_type, audit_operation, current_author, print_removed
+from mtaq.cli.helpers import add_command, audit_operation, get_current_author, make_argument_type, print_removed
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import load_or_exit
 from mtaq.config import Settings
@@ -20,7 +20,9 @@ def add_commands(commands: Subparsers[argparse.ArgumentParser], _rule_type: Rule
     """Register the ``source forget`` subcommand."""
     summary = "stop holding mail for an IP whose host has left the cluster; exit status 1 if it is unknown or in use"
     parser = add_command(commands, "forget", _run_forget, summary)
-    parser.add_argument("ips", nargs="+", metavar="IP", type=argument_type(parse_ip), help="as shown by mtaq doctor")
+    parser.add_argument(
+        "ips", nargs="+", metavar="IP", type=make_argument_type(parse_ip), help="as shown by mtaq doctor"
+    )
 
 
 def _run_forget(args: argparse.Namespace) -> int:
@@ -35,7 +37,7 @@ def _run_forget(args: argparse.Namespace) -> int:
             return exits.CONFIG
         return exits.UNAVAILABLE if isinstance(error, DatabaseUnavailable) else exits.FAILURE
     if forgotten:
-        audit_operation(settings, current_author(), f"source forget {' '.join(forgotten)}")
+        audit_operation(settings, get_current_author(), f"source forget {' '.join(forgotten)}")
     missing = [f"known source IP {ip}" for ip in ips if ip not in forgotten]
     return print_removed(forgotten, missing, action="removed", as_json=args.json)
 

@@ -20,7 +20,7 @@ from typing import BinaryIO
 
 from mtaq.admin.csv_export import export_suppressions
 from mtaq.cli.commands import COMMANDS
-from mtaq.cli.helpers import add_command, argument_type, print_removed, print_rows, query_database, update_database
+from mtaq.cli.helpers import add_command, make_argument_type, print_removed, print_rows, query_database, update_database
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.rules.command import add_arguments
 from mtaq.model.table import TableError
@@ -60,7 +60,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
         commands, "show", _show, "show the suppressions that match an address; exits with 1 if there are none"
     )
     show_parser.add_argument(
-        "address", metavar="ADDRESS", type=argument_type(parse_address), help="a recipient address"
+        "address", metavar="ADDRESS", type=make_argument_type(parse_address), help="a recipient address"
     )
     summary = "import suppressions from a file; invalid lines are reported and skipped, with exit status 65"
     import_parser = add_command(commands, "import", _import, summary)
@@ -68,7 +68,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
         "file", metavar="FILE", help=(f"a CSV file with the columns {','.join(COLUMN_NAMES)}; - reads standard input")
     )
     import_parser.add_argument(
-        "--encoding", metavar="NAME", type=argument_type(_parse_encoding),
+        "--encoding", metavar="NAME", type=make_argument_type(_parse_encoding),
         help="the file's encoding, such as cp1252, if it is not UTF-8 or UTF-16",
     )  # fmt: skip
     add_arguments(import_parser, _METADATA_ARGUMENTS)

@@ -76,31 +76,31 @@ def _run_trace(args: argparse.Namespace) -> int:
         log_records = _search_logs(paths, query)
         lines = log_records + lines
         traces = traces or build_traces(log_records)[-MAX_TRACES:]
-    queued = (
+    queued_rows = (
         run_with_broker(args, lambda settings, broker: _search_queues(settings, broker, query)) if args.queues else []
     )
-    recipients = sorted({*(trace.recipient for trace in traces), *(row["recipient"] for row in queued)} - {""})
-    suppressed = [name for name in recipients if can_read_rules and _is_suppressed(settings, name)]
+    recipients = sorted({*(trace.recipient for trace in traces), *(row["recipient"] for row in queued_rows)} - {""})
+    suppressed_recipients = [name for name in recipients if can_read_rules and _is_suppressed(settings, name)]
     if args.json:
         traces_json = [_trace_to_json(trace) for trace in traces]
-        report = {"stories": traces_json, "lines": lines, "waits": queued, "suppressed": suppressed}
+        report = {"stories": traces_json, "lines": lines, "waits": queued_rows, "suppressed": suppressed_recipients}
         print(json.dumps(report, indent=2, ensure_ascii=False, default=datetime.isoformat))
     else:
         notes = [
             f"{queued_message['message-id']} for {queued_message['recipient']} "
             f"is waiting in {_format_location(queued_message)}"
-            for queued_message in queued
+            for queued_message in queued_rows
         ]
-        print_traces(traces, [*notes, *(f"{name} is on the suppression list" for name in suppressed)])
+        print_traces(traces, [*notes, *(f"{name} is on the suppression list" for name in suppressed_recipients)])
         if history.is_truncated:
             print("mtaq: there may be older matches; narrow the search with a term such as since:2d", file=sys.stderr)
-        if not traces and not queued:
-            searched = ", ".join(map(str, [directory, *paths]))
+        if not traces and not queued_rows:
+            searched_paths = ", ".join(map(str, [directory, *paths]))
             print(
-                sanitize_text(f"mtaq: no messages found for {' '.join(args.words)} (searched {searched})"),
+                sanitize_text(f"mtaq: no messages found for {' '.join(args.words)} (searched {searched_paths})"),
                 file=sys.stderr,
             )
-    return exits.OK if traces or queued else exits.FAILURE
+    return exits.OK if traces or queued_rows else exits.FAILURE
 
 
 def _trace_to_json(trace: MessageTrace) -> dict[str, Any]:
@@ -117,22 +117,22 @@ def _search_logs(paths: Sequence[Path], query: Query) -> list[Record]:
     """Return all log records of the newest messages that match *query*."""
     hits = search(paths, search_strings(query), query.matches)
     _, ids = newest_messages([line.record for line in hits.lines], MAX_TRACES)
-    related = search(paths, ids) if ids else hits
-    for problem in dict.fromkeys([*hits.problems, *related.problems]):
+    related_hits = search(paths, ids) if ids else hits
+    for problem in dict.fromkeys([*hits.problems, *related_hits.problems]):
         print(f"mtaq: {problem}", file=sys.stderr)
-    rejected = [line for line in hits.lines if not line.record.get("message_id")]
-    return [{"file": line.file, **line.record} for line in [*rejected, *(related.lines if ids else ())]]
+    rejection_lines = [line for line in hits.lines if not line.record.get("message_id")]
+    return [{"file": line.file, **line.record} for line in [*rejection_lines, *(related_hits.lines if ids else ())]]
 
 
 async def _search_queues(settings: Settings, broker: Broker, query: Query) -> list[dict[str, Any]]:
     """Find matching messages in the outbox, its delay queues and the dead-letter queue."""
-    outbox, dead = settings.queues.rabbitmq_outbox, settings.queues.rabbitmq_dead
+    outbox, dead_letter_queue = settings.queues.rabbitmq_outbox, settings.queues.rabbitmq_dead
     rows: list[dict[str, Any]] = []
     texts = [text.encode() for text in search_strings(query)]
 
     def visit(message: ScannedMessage) -> None:
-        raw = message.body.lower() + message.correlation_id.lower().encode()
-        if raw.isascii() and not any(text in raw for text in texts):
+        searchable_bytes = message.body.lower() + message.correlation_id.lower().encode()
+        if searchable_bytes.isascii() and not any(text in searchable_bytes for text in texts):
             return
         mail = QueuedMail(message)
         known_fields = describe_envelope(mail.properties) | describe_content(mail.properties) | {"message_id": mail.id}
@@ -141,7 +141,7 @@ async def _search_queues(settings: Settings, broker: Broker, query: Query) -> li
 
     await broker.scan(outbox, visit, delayed=True)
     await broker.scan(outbox, visit)
-    await broker.scan(dead, visit)
+    await broker.scan(dead_letter_queue, visit)
     return rows
 
 

@@ -33,13 +33,13 @@ _MAX_LINE_LENGTH = 400
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``tail`` command."""
-    parser = add_search_command(subparsers, "tail", _tail, "follow message events live, optionally filtered")
+    parser = add_search_command(subparsers, "tail", _run_tail, "follow message events live, optionally filtered")
     parser.add_argument(
         "words", metavar="WORD", nargs="*", help=("search terms, such as event:deferred site:example -to:ann@")
     )
 
 
-def _tail(args: argparse.Namespace) -> int:
+def _run_tail(args: argparse.Namespace) -> int:
     query = parse_query_or_exit("tail", args.words, now=utc_now())
     settings = load_or_exit(args)
     if not settings.log.history_size:
@@ -47,26 +47,30 @@ def _tail(args: argparse.Namespace) -> int:
             "mtaq tail: the history is disabled (history-size is 0); see the application log instead", file=sys.stderr
         )
         return exits.UNAVAILABLE
-    show = _show_json if args.json else _show
+    print_record = _show_json if args.json else _show
     with SharedHistory(settings) as shared:
         shared.refresh()
         follower = HistoryFollower(history_directory(settings), include_recent=True)
-        _show_matching(follower.read(), query, show, limit=MAX_LINES if query.since is not None else INITIAL_LINES)
+        _show_matching(
+            follower.read(), query, print_record, limit=MAX_LINES if query.since is not None else INITIAL_LINES
+        )
         while True:
             time.sleep(POLL_INTERVAL_S)
             shared.keep_fresh()
-            omitted = _show_matching(follower.read(), query, show, limit=MAX_LINES)
-            if omitted:
-                print(f"mtaq: {omitted} more are not shown; add a search term to narrow the output", file=sys.stderr)
+            omitted_count = _show_matching(follower.read(), query, print_record, limit=MAX_LINES)
+            if omitted_count:
+                print(
+                    f"mtaq: {omitted_count} more are not shown; add a search term to narrow the output", file=sys.stderr
+                )
 
 
-def _show_matching(records: list[Record], query: Query, show: Callable[[Record], None], *, limit: int) -> int:
+def _show_matching(records: list[Record], query: Query, print_record: Callable[[Record], None], *, limit: int) -> int:
     """Show the newest *limit* records that match *query*, and return the number omitted."""
-    matching = [record for record in records if query.matches(record)]
-    for record in matching[-limit:]:
-        show(record)
+    matching_records = [record for record in records if query.matches(record)]
+    for record in matching_records[-limit:]:
+        print_record(record)
     sys.stdout.flush()
-    return max(0, len(matching) - limit)
+    return max(0, len(matching_records) - limit)
 
 
 def _show_json(record: Record) -> None:

@@ -8,7 +8,13 @@ from datetime import UTC, datetime
 from mtaq.console.formatting import format_duration, format_time, pluralize, spell_count
 from mtaq.console.schemas import Bar, Concern, Headline, Now, Station, Tone
 from mtaq.console.snapshot import ConsoleState
-from mtaq.console.stats.flow import count_delayed_messages, current_depth, inbox_age_s, inbox_in_rate, out_rate
+from mtaq.console.stats.flow import (
+    compute_inbox_in_rate,
+    compute_out_rate,
+    count_delayed_messages,
+    estimate_inbox_age_s,
+    get_current_depth,
+)
 from mtaq.console.stats.rates import Span, build_rates
 from mtaq.console.stats.sites import build_site_rows, rank_sites
 
@@ -46,7 +52,7 @@ def build_dashboard(state: ConsoleState, alerts: Sequence[Concern] | None, now: 
         line=_build_pipeline(state, now),
         rates=build_rates(state.traffic.all, state, now, ("received", "delivered", "deferred", "failed"), span),
         waiting=amount,
-        causes=cause_bars(reconcile(digest.causes, amount), digest.last_at),
+        causes=build_cause_bars(reconcile(digest.causes, amount), digest.last_at),
         due=_build_due_bars(digest.due, amount),
         sites=build_site_rows(state, sites[:MAX_SITES], now),
         sites_total=len(sites),
@@ -57,11 +63,11 @@ def _build_headline(state: ConsoleState, alerts: Sequence[Concern] | None, now: 
     if alerts is None:
         return Headline(text="Checking the relay…")
     if alerts and alerts[0].severity == "error":
-        since = format_time(alerts[0].since, now=datetime.fromtimestamp(now, UTC))
-        return Headline(text=f"{alerts[0].title}.", more=f"Since {since} UTC. {alerts[0].fix}", tone="lost")
+        since_text = format_time(alerts[0].since, now=datetime.fromtimestamp(now, UTC))
+        return Headline(text=f"{alerts[0].title}.", more=f"Since {since_text} UTC. {alerts[0].fix}", tone="lost")
     is_flowing = bool(state.traffic.all.total_until_now("delivered", now, 300))
-    delayed = count_delayed_messages(state)
-    details = [f"{spell_count(delayed, 'message is', 'messages are')} queued for later."] if delayed else []
+    delayed_count = count_delayed_messages(state)
+    details = [f"{spell_count(delayed_count, 'message is', 'messages are')} queued for later."] if delayed_count else []
     p50, p95 = state.history.digest.latency_s(0.5), state.history.digest.latency_s(0.95)
     if not is_flowing:
         details.append("Nothing was delivered in the last five minutes.")
@@ -79,24 +85,26 @@ def _build_headline(state: ConsoleState, alerts: Sequence[Concern] | None, now: 
 def _build_pipeline(state: ConsoleState, now: int) -> list[Station]:
     """Return the stages of the mail pipeline, which show where a backlog is forming."""
     total, queues = state.traffic.all, state.settings.queues
-    received, delivered = total.total("received", now, 60), total.total("delivered", now, 60)
+    received_count, delivered_count = total.total("received", now, 60), total.total("delivered", now, 60)
     is_known = bool(state.traffic.since)
-    inbox = current_depth(state, queues.rabbitmq_inbox)
-    outbox = current_depth(state, queues.rabbitmq_outbox)
-    age = inbox_age_s(state, now)
+    inbox = get_current_depth(state, queues.rabbitmq_inbox)
+    outbox = get_current_depth(state, queues.rabbitmq_outbox)
+    age_s = estimate_inbox_age_s(state, now)
     has_script = queues.rabbitmq_inbox not in (None, queues.rabbitmq_outbox)
-    script_rate = out_rate(state, queues.rabbitmq_inbox, inbox_in_rate(state, now)) if has_script else None
+    script_rate = (
+        compute_out_rate(state, queues.rabbitmq_inbox, compute_inbox_in_rate(state, now)) if has_script else None
+    )
     consumers = 0 if inbox is None else inbox.consumers
     sessions = total.total("sessions", now, 60)
     return [
         Station(
-            name="received", amount=received if is_known else None, unit="a min",
+            name="received", amount=received_count if is_known else None, unit="a min",
             note=f"{pluralize(sessions, 'session')} in the last minute",
         ),
         Station(
             name="inbox", amount=None if inbox is None else inbox.ready, unit="wait",
             note="" if inbox is None else "empty" if not inbox.ready
-            else f"oldest: about {format_duration(age)}" if age is not None else "",
+            else f"oldest: about {format_duration(age_s)}" if age_s is not None else "",
             tone="lost" if inbox is not None and inbox.ready and not consumers else "plain",
         ),
         Station(
@@ -110,20 +118,20 @@ def _build_pipeline(state: ConsoleState, now: int) -> list[Station]:
             note="" if outbox is None else pluralize(outbox.consumers, "worker", "workers") + " connected",
         ),
         Station(
-            name="delivered", amount=delivered if is_known else None, unit="a min",
+            name="delivered", amount=delivered_count if is_known else None, unit="a min",
             note=f"{pluralize(total.total('deferred', now, 60), 'deferral')} in the last minute", tone="gone",
         ),
     ]  # fmt: skip
 
 
-def cause_bars(causes: Mapping[str, int], last_at: Mapping[str, float]) -> list[Bar]:
+def build_cause_bars(causes: Mapping[str, int], last_at: Mapping[str, float]) -> list[Bar]:
     """Return a bar for each cause of delay, largest first."""
     return [
         Bar(
             name=CAUSES.get(cause, (cause, "plain"))[0], amount=amount, tone=CAUSES.get(cause, (cause, "plain"))[1],
             until=datetime.fromtimestamp(last_at[cause], UTC) if cause in last_at else None,
         )
-        for cause, amount in sorted(causes.items(), key=lambda each: -each[1])
+        for cause, amount in sorted(causes.items(), key=lambda item: -item[1])
     ]  # fmt: skip
 
 
@@ -136,19 +144,19 @@ def reconcile(parts: Mapping[str, int], total: int | None) -> dict[str, int]:
     """
     if total is None:
         return dict(parts)
-    surplus = total - sum(parts.values())
-    if surplus < -total * _MAX_DRIFT_FRACTION:
+    unexplained_count = total - sum(parts.values())
+    if unexplained_count < -total * _MAX_DRIFT_FRACTION:
         return {"unknown": total} if total else {}
-    return {**parts, "unknown": surplus} if surplus > 0 else dict(parts)
+    return {**parts, "unknown": unexplained_count} if unexplained_count > 0 else dict(parts)
 
 
-def _build_due_bars(due: Mapping[str, Mapping[int, int]], total: int | None) -> list[Bar]:
+def _build_due_bars(due_counts: Mapping[str, Mapping[int, int]], total: int | None) -> list[Bar]:
     """Group the *total* waiting messages by time until their next attempt."""
     buckets, low = {}, 0
     for high, name in _DUE_BUCKETS:
         buckets[name] = sum(
             amount
-            for minutes in due.values()
+            for minutes in due_counts.values()
             for minute, amount in minutes.items()
             if low <= minute and (high is None or minute < high)
         )

@@ -30,7 +30,7 @@ SETTLE_S = 6.0
 #: How many messages are recorded, and how many dead letters are read, in one check.
 BATCH_SIZE, MAX_DEAD_LETTERS = 10_000, 1000
 
-_WITH_SCRIPT = (
+_LIST_AWAITING_SCRIPT_SQL = (
     "SELECT id, recipient, sender, queue FROM messages INDEXED BY waiting"
     " WHERE state = 0 AND site IS NULL AND cause = 'script' AND next_at IS NULL AND at < ? AND queue = ? LIMIT ?"
 )
@@ -38,11 +38,11 @@ _SCRIPT_QUEUES = (
     "SELECT DISTINCT queue FROM messages INDEXED BY waiting"
     " WHERE state = 0 AND site IS NULL AND cause = 'script' AND next_at IS NULL AND at < ? AND queue IS NOT NULL"
 )
-_IN_OUTBOX = (
+_LIST_IN_OUTBOX_SQL = (
     "SELECT id, recipient, sender FROM messages INDEXED BY waiting"
     " WHERE state = 0 AND cause <> 'script' AND at < ?1 AND last < ?1 LIMIT ?2"
 )
-_IS_WITH_SCRIPT = "SELECT 1 FROM messages WHERE id = ? AND cause = 'script'"
+_IS_AWAITING_SCRIPT_SQL = "SELECT 1 FROM messages WHERE id = ? AND cause = 'script'"
 
 
 class DepartureWatcher:
@@ -77,24 +77,24 @@ class DepartureWatcher:
         if monitor.unavailable_since is not None or not monitor.depths or not await history.catch_up(1.0):
             return
         lag_s = self._state.traffic.max_clock_lag_s()  # a slow clock makes a new message look old
-        outbox, dead = settings.queues.rabbitmq_outbox, settings.queues.rabbitmq_dead
-        watched = script_queues(settings)
-        depths = await monitor.broker.depths([outbox, dead, *watched])
-        has_changed = total_depth(depths[dead]) != self._dead_letters
+        outbox, dead_letter_queue = settings.queues.rabbitmq_outbox, settings.queues.rabbitmq_dead
+        watched_queues = script_queues(settings)
+        depths = await monitor.broker.depths([outbox, dead_letter_queue, *watched_queues])
+        has_changed = total_depth(depths[dead_letter_queue]) != self._dead_letters
         if has_changed or self._needs_rescan:
             await self._record_rejected_by_script()
             self._needs_rescan = has_changed and history.sharing is not None  # their history may not have arrived yet
-            self._dead_letters = total_depth(depths[dead])
+            self._dead_letters = total_depth(depths[dead_letter_queue])
         is_drained = {name for name, depth in depths.items() if depth is not None and not depth.ready}
-        self._drained_at |= dict.fromkeys(is_drained & watched, now)
+        self._drained_at |= dict.fromkeys(is_drained & watched_queues, now)
         if drained_at := max(self._drained_at.values(), default=0.0):
             for (queue,) in await self._query(_SCRIPT_QUEUES, min(drained_at, now - SETTLE_S)):
-                names = watched.intersection(queue.split())
+                names = watched_queues.intersection(queue.split())
                 # Mail that a script passed on gets its first event only when it leaves the outbox.
                 is_final = settings.queues.rabbitmq_inbox not in names
                 if names and (is_final or outbox in is_drained):
-                    before = min(now - SETTLE_S, *(self._drained_at.get(name, 0.0) for name in names)) - lag_s
-                    rows = await self._query(_WITH_SCRIPT, before, queue, BATCH_SIZE)
+                    cutoff = min(now - SETTLE_S, *(self._drained_at.get(name, 0.0) for name in names)) - lag_s
+                    rows = await self._query(_LIST_AWAITING_SCRIPT_SQL, cutoff, queue, BATCH_SIZE)
                     if self._dead_letters > MAX_DEAD_LETTERS:  # they may be among the unread dead letters
                         await self._record(MESSAGE_MISSING, rows, {})
                     else:
@@ -103,24 +103,31 @@ class DepartureWatcher:
         self._outbox_empty_since = (self._outbox_empty_since or now) if is_empty else None
         if self._outbox_empty_since is not None:
             # A message that is being delivered is in no queue's count.
-            before = now - settings.deliver.delivery_attempt_timeout - SETTLE_S
-            if self._outbox_empty_since < before:
-                await self._record(MESSAGE_MISSING, await self._query(_IN_OUTBOX, before - lag_s, BATCH_SIZE), {})
+            cutoff = now - settings.deliver.delivery_attempt_timeout - SETTLE_S
+            if self._outbox_empty_since < cutoff:
+                await self._record(
+                    MESSAGE_MISSING, await self._query(_LIST_IN_OUTBOX_SQL, cutoff - lag_s, BATCH_SIZE), {}
+                )
 
     async def _record_rejected_by_script(self) -> None:
         """Record the messages that ``mtaq.client`` dead-lettered because the consumer script failed on them."""
-        dead, records = self._state.settings.queues.rabbitmq_dead, []
+        dead_letter_queue, records = self._state.settings.queues.rabbitmq_dead, []
 
-        def collect(queued: ScannedMessage) -> None:
-            if "queue" in queued.headers and queued.type != RESULT_TYPE:
-                reason = str(queued.headers.get("reason", ""))
-                records.append(describe_envelope(QueuedMail(queued).properties) | {"queue": dead, "reason": reason})
+        def collect(scanned_message: ScannedMessage) -> None:
+            if "queue" in scanned_message.headers and scanned_message.type != RESULT_TYPE:
+                reason = str(scanned_message.headers.get("reason", ""))
+                records.append(
+                    describe_envelope(QueuedMail(scanned_message).properties)
+                    | {"queue": dead_letter_queue, "reason": reason}
+                )
 
-        await self._state.queues.broker.scan(dead, collect, limit=MAX_DEAD_LETTERS)
-        new = await self._queries.run(
-            lambda index: [record for record in records if index.query(_IS_WITH_SCRIPT, (record["message_id"],))]
+        await self._state.queues.broker.scan(dead_letter_queue, collect, limit=MAX_DEAD_LETTERS)
+        new_messages = await self._queries.run(
+            lambda index: [
+                record for record in records if index.query(_IS_AWAITING_SCRIPT_SQL, (record["message_id"],))
+            ]
         )
-        await asyncio.to_thread(record_events, self._state.settings, OUTBOX_DEAD, new, at=utc_now())
+        await asyncio.to_thread(record_events, self._state.settings, OUTBOX_DEAD, new_messages, at=utc_now())
 
     async def _query(self, statement: str, *values: object) -> list[sqlite3.Row]:
         return await self._queries.run(lambda index: index.query(statement, values))

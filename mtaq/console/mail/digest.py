@@ -77,13 +77,13 @@ def build_digest(index: MailIndex, now: float) -> MailDigest:
         (WAITING,),
     )
     sites_by_domain = _find_sites_by_domain(index) if any(row[1] == "pause" for row in rows) else {}
-    for name, raw_cause, number, oldest_at, last_at in rows:
+    for name, raw_cause, count, oldest_at, last_at in rows:
         site = sites_by_domain.get(name, name) if raw_cause == "pause" else name
         cause, backlog = raw_cause or "other", digest.sites.setdefault(site or "", SiteBacklog())
-        backlog.causes[cause] = backlog.causes.get(cause, 0) + number
-        backlog.total += number
+        backlog.causes[cause] = backlog.causes.get(cause, 0) + count
+        backlog.total += count
         backlog.oldest_at = min(backlog.oldest_at or oldest_at, oldest_at)
-        digest.causes[cause] = digest.causes.get(cause, 0) + number
+        digest.causes[cause] = digest.causes.get(cause, 0) + count
         if last_at is not None:
             digest.last_at[cause] = max(digest.last_at.get(cause, 0.0), last_at)
     rows = index.query(
@@ -91,14 +91,14 @@ def build_digest(index: MailIndex, now: float) -> MailDigest:
         " WHERE state = 0 AND cause NOT IN ('script', 'queued') GROUP BY cause, minutes",
         (now,),
     )
-    for cause, minutes, number in rows:
-        digest.due.setdefault(cause or "other", {})[minutes] = number
-    first = index.first_since(now - _LATENCY_WINDOW_S)
+    for cause, minutes, count in rows:
+        digest.due.setdefault(cause or "other", {})[minutes] = count
+    first_row_number = index.first_since(now - _LATENCY_WINDOW_S)
     rows = index.query(
         "SELECT last - at FROM messages WHERE number >= ? AND state = ? ORDER BY number DESC LIMIT ?",
-        (first, DELIVERED, _MAX_LATENCY_SAMPLES),
+        (first_row_number, DELIVERED, _MAX_LATENCY_SAMPLES),
     )
     digest.latencies_s = sorted(row[0] for row in rows)
-    oldest = index.query("SELECT at FROM messages ORDER BY number LIMIT 1")
-    digest.kept_since = oldest[0][0] if oldest else None
+    oldest_rows = index.query("SELECT at FROM messages ORDER BY number LIMIT 1")
+    digest.kept_since = oldest_rows[0][0] if oldest_rows else None
     return digest

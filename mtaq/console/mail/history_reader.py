@@ -162,12 +162,12 @@ class HistoryReader:
 
     def _publish_recent(self, records: Records) -> None:
         now = time.time()
-        recent = [record for record in records if now - to_unix_time(record["at"]) < MAX_EVENT_AGE_S]
-        for record in recent:
+        recent_records = [record for record in records if now - to_unix_time(record["at"]) < MAX_EVENT_AGE_S]
+        for record in recent_records:
             if str(record.get("event")) in _ATTEMPT_EVENTS:
                 self.replies.add(record, now)
-        if recent:
-            self._on_events(recent)
+        if recent_records:
+            self._on_events(recent_records)
 
 
 _ATTEMPT_EVENTS = frozenset({"delivery.delivered", "delivery.deferred", "delivery.failed"})

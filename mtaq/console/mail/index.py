@@ -80,9 +80,9 @@ class MailIndex:
     def prune(self, *, size_bytes: int, not_before: float) -> None:
         """Delete messages older than *not_before*, then the oldest ones if the index exceeds *size_bytes*."""
         self._db.execute("DELETE FROM messages WHERE number < ?", (self.first_since(not_before),))
-        used = self.size_bytes()
-        if used > size_bytes:
-            fraction = max(_MIN_EVICTION_FRACTION, 1 - size_bytes / used)
+        used_bytes = self.size_bytes()
+        if used_bytes > size_bytes:
+            fraction = max(_MIN_EVICTION_FRACTION, 1 - size_bytes / used_bytes)
             (count,) = self._db.execute("SELECT count(*) FROM messages").fetchone()
             last_evicted = "SELECT number FROM messages ORDER BY number LIMIT 1 OFFSET ?"
             self._db.execute(f"DELETE FROM messages WHERE number <= ({last_evicted})", (int((count - 1) * fraction),))  # noqa: S608
@@ -107,11 +107,11 @@ class MailIndex:
 
     def size_bytes(self) -> int:
         """Return the number of bytes in use, excluding free pages."""
-        pages, free, size = (
+        pages, free_pages, size = (
             int(self._db.execute(f"PRAGMA {name}").fetchone()[0])
             for name in ("page_count", "freelist_count", "page_size")
         )
-        return (pages - free) * size
+        return (pages - free_pages) * size
 
     def query(self, statement: str, values: Sequence[Any] = ()) -> list[sqlite3.Row]:
         """Run a SELECT statement and return all rows."""

@@ -72,7 +72,7 @@ _INSERT = f"{_INSERT_INTO} VALUES (:{', :'.join(_COLUMNS)}, {_NEXT_NUMBER.format
 _INSERT_RECEIVED = (
     f"{_INSERT_INTO} VALUES (iif(?{_COLUMNS.index('state') + 1} <> {REFUSED}"
     " AND EXISTS (SELECT 1 FROM messages WHERE id = ?1), NULL, ?1),"
-    f" {', '.join(f'?{number}' for number in range(2, len(_COLUMNS) + 1))},"
+    f" {', '.join(f'?{position}' for position in range(2, len(_COLUMNS) + 1))},"
     f" {_NEXT_NUMBER.format(at='?' + str(_COLUMNS.index('at') + 1))})"
 )
 #: Moves a row whose first event turns out to be much earlier. Searches tolerate a smaller difference.
@@ -83,7 +83,9 @@ _RENUMBER = (
 _FILL_DETAILS_SQL = "UPDATE messages SET at = min(at, :at), tags = coalesce(tags, :tags), " + ", ".join(
     f"{name} = coalesce({name}, :{name})" for name in _DETAIL_COLUMNS
 )
-_LACKS_DETAILS = " OR ".join(f"({name} IS NULL AND :{name} IS NOT NULL)" for name in ("subject", "header_id", "size"))
+_LACKS_DETAILS_SQL = " OR ".join(
+    f"({name} IS NULL AND :{name} IS NOT NULL)" for name in ("subject", "header_id", "size")
+)
 _UPDATE_ATTEMPT_SQL = (
     f"UPDATE messages SET {', '.join(f'{name} = :{name}' for name in _ATTEMPT_COLUMNS)}, tags = coalesce(:tags, tags),"
     " attempts = coalesce(:attempts, attempts), keeps_content = coalesce(:keeps_content, keeps_content)"
@@ -171,29 +173,29 @@ class Indexer:
 
     def apply(self, records: Iterable[Record]) -> None:
         """Index *records*, which are in chronological order."""
-        received: dict[tuple[str, str], Row] = {}
-        merged: list[tuple[Record, Row]] = []  # events that were applied to a received row before its insertion
+        received_rows: dict[tuple[str, str], Row] = {}
+        merged_events: list[tuple[Record, Row]] = []  # events that were applied to a received row before its insertion
         changes: list[tuple[Record, Row]] = []
         attempts: list[site_hours.CountedAttempt] = []
-        reported: list[tuple[object, ...]] = []
+        report_rows: list[tuple[object, ...]] = []
         for record in records:
             event = record.get("event", "")
             if event in _INBOUND_EVENTS:
-                received |= {(row["id"], row["recipient"]): row for row in self._parse_inbound(record)}
+                received_rows |= {(row["id"], row["recipient"]): row for row in self._parse_inbound(record)}
             elif event in _DELIVERY_EVENTS:
                 row = self._parse_event(record, *_DELIVERY_EVENTS[event])
                 if event != "delivery.parked":
-                    counted = (row["site"], row["code"], row["enhanced"], row["answer"])
-                    attempts.append(site_hours.CountedAttempt(row["last"], event[9:], *counted))
-                new_row = received.get((row["id"], row["recipient"]))
+                    failure_key = (row["site"], row["code"], row["enhanced"], row["answer"])
+                    attempts.append(site_hours.CountedAttempt(row["last"], event[9:], *failure_key))
+                new_row = received_rows.get((row["id"], row["recipient"]))
                 # With several clocks, the order of two delivery events has to be checked first.
                 if new_row is not None and (not self._has_several_nodes or new_row["cause"] in _QUEUED_CAUSES):
                     _merge_event(new_row, row)
-                    merged.append((record, row))
+                    merged_events.append((record, row))
                 else:
                     changes.append((record, row))
             elif event in report_counts.EVENTS:
-                reported += report_counts.rows_from_event(record)
+                report_rows += report_counts.rows_from_event(record)
             elif event == "outbox.dead":
                 changes.append(
                     (record, self._parse_event({**record, "reply_text": record.get("reason")}, FAILED, "dead"))
@@ -204,16 +206,16 @@ class Indexer:
                     changes.append((record, self._parse_event(record, state, "recovered") | {"attempts": None}))
             elif event in _NOTES or event == "message.injected":
                 changes.append((record, self._parse_event(record, *_NOTE_STATES.get(event, (WAITING, "queued")))))
-        if self._db.executemany(_INSERT_RECEIVED, map(itemgetter(*_COLUMNS), received.values())).rowcount < len(
-            received
+        if self._db.executemany(_INSERT_RECEIVED, map(itemgetter(*_COLUMNS), received_rows.values())).rowcount < len(
+            received_rows
         ):
-            self._db.executemany(f"{_FILL_DETAILS_SQL} WHERE id = :id AND state <> {REFUSED}", received.values())
-            self._db.executemany(_RENUMBER.format(key=f"id = :id AND state <> {REFUSED}"), received.values())
-            changes = sorted([*merged, *changes], key=lambda change: change[1]["last"])
+            self._db.executemany(f"{_FILL_DETAILS_SQL} WHERE id = :id AND state <> {REFUSED}", received_rows.values())
+            self._db.executemany(_RENUMBER.format(key=f"id = :id AND state <> {REFUSED}"), received_rows.values())
+            changes = sorted([*merged_events, *changes], key=lambda change: change[1]["last"])
         for record, row in changes:
             self._apply_change(record, row)
         site_hours.count_attempts(self._db, attempts)
-        report_counts.insert_rows(self._db, reported)
+        report_counts.insert_rows(self._db, report_rows)
 
     def _apply_change(self, record: Record, row: Row) -> None:
         event = record["event"]
@@ -231,7 +233,7 @@ class Indexer:
                 self._insert_or_fill(row)
         elif self._update(f"{_UPDATE_ATTEMPT_SQL} AND {_IS_OPEN}", row):
             if "shape" in record:  # an injected template has its subject only now
-                self._db.execute(f"{_FILL_DETAILS_SQL} WHERE {_KEY} AND ({_LACKS_DETAILS})", row)
+                self._db.execute(f"{_FILL_DETAILS_SQL} WHERE {_KEY} AND ({_LACKS_DETAILS_SQL})", row)
         else:
             if row["attempts"] in (None, 1):
                 self._db.execute(_ARCHIVE_SQL, row)
@@ -318,7 +320,10 @@ class Indexer:
         if state == REFUSED:
             row |= {"id": record.get("session_id"), "answer": _truncate(record.get("reason")) or row["answer"]}
             return [row | {"recipient": recipient} for recipient in recipients]
-        return [row | {"id": f"{row['id']}.{n}", "recipient": recipient} for n, recipient in enumerate(recipients, 1)]
+        return [
+            row | {"id": f"{row['id']}.{position}", "recipient": recipient}
+            for position, recipient in enumerate(recipients, 1)
+        ]
 
     def _parse_event(self, record: Record, state: int, cause: str) -> Row:
         get, at = record.get, to_unix_time(record["at"])

@@ -15,7 +15,7 @@ from mtaq.config import Settings
 from mtaq.console.auth.viewer import viewer
 from mtaq.console.mail.history_reader import HistoryReader
 from mtaq.console.mail.index import MailIndex
-from mtaq.console.mail.scan import ROW_COLUMNS, Scanner, state_of
+from mtaq.console.mail.scan import ROW_COLUMNS, Scanner, parse_state_filter
 from mtaq.console.mail.search import find_messages
 from mtaq.console.mail.selection import MessageSelection
 from mtaq.console.mail.status import build_message_row
@@ -95,7 +95,7 @@ class MessageQueries:
         """Return at most *limit* of the selected messages, newest first; see ``select_rows``."""
 
         def query(index: MailIndex) -> list[MessageRow]:
-            rows, now = select_rows(index, selection, state_of(selection.outcome)), utc_now()
+            rows, now = select_rows(index, selection, parse_state_filter(selection.outcome)), utc_now()
             return [
                 build_message_row(row, now, has_archive=self._has_archive, inbox=self._inbox)
                 for row in islice(rows, limit)
@@ -115,7 +115,7 @@ class MessageQueries:
         def generate() -> Iterator[str]:
             yield format_csv_rows([_CSV_COLUMNS])
             with contextlib.closing(MailIndex(self._index_path)) as index:
-                for rows in filter(None, Scanner(index, query, domains).rows(state_of(outcome))):
+                for rows in filter(None, Scanner(index, query, domains).rows(parse_state_filter(outcome))):
                     yield format_csv_rows(_format_csv_row(build_message_row(row, now)) for row in rows)
 
         return generate()

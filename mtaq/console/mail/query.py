@@ -9,7 +9,7 @@ from mtaq.console.mail.indexing import CONSUMED, DELIVERED, FAILED, REFUSED, UNK
 from mtaq.telemetry.query import Query, Term, fold_case, group_terms
 
 
-def state_sql(state: int) -> str:
+def build_state_sql(state: int) -> str:
     """Return the SQL condition that selects *state*.
 
     It includes the partial index's own condition, because SQLite does not use that index otherwise.
@@ -19,18 +19,18 @@ def state_sql(state: int) -> str:
 
 #: The messages that each ``event:`` term selects.
 _EVENTS = {
-    "delivered": state_sql(DELIVERED),
-    "failed": state_sql(FAILED),
-    "refused": state_sql(REFUSED),
-    "waiting": state_sql(WAITING),
-    "consumed": state_sql(CONSUMED),
-    "missing": state_sql(UNKNOWN),
+    "delivered": build_state_sql(DELIVERED),
+    "failed": build_state_sql(FAILED),
+    "refused": build_state_sql(REFUSED),
+    "waiting": build_state_sql(WAITING),
+    "consumed": build_state_sql(CONSUMED),
+    "missing": build_state_sql(UNKNOWN),
     "accepted": f"state <> {REFUSED}",
     "injected": "owner IS NOT NULL",
-    "deferred": f"{state_sql(WAITING)} AND cause = 'retry'",
-    "parked": f"{state_sql(WAITING)} AND cause NOT IN ('retry', 'script', 'queued')",
+    "deferred": f"{build_state_sql(WAITING)} AND cause = 'retry'",
+    "parked": f"{build_state_sql(WAITING)} AND cause NOT IN ('retry', 'script', 'queued')",
     "cancelled": f"(cause = 'cancelled' OR (state = {WAITING} AND is_cancelled))",
-    **{cause: f"{state_sql(FAILED)} AND cause = '{cause}'" for cause in ("dropped", "dead", "purged")},
+    **{cause: f"{build_state_sql(FAILED)} AND cause = '{cause}'" for cause in ("dropped", "dead", "purged")},
 }
 _TEXT_COLUMNS = ("recipient", "sender", "answer", "host", "tags")
 

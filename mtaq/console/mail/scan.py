@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from mtaq.console.mail.index import MailIndex
 from mtaq.console.mail.indexing import DELIVERED, REFUSED, STATES
-from mtaq.console.mail.query import Condition, build_conditions, state_sql
+from mtaq.console.mail.query import Condition, build_conditions, build_state_sql
 from mtaq.telemetry.query import Query
 
 PAGE_SIZE = 50
@@ -59,9 +59,9 @@ class Scanner:
     ) -> None:
         self._index = index
         conditions = build_conditions(query, domains)
-        self._where = " AND ".join(condition.sql for condition in conditions) or "1"
+        self._where_sql = " AND ".join(condition.sql for condition in conditions) or "1"
         self._values = [value for condition in conditions for value in condition.values]
-        self._selective = next(
+        self._selective_filter = next(
             (
                 search_condition
                 for search_condition in conditions
@@ -69,11 +69,11 @@ class Scanner:
             ),
             None,
         )
-        self._lowest = 0 if query.since is None else index.first_since(query.since.timestamp() - _TIME_MARGIN_S)
+        self._lowest_row = 0 if query.since is None else index.first_since(query.since.timestamp() - _TIME_MARGIN_S)
         bounds = [index.query("SELECT coalesce(max(number), 0) + 1 FROM messages")[0][0]]
         if query.until is not None:
             bounds.append(index.first_since(query.until.timestamp() + _TIME_MARGIN_S))
-        self._highest: int = min(bounds if cursor is None else [*bounds, cursor])
+        self._highest_row: int = min(bounds if cursor is None else [*bounds, cursor])
 
     def _is_selective(self, condition: Condition) -> bool:
         """Probe the index to see whether *condition* matches few rows."""
@@ -84,21 +84,29 @@ class Scanner:
 
     def _iter_batches(self, state: int | None) -> Iterator[tuple[str, list[str | float], int | None]]:
         """Yield each batch's FROM and WHERE clauses, their parameters, and the row at which the next batch begins."""
-        upper, lowest = self._highest, self._lowest
-        in_state = "1" if state is None else state_sql(state)
-        if self._selective is not None:
-            source = f"(SELECT number FROM messages WHERE {self._selective.sql}) CROSS JOIN messages USING (number)"
-            where = f"+number < ? AND +number >= ? AND {in_state.replace('state', '+state')} AND {self._where}"
-            yield f"FROM {source} WHERE {where}", [*self._selective.values, upper, lowest, *self._values], None
+        upper, lowest = self._highest_row, self._lowest_row
+        state_clause = "1" if state is None else build_state_sql(state)
+        if self._selective_filter is not None:
+            source = (
+                f"(SELECT number FROM messages WHERE {self._selective_filter.sql}) CROSS JOIN messages USING (number)"
+            )
+            where_sql = (
+                f"+number < ? AND +number >= ? AND {state_clause.replace('state', '+state')} AND {self._where_sql}"
+            )
+            yield (
+                f"FROM {source} WHERE {where_sql}",
+                [*self._selective_filter.values, upper, lowest, *self._values],
+                None,
+            )
             return
-        is_rare = state not in (None, DELIVERED)
-        table = "messages INDEXED BY undelivered" if is_rare else "messages NOT INDEXED"
-        clauses = f"FROM {table} WHERE {in_state} AND number < ? AND number >= ?"
-        scanned = clauses if is_rare else f"FROM {table} WHERE number < ? AND number >= ?"
+        is_rare_state = state not in (None, DELIVERED)
+        table = "messages INDEXED BY undelivered" if is_rare_state else "messages NOT INDEXED"
+        clauses = f"FROM {table} WHERE {state_clause} AND number < ? AND number >= ?"
+        scanned = clauses if is_rare_state else f"FROM {table} WHERE number < ? AND number >= ?"
         find_batch_end = f"SELECT number {scanned} ORDER BY number DESC LIMIT 1 OFFSET {SCAN_BATCH_SIZE - 1}"
         while upper > lowest:
             lower = next((row[0] for row in self._index.query(find_batch_end, (upper, lowest))), lowest)
-            yield f"{clauses} AND {self._where}", [upper, lower, *self._values], lower if lower > lowest else None
+            yield f"{clauses} AND {self._where_sql}", [upper, lower, *self._values], lower if lower > lowest else None
             upper = lower
 
     def scan(self, state: int | None, deadline: float, *, min_batches: int = 1) -> _ScanResult:
@@ -112,9 +120,9 @@ class Scanner:
                 " SELECT state, count(*) FROM found GROUP BY state UNION ALL SELECT NULL, group_concat(number)"
                 f" FROM (SELECT number FROM found ORDER BY number DESC LIMIT {max(0, PAGE_SIZE + 1 - len(numbers))})"
             )
-            for found_state, value in self._index.query(statement, values):
-                if found_state is not None:
-                    counts[found_state] += value
+            for row_state, value in self._index.query(statement, values):
+                if row_state is not None:
+                    counts[row_state] += value
                 elif value is not None:
                     numbers += sorted(map(int, value.split(",")), reverse=True)
             is_late = batch >= min_batches and time.perf_counter() > deadline
@@ -128,7 +136,7 @@ class Scanner:
             yield self._index.query(f"SELECT {columns} {clauses} ORDER BY number DESC", values)
 
 
-def state_of(outcome: str) -> int | None:
+def parse_state_filter(outcome: str) -> int | None:
     """Return the state for an ``outcome`` filter, or ``None`` for ``all``."""
     return STATES.index(outcome) if outcome in STATES else None
 
@@ -141,7 +149,7 @@ def find_page(
     If the scan stops early, each outcome is counted separately, so that a few failures are still found among many
     deliveries.
     """
-    scanner, wanted_state = Scanner(index, query, domains, cursor), state_of(outcome)
+    scanner, wanted_state = Scanner(index, query, domains, cursor), parse_state_filter(outcome)
     page = scanner.scan(wanted_state, time.perf_counter() + BUDGET_S, min_batches=_MIN_BATCHES)
     results = {state: page for state in range(len(STATES)) if state == wanted_state or wanted_state is None}
     deadline = time.perf_counter() + COUNT_BUDGET_S
@@ -151,7 +159,7 @@ def find_page(
             if result.counts[state] >= page.counts[state]:
                 results[state] = result
     counts = {STATES[state]: result.counts[state] for state, result in sorted(results.items())}
-    truncated = [STATES[state] for state, result in sorted(results.items()) if result.stopped_at is not None]
+    truncated_states = [STATES[state] for state, result in sorted(results.items()) if result.stopped_at is not None]
     counts = {name: count for name, count in counts.items() if count or STATES.index(name) <= REFUSED}
     numbers = page.numbers[:PAGE_SIZE]
     return ResultPage(
@@ -159,6 +167,6 @@ def find_page(
             f"SELECT {ROW_COLUMNS} FROM messages WHERE number IN ({','.join(map(str, numbers))}) ORDER BY 1 DESC"
         ),
         {"all": sum(counts.values()), **counts},
-        ["all", *truncated] if truncated else [],
+        ["all", *truncated_states] if truncated_states else [],
         numbers[-1] if len(page.numbers) > PAGE_SIZE else page.stopped_at,
     )

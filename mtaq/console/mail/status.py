@@ -15,7 +15,7 @@ from mtaq.telemetry.pending import SYNTHETIC_ID_PREFIX
 from mtaq.telemetry.status_text import SUPPRESSED, MessageStatus, build_customer_reply
 
 
-class _Display(NamedTuple):
+class _StatusDisplay(NamedTuple):
     """How a status is shown. *outcome* selects the non-technical explanation for customers; see ``MessageStatus``."""
 
     label: str
@@ -23,24 +23,24 @@ class _Display(NamedTuple):
     outcome: str
 
 
-_DISPLAYS: dict[Status, _Display] = {
-    "awaiting_script": _Display("Waiting for your script", "plain", "waiting"),
-    "queued": _Display("Queued for delivery", "plain", "waiting"),
-    "scheduled": _Display("Scheduled", "plain", "held"),
-    "held": _Display("Held", "held", "held"),
-    "deferred": _Display("Deferred", "later", "deferred"),
-    "cancelling": _Display("Cancelled, result pending", "held", "cancelling"),
-    "delivered": _Display("Accepted", "gone", "delivered"),
-    "failed": _Display("Not delivered", "lost", "failed"),
-    "suppressed": _Display("Suppressed", "lost", SUPPRESSED),
-    "duplicate": _Display("Duplicate, not sent twice", "plain", REPEATED),
-    "dropped": _Display("Dropped by a hook", "lost", "dropped"),
-    "dead_letter": _Display("Dead letter", "lost", "dead"),
-    "cancelled": _Display("Cancelled", "lost", CANCELLED),
-    "purged": _Display("Purged from the queue", "lost", "purged"),
-    "rejected": _Display("Rejected by mtaq", "lost", "refused"),
-    "consumed": _Display("Consumed by your script", "plain", "consumed"),
-    "unknown": _Display("Unknown: left its queue without a recorded result", "plain", "unknown"),
+_STATUS_DISPLAYS: dict[Status, _StatusDisplay] = {
+    "awaiting_script": _StatusDisplay("Waiting for your script", "plain", "waiting"),
+    "queued": _StatusDisplay("Queued for delivery", "plain", "waiting"),
+    "scheduled": _StatusDisplay("Scheduled", "plain", "held"),
+    "held": _StatusDisplay("Held", "held", "held"),
+    "deferred": _StatusDisplay("Deferred", "later", "deferred"),
+    "cancelling": _StatusDisplay("Cancelled, result pending", "held", "cancelling"),
+    "delivered": _StatusDisplay("Accepted", "gone", "delivered"),
+    "failed": _StatusDisplay("Not delivered", "lost", "failed"),
+    "suppressed": _StatusDisplay("Suppressed", "lost", SUPPRESSED),
+    "duplicate": _StatusDisplay("Duplicate, not sent twice", "plain", REPEATED),
+    "dropped": _StatusDisplay("Dropped by a hook", "lost", "dropped"),
+    "dead_letter": _StatusDisplay("Dead letter", "lost", "dead"),
+    "cancelled": _StatusDisplay("Cancelled", "lost", CANCELLED),
+    "purged": _StatusDisplay("Purged from the queue", "lost", "purged"),
+    "rejected": _StatusDisplay("Rejected by mtaq", "lost", "refused"),
+    "consumed": _StatusDisplay("Consumed by your script", "plain", "consumed"),
+    "unknown": _StatusDisplay("Unknown: left its queue without a recorded result", "plain", "unknown"),
 }
 _STATUS_BY_STATE: dict[int, Status] = {
     WAITING: "held", DELIVERED: "delivered", FAILED: "failed", REFUSED: "rejected", CONSUMED: "consumed",
@@ -71,7 +71,7 @@ _RETRYABLE_CAUSES = ("full", "storage", "database", "source-ip")
 _OUTCOMES: Any = STATES
 
 
-def last_change_of(row: sqlite3.Row) -> float:
+def get_last_change_time(row: sqlite3.Row) -> float:
     """Return the Unix time of a message's latest event."""
     return float(max(row["last"], row["noted"] or 0))
 
@@ -100,11 +100,11 @@ def build_message_row(
     is_paused = status == "held" and cause == "pause"  # its next_at is only the next check of the pause
     has_next = status in ("scheduled", "held", "deferred") and not is_paused and row["next_at"] is not None
     next_at = datetime.fromtimestamp(row["next_at"], UTC) if has_next else None
-    updated_at = datetime.fromtimestamp(last_change_of(row), UTC)
+    updated_at = datetime.fromtimestamp(get_last_change_time(row), UTC)
     customer_reply = build_customer_reply(
         MessageStatus(
-            "paused" if is_paused else _DISPLAYS[status].outcome, row["recipient"], row["subject"] or "", updated_at,
-            host=row["host"] or "", site=row["site_name"] or "", reply_code=row["code"],
+            "paused" if is_paused else _STATUS_DISPLAYS[status].outcome, row["recipient"], row["subject"] or "",
+            updated_at, host=row["host"] or "", site=row["site_name"] or "", reply_code=row["code"],
             enhanced_code=row["enhanced"] or "", reply_text=row["answer"] or "", next_at=next_at,
         )
     )  # fmt: skip
@@ -115,7 +115,7 @@ def build_message_row(
         reply_code=row["code"], enhanced_code=row["enhanced"], reply_text=row["answer"], mx_host=row["host"],
         source_ip=row["source"], header_message_id=row["header_id"],
         actions=_list_actions(row, status, has_archive, inbox),
-        answer=_describe_status(row, status, next_at, now), tone=_DISPLAYS[status].tone,
+        answer=_describe_status(row, status, next_at, now), tone=_STATUS_DISPLAYS[status].tone,
         duration_s=round(row["last"] - row["at"], 3) if row["attempts"] else None, attempts=row["attempts"] or 0,
         tags=[tag for tag in (row["tags"] or "").split(",") if tag], size_bytes=row["size"],
         client_ip=row["client"] or "", customer_reply=customer_reply, for_whoever_asks=customer_reply,
@@ -124,7 +124,7 @@ def build_message_row(
 
 def _describe_status(row: sqlite3.Row, status: Status, next_at: datetime | None, now: datetime) -> str:
     """Return a short description of the delivery status."""
-    label = "Rejected" if status == "failed" and row["host"] else _DISPLAYS[status].label
+    label = "Rejected" if status == "failed" and row["host"] else _STATUS_DISPLAYS[status].label
     time_text = "" if next_at is None else format_time(next_at, now=now)
     retry_text = time_text and f", next retry at {time_text}"
     match status:
@@ -146,10 +146,10 @@ def _list_actions(row: sqlite3.Row, status: Status, has_archive: bool, inbox: st
     is_archived = has_archive and row["client"] and (has_result or status == "purged")
     is_local = status == "awaiting_script" and not is_in_inbox(row["queue"], inbox)
     is_cancellable = row["state"] == WAITING and status != "cancelling" and not is_local
-    applies: dict[MessageAction, object] = {
+    applies_by_action: dict[MessageAction, object] = {
         "retry": has_id and (status == "deferred" or (status == "held" and row["cause"] in _RETRYABLE_CAUSES)),
         "cancel": is_cancellable or (has_id and status == "dead_letter"),
         "resend": has_id and (status == "dead_letter" or is_archived or (has_result and row["keeps_content"])),
         "suppress": "@" in row["recipient"] and status != "suppressed",
     }
-    return [action for action, is_applicable in applies.items() if is_applicable]
+    return [action for action, is_applicable in applies_by_action.items() if is_applicable]

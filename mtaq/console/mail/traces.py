@@ -12,7 +12,7 @@ from mtaq.console.auth.domain_filter import filter_trace
 from mtaq.console.auth.viewer import Viewer
 from mtaq.console.mail.index import MailIndex
 from mtaq.console.mail.indexing import REFUSED
-from mtaq.console.mail.status import build_message_row, last_change_of
+from mtaq.console.mail.status import build_message_row, get_last_change_time
 from mtaq.console.mail.visibility import find_visible_message, is_limited_to_own_mail
 from mtaq.console.schemas import Dialogue, DialogueLine, Headline, MessageStory, StoryStep, TimeSpan, Tone
 from mtaq.telemetry.history_files import HistorySearch
@@ -48,7 +48,7 @@ def find_trace(
     row, domains = find_visible_message(index, id, caller), caller.domains
     if row is None:
         return None
-    started_at, ended_at = (datetime.fromtimestamp(at, UTC) for at in (row["at"], last_change_of(row)))
+    started_at, ended_at = (datetime.fromtimestamp(at, UTC) for at in (row["at"], get_last_change_time(row)))
     history = HistorySearch(directory, timeout_s=SEARCH_TIMEOUT_S, time_range=(started_at, ended_at + LOG_DELAY_MARGIN))
     records = history.find([transaction_id_of(row["id"])])
     if is_limited_to_own_mail(caller):  # other mail may have the same ID, or one that contains it

@@ -12,7 +12,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from mtaq.config.providers import smarthost_providers
+from mtaq.config.providers import load_smarthost_providers
 from mtaq.console.pages.form_layouts import FORM_LAYOUTS, TEST_LABELS, FieldLabel, FormLayout
 from mtaq.console.schemas import EntryRow
 from mtaq.model.masking import MASK, mask_properties
@@ -104,7 +104,7 @@ def _build_field(label: FieldLabel, specs: Mapping[str, Argument]) -> FormField:
         return FormField(label.name, label.label, label.placeholder, _SCOPE_HELP[label.name])
     argument = specs[label.name]
     options = argument.options
-    choices = smarthost_providers() if label.name == "provider" else options.get("choices", ())
+    choices = load_smarthost_providers() if label.name == "provider" else options.get("choices", ())
     return FormField(
         label.name,
         label.label,

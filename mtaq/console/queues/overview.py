@@ -11,7 +11,12 @@ from mtaq.console.mail.digest import HOLD_CAUSES
 from mtaq.console.queues.monitor import total_depth
 from mtaq.console.schemas import DeadGroup, DueBucket, Headline, QueueAnswer, QueueList, Tone
 from mtaq.console.snapshot import ConsoleState
-from mtaq.console.stats.flow import count_delayed_messages, inbox_age_s, inbox_in_rate, out_rate
+from mtaq.console.stats.flow import (
+    compute_inbox_in_rate,
+    compute_out_rate,
+    count_delayed_messages,
+    estimate_inbox_age_s,
+)
 from mtaq.console.stats.site_names import display_name
 from mtaq.diagnostics.health.backlog import MAX_INBOX_AGE_S
 from mtaq.model.queue_message import QueueDepth, ScannedMessage
@@ -44,10 +49,10 @@ def build_queue_list(state: ConsoleState, dead: list[DeadGroup], now: int) -> Qu
 def _build_queue_row(state: ConsoleState, name: str, depth: QueueDepth | None, now: int) -> QueueAnswer:
     names, total = state.settings.queues, state.traffic.all
     role, note = _describe_role(state, name)
-    in_rate = inbox_in_rate(state, now) if name == names.rabbitmq_inbox and role == "inbox" else None
+    in_rate = compute_inbox_in_rate(state, now) if name == names.rabbitmq_inbox and role == "inbox" else None
     if role == "results" and state.traffic.since:
         in_rate = total.total("delivered", now, 60) + total.total("failed", now, 60)
-    outgoing_rate = out_rate(state, name, in_rate)
+    outgoing_rate = compute_out_rate(state, name, in_rate)
     if role == "outbox" and state.traffic.since:
         outgoing_rate = sum(total.total(event, now, 60) for event in ("delivered", "deferred", "failed", "held"))
     ready_count = None if depth is None else depth.ready
@@ -58,7 +63,7 @@ def _build_queue_row(state: ConsoleState, name: str, depth: QueueDepth | None, n
         tone, note = "lost" if role in ("inbox", "outbox") else "later", "No consumers"
     return QueueAnswer(
         name=name, role=role, note=note, messages=ready_count, in_per_minute=in_rate, out_per_minute=outgoing_rate,
-        oldest_s=inbox_age_s(state, now) if name == names.rabbitmq_inbox else None,
+        oldest_s=estimate_inbox_age_s(state, now) if name == names.rabbitmq_inbox else None,
         readers=None if depth is None else depth.consumers, trend=state.queues.trend(name), tone=tone,
     )  # fmt: skip
 

@@ -10,14 +10,14 @@ from mtaq.console.snapshot import ConsoleState
 from mtaq.model.queue_message import QueueDepth
 
 
-def current_depth(state: ConsoleState, name: str | None) -> QueueDepth | None:
+def get_current_depth(state: ConsoleState, name: str | None) -> QueueDepth | None:
     """Return the depth of a queue, or ``None`` if it is missing or the broker is unavailable."""
     return state.queues.depths.get(name or "") if state.queues.unavailable_since is None else None
 
 
 def count_delayed_messages(state: ConsoleState) -> int | None:
     """Return the number of delayed outbox messages."""
-    depth = current_depth(state, state.settings.queues.rabbitmq_outbox)
+    depth = get_current_depth(state, state.settings.queues.rabbitmq_outbox)
     return None if depth is None else sum(depth.delayed.values())
 
 
@@ -35,18 +35,18 @@ def count_inbox_arrivals(state: ConsoleState, now: int, seconds: int) -> list[in
     return totals
 
 
-def inbox_in_rate(state: ConsoleState, now: int) -> int | None:
+def compute_inbox_in_rate(state: ConsoleState, now: int) -> int | None:
     """Return how many messages entered the inbox in the last minute."""
     arrivals = count_inbox_arrivals(state, now, 60)
     return None if arrivals is None else sum(arrivals)
 
 
-def out_rate(state: ConsoleState, name: str | None, in_rate: int | None) -> int | None:
+def compute_out_rate(state: ConsoleState, name: str | None, in_rate: int | None) -> int | None:
     """Return how many messages left a queue in the last minute, or ``None`` if that is unknown.
 
     It is known in two cases: the queue stayed empty (*in_rate*), or it grew and has no consumer (0).
     """
-    depth, growth = current_depth(state, name), state.queues.growth(name or "")
+    depth, growth = get_current_depth(state, name), state.queues.growth(name or "")
     if depth is None or growth is None or in_rate is None:
         return None
     if not depth.consumers and growth > 0:
@@ -54,9 +54,9 @@ def out_rate(state: ConsoleState, name: str | None, in_rate: int | None) -> int 
     return in_rate if not depth.ready and not growth else None
 
 
-def inbox_age_s(state: ConsoleState, now: int) -> int | None:
+def estimate_inbox_age_s(state: ConsoleState, now: int) -> int | None:
     """Return the age of the oldest inbox message, assuming that the script consumes in order."""
-    depth = current_depth(state, state.settings.queues.rabbitmq_inbox)
+    depth = get_current_depth(state, state.settings.queues.rabbitmq_inbox)
     if depth is None or not depth.ready:
         return None if depth is None else 0
     seconds = min(3600, now - state.traffic.since)

@@ -113,37 +113,39 @@ def get_limit_usage(
     scopes = {rule.id: rule.scope for rule in rules.list_rules("throttles") if isinstance(rule, Throttle)}
     usage: dict[str, list[LimitUse]] = {name: [] for name in (*LIMIT_LABELS, "today")}
     pressures: list[tuple[float, str, int]] = []
-    site_path = _path_for_site(site)
+    site_path = _make_site_path(site)
     for source in ("", *sources):  # "" is for connections where the kernel picks the source IP
         path = site_path._replace(source=source or None)
         limits = limits_for(rules, path)
         for name, label in LIMIT_LABELS.items():
             limit: Limit | None = getattr(limits, name)
             if limit is not None and limit.amount:  # 0 means unlimited
-                throttle = limit.counter.split(b":")[1].decode()
-                scope = scopes.get(throttle)
+                throttle_id = limit.counter.split(b":")[1].decode()
+                scope = scopes.get(throttle_id)
                 scope_label = "everything" if scope is None else scope.site or scope.domain or "everything"
                 usage[name].append(
                     _build_limit_use(
-                        label, _read_usage(gauges, name, limit), limit.amount, scope_label, source, throttle
+                        label, _read_usage(gauges, name, limit), limit.amount, scope_label, source, throttle_id
                     )
                 )
                 if is_held:
                     pressures.append((_read_pressure(gauges, name, limit), name, len(usage[name]) - 1))
         if limits.connections is None:
-            number = _count_connections(gauges, b"site " + site.encode())
+            used_count = _count_connections(gauges, b"site " + site.encode())
             usage["connections"].append(
-                _build_limit_use("Connections", number, default_connections, "every site", "", "")
+                _build_limit_use("Connections", used_count, default_connections, "every site", "", "")
             )
-        daily = daily_cap(rules, path, today=datetime.now(UTC).date())
-        if daily is not None:
-            number = _count_today(gauges, daily.counter)
-            usage["today"].append(_build_limit_use("Messages today", number, daily.messages, "warm-up", source, ""))
-    pressure, name, number = max(pressures, default=(0.0, "", 0))
+        todays_cap = daily_cap(rules, path, today=datetime.now(UTC).date())
+        if todays_cap is not None:
+            used_count = _count_today(gauges, todays_cap.counter)
+            usage["today"].append(
+                _build_limit_use("Messages today", used_count, todays_cap.messages, "warm-up", source, "")
+            )
+    pressure, name, used_count = max(pressures, default=(0.0, "", 0))
     if pressure > 0:
-        usage[name][number] = usage[name][number].model_copy(update={"full": True})
+        usage[name][used_count] = usage[name][used_count].model_copy(update={"full": True})
     return [
-        max(candidates, key=lambda use: (use.full, (use.used or 0) / use.amount))
+        max(candidates, key=lambda limit_use: (limit_use.full, (limit_use.used or 0) / limit_use.amount))
         for candidates in usage.values()
         if candidates
     ]
@@ -153,7 +155,7 @@ def get_warm_up_usage(
     rules: LiveRules, gauges: SharedCounters | ClusterUsage | None, site: str, sources: Sequence[str]
 ) -> dict[str, float]:
     """Return the used fraction of today's warm-up cap to *site*, for each source IP that has one."""
-    site_path, today = _path_for_site(site), datetime.now(UTC).date()
+    site_path, today = _make_site_path(site), datetime.now(UTC).date()
     caps = {source: daily_cap(rules, site_path._replace(source=source), today=today) for source in sources}
     return {
         source: min(1.0, count / cap.messages)
@@ -162,7 +164,7 @@ def get_warm_up_usage(
     }
 
 
-def _path_for_site(site: str) -> DeliveryPath:
+def _make_site_path(site: str) -> DeliveryPath:
     return DeliveryPath(site[1:]) if site.startswith("@") else DeliveryPath("", site)
 
 
@@ -194,14 +196,14 @@ def _count_today(gauges: SharedCounters | ClusterUsage | None, counter: bytes) -
 
 
 def _build_limit_use(
-    label: str, number: int | None, amount: float, scope_label: str, source: str, throttle: str
+    label: str, used_count: int | None, amount: float, scope_label: str, source: str, throttle_id: str
 ) -> LimitUse:
     return LimitUse(
         limit=label,
-        used=None if number is None else min(number, amount),
+        used=None if used_count is None else min(used_count, amount),
         amount=amount,
         set_for=scope_label,
         source=source,
-        throttle=throttle,
-        full=number is not None and number >= REACHED_FRACTION * amount,
+        throttle=throttle_id,
+        full=used_count is not None and used_count >= REACHED_FRACTION * amount,
     )

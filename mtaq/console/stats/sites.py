@@ -89,7 +89,7 @@ def _find_main_delay_cause(state: ConsoleState, site: str, backlog: SiteBacklog 
     """Return the most common reason that a site's mail is waiting."""
     if backlog is None or not backlog.total:
         return None
-    cause = max(backlog.causes, key=lambda each: backlog.causes[each])
+    cause = max(backlog.causes, key=lambda cause_name: backlog.causes[cause_name])
     if cause in _HOLD_LABELS:
         return Chip(text=_HOLD_LABELS[cause], tone="held" if cause in HOLD_CAUSES else "plain")
     replies = [reply for reply in state.history.replies.for_site(site) if reply.event == "deferred"]
@@ -97,7 +97,7 @@ def _find_main_delay_cause(state: ConsoleState, site: str, backlog: SiteBacklog 
 
 
 def list_sites(
-    state: ConsoleState, now: int, cursor: str | None, find: str = "", order: SiteOrder = "queued"
+    state: ConsoleState, now: int, cursor: str | None, search_text: str = "", order: SiteOrder = "queued"
 ) -> SiteList:
     """Return a page of sites. *cursor* is the previous page's ``next``.
 
@@ -105,8 +105,12 @@ def list_sites(
         FieldError: The cursor is invalid.
     """
     names, backlogs = rank_sites(state, now), state.history.digest.sites
-    waiting = len(backlogs)
-    text = f"Mail is queued for {pluralize(waiting, 'site')}." if waiting else "No mail is queued for any site."
+    waiting_site_count = len(backlogs)
+    text = (
+        f"Mail is queued for {pluralize(waiting_site_count, 'site')}."
+        if waiting_site_count
+        else "No mail is queued for any site."
+    )
     top_site = next((name for name in names if name in backlogs), "")
     detail = (
         f"{display_name(top_site)} has the largest backlog: {pluralize(backlogs[top_site].total, 'message')}."
@@ -115,11 +119,11 @@ def list_sites(
     )
     if not names:
         text = "No mail has been sent yet."
-    names = select_sites(state, names, find, order, now)
+    names = select_sites(state, names, search_text, order, now)
     start = parse_cursor(cursor) or 0  # an offset, so that paging ends even though the order keeps changing
     page, next_cursor = names[start : start + PAGE_SIZE], start + PAGE_SIZE
     return SiteList(
-        headline=Headline(text=text, more=detail, tone="later" if waiting else "gone"),
+        headline=Headline(text=text, more=detail, tone="later" if waiting_site_count else "gone"),
         sites=build_site_rows(state, page, now),
         total=len(names),
         next=str(next_cursor) if next_cursor < len(names) else None,
@@ -176,15 +180,17 @@ def _build_headline(
     attempts = sum(hour[event] or 0 for event in ("delivered", "deferred", "failed"))
     detail = ""
     if backlog is not None and backlog.total:
-        oldest = format_duration(now - backlog.oldest_at)
-        detail = f"{spell_count(backlog.total, 'message is', 'messages are')} waiting, the oldest for {oldest}."
+        oldest_age_text = format_duration(now - backlog.oldest_at)
+        detail = (
+            f"{spell_count(backlog.total, 'message is', 'messages are')} waiting, the oldest for {oldest_age_text}."
+        )
     if is_paused:
         return Headline(text=f"Delivery to {name} is paused.", more=detail, tone="held")
-    held = 0 if backlog is None else sum(number for cause, number in backlog.causes.items() if cause in HOLD_CAUSES)
+    held_count = 0 if backlog is None else sum(count for cause, count in backlog.causes.items() if cause in HOLD_CAUSES)
     failure_rate = (hour["failed"] or 0) / attempts if attempts else 0.0
     deferral_rate = (hour["deferred"] or 0) / attempts if attempts else 0.0
-    if backlog is not None and held * 2 > backlog.total:
-        cause = max(HOLD_CAUSES & backlog.causes.keys(), key=lambda each: backlog.causes[each])
+    if backlog is not None and held_count * 2 > backlog.total:
+        cause = max(HOLD_CAUSES & backlog.causes.keys(), key=lambda cause_name: backlog.causes[cause_name])
         hold_reasons = {
             "pause": "Delivery is paused",
             "warm-up": "The warm-up cap has been reached",
@@ -192,9 +198,9 @@ def _build_headline(
             "source-ip": "The host that has the source IP is down",
         }
         prefix = f"{name} is accepting mail. " if hour["delivered"] else ""
-        reached = next((limit for limit in limits if limit.full), None)
-        if reached is not None:
-            detail = f"{reached.limit}: {reached.amount:,.12g} at most. {detail}"
+        reached_limit = next((limit for limit in limits if limit.full), None)
+        if reached_limit is not None:
+            detail = f"{reached_limit.limit}: {reached_limit.amount:,.12g} at most. {detail}"
         return Headline(
             text=f"{prefix}{hold_reasons.get(cause, 'A throttle is limiting delivery')}.", more=detail, tone="held"
         )
@@ -217,9 +223,9 @@ def list_replies(state: ConsoleState, site: str) -> list[ReplyGroup]:
     return [
         ReplyGroup(
             code=reply.code, enhanced=reply.enhanced, text=reply.text, tone=_TONES.get(reply.event, "plain"),
-            meaning=reply.failure_scope, count=number,
+            meaning=reply.failure_scope, count=count,
         )
-        for reply, number in state.history.replies.for_site(site, time.time()).items()
+        for reply, count in state.history.replies.for_site(site, time.time()).items()
     ]  # fmt: skip
 
 
@@ -237,13 +243,17 @@ def _build_source_rows(state: ConsoleState, site: str, warm_ups: Mapping[str, fl
                 warm_up=warm_ups.get(source),
             )
         )  # fmt: skip
-    return sorted(rows, key=lambda each: (-each.per_minute, each.source))
+    return sorted(rows, key=lambda row: (-row.per_minute, row.source))
 
 
 def _find_last_rejection_time(state: ConsoleState, site: str, source: str) -> datetime | None:
     """Return when *site* last rejected a session from *source*, if that was logged recently."""
-    for note in reversed(state.traffic.events):
-        fields = note.fields
-        if note.event == "delivery.unwelcome" and fields.get("site") == site and fields.get("egress_source") == source:
-            return datetime.fromtimestamp(note.at, UTC)
+    for event_record in reversed(state.traffic.events):
+        fields = event_record.fields
+        if (
+            event_record.event == "delivery.unwelcome"
+            and fields.get("site") == site
+            and fields.get("egress_source") == source
+        ):
+            return datetime.fromtimestamp(event_record.at, UTC)
     return None

@@ -36,14 +36,14 @@ _EVENTS = {
 }
 
 
-def _columns() -> Iterator[tuple[tuple[str, bool], list[int]]]:
+def _iter_column_indexes() -> Iterator[tuple[tuple[str, bool], list[int]]]:
     for event, name in _EVENTS.items():
         yield (event, False), [ALL_COUNTERS.index(name)]
-        first = [name, "first", "first_delivered"] if name == "delivered" else [name, "first"]
-        yield (event, True), [ALL_COUNTERS.index(counter_name) for counter_name in first]
+        counter_names = [name, "first", "first_delivered"] if name == "delivered" else [name, "first"]
+        yield (event, True), [ALL_COUNTERS.index(counter_name) for counter_name in counter_names]
 
 
-_COLUMNS = dict(_columns())
+_COLUMNS = dict(_iter_column_indexes())
 """Maps (event, is first attempt) to the indexes in ``ALL_COUNTERS`` to increment."""
 
 HOUR_S, DAY_S = 3600, 86_400
@@ -115,7 +115,7 @@ class _TopCounters(Generic[K]):
         self._candidates: Counter[K] = Counter()
         self._rebalanced_at = 0
 
-    def track(self, key: K, number: int, at: int) -> TimeSeriesCounters | None:
+    def track(self, key: K, count: int, at: int) -> TimeSeriesCounters | None:
         """Return the counters of *key*, or ``None`` if there is no room to track it.
 
         An untracked key is counted as a candidate, so that ``rebalance`` can admit it later.
@@ -125,7 +125,7 @@ class _TopCounters(Generic[K]):
             if len(self.counts) < self._capacity:
                 counts = self.counts[key] = TimeSeriesCounters(SITE_COUNTERS, self._rings)
             elif key in self._candidates or len(self._candidates) < MAX_CANDIDATES:
-                self._candidates[key] += number
+                self._candidates[key] += count
         return counts
 
     def rebalance(self, now: int) -> None:
@@ -186,8 +186,8 @@ class TrafficStats:
         if not self.since:
             self.since = at
             self.gaps[-1][1] = at
-        previous = self.processes.get((node, name))
-        if SUPERVISOR_NAME.fullmatch(name) and previous is not None and previous.pid != int(frame["pid"]):
+        previous_status = self.processes.get((node, name))
+        if SUPERVISOR_NAME.fullmatch(name) and previous_status is not None and previous_status.pid != int(frame["pid"]):
             self.timeline.add_restart(at, node)
         self.processes[node, name] = ProcessStatus(
             node, name, int(frame["pid"]), at, frame.get("broker"), frame.get("lag_s", 0.0), "stopped" in frame
@@ -195,8 +195,8 @@ class TrafficStats:
         self.add_counts(at, frame["counts"])
         self._sites.rebalance(at)
         self._sources.rebalance(at)
-        for note in frame["notes"]:
-            fields = dict(note)
+        for event_record in frame["notes"]:
+            fields = dict(event_record)
             event = str(fields.pop("event"))
             self.events.append(InstanceEvent(at, node, event, fields))
             self.timeline.add_event(at, event, fields)
@@ -204,29 +204,29 @@ class TrafficStats:
     def add_counts(self, at: int, counts: Iterable[Sequence[Any]]) -> None:
         """Add the ``counts`` of a ``Tally`` for the second *at*."""
         totals = [0] * len(ALL_COUNTERS)
-        for event, site, source, detail, number in counts:
+        for event, site, source, detail, count in counts:
             if event in REJECTION_EVENTS:
-                self.rejections.add(at, source, detail or "A login failed", number)
+                self.rejections.add(at, source, detail or "A login failed", count)
             elif event == "message.accepted":
-                self._count_arrivals(at, frozenset(detail.split()), number)
+                self._count_arrivals(at, frozenset(detail.split()), count)
             if (columns := _COLUMNS.get((event, detail == "first"))) is None:
                 continue
-            increments = [(column, number) for column in columns]
+            increments = [(column, count) for column in columns]
             for column in columns:
-                totals[column] += number
+                totals[column] += count
             if event == "delivery.parked" and detail == "pause" and site not in self._sites.counts:
                 continue  # mail that is paused before its MX lookup names its domain, which is not a site
-            if site and (by_site := self._sites.track(site, number, at)) is not None:
+            if site and (by_site := self._sites.track(site, count, at)) is not None:
                 by_site.add_all(at, increments)
-                if source and (by_source := self._sources.track((site, source), number, at)) is not None:
+                if source and (by_source := self._sources.track((site, source), count, at)) is not None:
                     by_source.add_all(at, increments)
         self.all.add_all(at, list(enumerate(totals)))
 
-    def _count_arrivals(self, at: int, queues: frozenset[str], number: int) -> None:
+    def _count_arrivals(self, at: int, queues: frozenset[str], count: int) -> None:
         if queues not in self.arrivals and len(self.arrivals) < MAX_QUEUE_SETS:
             self.arrivals[queues] = TimeSeriesCounters(("received",), ((HOUR_S, 1),))
         if queues in self.arrivals:
-            self.arrivals[queues].add(at, "received", number)
+            self.arrivals[queues].add(at, "received", count)
 
     def sites(self) -> Iterable[str]:
         """Return the names of the busiest sites."""
@@ -283,7 +283,7 @@ class TrafficStats:
         return max([0.0, *(process.lag_s for process in self.processes.values())])
 
 
-def ratio(counts: TimeSeriesCounters, part: str, whole: str, now: int, seconds: int) -> float | None:
-    """Return the ratio of the counters *part* and *whole*, or ``None`` if *whole* is zero."""
-    total = counts.total(whole, now, seconds)
-    return counts.total(part, now, seconds) / total if total else None
+def ratio(counts: TimeSeriesCounters, numerator: str, denominator: str, now: int, seconds: int) -> float | None:
+    """Return the ratio of the counters *numerator* and *denominator*, or ``None`` if *denominator* is zero."""
+    total = counts.total(denominator, now, seconds)
+    return counts.total(numerator, now, seconds) / total if total else None

@@ -53,11 +53,11 @@ class SweepLock:
         """
         fd = open_private(self._path)
         try:
-            waited = False
+            has_waited = False
             while not _try_lock(fd):
-                if not waited:
+                if not has_waited:
                     on_wait()
-                waited = True
+                has_waited = True
                 await asyncio.sleep(POLL_S)
             yield SweepRecord(fd)
         finally:
@@ -111,7 +111,7 @@ class AutoRequeuer:
         self._lock = SweepLock(run_directory)
         self._events = events
         self._clock = clock
-        self._changed = asyncio.Event()
+        self._rules_changed = asyncio.Event()
         self._noticed_at = 0.0
         self._sweep_needed = True
         self._task: asyncio.Task[None] | None = None
@@ -128,12 +128,12 @@ class AutoRequeuer:
             self._noticed_at = uptime_s()
             self._sweep_needed |= CANCELLATIONS in rule_types
             self._sweep_needed |= self._release_policy.poll_changes()  # check now, before the rule can change again
-            self._changed.set()
+            self._rules_changed.set()
 
     def request_sweep(self) -> None:
         """Sweep soon, because mail may have been released by something other than a rule."""
         self._noticed_at, self._sweep_needed = uptime_s(), True
-        self._changed.set()
+        self._rules_changed.set()
 
     async def stop(self) -> None:
         """Cancel any running sweep, leaving the remaining messages in place."""
@@ -166,13 +166,13 @@ class AutoRequeuer:
         wait_s = None if expiry is None else max((expiry - self._clock()).total_seconds(), 0.0) + POLL_S
         try:
             async with asyncio.timeout(wait_s):
-                await self._changed.wait()
+                await self._rules_changed.wait()
         except TimeoutError:
             self._noticed_at = uptime_s()
-        self._changed.clear()
+        self._rules_changed.clear()
 
     async def _sweep(self, noticed_at: float) -> float:
-        """Sweep unless another process has done so since *noticed_at*; return the cooldown in seconds."""
+        """Scan the delay queues unless another process has since *noticed_at*; return the cooldown in seconds."""
         await asyncio.sleep(PROPAGATION_S)
         async with self._lock.acquire() as record:
             started_at = uptime_s()
@@ -193,8 +193,8 @@ class AutoRequeuer:
     def _close_cancellations(self, table: CancellationTable) -> None:
         self._closing = {request: task for request, task in self._closing.items() if not task.done()}
         if table.latest_request not in self._closing:
-            closing = close_when_drained(table, self._release_policy.rules, self._broker, self._outbox)
-            self._closing[table.latest_request] = asyncio.create_task(closing)
+            close_coroutine = close_when_drained(table, self._release_policy.rules, self._broker, self._outbox)
+            self._closing[table.latest_request] = asyncio.create_task(close_coroutine)
 
     def _log_sweep(self, result: ScanCounts, duration_s: float) -> None:
         self._events.write(

@@ -130,24 +130,24 @@ def parse_parking_headers(headers: Headers) -> ParkingState | None:
 
 
 def build_parking_headers(
-    postponed: Postponed, until: datetime, seen_at: datetime, previous: ParkingState | None
+    postponement: Postponed, until: datetime, seen_at: datetime, previous_state: ParkingState | None
 ) -> dict[str, str | int | bool]:
-    """Return the headers for parking a message until *until*; *previous* is its last parking state."""
+    """Return the headers for parking a message until *until*; *previous_state* is its last parking state."""
     headers: dict[str, str | int | bool] = {
-        **postponed.headers,
+        **postponement.headers,
         UNTIL_HEADER: format_time(until),
-        REASON_HEADER: postponed.reason,
-        SITE_HEADER: postponed.site[:_MAX_SITE_CHARS],
+        REASON_HEADER: postponement.reason,
+        SITE_HEADER: postponement.site[:_MAX_SITE_CHARS],
         SEEN_HEADER: format_time(seen_at),
     }
-    if postponed.source is not None:
-        headers[SOURCE_HEADER] = postponed.source
-    if postponed.route is not None:
-        headers[ROUTE_HEADER] = postponed.route
-    if postponed.reservation_key:
-        headers[RESERVATION_HEADER] = postponed.reservation_key.hex()
-    if postponed.reason == "full":
-        headers[PARK_COUNT_HEADER] = 1 + (previous.park_count if previous is not None else 0)
+    if postponement.source is not None:
+        headers[SOURCE_HEADER] = postponement.source
+    if postponement.route is not None:
+        headers[ROUTE_HEADER] = postponement.route
+    if postponement.reservation_key:
+        headers[RESERVATION_HEADER] = postponement.reservation_key.hex()
+    if postponement.reason == "full":
+        headers[PARK_COUNT_HEADER] = 1 + (previous_state.park_count if previous_state is not None else 0)
     return headers
 
 

@@ -62,7 +62,7 @@ class ReleasePolicy:
         self._options = options
 
     def poll_changes(self) -> bool:
-        """Return whether a rule change or expiry since the last call may have released mail."""
+        """Return whether a rule has changed or expired since the last call in a way that may let parked mail go out."""
         previous_snapshot, self._snapshot = self._snapshot, self._snapshot_rules()
         return any(_is_relaxed(rule, self._snapshot.get(id)) for id, rule in previous_snapshot.items()) or any(
             not rule.automatic and isinstance(rule, Throttle)  # a more specific throttle may allow more
@@ -82,14 +82,14 @@ class ReleasePolicy:
         ]
         return min(expiry_times, default=None)
 
-    def select(self, queued: ScannedMessage) -> QueueMessage | None:
+    def select(self, scanned_message: ScannedMessage) -> QueueMessage | None:
         """``Broker.scan`` callback: return the message to republish, or ``None`` if it must keep waiting."""
-        mail = QueuedMail(queued)
+        mail = QueuedMail(scanned_message)
         try:
             can_release = self._can_release(mail)
         except (BadMessage, HostFailure):  # reported when delivery is attempted
             return None
-        return mark_for_requeue(queued) if can_release else None
+        return mark_for_requeue(scanned_message) if can_release else None
 
     def _snapshot_rules(self) -> Mapping[str, Rule]:
         now = self._clock()
@@ -103,8 +103,10 @@ class ReleasePolicy:
 
     def _can_release(self, mail: QueuedMail) -> bool:
         if CANCELLATIONS in self.rules.tables:
-            parked = parse_parking_headers(mail.headers)
-            if check_cancelled(self.rules, decode_outbox(mail.raw.body), None if parked is None else parked.seen_at):
+            parking_state = parse_parking_headers(mail.headers)
+            if check_cancelled(
+                self.rules, decode_outbox(mail.raw.body), None if parking_state is None else parking_state.seen_at
+            ):
                 return True  # delivery publishes its result
         if mail.cause == "throttle":
             return str(mail.headers.get(RESERVATION_HEADER, "")) not in self._list_reservation_keys(mail)
@@ -129,23 +131,23 @@ class ReleasePolicy:
         )
 
     def _is_daily_cap_reached(self, mail: QueuedMail) -> bool:
-        daily = daily_cap(self.rules, self._get_delivery_path(mail), today=self._clock().date())
-        return create_limiter(NO_LIMITS, daily, self._counters).is_daily_cap_reached
+        todays_cap = daily_cap(self.rules, self._get_delivery_path(mail), today=self._clock().date())
+        return create_limiter(NO_LIMITS, todays_cap, self._counters).is_daily_cap_reached
 
     def _get_delivery_path(self, mail: QueuedMail) -> DeliveryPath:
         return DeliveryPath(domain=mail.domain, site=mail.site or None, source=mail.source)
 
 
-def _is_relaxed(before: Rule, after: Rule | None) -> bool:
-    """Return whether *after* is less restrictive than *before*."""
-    if after is None or (
-        after.expires_at is not None and (before.expires_at is None or after.expires_at < before.expires_at)
+def _is_relaxed(old_rule: Rule, new_rule: Rule | None) -> bool:
+    """Return whether *new_rule* is less restrictive than *old_rule*."""
+    if new_rule is None or (
+        new_rule.expires_at is not None and (old_rule.expires_at is None or new_rule.expires_at < old_rule.expires_at)
     ):
         return True
-    if isinstance(before, Throttle) and isinstance(after, Throttle):
-        return any(_is_raised(getattr(before.limits, name), getattr(after.limits, name)) for name in _RATE_LIMITS)
-    return isinstance(before, WarmUp) and isinstance(after, WarmUp) and before.steps != after.steps
+    if isinstance(old_rule, Throttle) and isinstance(new_rule, Throttle):
+        return any(_is_raised(getattr(old_rule.limits, name), getattr(new_rule.limits, name)) for name in _RATE_LIMITS)
+    return isinstance(old_rule, WarmUp) and isinstance(new_rule, WarmUp) and old_rule.steps != new_rule.steps
 
 
-def _is_raised(before: Any, after: Any) -> bool:
-    return bool(before) and (not after or after > before)
+def _is_raised(old_value: Any, new_value: Any) -> bool:
+    return bool(old_value) and (not new_value or new_value > old_value)

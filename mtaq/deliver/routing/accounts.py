@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import partial
 
-from mtaq.config.providers import smarthost_providers
+from mtaq.config.providers import load_smarthost_providers
 from mtaq.config.smarthost import OAuth2Login
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
 from mtaq.deliver.routing.credentials import SmarthostCredentials
@@ -256,7 +256,7 @@ def is_login_rejected(result: AttemptResult) -> bool:
 def _is_quota_reply(route: Route, result: AttemptResult) -> bool:
     if route.provider is None or not result.has_remote_reply:
         return False
-    provider = smarthost_providers()[route.provider]
+    provider = load_smarthost_providers()[route.provider]
     if result.status is not None and result.status == provider.quota_status:
         return True
     return re.search(provider.quota_reply, result.description, re.IGNORECASE) is not None

@@ -80,9 +80,9 @@ def _shuffle(ips: Sequence[str], rng: random.Random) -> tuple[str, ...]:
 
 def _shuffle_by_weight(members: Sequence[PoolMember], rng: random.Random) -> tuple[str, ...]:
     """Order the members by weighted random sampling without replacement."""
-    remaining, ips = list(members), []
-    while remaining:
-        (member,) = rng.choices(remaining, [candidate.weight for candidate in remaining])
-        remaining.remove(member)
+    remaining_members, ips = list(members), []
+    while remaining_members:
+        (member,) = rng.choices(remaining_members, [candidate.weight for candidate in remaining_members])
+        remaining_members.remove(member)
         ips.append(member.ip)
     return tuple(ips)

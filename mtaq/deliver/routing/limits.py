@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import lru_cache
 
 from mtaq.config import DeliverOptions
-from mtaq.config.providers import smarthost_providers
+from mtaq.config.providers import load_smarthost_providers
 from mtaq.deliver.routing.router import Route, build_smarthost_route
 from mtaq.state.rule_set import LiveRules
 from mtaq.state.rules.route import RouteRule, default_route
@@ -43,7 +43,7 @@ def _find_smarthost_preset(route: Route) -> PresetThrottle | None:
 
 @lru_cache(maxsize=1024)
 def _make_account_preset(provider: str, site: str, user: str) -> PresetThrottle:
-    return build_preset(provider, smarthost_providers()[provider].limits, account=f"{site} {user.lower()}")
+    return build_preset(provider, load_smarthost_providers()[provider].limits, account=f"{site} {user.lower()}")
 
 
 @lru_cache(maxsize=1024)

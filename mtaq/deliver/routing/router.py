@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from itertools import groupby
 
 from mtaq.config import DeliverOptions, Security
-from mtaq.config.providers import smarthost_providers
+from mtaq.config.providers import load_smarthost_providers
 from mtaq.config.smarthost import LoginSettings, OAuth2Login
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
 from mtaq.deliver.routing.credentials import SmarthostCredentials
@@ -25,7 +25,7 @@ from mtaq.model.dns import MxHost
 from mtaq.model.errors import NoSuchDomain, OutOfFiles, ResolverTimeout
 from mtaq.model.message import OutboxMessage, Smarthost
 from mtaq.model.times import utc_now
-from mtaq.smtp.grammar import a_label_domain
+from mtaq.smtp.grammar import to_a_label_domain
 from mtaq.state.rule_set import LiveRules
 from mtaq.state.rules.dns_override import DnsOverride, dns_override
 from mtaq.state.rules.route import DEFAULT_ROUTE, RouteRule, default_route, find_route, match_route
@@ -202,7 +202,7 @@ class Router:
 
     async def _lookup_mx(self, domain: str) -> tuple[MxHost, ...]:
         try:
-            hosts = await self._resolver.resolve_mx(a_label_domain(domain))
+            hosts = await self._resolver.resolve_mx(to_a_label_domain(domain))
         except NoSuchDomain as error:
             if error.null_mx:
                 raise HostFailure(
@@ -333,7 +333,7 @@ def build_smarthost_route(rule: RouteRule) -> Route:
         security=rule.tls_level,
         name=rule.name,
         provider=rule.provider,
-        max_recipients=smarthost_providers()[rule.provider].max_recipients if rule.provider else None,
+        max_recipients=load_smarthost_providers()[rule.provider].max_recipients if rule.provider else None,
         allow_plaintext_auth=rule.allow_plaintext_auth,
     )
 

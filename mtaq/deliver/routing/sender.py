@@ -9,7 +9,7 @@ from mtaq.mime.headers import header_end, unfold
 from mtaq.mime.recipients import parse_mailboxes
 from mtaq.smtp.client_commands import Transaction
 from mtaq.smtp.dsn import RecipientDsn
-from mtaq.smtp.grammar import a_label_domain, parse_mailbox
+from mtaq.smtp.grammar import parse_mailbox, to_a_label_domain
 
 _VALUE = rb"[ \t]*+:([^\n]*+(?:\n[ \t][^\n]*+)*+)(?:\n|\Z)"
 _FROM, _SENDER, _REPLY_TO = (
@@ -25,7 +25,7 @@ def replace_sender(transaction: Transaction, address: str) -> Transaction:
     The display name stays, and the original ``From:`` becomes ``Reply-To:`` unless the message has one.
     """
     sender = parse_mailbox(address, strict=False, smtputf8=True)
-    content = _replace_from(transaction.content, f"{sender.local_part}@{a_label_domain(sender.domain)}")
+    content = _replace_from(transaction.content, f"{sender.local_part}@{to_a_label_domain(sender.domain)}")
     # Without its null sender, a bounce could itself bounce.
     dsn = (RecipientDsn(("NEVER",), None),) if transaction.reverse_path is None else transaction.dsn
     return replace(transaction, reverse_path=sender, content=content, dsn=dsn)

@@ -33,7 +33,7 @@ from mtaq.dns.resolver import Resolver
 from mtaq.mime.headers import header_end, iter_fields
 from mtaq.model.errors import NoSuchDomain, OutOfFiles, ResolverTimeout
 from mtaq.smtp.client_commands import Transaction
-from mtaq.smtp.grammar import a_label_domain
+from mtaq.smtp.grammar import to_a_label_domain
 from mtaq.state.rules.tls import TlsRuleSecurity
 
 TlsPolicyLabel = Literal["none", "opportunistic", "required", "verified", "dane", "mta-sts"]
@@ -209,7 +209,7 @@ class TlsPolicies:
         mx_is_trusted = route.is_configured or await self._is_dnssec_validated(domain, route, resolver)
         sts = None
         if "mta-sts" in self.policies and self._sts is not None and not route.is_configured:
-            sts = await self._sts.get(a_label_domain(domain))
+            sts = await self._sts.get(to_a_label_domain(domain))
         is_dane = mx_is_trusted and self._trusts_dnssec and (dane_only or "dane" in self.policies)
         return TlsRequirement(
             security=security,
@@ -233,7 +233,7 @@ class TlsPolicies:
     async def _is_dnssec_validated(self, domain: str, route: Route, resolver: Resolver) -> bool:
         """Return whether DNSSEC validates the hosts of *route* as MX hosts of *domain*."""
         try:
-            mx_answer = await resolver.resolve_mx_with_dnssec(a_label_domain(domain))
+            mx_answer = await resolver.resolve_mx_with_dnssec(to_a_label_domain(domain))
         except (NoSuchDomain, ResolverTimeout, ValueError):
             return False
         return mx_answer.secure and {host.name for host in route.hosts} <= {host.name for host in mx_answer.items}
@@ -250,7 +250,7 @@ class TlsPolicies:
         except TimeoutError:
             return ()
         records = [record for answer in tlsa if isinstance(answer, TlsaRecords) for record in answer.records]
-        return (a_label_domain(domain),) if any(record.usage == dane.DANE_TA for record in records) else ()
+        return (to_a_label_domain(domain),) if any(record.usage == dane.DANE_TA for record in records) else ()
 
     async def build_plan(self, requirement: TlsRequirement, target: Target) -> TlsPlan:
         """Return the TLS plan for *target*.

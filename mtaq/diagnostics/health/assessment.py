@@ -29,23 +29,23 @@ def check_disks(observation: Observation) -> Iterator[Problem]:
 def describe_disk(disk: Disk) -> str:
     """Return the free space and the purpose of *disk*."""
     free_bytes = disk.space.free_bytes
-    free = f"{free_bytes / 1e9:.1f} GB" if free_bytes >= 10**9 else f"{free_bytes / 1e6:.0f} MB"
-    return f"{free} free for {disk.directory} ({disk.key})"
+    free_text = f"{free_bytes / 1e9:.1f} GB" if free_bytes >= 10**9 else f"{free_bytes / 1e6:.0f} MB"
+    return f"{free_text} free for {disk.directory} ({disk.key})"
 
 
 def check_expiry(observation: Observation) -> Iterator[Problem]:
     """Report certificates and DKIM keys that expire within two weeks."""
     renew = "Renew it, for example with `certbot renew`."
-    expiring = [
+    expiring_items = [
         (certificate.path, f"The certificate {certificate.path}", certificate.expires_at, renew)
         for certificate in observation.certificates
     ]
-    expiring += [
+    expiring_items += [
         (f"DKIM key {key.id}", f"DKIM key {key.id}", key.expires_at, "Publish a new key; see `mtaq dkim --help`.")
         for key in observation.rules.get("dkim_keys", ())
         if key.expires_at is not None
     ]
-    for subject, name, expires_at, fix in expiring:
+    for subject, name, expires_at, fix in expiring_items:
         remaining_s = expires_at.timestamp() - observation.now
         if remaining_s < EXPIRY_WARNING.total_seconds():
             yield Problem(
@@ -80,9 +80,9 @@ def assess(observation: Observation) -> list[Problem]:
     problems = [problem for check in CHECKS for problem in check(observation)]
     if any(problem.check in ("route", "token") for problem in problems):  # these explain deferrals at AUTH
         problems = [
-            found_problem
-            for found_problem in problems
-            if not found_problem.rule.startswith(("stuck auth", "destination auth"))
+            detected_problem
+            for detected_problem in problems
+            if not detected_problem.rule.startswith(("stuck auth", "destination auth"))
         ]
     return errors_first(problems)
 

@@ -1,4 +1,4 @@
-"""Gather the facts for the health assessment. Every probe has a short timeout and reports failure as a fact."""
+"""Gather the facts for the health assessment. Probes have short timeouts and record failures instead of raising."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class QueueStatus(NamedTuple):
 
 
 class Disk(NamedTuple):
-    """The file system that holds *directory*, which the configuration key *key* names."""
+    """The file system that contains *directory*. *key* is the configuration key that sets the directory."""
 
     key: str
     directory: Path

@@ -58,7 +58,7 @@ class Attempt(NamedTuple):
 
 
 class Arrival(NamedTuple):
-    """A received transaction, which put one message per recipient into one of *queues*."""
+    """An inbound SMTP transaction. It added one message per recipient to one of *queues*."""
 
     at: float
     queues: Sequence[str]

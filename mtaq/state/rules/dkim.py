@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
-from mtaq.smtp.grammar import a_label_domain
+from mtaq.smtp.grammar import to_a_label_domain
 from mtaq.state.patterns import covering_domains
 from mtaq.state.rule import Row, Rule, RuleType, argument, cli_field
 from mtaq.state.rule_set import LiveRules
@@ -85,7 +85,7 @@ class DkimKey(Rule):
         self._set(signs=signs, headers=tuple(dict.fromkeys(self.headers)))
 
     def _compute_id(self) -> str:
-        return f"{self.selector}._domainkey.{a_label_domain(self.domain)}"
+        return f"{self.selector}._domainkey.{to_a_label_domain(self.domain)}"
 
 
 def parse_key_fields(pem: str) -> dict[str, Any]:

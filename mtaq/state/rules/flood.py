@@ -8,7 +8,7 @@ from functools import cache
 from typing import Any
 
 from mtaq.config.providers import MailboxProvider
-from mtaq.config.values import seconds
+from mtaq.config.values import parse_whole_seconds
 from mtaq.model.times import utc_now
 from mtaq.state.replies import ReplyPattern, ReplyRule, ReplyRules, build_reply_test, find_reply_rules
 from mtaq.state.rule import Row, RuleType, cli_field, expiry_field, hash_rule_id, nested_field
@@ -28,10 +28,10 @@ class FloodPattern(ReplyRule):
     """
 
     expires_at: datetime | None = expiry_field("--expires")  # --for sets the duration of the limits here
-    pause_s: int = cli_field("--pause", "DURATION", seconds, "how long to pause delivery", default=0)
+    pause_s: int = cli_field("--pause", "DURATION", parse_whole_seconds, "how long to pause delivery", default=0)
     limits: Limits | None = nested_field(Limits, default=None)
     limits_s: int = cli_field(
-        "--limits-for --for", "DURATION", seconds, "how long the limits apply after the pause", default=0
+        "--limits-for --for", "DURATION", parse_whole_seconds, "how long the limits apply after the pause", default=0
     )
     one_for_sources: bool = cli_field(
         "--all-sources", "", None, "apply to all source IPs, not only the one that received the reply",

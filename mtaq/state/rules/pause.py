@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
 
-from mtaq.config.smarthost import route_name
+from mtaq.config.smarthost import validate_route_name
 from mtaq.state.rule import (
     Row,
     Rule,
@@ -37,7 +37,7 @@ class Pause(Rule):
     route: str | None = cli_field(
         "--route",
         "NAME",
-        route_name,
+        validate_route_name,
         "only mail that uses this route; the route named default is the smarthost in the configuration",
         default=None,
     )

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, get_args
 
-from mtaq.config.values import seconds
+from mtaq.config.values import parse_whole_seconds
 from mtaq.model.masking import mask_properties
 from mtaq.model.outcome import State
 from mtaq.state.replies import ReplyRule, ReplyRules, build_reply_test, find_reply_rules
@@ -40,7 +40,9 @@ class ResponsePattern(ReplyRule):
             "retry later, fail permanently, or retry immediately from another source IP", default=None,
         choices=get_args(ResponseAction),
     )  # fmt: skip
-    delay_s: int | None = cli_field("--delay", "DURATION", seconds, "the delay before a retry", default=None)
+    delay_s: int | None = cli_field(
+        "--delay", "DURATION", parse_whole_seconds, "the delay before a retry", default=None
+    )
     add_tags: tuple[str, ...] = add_tags_field()
     properties: Mapping[str, Any] = properties_field()
 

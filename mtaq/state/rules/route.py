@@ -8,18 +8,18 @@ from dataclasses import dataclass
 from typing import Any, get_args
 
 from mtaq.config import DeliverOptions, Security
-from mtaq.config.mailboxes import mailbox
-from mtaq.config.providers import provider_name, smarthost_providers
+from mtaq.config.mailboxes import parse_address as mailbox
+from mtaq.config.providers import load_smarthost_providers, parse_provider_name
 from mtaq.config.smarthost import (
     LoginSettings,
     SmarthostAddress,
+    parse_smarthost_list,
     parse_smarthosts,
-    route_name,
-    smarthost_list,
-    tenant,
-    token_url,
+    validate_route_name,
+    validate_tenant,
+    validate_token_url,
 )
-from mtaq.config.values import absolute_path, credential
+from mtaq.config.values import parse_absolute_path, validate_credential
 from mtaq.model.times import utc_now
 from mtaq.state.patterns import covering_domains
 from mtaq.state.rule import (
@@ -74,9 +74,9 @@ def _parse_sender(text: str) -> str:
 class RouteRule(Rule):
     """A named route, and the conditions that select mail for it. A route without conditions is only used by name."""
 
-    name: str = cli_field("", "NAME", route_name, "the name of the route")
+    name: str = cli_field("", "NAME", validate_route_name, "the name of the route")
     hosts: tuple[str, ...] = cli_field(
-        "", "HOST[:PORT]", smarthost_list, "smarthosts in order of preference; default: from the provider preset",
+        "", "HOST[:PORT]", parse_smarthost_list, "smarthosts in order of preference; default: from the provider preset",
         nargs="*", default=(),
     )  # fmt: skip
     direct: bool = cli_field(
@@ -95,32 +95,38 @@ class RouteRule(Rule):
         "--tag", "TAG", parse_tag, "only mail with this tag; may be repeated", action="append", default=()
     )
     provider: str | None = cli_field(
-        "--provider", "NAME", provider_name, "a preset from `mtaq route providers`", default=None
+        "--provider", "NAME", parse_provider_name, "a preset from `mtaq route providers`", default=None
     )
     security: Security | None = cli_field(
         "--security", "", None, "the TLS level; see delivery-security", choices=get_args(Security), default=None
     )
-    username: str | None = cli_field("--username", "USER", credential, "the SMTP AUTH username", default=None)
+    username: str | None = cli_field("--username", "USER", validate_credential, "the SMTP AUTH username", default=None)
     password: str | None = secret_field("--password-file", "the SMTP AUTH password")
-    oauth2_tenant: str | None = cli_field("--oauth2-tenant", "ID", tenant, "the Microsoft 365 tenant", default=None)
+    oauth2_tenant: str | None = cli_field(
+        "--oauth2-tenant", "ID", validate_tenant, "the Microsoft 365 tenant", default=None
+    )
     oauth2_client_id: str | None = cli_field(
-        "--oauth2-client-id", "ID", credential, "the OAuth2 client ID", default=None
+        "--oauth2-client-id", "ID", validate_credential, "the OAuth2 client ID", default=None
     )
     oauth2_client_secret: str | None = secret_field("--oauth2-client-secret-file", "the OAuth2 client secret")
     oauth2_refresh_token: str | None = secret_field("--oauth2-refresh-token-file", "the OAuth2 refresh token")
     oauth2_token_url: str | None = cli_field(
         "--oauth2-token-url",
         "URL",
-        token_url,
+        validate_token_url,
         "the OAuth2 token endpoint; default: from the provider preset",
         default=None,
     )
     oauth2_scope: str | None = cli_field(
-        "--oauth2-scope", "SCOPE", credential, "the OAuth2 scope; default: from the provider preset", default=None
+        "--oauth2-scope",
+        "SCOPE",
+        validate_credential,
+        "the OAuth2 scope; default: from the provider preset",
+        default=None,
     )
     oauth2_token_file: str | None = cli_field(
-        "--oauth2-token-file", "PATH", absolute_path, "a file in which another program keeps an OAuth2 access token",
-        default=None,
+        "--oauth2-token-file", "PATH", parse_absolute_path,
+        "a file in which another program keeps an OAuth2 access token", default=None,
     )  # fmt: skip
     allow_plaintext_auth: bool = cli_field(
         "--allow-plaintext-auth", "", None, "send the password even without TLS; only for trusted networks",
@@ -131,14 +137,18 @@ class RouteRule(Rule):
         "use this envelope sender and From: address, keeping the original in Reply-To:", default=None,
     )  # fmt: skip
     fallback: str | None = cli_field(
-        "--fallback", "ROUTE", route_name, "the route to use when none of this route's hosts is usable", default=None
+        "--fallback",
+        "ROUTE",
+        validate_route_name,
+        "the route to use when none of this route's hosts is usable",
+        default=None,
     )
 
     def _validate(self) -> None:
         if self.hosts:
             self._set(hosts=tuple(map(str, parse_smarthosts(" ".join(self.hosts)))))
         if self.provider is not None:
-            provider_name(self.provider)  # a newer version may have stored another one
+            parse_provider_name(self.provider)  # a newer version may have stored another one
         if self.direct == bool(self.hosts or self.provider):
             raise ValueError("expected either smarthosts (hosts or --provider) or --direct")
         if len(self.hosts) > MAX_HOSTS or max(map(len, (self.domains, self.senders, self.tags))) > MAX_ITEMS:
@@ -161,7 +171,7 @@ class RouteRule(Rule):
         """The smarthosts in order of preference, each with its port; empty for direct delivery."""
         if self.direct:
             return ()
-        provider = smarthost_providers()[self.provider] if self.provider else None
+        provider = load_smarthost_providers()[self.provider] if self.provider else None
         hosts = " ".join(self.hosts) or (provider.host if provider else "")
         port = provider.port if provider else 25
         return tuple(address._replace(port=address.port or port) for address in parse_smarthosts(hosts))

@@ -13,7 +13,7 @@ from datetime import datetime
 from functools import cache, lru_cache
 from typing import Any, ClassVar
 
-from mtaq.config.providers import MailboxProvider, mailbox_providers
+from mtaq.config.providers import MailboxProvider, load_mailbox_providers
 from mtaq.state.rule import Row, Rule, RuleTestCommand, RuleType, argument, cli_field, hash_rule_id, nested_field
 from mtaq.state.rule_set import LiveRules
 from mtaq.state.scopes import DeliveryPath, Scope, ScopeTable, path_arguments, path_from_arguments
@@ -156,7 +156,7 @@ def build_preset(provider: str, limits: Mapping[str, Any], *, account: str = "")
 def find_mailbox_provider(site: str) -> MailboxProvider | None:
     """Return the preset of the provider that runs all MX hosts of *site*, if any."""
     hosts = [host.partition(":")[0] for host in site.lower().split(",")]
-    for provider in mailbox_providers():
+    for provider in load_mailbox_providers():
         suffixes = tuple(pattern.removeprefix("*") for pattern in provider.sites)
         if all(host.endswith(suffixes) for host in hosts):
             return provider

@@ -11,32 +11,32 @@ from mtaq.config.addresses import HostPort
 @pytest.mark.parametrize(
     ("parser", "text", "value"),
     [
-        (addresses.ports, "25,2525,1024-1026", (25, 2525, 1024, 1025, 1026)),
-        (addresses.ports, "25, 25", (25,)),
-        (addresses.ports, "", ()),
-        (addresses.ip_addresses, "192.0.2.1; 2001:DB8:0::1 ;", ("192.0.2.1", "2001:db8::1")),
-        (addresses.ip_addresses, "::ffff:192.0.2.1", ("192.0.2.1",)),
-        (addresses.ip_addresses, "[::1]", ("::1",)),
-        (addresses.host, "Relay.Example.COM.", "relay.example.com"),
-        (addresses.host, "[2001:db8::1]", "2001:db8::1"),
-        (addresses.host, "rabbit_1", "rabbit_1"),
-        (addresses.sink_host, "0.0.0.0", None),
-        (addresses.sink_host, "sink", "sink"),
-        (addresses.smtp_name, "Mail.Example.com", "mail.example.com"),
-        (addresses.smtp_name, "[192.0.2.1]", "[192.0.2.1]"),
-        (addresses.smtp_name, "[ipv6:2001:DB8::1]", "[IPv6:2001:db8::1]"),
-        (addresses.nameservers, "192.0.2.53", (HostPort("192.0.2.53", 53),)),
+        (addresses.parse_ports, "25,2525,1024-1026", (25, 2525, 1024, 1025, 1026)),
+        (addresses.parse_ports, "25, 25", (25,)),
+        (addresses.parse_ports, "", ()),
+        (addresses.parse_ip_addresses, "192.0.2.1; 2001:DB8:0::1 ;", ("192.0.2.1", "2001:db8::1")),
+        (addresses.parse_ip_addresses, "::ffff:192.0.2.1", ("192.0.2.1",)),
+        (addresses.parse_ip_addresses, "[::1]", ("::1",)),
+        (addresses.parse_host_or_ip, "Relay.Example.COM.", "relay.example.com"),
+        (addresses.parse_host_or_ip, "[2001:db8::1]", "2001:db8::1"),
+        (addresses.parse_host_or_ip, "rabbit_1", "rabbit_1"),
+        (addresses.parse_sink_host, "0.0.0.0", None),
+        (addresses.parse_sink_host, "sink", "sink"),
+        (addresses.parse_smtp_name, "Mail.Example.com", "mail.example.com"),
+        (addresses.parse_smtp_name, "[192.0.2.1]", "[192.0.2.1]"),
+        (addresses.parse_smtp_name, "[ipv6:2001:DB8::1]", "[IPv6:2001:db8::1]"),
+        (addresses.parse_nameservers, "192.0.2.53", (HostPort("192.0.2.53", 53),)),
         (
-            addresses.nameservers,
+            addresses.parse_nameservers,
             "127.0.0.1:5353, [2001:db8::53]:54, 2001:db8::54",
             (HostPort("127.0.0.1", 5353), HostPort("2001:db8::53", 54), HostPort("2001:db8::54", 53)),
         ),
         (addresses.listen_address, "9100", HostPort("127.0.0.1", 9100)),
         (addresses.listen_address, "0.0.0.0:9100", HostPort("0.0.0.0", 9100)),
         (addresses.listen_address, "[::]:9100", HostPort("::", 9100)),
-        (addresses.broker_addresses, "embedded:///var/lib/mtaq/queue", ("embedded:///var/lib/mtaq/queue",)),
+        (addresses.parse_broker_addresses, "embedded:///var/lib/mtaq/queue", ("embedded:///var/lib/mtaq/queue",)),
         (
-            addresses.broker_addresses,
+            addresses.parse_broker_addresses,
             "amqps://a:b%2Cc@one:5673/mail?cafile=/ca.pem, amqps://a:b%2Cc@two/mail?cafile=/ca.pem",
             ("amqps://a:b%2Cc@one:5673/mail?cafile=/ca.pem", "amqps://a:b%2Cc@two/mail?cafile=/ca.pem"),
         ),
@@ -50,26 +50,26 @@ def test_accepts(parser, text, value):
 @pytest.mark.parametrize(
     ("parser", "text"),
     [
-        (addresses.ports, "0"),
-        (addresses.ports, "65536"),
-        (addresses.ports, "30-20"),
-        (addresses.ports, "25;26"),
-        (addresses.ports, "smtp"),
-        (addresses.ip_addresses, "localhost"),
-        (addresses.ip_addresses, "192.0.2.1,192.0.2.2"),
-        (addresses.ranges, "192.0.2.0/33"),
-        (addresses.ranges, "10.0.0.0/8,11.0.0.0/8"),
-        (addresses.ranges, "nobody"),
-        (addresses.mappable_ranges, "loopback"),
-        (addresses.host, "two words"),
-        (addresses.host, "192.0.2.300"),
-        (addresses.host, "-x.example"),
-        (addresses.smtp_name, "192.0.2.1"),
-        (addresses.smtp_name, "[2001:db8::1]"),
-        (addresses.smtp_name, "[IPv6:192.0.2.1]"),
-        (addresses.smtp_name, "mail example"),
-        (addresses.nameservers, "dns.example.com"),
-        (addresses.nameservers, "192.0.2.1:0"),
+        (addresses.parse_ports, "0"),
+        (addresses.parse_ports, "65536"),
+        (addresses.parse_ports, "30-20"),
+        (addresses.parse_ports, "25;26"),
+        (addresses.parse_ports, "smtp"),
+        (addresses.parse_ip_addresses, "localhost"),
+        (addresses.parse_ip_addresses, "192.0.2.1,192.0.2.2"),
+        (addresses.parse_ranges, "192.0.2.0/33"),
+        (addresses.parse_ranges, "10.0.0.0/8,11.0.0.0/8"),
+        (addresses.parse_ranges, "nobody"),
+        (addresses.parse_mappable_ranges, "loopback"),
+        (addresses.parse_host_or_ip, "two words"),
+        (addresses.parse_host_or_ip, "192.0.2.300"),
+        (addresses.parse_host_or_ip, "-x.example"),
+        (addresses.parse_smtp_name, "192.0.2.1"),
+        (addresses.parse_smtp_name, "[2001:db8::1]"),
+        (addresses.parse_smtp_name, "[IPv6:192.0.2.1]"),
+        (addresses.parse_smtp_name, "mail example"),
+        (addresses.parse_nameservers, "dns.example.com"),
+        (addresses.parse_nameservers, "192.0.2.1:0"),
         (addresses.listen_address, "9100:127.0.0.1"),
         (addresses.listen_address, ":9100"),
     ],
@@ -109,14 +109,14 @@ def test_refuses_and_says_what_is_expected(parser, text):
 def test_broker_address_of_the_wrong_form_is_refused_without_repeating_it(text):
     """What is wrong with a broker's address is said without printing what may be its password."""
     with pytest.raises(ValueError, match="expected") as caught:
-        addresses.broker_addresses(text)
+        addresses.parse_broker_addresses(text)
     assert "hunter2" not in str(caught.value)
 
 
 def test_host_bits_are_refused_with_the_network_that_was_meant():
     """A network with bits behind its prefix is refused, and the message names the right one."""
     with pytest.raises(ValueError, match=r"192\.0\.2\.0/24"):
-        addresses.ranges("192.0.2.7/24")
+        addresses.parse_ranges("192.0.2.7/24")
 
 
 @pytest.mark.parametrize(

@@ -25,14 +25,14 @@ from mtaq.config.render import render_effective
 )
 def test_hooks(text, value):
     """Each form of a hook is understood, and is a step of a pipeline as well."""
-    assert hooks.hook(text) == value
-    assert hooks.pipeline(text) == (value,)
+    assert hooks.parse_hook(text) == value
+    assert hooks.parse_pipeline(text) == (value,)
 
 
 def test_pipelines():
     """Steps stand in their order, the same one as often as it is written."""
-    assert hooks.pipeline("") == ()
-    assert hooks.pipeline("sanitize-html, parse-full ,sanitize-html=strict,exec:///a,sanitize-html") == (
+    assert hooks.parse_pipeline("") == ()
+    assert hooks.parse_pipeline("sanitize-html, parse-full ,sanitize-html=strict,exec:///a,sanitize-html") == (
         SanitizeHtml("basic"),
         ParseFull(),
         SanitizeHtml("strict"),
@@ -78,7 +78,7 @@ def test_pipelines():
 def test_what_is_no_hook(text):
     """A hook of the wrong form is refused with what is expected, and never repeated: it may hold a password."""
     with pytest.raises(ValueError, match="expected") as caught:
-        hooks.hook(text)
+        hooks.parse_hook(text)
     assert "hunter2" not in str(caught.value)
 
 
@@ -88,7 +88,7 @@ def test_what_is_no_hook(text):
 def test_what_is_no_step(text):
     """A step that does not exist is refused with those that do."""
     with pytest.raises(ValueError, match="expected") as caught:
-        hooks.pipeline(text)
+        hooks.parse_pipeline(text)
     assert "hunter2" not in str(caught.value)
 
 
@@ -113,7 +113,7 @@ def test_masks_what_is_secret(text, shown):
 
 def test_a_password_is_in_no_repr():
     """What holds a password does not print it."""
-    service = hooks.hook("http://user:hunter2@host/hook?key=hunter2")
+    service = hooks.parse_hook("http://user:hunter2@host/hook?key=hunter2")
     assert "hunter2" not in repr(service)
     assert service.label == "http://user:***@host/hook?***"
 
@@ -126,14 +126,14 @@ def loaded(*overrides: str) -> Settings:
 @pytest.mark.parametrize(("text", "value"), [("10", 10), ("0.5", 0.5), ("5m", 300)])
 def test_timeouts(text, value):
     """Fractions of a second are fine."""
-    assert hooks.hook_timeout(text) == value
+    assert hooks.parse_hook_timeout(text) == value
 
 
 @pytest.mark.parametrize("text", ["0", "301", "6m", "-1", "", "x"])
 def test_timeouts_that_no_client_would_wait_for(text):
     """Nobody waits longer than five minutes for an answer (RFC 5321 §4.5.3.2), or not at all."""
     with pytest.raises(ValueError, match="expected"):
-        hooks.hook_timeout(text)
+        hooks.parse_hook_timeout(text)
 
 
 def test_a_port_of_its_own():

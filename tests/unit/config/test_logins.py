@@ -12,8 +12,8 @@ from mtaq.config.logins import (
     LdapAuthConfig,
     RadiusAuthConfig,
     SystemAuthConfig,
-    auth_backends,
     mask_auth_backends,
+    parse_auth_backends,
 )
 
 SECRETS = "hardcoded://ada:hunter2,bob:hun%40ter2 radius://mtaq:hunter2@r.example https://h.example/x?key=hunter2"
@@ -39,23 +39,24 @@ SECRETS = "hardcoded://ada:hunter2,bob:hun%40ter2 radius://mtaq:hunter2@r.exampl
 )  # fmt: skip
 def test_a_form(text, wanted):
     """Each form is parsed into a value, its escapes decoded."""
-    assert auth_backends(text) == (wanted,)
+    assert parse_auth_backends(text) == (wanted,)
 
 
 def test_several_forms_keep_their_order():
     """Forms are separated by blanks and asked in the order written; nothing is nobody."""
-    assert auth_backends("file:///a  exec:///b file:///c") == (
+    assert parse_auth_backends("file:///a  exec:///b file:///c") == (
         FileAuthConfig("/a"),
         ExecAuthConfig("/b"),
         FileAuthConfig("/c"),
     )
-    assert auth_backends("") == ()
+    assert parse_auth_backends("") == ()
 
 
 @pytest.mark.parametrize(
     "text",
     [
-        "hardcoded://", "hardcoded://ada", "hardcoded://ada:", "hardcoded://:x", "hardcoded://a:x,", "hardcoded://a:b:c",
+        "hardcoded://", "hardcoded://ada", "hardcoded://ada:", "hardcoded://:x", "hardcoded://a:x,",
+        "hardcoded://a:b:c",
         "hardcoded://ada:x,ada:y", "hardcoded://ada:%zz", "hardcoded://ada:%00", "hardcoded://ada:%0a",
         "hardcoded://ada:%ff", "ldap://h", "ldap://h/", "ldap://h/people", "ldap:///dc=x", "ldap://u:p@h/dc=x",
         "ldap://h:0/dc=x", "ldap://h:99999/dc=x", "ldap://h:x/dc=x", "ldap://[::1/dc=x", "ldap://h/dc=x?uid",
@@ -68,7 +69,7 @@ def test_several_forms_keep_their_order():
 def test_what_is_wrong(text):
     """What is no form is refused, with what is expected."""
     with pytest.raises(ValueError, match="expected"):
-        auth_backends(text)
+        parse_auth_backends(text)
 
 
 @pytest.mark.parametrize(
@@ -79,14 +80,14 @@ def test_what_is_wrong(text):
 def test_mistakes_do_not_repeat_the_text(text):
     """What stands on a wrong line may be a password, so the mistake does not quote it."""
     with pytest.raises(ValueError, match="expected") as caught:
-        auth_backends(text)
+        parse_auth_backends(text)
     assert "hunter2" not in str(caught.value)
 
 
 def test_the_wrong_one_is_named():
     """Of several forms the number of the wrong one is told, and no secret of any."""
     with pytest.raises(ValueError, match="backend 2 of 2") as caught:
-        auth_backends("hardcoded://ada:hunter2 radius://mtaq:hunter2")
+        parse_auth_backends("hardcoded://ada:hunter2 radius://mtaq:hunter2")
     assert "hunter2" not in str(caught.value)
 
 
@@ -106,4 +107,4 @@ def test_what_has_no_form_is_masked(text):
 
 def test_values_do_not_show_secrets():
     """The representation of a value, as an exception or a debugger prints it, has no secret."""
-    assert "hunter2" not in repr(auth_backends(SECRETS.rpartition(" ")[0]))
+    assert "hunter2" not in repr(parse_auth_backends(SECRETS.rpartition(" ")[0]))

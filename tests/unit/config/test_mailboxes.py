@@ -15,7 +15,7 @@ from mtaq.smtp.grammar import parse_mailbox
 )
 def test_mailboxes_are_what_peers_addresses_are(text: str) -> None:
     """What the option takes, the SMTP grammar takes as well, and both return the same."""
-    assert mailboxes.mailbox(text) == parse_mailbox(text.strip("<>"), strict=True, smtputf8=True)
+    assert mailboxes.parse_address(text) == parse_mailbox(text.strip("<>"), strict=True, smtputf8=True)
 
 
 @pytest.mark.parametrize(
@@ -26,40 +26,40 @@ def test_mailboxes_are_what_peers_addresses_are(text: str) -> None:
 def test_other_texts_are_no_mailboxes(text: str) -> None:
     """Blanks, control characters, missing parts and overlong parts are mistakes."""
     with pytest.raises(ValueError, match="expected"):
-        mailboxes.mailbox(text)
+        mailboxes.parse_address(text)
 
 
 def test_reverse_paths() -> None:
     """A list with ``;``, each once; the null reverse-path is a mistake, since every notice has it."""
-    assert mailboxes.envelope_senders("a@b.test; <a@b.test>;c@d.test") == (
+    assert mailboxes.parse_envelope_senders("a@b.test; <a@b.test>;c@d.test") == (
         Address("a", "b.test"),
         Address("c", "d.test"),
     )
-    assert mailboxes.envelope_senders("") == ()
+    assert mailboxes.parse_envelope_senders("") == ()
     with pytest.raises(ValueError, match="<>"):
-        mailboxes.envelope_senders("a@b.test;<>")
+        mailboxes.parse_envelope_senders("a@b.test;<>")
 
 
 def test_tags() -> None:
     """A list with ``,``, each once, printable and not endless."""
-    assert mailboxes.tags("spring, customer 9,spring,") == ("spring", "customer 9")
+    assert mailboxes.parse_tag_list("spring, customer 9,spring,") == ("spring", "customer 9")
     for text in ("a\tb", "x" * 256):
         with pytest.raises(ValueError, match="expected"):
-            mailboxes.tags(text)
+            mailboxes.parse_tag_list(text)
 
 
 def test_archive() -> None:
     """An ``@`` tells an address from a queue."""
-    assert mailboxes.archive("journal@example.org") == Archive(address=Address("journal", "example.org"))
-    assert mailboxes.archive("journal") == Archive(queue="journal")
+    assert mailboxes.parse_archive("journal@example.org") == Archive(address=Address("journal", "example.org"))
+    assert mailboxes.parse_archive("journal") == Archive(queue="journal")
     for text in ("journal@", "amq.direct"):
         with pytest.raises(ValueError, match="expected"):
-            mailboxes.archive(text)
+            mailboxes.parse_archive(text)
 
 
 def test_cipher_strings() -> None:
     """What selects a cipher of TLS 1.2 is taken as it stands; what selects none is a mistake."""
-    assert mailboxes.cipher_string("ECDHE+AESGCM:!aNULL") == "ECDHE+AESGCM:!aNULL"
+    assert mailboxes.validate_cipher_string("ECDHE+AESGCM:!aNULL") == "ECDHE+AESGCM:!aNULL"
     for text in ("NOPE", "TLS_AES_256_GCM_SHA384", "HIGH\0"):
         with pytest.raises(ValueError, match="expected an OpenSSL cipher string"):
-            mailboxes.cipher_string(text)
+            mailboxes.validate_cipher_string(text)

@@ -8,7 +8,7 @@ import pytest
 
 from mtaq.config import ReceiveOptions
 from mtaq.config.errors import ConfigProblems
-from mtaq.config.option import section_options
+from mtaq.config.option import list_section_options
 from mtaq.config.reader import read_environment
 from mtaq.config.settings import RawValue, build_settings
 from mtaq.config.table import OPTIONS
@@ -28,7 +28,7 @@ COMMON = """
     smtp-probe-senders smtp-proxy smtp-unmappable-ips spamassassin-host spamassassin-port
 """
 
-PER_PORT = [row for row in section_options(ReceiveOptions) if row.per_port]
+PER_PORT = [row for row in list_section_options(ReceiveOptions) if row.per_port]
 
 #: A value that is not the default, where the row has no example.
 VALUES = {
@@ -50,7 +50,7 @@ def test_what_is_promised_takes_a_port(key: str) -> None:
 
 def test_everything_else_of_reception_is_told_apart_on_purpose() -> None:
     """A new key of reception takes ``@port``, unless it is listed here as one that cannot."""
-    assert sorted(row.key for row in section_options(ReceiveOptions) if not row.per_port) == COMMON.split()
+    assert sorted(row.key for row in list_section_options(ReceiveOptions) if not row.per_port) == COMMON.split()
 
 
 @pytest.mark.parametrize("row", PER_PORT, ids=lambda row: row.key)

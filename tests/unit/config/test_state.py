@@ -7,7 +7,7 @@ import os
 import pytest
 
 from mtaq.config import load
-from mtaq.config.state import database_address, mask_database
+from mtaq.config.state import mask_database, validate_database_address
 
 
 @pytest.mark.parametrize(
@@ -22,7 +22,7 @@ from mtaq.config.state import database_address, mask_database
 )
 def test_addresses(text):
     """SQLite's and PostgreSQL's addresses stay as they were written."""
-    assert database_address(text) == text
+    assert validate_database_address(text) == text
 
 
 @pytest.mark.parametrize(
@@ -45,7 +45,7 @@ def test_addresses(text):
 def test_bad_addresses(text):
     """Anything else is refused with what is expected, and a password in it is not repeated."""
     with pytest.raises(ValueError, match="expected") as refused:
-        database_address(text)
+        validate_database_address(text)
     assert "secret" not in str(refused.value)
 
 

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from mtaq.config.storage import StorageAddress, mask_storage, storage_address
+from mtaq.config.storage import StorageAddress, mask_storage, parse_storage_address
 
 
 @pytest.mark.parametrize(
@@ -36,7 +36,7 @@ from mtaq.config.storage import StorageAddress, mask_storage, storage_address
 )
 def test_addresses(text: str, address: StorageAddress):
     """MailerQ's forms, and those of the other clouds."""
-    assert storage_address(text) == address
+    assert parse_storage_address(text) == address
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ def test_addresses(text: str, address: StorageAddress):
 def test_what_is_no_address_is_told_with_what_to_write(text: str, expected: str):
     """Without the value, which may hold a password."""
     with pytest.raises(ValueError, match=expected) as caught:
-        storage_address(text)
+        parse_storage_address(text)
     assert "hunter2" not in str(caught.value)
 
 

@@ -17,7 +17,7 @@ from jsonschema import Draft202012Validator
 
 from mtaq.mime.describe import MAX_TEXT_LENGTH, parse_full
 from mtaq.mime.entity import MAX_DEPTH, MAX_PARTS
-from mtaq.mime.extract import extracted, extracted_shared
+from mtaq.mime.extract import extract_shared_fields, extracted
 
 MESSAGE = """From: ada@example.org
 Content-Type: multipart/mixed; boundary="outer"
@@ -88,8 +88,8 @@ def test_texts_and_attachments() -> None:
 
 def test_it_is_part_of_extracted_when_asked_for() -> None:
     """`full` adds to what the header section says; without it the body is not looked at."""
-    shared = extracted_shared(MESSAGE, "")
-    assert extracted_shared(MESSAGE, "", full=True) == shared | parse_full(MESSAGE)
+    shared = extract_shared_fields(MESSAGE, "")
+    assert extract_shared_fields(MESSAGE, "", full=True) == shared | parse_full(MESSAGE)
     assert extracted(MESSAGE, "", "a@b.test", full=True) == shared | parse_full(MESSAGE) | {
         "recipient": {"local": "a", "domain": "b.test"}
     }

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from mtaq.mime import addresses as address_fields
 from mtaq.mime.addresses import extract_addresses
-from mtaq.mime.extract import extracted, extracted_shared
+from mtaq.mime.extract import extract_shared_fields, extracted
 
 MESSAGE = """Received: one
 Received: two
@@ -48,7 +48,7 @@ def test_extracted() -> None:
 
 def test_shared_part() -> None:
     """What all recipients share is everything but the recipient."""
-    shared = extracted_shared(MESSAGE, "bounce@example.test")
+    shared = extract_shared_fields(MESSAGE, "bounce@example.test")
     whole = extracted(MESSAGE, "bounce@example.test", "j@x.test")
     assert "recipient" not in shared
     assert whole == shared | {"recipient": {"local": "j", "domain": "x.test"}}

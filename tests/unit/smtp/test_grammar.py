@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 from mtaq.model.address import Address
 from mtaq.smtp.grammar import (
     NeedsSmtputf8,
-    a_label_domain,
     parse_address_literal,
     parse_domain,
     parse_forward_path,
@@ -17,6 +16,7 @@ from mtaq.smtp.grammar import (
     parse_reverse_path,
     split_forward_path,
     split_reverse_path,
+    to_a_label_domain,
 )
 
 ATEXT = "abcXYZ019!#$%&'*+-/=?^_`{|}~"
@@ -129,7 +129,7 @@ def test_non_ascii_needs_smtputf8() -> None:
 def test_domains_become_lower_case_u_labels(given: str, domain: str) -> None:
     """A domain is kept in lower case with U-labels, and as it was where IDNA 2008 knows none."""
     assert parse_domain(given) == domain
-    assert parse_domain(a_label_domain(domain)) == domain
+    assert parse_domain(to_a_label_domain(domain)) == domain
 
 
 @given(st.text(max_size=30))
@@ -139,15 +139,15 @@ def test_a_parsed_domain_has_an_ascii_form(text: str) -> None:
         domain = parse_domain(text)
     except ValueError:
         return
-    a_labels = a_label_domain(domain)
+    a_labels = to_a_label_domain(domain)
     assert a_labels.isascii()
     assert parse_domain(a_labels) == domain
 
 
 def test_a_domain_without_ascii_form_is_refused() -> None:
-    """``a_label_domain`` raises ``ValueError`` for what IDNA refuses."""
+    """``to_a_label_domain`` raises ``ValueError`` for what IDNA refuses."""
     with pytest.raises(ValueError, match="ASCII"):
-        a_label_domain("bücher..test")
+        to_a_label_domain("bücher..test")
 
 
 @pytest.mark.parametrize(
