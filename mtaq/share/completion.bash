@@ -120,10 +120,11 @@ _mtaq_words() {
         'sender show') found='--help --json --config' ;;
         'sender test') found='--help --json --config --user --token' ;;
         'sender usage') found='--help --json --config' ;;
-        'source') found='set list remove' ;;
+        'source') found='set list remove forget' ;;
         'source set') found='--help --json --config' ;;
         'source list') found='--help --json --config' ;;
         'source remove') found='--help --json --config' ;;
+        'source forget') found='--help --json --config' ;;
         'tls') found='add list remove show test' ;;
         'tls add') found='--help --json --config --domain --site --reason --expires --for' ;;
         'tls list') found='--help --json --config' ;;
