@@ -17,6 +17,7 @@ import os
 import shutil
 import signal
 import time
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -29,7 +30,7 @@ import pytest
 from mtaq.client import connect
 from tests.support.dns_server import DnsServer
 from tests.support.fake_mx import FakeMx, Mail
-from tests.support.instance import Relay
+from tests.support.instance import Relay, wait_until
 from tests.support.namespaces import Network, can_create_namespaces, dropping_packets
 from tests.support.patience import PATIENCE_S
 from tests.support.ports import free_port
@@ -53,6 +54,7 @@ class Host(Relay):
 
     def __init__(self, network: Network, folder: Path, name: str, ips: list[str], options: Mapping[str, Any]) -> None:
         self.ips = ips
+        self._network = network
         self.namespace = network.add_host(*ips)
         self.www_port = free_port()
         self._disk = folder / name
@@ -80,6 +82,15 @@ class Host(Relay):
         self.process.kill()
         self.process.wait()
 
+    @contextlib.contextmanager
+    def killed_before_acknowledging(self) -> Iterator[None]:
+        """Cut the host off from the broker during the block and then kill it, so that its messages are redelivered."""
+        with self.partitioned_from(BROKER_IP):
+            yield
+            self.kill()
+            # The kernel would otherwise send the queued acknowledgements when the partition ends.
+            self._network.drop_connections(self.ips, BROKER_IP)
+
     def discard_disk(self) -> None:
         """Delete the data and run directories of a stopped instance. Its log is kept."""
         shutil.rmtree(self._disk.rename(self._disk.with_name(fresh_name("discarded"))), ignore_errors=True)
@@ -100,7 +111,7 @@ class Cluster:
 
     Attributes:
         outbox: The name of the outbox, which is also the inbox.
-        mx: Runs in the network's thread, so use ``network.run`` to open or close its gate.
+        mx: Runs in the network's thread, so don't call its asyncio objects directly.
     """
 
     def __init__(
@@ -187,6 +198,33 @@ class Cluster:
             assert time.monotonic() - progress_at < patience_s, f"{len(missing)} missing: {sorted(missing)[:10]}"
             time.sleep(0.1)
         return {recipient: mail[recipient] for recipient in recipients}
+
+    def wait_for_duplicates(self, recipients: Collection[str], patience_s: float = PATIENCE_S) -> Counter[str]:
+        """Wait until no message to *recipients* awaits a resend, and return the number of extra copies of each.
+
+        Fails if a message is lost, or if an extra copy was not logged as ``delivery.uncertain``.
+        """
+
+        def unfinished() -> set[str]:
+            resumed = [event for event in self.events("delivery.duplicate") if event["outcome"] == "delivered"]
+            return set(recipients) - {event["forward_path"] for event in self.events("delivery.delivered") + resumed}
+
+        self.wait_for_mail(recipients, patience_s)
+        wait_until(lambda: not unfinished(), "every delivery to be recorded", patience_s)
+        mail = self.mail()
+        duplicates = Counter(recipient for recipient in recipients for _ in mail[recipient][1:])
+        unreported = duplicates - Counter(event["forward_path"] for event in self.events("delivery.uncertain"))
+        assert not unreported, f"duplicates without delivery.uncertain: {unreported}"
+        return duplicates
+
+    @contextlib.contextmanager
+    def withholding_replies(self) -> Iterator[None]:
+        """Make the MX server wait until the end of the block before it accepts any message content."""
+        self.network.call(self.mx.gate.clear)
+        try:
+            yield
+        finally:
+            self.network.call(self.mx.gate.set)
 
 
 @contextlib.contextmanager

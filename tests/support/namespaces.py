@@ -13,7 +13,8 @@ import os
 import socket
 import subprocess
 import threading
-from collections.abc import Coroutine, Iterator
+import weakref
+from collections.abc import Callable, Collection, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager
 from functools import cache
 from typing import Any, TypeVar
@@ -100,6 +101,7 @@ class Network(contextlib.ExitStack):
             "link set hub up",
         )
         self._ports = 0
+        self._forwarded: weakref.WeakSet[asyncio.StreamWriter] = weakref.WeakSet()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         with self.hub.entered():
@@ -121,6 +123,14 @@ class Network(contextlib.ExitStack):
         """Run *coroutine* in the hub, and return its result."""
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(PATIENCE_S)
 
+    def call(self, function: Callable[[], T]) -> T:
+        """Call *function* in the hub's thread, and return its result."""
+
+        async def call() -> T:
+            return function()
+
+        return self.run(call())
+
     def serve(self, server: AbstractAsyncContextManager[T]) -> T:
         """Run *server* in the hub for as long as the network exists."""
         started = self.run(server.__aenter__())
@@ -131,6 +141,7 @@ class Network(contextlib.ExitStack):
         """Forward connections from *listen* in *source* to *connect* in *target*."""
 
         async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            self._forwarded.add(writer)
             with target.entered():
                 upstream = socket.socket(proto=socket.IPPROTO_TCP)  # asyncio sets TCP_NODELAY only with the protocol
             upstream.setblocking(False)
@@ -143,7 +154,14 @@ class Network(contextlib.ExitStack):
             listener = socket.socket(proto=socket.IPPROTO_TCP)
         listener.bind(listen)
         server = self.run(asyncio.start_server(relay, sock=listener))
-        self.callback(self._loop.call_soon_threadsafe, server.close)
+        self.callback(self.call, server.close)
+
+    def drop_connections(self, clients: Collection[str], server: str) -> None:
+        """Close the forwarded connections from the IPs in *clients* to the IP *server*."""
+        for writer in self.call(lambda: list(self._forwarded)):
+            peer = writer.get_extra_info("peername")  # None if the client reset the connection at once
+            if writer.get_extra_info("sockname")[0] == server and peer and peer[0] in clients:
+                self.call(writer.close)
 
     def _stop_thread(self) -> None:
         async def cancel_tasks() -> None:
