@@ -44,6 +44,7 @@ _SERVERS = {
     "intake": ("postfix", "haraka", "mtaq"),
     "relay": ("postfix", "mtaq"),
     "signing": ("postfix-opendkim", "mtaq-dkim"),
+    "cluster": ("mtaq", "mtaq-postgresql"),
 }
 
 #: The rows, by the names that ``--rows`` selects.
@@ -66,6 +67,7 @@ ROWS = {
         "relay", "relay, 20 recipients, message store", 100, True, plan.Variant(store=True, recipients=20)
     ),
     "signing": Row("signing", "signing"),
+    "cluster": Row("cluster", "relay with PostgreSQL"),
 }
 
 
@@ -90,12 +92,14 @@ def compared(
                 done = list(plan.in_turn(running.servers, case, rounds=rounds, messages=messages))
                 for line in _rows(row.title, done, case):
                     say(line)
+                if what == "cluster":
+                    say(_cost_of_sharing(*of_case(done, case).values()))
                 yield from ((name, measurement) for measurement in done)
 
 
 def _rows(what: str, done: Sequence[Measurement], case: Case) -> Iterator[str]:
     servers = of_case(done, case)
-    own = next(runs for name, runs in servers.items() if name.startswith("mtaq"))
+    *_, own = servers.values()
     for name, runs in servers.items():
         if runs is own:
             continue
@@ -108,6 +112,30 @@ def _rows(what: str, done: Sequence[Measurement], case: Case) -> Iterator[str]:
             f"| {rates[1]:,.0f}/s | {median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f}) "
             f"| {cpu[0]:,.0f} µs | {cpu[1]:,.0f} µs |"
         )
+
+
+def _cost_of_sharing(sqlite: Sequence[Measurement], postgresql: Sequence[Measurement]) -> str:
+    """Compare the CPU time per message, including work that is put off until after the load."""
+
+    def cpu_us(run: Measurement, *prefixes: str) -> float:
+        groups = [*run.cpu_us.items(), *run.cpu_after_us.items()]
+        return sum(used for name, used in groups if name.startswith(prefixes))
+
+    lines = ["", "CPU time per message with SQLite and with PostgreSQL:"]
+    for title, prefixes in (
+        ("all processes", ("",)),
+        ("without the load generator and sink", ("mtaq", "rabbitmq", "postgresql")),
+        ("mtaq", ("mtaq",)),
+        ("RabbitMQ", ("rabbitmq",)),
+        ("PostgreSQL", ("postgresql",)),
+    ):
+        before, after = ([cpu_us(run, *prefixes) for run in side] for side in (sqlite, postgresql))
+        line = f"- {title}: {median(before):,.0f} µs and {median(after):,.0f} µs"
+        if all(before):
+            changes = [shared / local - 1 for local, shared in zip(before, after, strict=True)]
+            line += f", {median(changes):+.0%} ({min(changes):+.0%} to {max(changes):+.0%})"
+        lines.append(line)
+    return "\n".join(lines)
 
 
 def _alone(servers: Sequence[Server], *, messages: int) -> Iterator[str]:

@@ -18,9 +18,10 @@ from tests.benchmarks.load import Case, send
 from tests.benchmarks.measure import Measurement, Server, measure
 from tests.benchmarks.peers import RecipientSink, SmtpSink
 from tests.benchmarks.postfix import PostfixDiscard, PostfixHold, PostfixRelay, can_run_postfix
-from tests.benchmarks.relay import MtaqIntake, MtaqRelay, MtaqScript
+from tests.benchmarks.relay import MtaqIntake, MtaqRelay, MtaqScript, MtaqShared
 from tests.benchmarks.signing import MtaqSigning, PostfixSigning
 from tests.support.dns_thread import running_dns
+from tests.support.postgresql import running_server
 from tests.support.rabbitmq import RabbitNode, running_node
 
 #: The servers, in the order in which they are loaded; one that has nothing to do with a benchmark is left out of it.
@@ -29,6 +30,7 @@ SERVERS = {
     "relay": ("smtp-sink", "postfix", "mtaq"),
     "signing": ("postfix-opendkim", "mtaq-dkim"),
     "checks": ("mtaq", "mtaq-checks"),
+    "cluster": ("mtaq", "mtaq-postgresql"),
 }
 
 #: How long one load lasts, about. Short ones before it warm up, and tell how many messages that takes.
@@ -173,6 +175,12 @@ def _beside(
         server = MtaqChecks(own, node, nameserver=f"127.0.0.1:{dns.port}")
     elif name == "mtaq-dkim":
         server = MtaqSigning(folder, node, sink=sink)
+    elif name == MtaqShared.name:
+        own = folder / "shared"
+        own.mkdir()
+        server = MtaqShared(own, node, sink=sink, database=stack.enter_context(running_server(durable=True)))
+    elif what == "cluster":
+        server = MtaqRelay(folder, node, sink=sink)
     elif name == "haraka":
         server = HarakaIntake(folder, node)
     elif name == "bare":

@@ -18,6 +18,7 @@ import aiormq
 from tests.benchmarks.peers import SmtpSink, end
 from tests.benchmarks.processes import Group, Groups
 from tests.support.instance import ROOT, Relay
+from tests.support.postgresql import PostgresServer
 from tests.support.rabbitmq import RabbitNode
 
 _QUEUE = "mail"
@@ -122,6 +123,24 @@ class MtaqRelay(Mtaq):
     def collect(self) -> int:
         """Return how many came to the sink."""
         return self._sink.collect()
+
+
+class MtaqShared(MtaqRelay):
+    """A relay that shares its state through PostgreSQL. Its queues are separate from those of a plain relay."""
+
+    name = "mtaq-postgresql"
+
+    def __init__(self, folder: Path, node: RabbitNode, *, sink: SmtpSink, database: PostgresServer) -> None:
+        super().__init__(
+            folder, node, sink=sink, database_address=database.create_database(), rabbitmq_inbox="shared",
+            rabbitmq_outbox="shared", rabbitmq_dead="shared-dead", cluster_exchange="shared-cluster",
+        )  # fmt: skip
+        self._database = database
+
+    def groups(self) -> Groups:
+        """The relay's processes and all of PostgreSQL's."""
+        pid = int((self._database.directory / "data" / "postmaster.pid").read_text().split()[0])
+        return {**super().groups(), "postgresql": Group((pid,), tree=True)}
 
 
 class MtaqScript(MtaqRelay):

@@ -121,8 +121,9 @@ def test_comparison(folder: Path) -> None:
     (path,) = (folder / "results").iterdir()
     runs = json.loads(path.read_text())["runs"]
     assert all(run["arrived"] == run["messages"] for run in runs)
+    assert [run["server"] for run in runs if "postgresql" in run["cpu_us_per_message"]] == ["mtaq-postgresql"]
     rows = [line.split(" | ") for line in (folder / "output").read_text().splitlines() if line.startswith("| ")][1:]
-    assert {row[1] for row in rows} == {"postfix", "haraka", "postfix-opendkim"}
+    assert {row[1] for row in rows} == {"postfix", "haraka", "postfix-opendkim", "mtaq"}
     assert all(float(row[4].split()[0]) > 0 for row in rows)
     assert left_behind(folder) == []
     assert processes_of(folder) == []
