@@ -24,7 +24,7 @@ LABEL org.opencontainers.image.title="mtaq" \
 # The directories are writable by group 0, so that the image also runs under an arbitrary uid, as on OpenShift.
 RUN groupadd --gid 10001 mtaq \
  && useradd --uid 10001 --gid mtaq --no-create-home --home-dir /var/lib/mtaq --shell /usr/sbin/nologin mtaq \
- && install -d -o mtaq -g 0 -m 0770 /var/lib/mtaq /run/mtaq
+ && install -d -o mtaq -g 0 -m 0770 /var/lib/mtaq /var/lib/mtaq-instance /run/mtaq
 COPY --from=build /opt/mtaq /opt/mtaq
 COPY docker/image.conf /etc/mtaq/mtaq.conf
 COPY scripts/inbox_to_outbox.py scripts/inbox_to_maildir.py /usr/local/share/mtaq/

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fnmatch
+import ipaddress
 import json
 import os
 import re
@@ -20,6 +21,7 @@ from mtaq.cli.main import build_full_parser
 from mtaq.config import Settings
 from mtaq.config import load as load_settings
 from tests.support import compose
+from tests.support.haproxy import PROGRAM as HAPROXY
 from tests.support.instance import Program, free_port, wait_until
 from tests.support.patience import PATIENCE_S
 
@@ -29,10 +31,11 @@ COMPOSE_FILE = ROOT / "docker-compose.yml"
 BASE = compose.load(COMPOSE_FILE)
 TRIAL = compose.load(COMPOSE_FILE, ROOT / "docker" / "compose.trial.yml")
 HOST = compose.load(COMPOSE_FILE, ROOT / "docker" / "compose.host.yml")
+CLUSTER = compose.load(COMPOSE_FILE, ROOT / "docker" / "compose.cluster.yml")
 RELAY_SERVICES = ("receive", "deliver", "consumer", "console")
 UID = 10001
 
-projects = pytest.mark.parametrize("project", [BASE, TRIAL, HOST], ids=["base", "trial", "host"])
+projects = pytest.mark.parametrize("project", [BASE, TRIAL, HOST, CLUSTER], ids=["base", "trial", "host", "cluster"])
 
 
 def settings_of(project: dict[str, Any], name: str) -> Settings:
@@ -110,6 +113,41 @@ def test_broker_has_the_user_that_the_address_names() -> None:
     given = dict(re.findall(r"^(\w+) = (.+)$", (ROOT / "docker/secrets/rabbitmq-user.conf").read_text(), re.MULTILINE))
     assert address == f"amqp://{given['default_user']}:{given['default_pass']}@rabbitmq/"
     assert BASE["services"]["rabbitmq"]["hostname"] == "rabbitmq"
+
+
+def test_cluster_addresses_match_its_servers() -> None:
+    """Each RabbitMQ node is listed, and the passwords are the ones that the servers are given."""
+    secrets = {name: (ROOT / secret["file"]).read_text() for name, secret in CLUSTER["secrets"].items()}
+    nodes = [service["hostname"] for name, service in CLUSTER["services"].items() if name.startswith("rabbitmq")]
+    assert re.findall(r"rabbit@(\w+)", (ROOT / "docker/cluster/rabbitmq.conf").read_text()) == nodes
+    single = (ROOT / BASE["secrets"]["rabbitmq-address"]["file"]).read_text().strip()
+    assert secrets["rabbitmq-address"].strip() == ",".join(single.replace("@rabbitmq", f"@{node}") for node in nodes)
+    [(user, password)] = re.findall(r"CREATE USER (\w+) PASSWORD '(.+)'", secrets["postgresql-user.sql"])
+    assert settings_of(CLUSTER, "deliver").database_address == f"postgresql://{user}:{password}@postgresql/mtaq"
+
+
+def test_cluster_trusts_only_haproxy() -> None:
+    """No other container can get the proxy's address, and no client can bypass the proxy."""
+    address = CLUSTER["services"]["haproxy"]["networks"]["default"]["ipv4_address"]
+    [network] = CLUSTER["networks"]["default"]["ipam"]["config"]
+    proxies = settings_of(CLUSTER, "receive").reception.smtp_proxy
+    assert proxies.contains(address)
+    assert not any(proxies.contains(str(other)) for other in ipaddress.ip_network(network["ip_range"]))
+    assert not any("ports" in CLUSTER["services"][name] for name in (*RELAY_SERVICES, "postgresql"))
+
+
+def test_cluster_containers_are_separate_instances() -> None:
+    """Their directories are anonymous volumes, which the image makes writable."""
+    for name in RELAY_SERVICES:
+        process = settings_of(CLUSTER, name).process
+        for directory in (process.data_directory, process.run_directory):
+            assert directory in CLUSTER["services"][name]["volumes"]
+            assert directory in arguments_of("RUN").split()
+
+
+@pytest.mark.peers("haproxy")
+def test_haproxy_accepts_the_cluster_configuration() -> None:
+    subprocess.run([str(HAPROXY), "-c", "-f", ROOT / "docker/cluster/haproxy.cfg"], check=True)
 
 
 @projects

@@ -39,5 +39,18 @@ def _merge(base: dict[str, Any], override: dict[str, Any]) -> dict[str, Any]:
         elif isinstance(value, dict):
             merged[key] = _merge(base[key], value)
         else:
-            merged[key] = base[key] + value if key == "ports" else value
+            merged[key] = _merge_values(key, base[key], value)
     return merged
+
+
+def _merge_values(key: str, base: Any, override: Any) -> Any:
+    """Ports, secrets and volumes are added to the base's, and replace those with the same target."""
+
+    def target(item: Any) -> str:
+        if isinstance(item, dict):
+            return str(item["target"])
+        return str(item.split(":")[:2][-1] if key == "volumes" else item)
+
+    if key not in ("ports", "secrets", "volumes"):
+        return override
+    return list({target(item): item for item in base + override}.values())
