@@ -12,6 +12,7 @@ The test is skipped without the privileges to create namespaces.
 from __future__ import annotations
 
 import asyncio
+import bisect
 import contextlib
 import os
 import shutil
@@ -47,6 +48,12 @@ def message(recipient: str, **properties: object) -> dict[str, Any]:
     mime = f"From: ada@example.org\r\nSubject: for {recipient}\r\n\r\nhello\r\n"
     required = {"envelope": "ada@example.org", "recipient": recipient, "mime": mime}
     return required | {name.replace("_", "-"): value for name, value in properties.items()}
+
+
+def busiest_minute(mail: Mapping[str, list[Mail]]) -> int:
+    """Return the largest number of messages that arrived in any 60 seconds."""
+    times = sorted(each.accepted_at for copies in mail.values() for each in copies)
+    return max(bisect.bisect_left(times, first + 60) - number for number, first in enumerate(times))
 
 
 class Host(Relay):
@@ -102,8 +109,8 @@ class Host(Relay):
     def command(self, *arguments: str) -> CompletedProcess[str]:
         """Run an mtaq command on this host."""
         self.write_configuration()
-        with self.namespace.entered():
-            return run_verb(*arguments, "--config", str(self.configuration))
+        with self.namespace.entered(), ThreadPoolExecutor(1) as thread:  # the test may have an event loop of its own
+            return thread.submit(run_verb, *arguments, "--config", str(self.configuration)).result()
 
 
 class Cluster:
@@ -198,6 +205,18 @@ class Cluster:
             assert time.monotonic() - progress_at < patience_s, f"{len(missing)} missing: {sorted(missing)[:10]}"
             time.sleep(0.1)
         return {recipient: mail[recipient] for recipient in recipients}
+
+    def wait_until_sent_or_parked(self, recipients: Collection[str]) -> int:
+        """Return how many of *recipients* a limit let through. The hosts must log at debug level."""
+
+        def logged(name: str) -> set[str]:
+            return {event["forward_path"] for event in self.events(name)}
+
+        wait_until(
+            lambda: logged("delivery.delivered") | logged("delivery.parked") >= set(recipients),
+            "each message to be sent or parked",
+        )
+        return len(self.mail().keys() & set(recipients))
 
     def wait_for_duplicates(self, recipients: Collection[str], patience_s: float = PATIENCE_S) -> Counter[str]:
         """Wait until no message to *recipients* awaits a resend, and return the number of extra copies of each.
