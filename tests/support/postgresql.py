@@ -53,7 +53,9 @@ def _user() -> str | None:
 class PostgresServer:
     """One server in one directory, which is removed with it."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, durable: bool = False) -> None:
+        """With *durable*, the server syncs its writes and uses the default buffer size, as in production."""
+        self._tuning = [] if durable else ["-c", "fsync=off", "-c", "shared_buffers=16MB"]
         self.directory = Path(tempfile.mkdtemp(prefix="postgresql-"))
         self._user = _user()
         self._server: subprocess.Popen[bytes] | None = None
@@ -79,7 +81,7 @@ class PostgresServer:
             self._server = subprocess.Popen(
                 [self._program("postgres"), "-D", self.directory / "data", "-p", str(self.port),
                  "-c", "listen_addresses=127.0.0.1", "-c", f"unix_socket_directories={self.directory}",
-                 "-c", "fsync=off", "-c", "shared_buffers=16MB"],
+                 *self._tuning],
                 user=self._user, group=self._user, stdin=subprocess.DEVNULL, stdout=output, stderr=output,
                 cwd=self.directory, start_new_session=True,
             )  # fmt: skip
@@ -128,9 +130,9 @@ class PostgresServer:
 
 
 @contextlib.contextmanager
-def running_server() -> Iterator[PostgresServer]:
+def running_server(*, durable: bool = False) -> Iterator[PostgresServer]:
     """Give a started server, and remove it afterwards."""
-    server = PostgresServer()
+    server = PostgresServer(durable=durable)
     try:
         server.start()
         yield server
