@@ -102,16 +102,17 @@ def test_a_throttle_is_shared(cluster: Cluster) -> None:
 
 
 @pytest.mark.long
-def test_a_backlog_uses_a_throttle_without_exceeding_it(cluster: Cluster) -> None:
-    backlogs = {per_minute: recipients_at(str(per_minute), per_minute * 3 // 2) for per_minute in (60, 3000)}
-    cluster.publish(*map(message, itertools.chain(*backlogs.values())))
-    for per_minute, recipients in backlogs.items():
-        mail = cluster.wait_for_mail(recipients)
-        times = [copies[0].accepted_at for copies in mail.values()]
-        busiest, average = busiest_minute(mail), (len(times) - 1) * 60 / (max(times) - min(times))
-        print(f"\nlimit {per_minute}/min: {busiest} in the busiest minute, {average:.0f}/min on average")
-        assert busiest <= per_minute
-        assert average >= 0.9 * per_minute
+@pytest.mark.parametrize("per_minute", [60, 3000])
+def test_a_backlog_uses_a_throttle_without_exceeding_it(cluster: Cluster, per_minute: int) -> None:
+    """Needs a quiet machine: the scheduler allows for only a second of jitter between its count and the receiver's."""
+    recipients = recipients_at(str(per_minute), per_minute * 3 // 2)
+    cluster.publish(*map(message, recipients))
+    mail = cluster.wait_for_mail(recipients)
+    times = [copies[0].accepted_at for copies in mail.values()]
+    busiest, average = busiest_minute(mail), (len(times) - 1) * 60 / (max(times) - min(times))
+    print(f"\nlimit {per_minute}/min: {busiest} in the busiest minute, {average:.0f}/min on average")
+    assert busiest <= per_minute
+    assert average >= 0.9 * per_minute
 
 
 def test_a_connection_limit_is_shared(cluster: Cluster) -> None:
