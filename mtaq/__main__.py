@@ -1,4 +1,4 @@
-"""``python -m mtaq`` is ``mtaq``."""
+"""The entry point for ``python -m mtaq``, which is equivalent to the ``mtaq`` command."""
 
 import sys
 

@@ -1,7 +1,7 @@
 """Cancel queued mail, for ``mtaq cancel``, the console and the API.
 
-Messages are found in the history first, because that is fast enough to stop a campaign. The queues are scanned only
-for messages that the history does not cover: dead letters, and mail that no delivery worker has seen yet.
+Messages are looked up in the history first, which is fast enough to stop a campaign in progress. The queues are scanned
+only for messages that the history does not cover: dead letters, and mail that no delivery worker has seen yet.
 """
 
 from __future__ import annotations

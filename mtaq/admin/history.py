@@ -97,7 +97,7 @@ def describe_content(properties: Mapping[str, Any]) -> Record:
 
 
 def read_header_section(properties: Mapping[str, Any]) -> bytes:
-    """Return the start of a message's content, with its headers; empty if the JSON does not contain them."""
+    """Return the first bytes of a message, which hold its headers; empty if the JSON has no headers."""
     try:
         content = get_stored_header(properties) if is_stored(properties) else get_inline_content(properties)
     except BadMessage:

@@ -38,7 +38,7 @@ class Injection(NamedTuple):
 
 
 class InvalidEnvelope(BadMessage):
-    """The envelope sender or the recipient is not a valid address. The text is ``PROPERTY: REASON``."""
+    """The envelope sender or the recipient is not a valid address. The error reads ``PROPERTY: REASON``."""
 
 
 def new_message_id(settings: Settings) -> str:
@@ -86,7 +86,7 @@ async def inject_message(broker: Broker, settings: Settings, injection: Injectio
 
 
 async def _store_large_content(queue_message: QueueMessage, settings: Settings) -> QueueMessage:
-    """Move content that the broker might reject to the message store, if there is one."""
+    """If a message store is configured, move content there that may be too large for the broker."""
     is_large = len(queue_message.body) > min(OFFLOAD_THRESHOLD_BYTES, settings.queues.rabbitmq_maxsize)
     if not is_large or (store := open_message_store(settings.storage)) is None:
         return queue_message

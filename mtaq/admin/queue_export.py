@@ -35,7 +35,7 @@ _NO_STORE = "its content belongs in a message store, but storage-address is not 
 def format_export_line(
     scanned_message: ScannedMessage, origin: str, now: datetime, stored_objects: Mapping[str, bytes]
 ) -> bytes:
-    """Encode a message and its *stored_objects* objects.
+    """Encode a message and its *stored_objects* as one line.
 
     A message without an ID is assigned one, so that importing the file again can detect it as a duplicate.
     """
@@ -162,7 +162,7 @@ def _restore_script_object(key: StoredKey, content: bytes, store: MessageStore) 
 
 
 def _list_referenced_keys(body: bytes, message_type: str) -> list[StoredKey]:
-    """Return the valid keys of a message's content and attachments, each covering its whole object."""
+    """Return the valid store keys of a message's content and attachments, as keys for the whole objects."""
     try:
         properties = json.loads(body) if b'"key"' in body or b"\0" in body else None  # NUL: UTF-16
     except (ValueError, RecursionError):

@@ -1,4 +1,4 @@
-"""Resend messages that have already been delivered, failed or dead-lettered.
+"""Resend messages that were delivered, have failed or were dead-lettered.
 
 A message can only be resent while a queue still has a copy. A dead letter returns to its original queue. A result that
 includes the content (``keepmime``), or a copy in an archive queue, becomes a new message with a new ID, because

@@ -3,12 +3,14 @@
 A claim locks one byte of a file, at the offset given by the key's first 62 bits, and the kernel releases it if the
 process dies. A collision (about 1 in 10^12 at a million claims) only makes the second message wait.
 
-Four lossy shared-memory tables accompany the locks, in files with these suffixes. They survive a crash but not a power
+There are also four lossy shared-memory tables, each named below by its file suffix. They survive a crash but not a
+power
 loss:
 
-- *sending* marks content in transmission. A redelivery with this mark and no journal entry may be sent twice.
-- *twins* (possible duplicates) marks keys that may have a duplicate, so that an unflagged copy also checks the
-  journal. It is cleared when one eighth full.
+- *sending* marks messages whose content is being sent. A redelivery with this mark and no journal entry may be sent
+twice.
+- *twins* marks keys that may have a duplicate, so that even a copy that is not flagged as redelivered is
+  looked up in the journal. It is cleared when one eighth full.
 - *equal* counts identical messages without an ID.
 - *here* records the keys consumed on this host. In *equal* and *here*, a new key overwrites a colliding one.
 """

@@ -1,7 +1,7 @@
 """Group commit: a thread that batches many small writes into one synced transaction.
 
-There is no batching delay. The next batch accumulates while the current one syncs, so one write or fifty cost a single
-sync. A ``BatchStore`` defines the operations.
+There is no batching delay. The next batch accumulates while the current one syncs, so fifty writes cost one sync, like
+a single write. A ``BatchStore`` defines the operations.
 
 Operations are either awaited (``execute``) or fire-and-forget (``post``). If a batch fails, awaited operations raise
 ``BrokerUnavailable`` and posted ones are retained. The store is then reopened every half second until it works.

@@ -47,7 +47,7 @@ class OutageLog:
 
 
 async def connect_with_retry(broker: Broker, events: EventLog, outage: OutageLog | None = None) -> None:
-    """Start *broker*, retrying indefinitely. A caller that passes *outage* must report the recovery itself."""
+    """Start *broker*, retrying indefinitely. If *outage* is given, the caller must report the recovery."""
     outage_log = outage or OutageLog(events)
     wait_s = MIN_RECONNECT_DELAY_S
     while True:

@@ -1,7 +1,8 @@
 """The delivery journal: a record of outcomes that survives ``kill -9`` and power loss.
 
-The safe order is: remote 250, ``record``, result confirms, ``settle``, outbox ack. A redelivered message is looked up
-first. An unsettled entry means that its results must be published again; a settled one needs only the ack.
+The safe order is: get the remote server's 250, call ``record``, wait for the results' publisher confirms, call
+``settle``, and acknowledge the outbox message. A redelivered message is looked up first. An unsettled entry means that
+its results must be published again; a settled one needs only the ack.
 
 All processes of a host share one file. Entries expire after 7 days, or 60 if unsettled. Nothing expires in the first
 hour after startup, so that redeliveries after long downtime or a clock correction are still recognized. Disk errors
@@ -129,7 +130,7 @@ class Journal(GroupCommit[_Operation, _Result]):
         Args:
             key: The message's 32-byte digest.
             outcome: Must be JSON-serializable.
-            settled: Whether there is nothing to publish for it.
+            settled: True if the outcome has no retries, bounces or results to publish.
 
         Raises:
             BrokerUnavailable: The write failed.
@@ -151,7 +152,7 @@ class Journal(GroupCommit[_Operation, _Result]):
     def list_entries(self, *, since: int, after: ListedEntry | None, limit: int) -> Awaitable[list[ListedEntry]]:
         """Return a page of the entries recorded at Unix time *since* or later, newest first.
 
-        It takes the write lock, so an entry that is missing from the first page is recorded after this call.
+        It takes the write lock, so any entry that the first page misses was recorded after this call.
 
         Args:
             after: The last entry of the previous page.

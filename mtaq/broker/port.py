@@ -54,7 +54,7 @@ class Broker(Protocol):
 
     @property
     def node(self) -> str:
-        """The address without credentials. For a cluster: the failed node, or else the nodes in use."""
+        """The address without credentials. In a cluster, that of the failed node or else of the nodes in use."""
 
     @property
     def failure_reason(self) -> str:
@@ -131,7 +131,7 @@ class Broker(Protocol):
             delayed: Scan the delay queues of *queue* instead.
             limit: Maximum messages to examine.
             republish_headers: Headers for unselected messages that must be republished. RabbitMQ can hold a few hundred
-                thousand in place (millions if none are moved); the rest go to the tail.
+                thousand in place (millions if none are moved); the rest are republished to the back of the queue.
 
         Raises:
             BrokerUnavailable: The connection was lost; completed moves remain.

@@ -69,7 +69,7 @@ NO_USAGE = QuotaUsage()
 
 
 class QuotaCharge(NamedTuple):
-    """Recipients that were counted against a quota, in the cluster's database if *is_shared*."""
+    """Recipients counted against a quota. *is_shared* means that the count is in the cluster's database."""
 
     account: str
     minute: int
@@ -78,7 +78,7 @@ class QuotaCharge(NamedTuple):
 
 
 class QuotaExceeded(Exception):
-    """The recipients do not fit into the quota. The text describes the limit."""
+    """The recipients would exceed the quota. The error message describes the limit."""
 
 
 class QuotaStore:
@@ -135,7 +135,7 @@ class QuotaStore:
         await self._store.close()
 
     async def _charge_locally(self, quota: Quota, recipients: int, *, reserved: QuotaUsage) -> QuotaCharge:
-        """Like ``charge``, leaving the *reserved* part of the quota unused."""
+        """Like ``charge``, but treat the *reserved* part of the quota as unavailable."""
         minute = self._get_current_minute()
 
         def add_if_allowed(connection: sqlite3.Connection) -> str | None:

@@ -1,7 +1,8 @@
 """Keep a WAL database marked as in use even if this process loses its POSIX locks.
 
 Opening and closing the file anywhere in a process, for example to copy it, drops all of SQLite's locks. Another process
-may then delete the WAL under live connections and lose their commits (https://sqlite.org/howtocorrupt.html, 2.2).
+may then delete the WAL while connections are using it, and lose their commits (https://sqlite.org/howtocorrupt.html,
+2.2).
 
 Each connection therefore also takes two OFD locks on SQLite's in-use bytes, which SQLite sees as one more reader.
 """

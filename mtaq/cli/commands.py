@@ -99,7 +99,7 @@ COMMAND_GROUPS: dict[str, dict[str, CliCommand]] = {
     "Help": {
         "help": CliCommand("mtaq.cli.help", "list all commands, or show help for one, as in `mtaq help pool add`"),
         "completion": CliCommand("mtaq.cli.help", "print a completion script for bash, zsh or fish"),
-        "version": CliCommand("mtaq.cli.version", "print the version of mtaq, Python and the event loop"),
+        "version": CliCommand("mtaq.cli.version", "print the versions of mtaq, Python and the event loop"),
     },
 }
 """Commands by help heading, in the order that a new user needs them."""

@@ -25,7 +25,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     _add_settings_command(
         commands, "show", _show, "print the effective values and where each came from; passwords are masked"
     )
-    _add_static_command(commands, "example", _print_example, "print a configuration file with every key")
+    _add_static_command(commands, "example", _print_example, "print an example configuration file with all keys")
     _add_static_command(commands, "docs", _print_docs, "print the reference for all configuration keys")
 
 

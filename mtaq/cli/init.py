@@ -53,7 +53,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
         metavar="DIRECTORY",
         type=Path,
         default=Path("/"),
-        help=("install under this root directory, e.g. for an image"),
+        help=("install under this root directory, e.g. when building a system image"),
     )
     parser.set_defaults(func=_run_init)
 
@@ -153,7 +153,7 @@ def _scan_passwd(path: Path) -> Iterator[tuple[int, int]]:
 
 
 def _find_executable_path() -> Path:
-    """Return the path of mtaq in its environment, without resolving directory symlinks to a specific version."""
+    """Return the path of the mtaq executable. Directory symlinks are kept, so that it doesn't pin a version."""
     invoked_path = Path(sys.argv[0]).absolute()
     # Follow a link such as /usr/local/bin/mtaq: the units also need the environment's python.
     while invoked_path.is_symlink() and invoked_path.exists():

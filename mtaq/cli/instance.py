@@ -45,7 +45,7 @@ def find_supervisors_or_exit(run_directory: Path) -> list[RunningSupervisor]:
 
 
 def _send_command(supervisor: RunningSupervisor, command: str) -> dict[str, Any]:
-    """Send a command, waiting for the socket of a supervisor that is still starting."""
+    """Send a command to a supervisor. If it is still starting, wait for its socket to appear."""
     deadline = time.monotonic() + TIMEOUT_S
     while True:
         try:

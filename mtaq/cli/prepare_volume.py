@@ -1,4 +1,4 @@
-"""Prepares the data volume of ``docker-compose.yml`` before the other services start. Safe to run again."""
+"""Prepare the data volume of ``docker-compose.yml`` before the other services start. Safe to run again."""
 
 from __future__ import annotations
 

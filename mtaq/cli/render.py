@@ -35,7 +35,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     summary = "render a templated message as an .eml file without sending it"
     parser = subparsers.add_parser("render", help=summary, description=summary)
     parser.set_defaults(func=_render)
-    parser.add_argument("file", metavar="FILE", help="an outbox message in JSON; - reads standard input")
+    parser.add_argument("file", metavar="FILE", help="a JSON file with an outbox message, or - for standard input")
     parser.add_argument("-o", "--output", metavar="FILE.eml", help="write to this file instead of standard output")
     add_settings_arguments(parser)
 

@@ -1,4 +1,4 @@
-"""Exchange the message history with the other hosts from a command, which may run on a host without a relay."""
+"""Let CLI commands sync the message history with the other hosts, even if no relay is running on this one."""
 
 from __future__ import annotations
 
@@ -50,12 +50,12 @@ class SharedHistory:
         self._run(HistorySync.sync, "other hosts' history may be incomplete")
 
     def keep_fresh(self) -> None:
-        """Like ``refresh``, but leave the work to a console that is running on this host."""
+        """Like ``refresh``, but do nothing if a console on this host is already keeping the history up to date."""
         if self._sync is None or not self._sync.is_fresh(1.2 * SYNC_INTERVAL_S):
             self.refresh()
 
     def flush(self) -> None:
-        """Send what the command has written."""
+        """Upload the history events that this command has written to the cluster's database."""
         self._run(HistorySync.flush, "other hosts will see this in their history later")
 
     def _run(self, operation: Callable[[HistorySync], Coroutine[None, None, None]], consequence: str) -> None:

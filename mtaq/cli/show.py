@@ -34,7 +34,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     commands = parser.add_subparsers(metavar="WHAT", required=True)
     add_command(commands, "queues", list_queues, "show the number of messages in each queue and delay queue")
     sites = add_command(
-        commands, "sites", _show_sites, "show each site's messages ready to send, connections, rates and limits"
+        commands, "sites", _show_sites, "show the waiting messages, connections, rates and limits of each site"
     )
     sites.add_argument(
         "--parked",

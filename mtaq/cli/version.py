@@ -14,7 +14,7 @@ from mtaq.version import __version__
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``version`` command."""
-    summary = "print the version of mtaq, Python and the event loop"
+    summary = "print the versions of mtaq, Python and the event loop"
     subparsers.add_parser("version", help=summary, description=summary).set_defaults(func=_print_version)
 
 

@@ -256,7 +256,7 @@ class Consumption:
         """Retry or dead-letter *message* after its block raised *error*.
 
         Returns:
-            Whether the script should continue. A rejected publish stops it, since that usually means a missing queue.
+            Whether the script should continue. False if a publish was rejected, which usually means a missing queue.
         """
         if isinstance(error, BrokerUnavailable | StoreUnavailable):
             await self._requeue_and_back_off(message, error)

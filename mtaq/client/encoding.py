@@ -18,7 +18,7 @@ _BYTES_TYPES = (bytes, bytearray, memoryview)
 
 
 def encode_json(properties: Mapping[str, Any]) -> bytes:
-    """Return *properties* as JSON. ``mime`` and its parts may be bytes, and a ``Decimal`` becomes its exact text.
+    """Return *properties* as JSON. ``mime`` and its parts may be bytes, and a ``Decimal`` becomes a string.
 
     Raises:
         TypeError: A value has no JSON representation.

@@ -223,11 +223,11 @@ class Message(MutableMapping[str, Any]):
     def forward(
         self, queue: str = "outbox", *, delay: float | timedelta = 0.0, priority: int | None = None
     ) -> Awaitable[None]:
-        """Publish the message, as it is now, to *queue* when its ``with`` block ends without an exception.
+        """Take a snapshot of the message, and publish it to *queue* if its ``with`` block ends without an error.
 
-        The loop does not wait for the confirm: the original is acknowledged when it arrives, and redelivered if the
-        publish fails. Call it several times for several copies. In async code, ``await`` is optional. The arguments are
-        those of ``Queues.publish``.
+        The loop does not wait for the confirm: the original is acknowledged when the confirm arrives, and redelivered
+        if the publish fails. Call it several times for several copies. In async code, ``await`` is optional. The
+        arguments are those of ``Queues.publish``.
 
         Raises:
             RuntimeError: The call is outside the message's block, or after ``ack`` or ``requeue``.

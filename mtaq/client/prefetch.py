@@ -23,7 +23,7 @@ class PrefetchBuffer:
     """Messages that the broker has delivered and the script has not yet taken.
 
     Args:
-        prefetch: A fixed count, or ``None`` for ``DEFAULT_PREFETCH`` and the limit in bytes.
+        prefetch: A fixed prefetch count. ``None`` starts at ``DEFAULT_PREFETCH`` and applies the byte limit.
     """
 
     def __init__(self, broker: Broker, queue: str, prefetch: int | None) -> None:

@@ -52,7 +52,7 @@ async def connect(
 
     Args:
         address: ``amqp(s)://user:password@host/vhost`` (comma-separated for a cluster), or
-            ``embedded:///directory``, which requires running on the same host as the directory's owner.
+            ``embedded:///directory``, which requires running on the same host, as the user who owns the directory.
         timeout_s: Publish timeout.
         verify: Whether to verify the broker's certificate.
         storage: The relay's ``storage-address``; ``None`` uses ``MTAQ_STORAGE_ADDRESS``, if set.
@@ -197,7 +197,8 @@ class Queues:
             tries: Number of failures after which a message is moved to *dead*, with the reason in a header.
             dead: The dead-letter queue. Messages that are not JSON objects go there immediately.
             wait_s: How long to wait for a missing queue, since ``mtaq run`` may still be starting.
-            retry_delays_s: Delays after the first, second, … failure. The last repeats; empty retries immediately.
+            retry_delays_s: Delays after the first, second, … failure. The last delay is repeated. If empty, messages
+                are retried immediately.
             batch: Yield batches of up to this many messages; *prefetch* is raised to match.
             batch_wait_s: Maximum wait for a batch to fill, counted from its first message.
             message_factory: The message class or factory.

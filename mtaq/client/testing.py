@@ -101,7 +101,7 @@ def run_script(
             ``connect``, whose address is then ignored. Its loops end when their queue is empty.
         messages: Messages, or anything that ``make_message`` accepts.
         inbox: The queue to put them in.
-        queues: Queues that exist besides *inbox*, ``outbox``, ``results`` and ``dead``.
+        queues: Queues to create in addition to *inbox*, ``outbox``, ``results`` and ``dead``.
         raise_errors: Whether an exception in a ``with message:`` block is raised here. Otherwise the message is
             retried without delay and then dead-lettered.
     """

@@ -53,7 +53,7 @@ class EarlierRequest(NamedTuple):
 
 
 class LocalRequest(NamedTuple):
-    """A request from a console's own file, which expires in *ttl_s* seconds."""
+    """A request read from a console's local store. It expires in *ttl_s* seconds."""
 
     id: bytes
     digest: bytes
@@ -63,7 +63,7 @@ class LocalRequest(NamedTuple):
 
 
 class ApiRequestTable:
-    """Runs the statements."""
+    """The SQL queries on the table of API requests."""
 
     def __init__(self, database: SharedDatabase) -> None:
         self._database = database
@@ -72,7 +72,7 @@ class ApiRequestTable:
     async def begin(
         self, request_id: bytes, digest: bytes, *, legacy_id: bytes | None, attempt: int, ttl_s: int
     ) -> EarlierRequest | None:
-        """Store a new request as *attempt*, or return the one that has *request_id* or *legacy_id*."""
+        """Store a new request under *attempt*, or return the earlier request with *request_id* or *legacy_id*."""
         parameters = {
             "id": request_id, "digest": digest, "legacy_id": legacy_id, "attempt": attempt, "ttl_s": ttl_s,
             "running_for_s": RUNNING_FOR_S,
@@ -98,7 +98,7 @@ class ApiRequestTable:
         await self._database.query(statement, [list(request_ids)])
 
     async def upload(self, requests: Sequence[LocalRequest]) -> None:
-        """Store those of *requests* whose ID is not taken."""
+        """Store *requests*, skipping any whose ID is already in the table."""
         await self._database.query(f"{_UPLOAD} {_REPLACE_EXPIRED}", [*map(list, zip(*requests, strict=True))])
 
     async def keep_deleting_expired(self) -> None:

@@ -19,7 +19,7 @@ class Batcher(Generic[Request, Result]):
 
     Args:
         execute: Returns one result for each request, in order.
-        timeout_s: The longest that a caller waits. A batch that has started still runs to its end.
+        timeout_s: The maximum wait for a caller. A batch that has started still runs to completion.
     """
 
     def __init__(self, execute: Callable[[list[Request]], Awaitable[Sequence[Result]]], *, timeout_s: float) -> None:

@@ -37,7 +37,7 @@ class DatabaseUnavailable(MtaqError):
 
 
 def is_clustered(settings: Settings) -> bool:
-    """Return whether hosts share their state, which a PostgreSQL ``database-address`` turns on."""
+    """Return whether hosts share their state, which they do if ``database-address`` is a PostgreSQL URL."""
     return not settings.database_address.startswith("sqlite:")
 
 
@@ -178,7 +178,7 @@ class SharedDatabase:
             connection.pgconn.finish()
 
     async def _apply_schema(self, connection: AsyncConnection[Any]) -> None:
-        """Run the new DDL statements. One transaction each avoids deadlocks with other processes' queries."""
+        """Run the new DDL statements. Each gets its own transaction, to avoid deadlocks with other processes."""
         statement_count = len(self._schema)
         for statement in self._schema[self._applied_count : statement_count]:
             # Without the lock, concurrent CREATE ... IF NOT EXISTS statements conflict.

@@ -13,7 +13,7 @@ BATCH_SIZE = 5000
 
 
 async def keep_deleting_expired(database: SharedDatabase, table: str, condition: str = "expires_at <= now()") -> None:
-    """Delete the rows of *table* that match the SQL *condition*, now and then periodically, until cancelled."""
+    """Delete the rows of *table* that match the SQL *condition*, and repeat periodically until cancelled."""
     expired = f"SELECT ctid FROM {table} WHERE {condition} LIMIT {BATCH_SIZE} FOR UPDATE SKIP LOCKED"  # noqa: S608
     delete = f"DELETE FROM {table} WHERE ctid = ANY(ARRAY({expired})) RETURNING 1"  # noqa: S608
     while True:

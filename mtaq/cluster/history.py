@@ -80,7 +80,7 @@ class HistorySync:
         return is_synced(self._directory.path, max_age_s)
 
     async def sync(self) -> None:
-        """Send all new lines, and copy those of the other hosts."""
+        """Upload all new history lines to the database, and download those of the other hosts."""
         while await self.step():  # noqa: ASYNC110 - the pause lets other processes take the lock
             await asyncio.sleep(2 * _POLL_S)
 
@@ -89,10 +89,10 @@ class HistorySync:
         deadline = time.monotonic() + FLUSH_TIMEOUT_S
         while await self.step(fetch=False):
             if time.monotonic() > deadline:
-                raise TimeoutError("more history is waiting to be sent")
+                raise TimeoutError("timed out before all message history was sent")
 
     async def step(self, *, fetch: bool = True) -> bool:
-        """Send and copy a limited amount; return whether more remains."""
+        """Upload and download a limited amount of history; return whether more remains."""
         async with self._lock():
             state = self._directory.load_state()
             has_more = await self._send(state)
@@ -161,7 +161,8 @@ class HistorySharing:
     If the history is disabled, it only deletes what is left in the database.
 
     Args:
-        is_console: Whether to copy the other hosts' history too, and to compete for ``is_watcher``.
+        is_console: Whether to copy the other hosts' history too, and to stand for election as the queue watcher
+            (``is_watcher``).
 
     Raises:
         ConfigError: The driver is not installed or the address is invalid.
@@ -195,13 +196,13 @@ class HistorySharing:
 
     @property
     def is_settled(self) -> bool:
-        """Whether the directory has been up to date for long enough to contain what the other hosts wrote before."""
+        """Whether the directory has been in sync for long enough to contain the other hosts' earlier events."""
         now, since = time.monotonic(), self._current_since
         return since is not None and now - since >= SETTLE_S > now - self._synced_at
 
     @property
     def is_watcher(self) -> bool:
-        """Whether this is the one console that records the messages that leave a queue without an event."""
+        """Whether this console was elected to record messages that leave a queue without a delivery event."""
         return self.is_settled and time.monotonic() < self._watch_until
 
     async def catch_up(self, timeout_s: float) -> bool:

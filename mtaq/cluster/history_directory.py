@@ -4,7 +4,7 @@ The progress is kept in the directory itself, so it is shared by all containers 
 restored and lost together with the files. Two rules keep a crash from repeating a line:
 
 - A batch's serial number and byte ranges are saved before it is sent, so a retry sends the same batch.
-- Copies are written at the sizes saved with the cursor, so fetching a batch again rewrites the same bytes.
+- Each copy is written at the offset saved with the cursor, so fetching a batch again rewrites the same bytes.
 
 All calls block.
 """
@@ -51,7 +51,7 @@ class PendingBatch(NamedTuple):
 
 @dataclass
 class SharingState:
-    """The progress of one directory.
+    """The sync progress of one history directory.
 
     Attributes:
         directory_id: Distinguishes its files from other hosts' files of the same name.
@@ -61,7 +61,7 @@ class SharingState:
         cursor: The sequence number of the last batch that was copied.
         copies: The name and size of the copy of each source file.
         pruned_at: When the limits were last enforced, as a Unix time.
-        unpruned_bytes: How much has been sent and copied since then.
+        unpruned_bytes: The bytes uploaded and downloaded since then.
     """
 
     directory_id: str = field(default_factory=lambda: secrets.token_hex(4))
@@ -75,7 +75,7 @@ class SharingState:
 
 
 class HistoryDirectory:
-    """A history directory. Its methods need the lock, and may raise ``OSError``."""
+    """A history directory. Its methods must be called under ``try_lock``, and may raise ``OSError``."""
 
     def __init__(self, path: Path, limits: HistoryLimits) -> None:
         self.path = path
@@ -97,7 +97,7 @@ class HistoryDirectory:
             yield is_locked
 
     def mark_synced(self) -> None:
-        """Record that everything has been sent and copied."""
+        """Record that the directory is fully in sync with the cluster's database."""
         (self.path / _SYNCED_FILE).touch(FILE_MODE)
 
     def load_state(self) -> SharingState:
@@ -137,7 +137,7 @@ class HistoryDirectory:
                 os.close(descriptor)
 
     def plan_batches(self, state: SharingState) -> bool:
-        """Add a pending batch for each share that has new lines, oldest files first; return whether more remain."""
+        """Add a pending batch for each of ``SHARES`` with new lines, oldest first; return whether more remain."""
         sizes = self._list_originals()
         # A file is shorter than its offset if its end was lost in a power failure.
         state.offsets = {name: min(offset, sizes[name]) for name, offset in state.offsets.items() if name in sizes}

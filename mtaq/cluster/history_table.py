@@ -114,7 +114,10 @@ class HistoryTable:
         database.add_schema(*_SCHEMA)
 
     async def insert(self, sender: str, serial: int, share: Share, started_at: datetime, parts: Sequence[Part]) -> None:
-        """Add a batch, unless *sender* has already added *serial*. *started_at* is its oldest file's start (UTC)."""
+        """Add a batch, unless *sender* has already added the batch numbered *serial*.
+
+        *started_at* is the start time of the oldest file in the batch, in UTC.
+        """
         lines = b"".join(part.lines for part in parts)
         values = {
             "sender": sender,
@@ -130,7 +133,7 @@ class HistoryTable:
         """Return the batches that follow the sequence number *after*, and whether more may remain.
 
         Args:
-            own_serials: For some senders, the last of their batches that the caller already has.
+            own_serials: The serial number of the last batch that the caller already has, by sender.
         """
         rows = await self._database.query(_FETCH, (orjson.dumps(own_serials).decode(), after), timeout_s=_TIMEOUT_S)
         batches = [FetchedBatch(*row) for row in rows]

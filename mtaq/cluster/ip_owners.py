@@ -1,8 +1,8 @@
-"""Which host has which source IPs, recorded in PostgreSQL.
+"""Record in PostgreSQL which host owns each source IP.
 
-``mtaq_ip_holders`` has a row for each delivery worker, with its host's IPs and queue number. The row counts while the
+``mtaq_ip_holders`` has a row for each delivery worker, with its host's IPs and queue number. The row is valid while the
 worker's lease is current. ``mtaq_source_ips`` remembers every IP after its host has gone, so that its mail waits
-instead of leaving from another IP. Relays that share a database are told apart by their vhost and outbox.
+instead of being sent from another IP. Relays that share a database are told apart by their vhost and outbox.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ class IpHolder(NamedTuple):
         process_id: The ID of its lease.
         host_id: See ``read_host_id``.
         number: The number of its host's queue.
-        problem: Why it does not consume that queue, as a predicate such as “is starting”; empty if it does.
+        problem: Why it does not consume that queue, as a phrase such as “is starting”; empty if it is consuming.
         is_new: Whether the row has only just changed, so that the worker's consumer may not be attached yet.
     """
 
@@ -110,7 +110,10 @@ class IpHolder(NamedTuple):
 
 
 class Ownership(NamedTuple):
-    """A relay's delivery workers, including the last dead ones of each queue, and all IPs that have had an owner."""
+    """A relay's delivery workers, and all IPs that have ever had an owner.
+
+    The workers include the most recent dead ones of each host queue.
+    """
 
     holders: Sequence[IpHolder]
     known_ips: IpSet
@@ -131,7 +134,7 @@ class UnavailableIp(NamedTuple):
 
 
 def relay_name(settings: Settings) -> str | None:
-    """Return the key of this relay's rows, or ``None`` if it cannot have other hosts."""
+    """Return the key that identifies this relay's rows, or ``None`` if the relay is limited to one host."""
     address = parse_addresses(",".join(settings.queues.rabbitmq_address))
     if not is_clustered(settings) or not isinstance(address, RabbitMQAddress):
         return None
@@ -139,7 +142,7 @@ def relay_name(settings: Settings) -> str | None:
 
 
 def read_host_id() -> str:
-    """Return an ID that processes share only if they have the same IPs: that of the network namespace."""
+    """Return an ID for this network namespace, so that processes with the same ID have the same IPs."""
     parts = [os.uname().nodename]
     with contextlib.suppress(OSError):
         parts.append(Path("/proc/sys/kernel/random/boot_id").read_text().strip())
@@ -161,7 +164,7 @@ def choose_number(holders: Iterable[IpHolder], process_id: int, host_id: str) ->
 
 
 class IpOwners:
-    """The rows of one relay. Every coroutine raises ``DatabaseUnavailable`` if it fails."""
+    """Reads and writes one relay's IP ownership records. Every coroutine raises ``DatabaseUnavailable`` if it fails."""
 
     def __init__(self, database: SharedDatabase, relay: str) -> None:
         self._database = database
@@ -197,7 +200,7 @@ class IpOwners:
         await self._database.query(_MARK_WAITING, {"relay": self._relay, "ips": list(entries)})
 
     async def list_unavailable(self, *, timeout_s: float) -> list[UnavailableIp]:
-        """Return the IPs that cannot be used, unless delivery is stopped on all hosts."""
+        """Return the IPs that no host can send from. The list is empty if delivery is stopped on all hosts."""
         values = {"relay": self._relay, "window_s": WAITING_WINDOW_S}
         rows = await self._database.query(_LIST_UNAVAILABLE, values, timeout_s=timeout_s)
         return [UnavailableIp(*row) for row in rows]

@@ -1,10 +1,10 @@
 """Tracks gaps in the shared journal: periods in which a process delivered mail without recording it there.
 
-While any gap is open, a redelivered message without a row may have been sent all the same. A process that cannot reach
+While any gap is open, a redelivered message without a row may still have been sent. A process that cannot reach
 the database therefore announces its gap over the broker before it sends anything, and its peers store the announcement.
 It closes the gap once it has copied its local journal. If it dies first, the gap expires.
 
-Nobody may be left to store an announcement after the database has restarted. Every process that has not reported since
+After a database restart, there may be no peer left to store an announcement. Every process that has not reported since
 then is assumed to have a gap, unless a peer that was listening throughout vouches for it.
 """
 
@@ -81,7 +81,7 @@ class JournalGaps:
         return self._opened > self._closed
 
     def open(self) -> None:
-        """Open this process's gap, unless it is open."""
+        """Start a journal gap for this process, unless one is already open."""
         self._opened = self._closed + 1
 
     def close(self) -> None:
@@ -89,7 +89,7 @@ class JournalGaps:
         self._closed = self._opened
 
     async def announce(self) -> bool:
-        """Tell the peers about the open gap, unless they know; return false if they cannot be reached."""
+        """Announce the open gap to the peers if that hasn't been done; return false if they are unreachable."""
         if self._announced < self._opened:
             await asyncio.shield(self._start_announcement())
         return self._announced == self._opened
@@ -128,10 +128,10 @@ class JournalGaps:
         return has_changed or self._may_need_vouching or time.monotonic() - self._reported_at >= REPORT_INTERVAL_S
 
     async def report(self, *, is_running: bool = True) -> None:
-        """Store the state of this process's gap, and the announcements heard.
+        """Store the state of this process's gap, and the announcements received from peers.
 
         Raises:
-            DatabaseUnavailable: The rest is left for the next report.
+            DatabaseUnavailable: Anything that was not stored is kept for the next report.
         """
         for writer, number in list(self._heard.items()):
             if number is None:
@@ -150,7 +150,7 @@ class JournalGaps:
         self._announced = max(self._announced, opened)
 
     async def prune(self) -> None:
-        """Forget the processes that are long gone.
+        """Delete the records of processes that stopped long ago.
 
         Raises:
             DatabaseUnavailable: Nothing was deleted.

@@ -139,7 +139,7 @@ _Write = tuple[RowChange, asyncio.Future[bool | None] | None]
 
 
 class JournalRow(NamedTuple):
-    """A row as read.
+    """A row read from the shared journal.
 
     Attributes:
         copies: How many identical messages without an ID were consumed under this key, on all hosts.
@@ -169,7 +169,7 @@ class JournalTable:
     """One process's access to the shared journal.
 
     Writes and reads are batched, and a read sees all earlier writes. An SMTP connection waits for its ``SENDING``
-    write, so a batch stops lingering as soon as every connection that was recently active is waiting.
+    write, so a batch is written early once all recently active connections are waiting on it.
 
     Args:
         owner: The ID of this process's lease.
@@ -225,11 +225,11 @@ class JournalTable:
 
     @property
     def has_unwritten(self) -> bool:
-        """Whether posted writes have failed and wait for ``flush``."""
+        """Whether any writes from ``post`` have failed and are waiting for ``flush`` to retry them."""
         return bool(self._unwritten)
 
     async def take_over(self, row: JournalRow, state: str) -> bool:
-        """Become the owner of *row*, in *state*; return false if it has changed since it was read.
+        """Take ownership of *row* and set it to *state*; return false if it has changed since it was read.
 
         Raises:
             DatabaseUnavailable: It is unknown whether the row was taken over.

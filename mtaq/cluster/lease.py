@@ -42,7 +42,7 @@ _RELEASE = "DELETE FROM mtaq_processes WHERE id = %s"
 
 
 def read_instance_id(run_directory: Path) -> str:
-    """Return an ID that is the same for all processes sharing *run_directory*, and so sharing its counters."""
+    """Return the ID common to all processes that share *run_directory* and therefore its counters."""
     path = run_directory / "instance-id"
     if not path.exists():
         temp_path = path.with_name(f"{path.name}.{secrets.token_hex(8)}")
@@ -85,7 +85,7 @@ class Lease:
 
     @property
     def is_settled(self) -> bool:
-        """Whether expired leases can be believed. Just after an outage, live processes have expired leases too."""
+        """Whether an expired lease means a dead process. Just after an outage, live ones have expired leases too."""
         return self.is_current and self._renewed_at - self._renewing_since >= SETTLE_S
 
     async def start(self) -> None:

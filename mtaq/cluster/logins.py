@@ -1,7 +1,7 @@
 """Failed logins, counted across all hosts. Callers also count locally, which covers database outages.
 
 Hosts have no secret in common, so usernames and passwords are stored as hashes that are too short to confirm a guess.
-They only need to tell one client's few failures apart.
+The hashes only need to distinguish the few failed attempts of one client.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class SharedLoginFailures:
             return FailureCounts()
 
     async def _record_and_count(self, logins: Sequence[_Login]) -> list[FailureCounts]:
-        """Count in a separate statement, so that the later of two hosts' simultaneous failures sees the other."""
+        """Record a failure, then count in a separate statement, to include simultaneous failures on other hosts."""
         if failed := [login for login in logins if login.failed_password_hash is not None]:
             await self._database.query(_INSERT, [self._window_s, *map(list, zip(*failed, strict=True))])
         failures: dict[bytes, list[tuple[bytes, bytes]]] = {login.client: [] for login in logins}

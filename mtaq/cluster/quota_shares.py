@@ -1,4 +1,4 @@
-"""Divides what is left of a sender quota among the hosts, for the time that they cannot reach the database."""
+"""Divide the remaining sender quota among the hosts, for use while they cannot reach the database."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class UsageSnapshot(NamedTuple):
 
 
 class HostCounts(NamedTuple):
-    """The number of hosts that have a share, including this one, and how many of them are silent."""
+    """The number of hosts that have a share, including this one, and how many have stopped reporting."""
 
     total: int = 1
     silent: int = 0
@@ -46,7 +46,7 @@ def count_hosts(peer_ages_s: Iterable[float], *, connected_s: float, outage_s: f
     Args:
         connected_s: The time since this process's last outage. A host that has not reported since then may have usage
             to upload.
-        outage_s: The length of that outage, which is not held against the other hosts.
+        outage_s: The length of that outage, which does not count towards the age of the other hosts' reports.
     """
     gone_after_s = GONE_AFTER_S + (outage_s if connected_s < GONE_AFTER_S else 0.0)
     ages_s = [age_s for age_s in peer_ages_s if age_s < gone_after_s]
@@ -54,7 +54,10 @@ def count_hosts(peer_ages_s: Iterable[float], *, connected_s: float, outage_s: f
 
 
 def reserve_for_silent_hosts(quota: Quota, snapshot: UsageSnapshot, hosts: HostCounts) -> QuotaUsage:
-    """Return the part of *quota* that a connected host must leave unused. *snapshot* is from before the silence."""
+    """Return the part of *quota* that a connected host must leave for hosts that have stopped reporting.
+
+    *snapshot* was taken before they stopped.
+    """
     return QuotaUsage(
         hosts.silent * (max(0, quota.per_hour - snapshot.total.hour) // hosts.total),
         hosts.silent * (max(0, quota.per_day - snapshot.total.day) // hosts.total),
@@ -62,7 +65,7 @@ def reserve_for_silent_hosts(quota: Quota, snapshot: UsageSnapshot, hosts: HostC
 
 
 def reserve_for_other_hosts(quota: Quota, snapshot: UsageSnapshot, hosts: HostCounts) -> QuotaUsage:
-    """Return the part of *quota* that is not available to the local counts of a host that is cut off."""
+    """Return the part of *quota* that a host must not charge locally while it cannot reach the database."""
 
     def reserve(limit: int, used: int, uploaded: int) -> int:
         share = max(0, limit - used) // hosts.total

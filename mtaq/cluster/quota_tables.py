@@ -93,7 +93,10 @@ SELECT now(),
 
 
 class ChargeRequest(NamedTuple):
-    """Asks to count *recipients*, leaving the *reserved* part of the quota unused. With 0, it only reads the usage."""
+    """A request to charge *recipients* to a quota without using its *reserved* part.
+
+    A request for 0 recipients only reads the usage.
+    """
 
     quota: Quota
     recipients: int
@@ -116,7 +119,7 @@ class ChargeResult(NamedTuple):
 
 
 class QuotaTables:
-    """Runs the statements.
+    """The SQL queries on the quota tables.
 
     Attributes:
         origin: Identifies this host's local counts; negative until it is known.
@@ -163,7 +166,10 @@ class QuotaTables:
             await self._database.query(_UPLOAD, [*map(list, zip(*rows, strict=True)), self.origin])
 
     async def read_usage(self, changed_since: datetime | None = None) -> dict[str, AccountUsage]:
-        """Return the usage of all accounts, or at least of those that changed since a time from ``report``."""
+        """Return the usage by account.
+
+        If *changed_since* (a time returned by ``report``) is given, unchanged accounts may be omitted.
+        """
         query = f"{_READ_USAGE} {'' if changed_since is None else _ONLY_CHANGED} GROUP BY account"
         rows = await self._database.query(query, {"origin": self.origin, "since": changed_since})
         return {account.decode("utf-8", "surrogatepass"): _parse_usage(sums) for account, *sums in rows}

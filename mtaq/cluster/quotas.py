@@ -1,8 +1,8 @@
 """Sender quotas that all hosts share.
 
 Charges are made in the database, where they are exact. Each process also keeps a snapshot of every account's usage.
-While the database is unavailable, it charges the host's local counts instead, up to an equal share of what the snapshot
-leaves, and uploads them afterwards. Connected hosts leave the shares of silent hosts unused.
+While the database is unavailable, it charges the host's local counts instead, up to an equal share of the quota
+remaining in the snapshot, and uploads them afterwards. Connected hosts leave the shares of silent hosts unused.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _NO_SNAPSHOT = UsageSnapshot()
 def open_quota_store(
     data_directory: Path, database: SharedDatabase | None, *, has_quotas: Callable[[], bool] = lambda: False
 ) -> QuotaStore:
-    """Return the cluster's quota store, or without a *database*, the host's."""
+    """Return the cluster's quota store, or this host's local one if there is no *database*."""
     if database is None:
         return QuotaStore(data_directory)
     return SharedQuotaStore(data_directory, database, has_quotas=has_quotas)
@@ -122,7 +122,7 @@ class SharedQuotaStore(QuotaStore):
         await super().close()
 
     async def _try_database(self, request: ChargeRequest) -> ChargeResult | None:
-        """Return the result of *request*, or ``None`` during an outage, which only a successful sync ends."""
+        """Return the result of *request*, or ``None`` during an outage. An outage lasts until a sync succeeds."""
         if self._failed_at is None:
             try:
                 return await self._batcher.submit(request)
@@ -152,7 +152,7 @@ class SharedQuotaStore(QuotaStore):
 
     def _reserve_for_other_hosts(self, quota: Quota) -> QuotaUsage:
         if self._synced_at is None:
-            raise BrokerUnavailable("sender quotas: the database is unavailable, and the usage so far is unknown")
+            raise BrokerUnavailable("sender quotas: current usage is unknown because the database is unavailable")
         snapshot = self._snapshots.get(quota.account, _NO_SNAPSHOT)
         return reserve_for_other_hosts(quota, snapshot.at(self._get_current_minute()), self._hosts)
 

@@ -209,9 +209,7 @@ def _check_broker_address(address: str) -> None:
 
 def _check_embedded(address: str, parts: SplitResult) -> None:
     if not address.startswith("embedded:///") or parts.path in ("", "/") or parts.query or parts.fragment:
-        raise ValueError(
-            "missing directory; expected embedded:/// and an absolute path: embedded:///var/lib/mtaq/queue"
-        )
+        raise ValueError("missing directory; expected an absolute path, as in embedded:///var/lib/mtaq/queue")
 
 
 def mask_urls(text: str) -> str:

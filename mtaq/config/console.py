@@ -81,19 +81,19 @@ class ConsoleOptions:
     """The web console and REST API. They run in a separate process and require the `console` extra."""
 
     www_port: int | None = option(
-        optional(parse_port), "", default_doc="no console", example="8485",
+        optional(parse_port), "", default_doc="none (console disabled)", example="8485",
         doc="HTTP port of the web console. `mtaq run` starts the console and restarts it if it exits; mail flow "
             "does not depend on it.")
     www_secure_port: int | None = option(
-        optional(parse_port), "", default_doc="no HTTPS", example="8486",
+        optional(parse_port), "", default_doc="none (HTTPS disabled)", example="8486",
         doc="HTTPS port of the web console. When set, `www-port` redirects to it.")
     www_ip: str = option(
         parse_console_ip, "127.0.0.1",
         doc="IP address the web console listens on. Without `www-auth` it always listens on loopback only.")
     www_url: str | None = option(
-        optional(parse_public_url), "", default_doc="no reverse proxy", example="https://admin.example.com/mtaq/",
+        optional(parse_public_url), "", example="https://admin.example.com/mtaq/",
         doc="Public URL of the web console behind a reverse proxy. If it has a path, all pages, cookies and API routes "
-            "are below it; the proxy may pass that path on or remove it.")
+            "use it as a prefix; the proxy may either forward or strip the prefix.")
     www_proxies: IpRanges = option(  # noqa: RUF009 - immutable
         parse_ranges, "", unit="`;`", default_doc="none", example="127.0.0.1;10.0.0.0/24",
         doc="Reverse proxies whose `X-Forwarded-For`, `X-Forwarded-Proto` and `X-Forwarded-Host` headers are trusted. "
@@ -107,7 +107,8 @@ class ConsoleOptions:
         parse_role_rules, "*=view", unit="`,`", example="ann=admin, bob=operate, support*=view, carol=view@example.com",
         doc="Roles of console users: `view` can read everything except secrets; `operate` can also manage rules "
             "and queues and send mail; `admin` can also manage tokens, keys, routes and sender permissions. "
-            "Append `@` and domains joined by `+` to restrict a user to those domains' mail. The first match wins; "
+            "To restrict a user to the mail of certain domains, append them to the `view` role: "
+            "`view@a.example+b.example`. The first match wins; "
             "users with no match cannot log in.")
     www_certificate: str | None = option(
         optional(parse_absolute_path), "", example="/etc/ssl/console.pem", doc="PEM certificate for `www-secure-port`.")

@@ -73,9 +73,10 @@ class DeliverOptions:
     smarthost_provider: str | None = option(
         optional(parse_provider_name), "", reload=True, example="microsoft365",
         doc="Preset for the smarthost's address, TLS level, limits and quota handling: `microsoft365`, `gmail` or "
-            "`ses`. Other keys and rules override it; `mtaq route providers` lists the values.")
+            "`ses`. Explicit settings and rules override the preset; `mtaq route providers` lists its values.")
     smarthost_port: int = option(
-        lambda text: parse_port(text) if text else 0, "", default_doc="25, or the provider's", reload=True,
+        lambda text: parse_port(text) if text else 0, "", default_doc="from `smarthost-provider`, otherwise 25",
+        reload=True,
         example="587",
         doc="Default port for smarthosts that are listed without a port.")
     smarthost_username: str | None = option(
@@ -98,23 +99,25 @@ class DeliverOptions:
         optional(validate_credential), "", reload=True, secret=mask_all, rfc="RFC 6749 §6", example="change-me",
         doc="OAuth2 refresh token.")
     smarthost_oauth2_token_url: str | None = option(
-        optional(validate_token_url), "", default_doc="the provider's", reload=True,
+        optional(validate_token_url), "", default_doc="from `smarthost-provider`", reload=True,
         example="https://login.example.com/token",
         doc="OAuth2 token endpoint. It must use HTTPS unless it is on a loopback address.")
     smarthost_oauth2_scope: str | None = option(
-        optional(validate_credential), "", default_doc="the provider's", reload=True, example="mail.send",
+        optional(validate_credential), "", default_doc="from `smarthost-provider`", reload=True, example="mail.send",
         doc="OAuth2 scope to request.")
     smarthost_oauth2_token_file: str | None = option(
         optional(parse_absolute_path), "", reload=True, example="/run/mtaq-token/token",
-        doc="File in which another program keeps an OAuth2 access token, bare or as JSON with `access_token`. It is "
+        doc="File with an OAuth2 access token that another program refreshes, as plain text or as a JSON object with "
+        "an `access_token` field. The file is "
             "read for each connection, and replaces the other OAuth2 keys.")
     smarthost_allow_plaintext_auth: bool = option(
         parse_boolean, "false", reload=True,
-        doc="Send the password even if the smarthost offers no TLS. Only for an internal host on a trusted network.")
+        doc="Send the password even if the smarthost offers no TLS. Use this only for an internal host on a "
+            "trusted network.")
     smarthost_replace_sender: str | None = option(
         optional(lambda text: str(parse_address(text))), "", reload=True, example="office@example.com",
         doc="Use this envelope sender and `From:` address for all mail through the smarthost, including bounces. The "
-            "original `From:` becomes `Reply-To:`, unless the message has one.")
+            "original `From:` becomes `Reply-To:`, unless the message already has that header.")
     smarthost_fallback: str | None = option(
         optional(validate_route_name), "", reload=True, example="backup",
         doc="Named route (`mtaq route`) to use when no smarthost is usable.")
@@ -141,7 +144,7 @@ class DeliverOptions:
         _parse_tls_policies, "dane,mta-sts", unit="keywords, `,`", reload=True, rfc="RFC 7672, RFC 8461",
         example="mta-sts",
         doc="Recipient domain TLS policies to enforce: `dane` (requires `dns-trust-ad`) and `mta-sts`. They can "
-            "raise the level set by `delivery-security`, unless that is `optional`. Empty disables both.")
+            "raise the level set by `delivery-security`, unless that is `optional`. An empty value disables both.")
     tls_report_from: str | None = option(
         optional(lambda text: str(parse_address(text))), "", default_doc="postmaster at the server's hostname",
         reload=True, rfc="RFC 8460 §5.3", example="tls-reports@example.com",
@@ -152,12 +155,12 @@ class DeliverOptions:
         rfc="RFC 5321 §4.5.4.1",
         doc="How long to keep retrying a message, counted from when it is first picked up from the outbox.")
     max_attempts: int = option(
-        integer(0, 1_000_000), "0", default_doc="0 = unlimited", reload=True,
+        integer(0, 1_000_000), "0", default_doc="0 (unlimited)", reload=True,
         doc="Maximum number of delivery attempts per message.")
     retry_interval: tuple[int, ...] = option(
-        parse_seconds_list, "600,600,1800,1800,3600,3600,7200", unit="seconds, `,`", reload=True,
+        parse_seconds_list, "600,600,1800,1800,3600,3600,7200", unit="durations, `,`", reload=True,
         rfc="RFC 5321 §4.5.4.1",
-        doc="Retry delays after the first, second, … transient failure; the last one repeats.")
+        doc="Retry delay after each successive transient failure; the last value repeats.")
     retry_jitter: int = option(
         integer(0, 100), "10", unit="percent", reload=True,
         doc="Random variation of retry delays, so that deferred messages are not all retried at once.")
@@ -169,18 +172,18 @@ class DeliverOptions:
         doc="Syntax check for the recipient of outbox messages; see `smtp-validate-address`.")
     dsn_notify: tuple[str, ...] = option(
         parse_notify_keywords, "FAILURE", reload=True, rfc="RFC 3461 §4.1", example="FAILURE,DELAY",
-        doc="Delivery status notifications (DSNs) to send when the sender gave no NOTIFY: `NEVER`, or any of "
+        doc="Delivery status notifications (DSNs) to send if the sender did not specify NOTIFY: `NEVER`, or any of "
             "`FAILURE`, `DELAY` and `SUCCESS`. They are published to `rabbitmq-dsn`.")
     dsn_ret: Ret = option(
         choice("HDRS", "FULL"), "HDRS", reload=True, rfc="RFC 3461 §4.3",
-        doc="How much of the original message a bounce includes when the sender gave no RET: `HDRS` (headers) or "
+        doc="How much of the original message a bounce includes if the sender did not specify RET: `HDRS` (headers) or "
             "`FULL`. Messages over 1 MB are always reduced to their headers.")
     dsn_from: str | None = option(
         optional(lambda text: str(parse_address(text))), "", default_doc="MAILER-DAEMON at the server's hostname",
         reload=True,
         aliases=("dsn-envelope",),
         rfc="RFC 3464 §2", example="postmaster@example.com",
-        doc="`From:` address of bounces and other DSNs. Their envelope sender is always null.")
+        doc="`From:` address of bounces and other DSNs. They always use the null envelope sender.")
     dsn_delay_after: int = option(
         parse_whole_seconds, "14400", unit="seconds", reload=True, rfc="RFC 3461 §4.1",
         doc="Send one delay notification after a message has been deferred this long, if the sender requested it.")
@@ -190,24 +193,26 @@ class DeliverOptions:
     delivery_connections_per_site: int = option(
         integer(1, 100_000), "20", reload=True,
         doc="Maximum concurrent connections per site (all domains that share the same MX hosts), across all "
-            "processes and, with a PostgreSQL `database-address`, all hosts. A `mtaq throttle` rule overrides it.")
+            "processes (and all hosts, if `database-address` is PostgreSQL). An `mtaq throttle` rule overrides it.")
     delivery_messages_per_connection: int = option(
         integer(1, 1_000_000), "100", reload=True, doc="Maximum number of messages per connection.")
     delivery_max_recipients: int = option(
         integer(1, 1000), "100", reload=True, rfc="RFC 5321 §4.5.3.1.8, RFC 9422",
         doc="Maximum number of recipients per SMTP transaction. Identical messages for the same route are sent "
-            "together, and each recipient still gets its own result. 1 sends every message separately.")
+            "together, and each recipient still gets its own result. Set it to 1 to send every message separately.")
     delivery_idle: int = option(
         parse_whole_seconds, "5", unit="seconds", reload=True, doc="How long an idle connection is kept open.")
     delivery_timeouts: DeliveryTimeouts = option(
         parse_delivery_timeouts,
         "connect=30,banner=300,ehlo=300,tls=60,auth=60,mail=300,rcpt=300,data=120,block=180,dot=600",
-        unit="phase=seconds, `,`", reload=True, rfc="RFC 5321 §4.5.3.2", example="connect=10,banner=60",
+        unit="phase=seconds pairs, `,`", reload=True, rfc="RFC 5321 §4.5.3.2", example="connect=10,banner=60",
         doc="Timeout for each SMTP phase. Phases that are not listed keep their defaults.")
     delivery_attempt_timeout: int = option(
         parse_whole_seconds, "1500", unit="seconds", reload=True,
-        doc="Timeout for a whole delivery attempt, including fallback MX hosts. A fully transmitted message also "
-            "gets the `dot` timeout. Keep it below RabbitMQ's `consumer_timeout` (1800 by default).")
+        doc="Timeout for a whole delivery attempt, including fallback MX hosts. Once the message has been sent in "
+        "full, the attempt also "
+            "gets the `dot` timeout to wait for the reply. Keep this value below RabbitMQ's "
+            "`consumer_timeout` (1800 by default).")
     delivery_allow_private: bool = option(
         parse_boolean, "false", reload=True,
         doc="Allow delivery to MX hosts that resolve to loopback, private or this server's own addresses. The "

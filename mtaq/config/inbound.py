@@ -112,14 +112,15 @@ class ReceiveOptions:
         default_doc="reverse DNS of the local IP, then the system hostname",
         doc="Hostname used in the banner, the EHLO reply and the Received header.")
     smtp_range: IpRanges = option(
-        parse_ranges, "", default_doc="nobody", unit="networks, `;`", per_port=True, reload=True,
+        parse_ranges, "", unit="networks, `;`", per_port=True, reload=True,
         aliases=("smtp-ranges",), example="127.0.0.0/8;192.168.0.0/16",
-        doc="Networks allowed to connect. Other clients get `554 5.7.1` and are disconnected. Empty denies everyone.")
+        doc="Networks allowed to connect. Other clients get `554 5.7.1` and are disconnected. If empty, all "
+            "clients are rejected.")
     smtp_proxy: IpRanges = option(
-        parse_ranges, "", default_doc="nobody", unit="networks, `;`", reload=True, example="192.0.2.5",
+        parse_ranges, "", unit="networks, `;`", reload=True, example="192.0.2.5",
         doc="Trusted proxies that use the PROXY protocol, version 1 or 2. The addresses in the header are used "
             "for `smtp-range`, limits, IP mapping, logs and JSON. A proxy connection without the header is "
-            "closed; from other clients the header is an SMTP syntax error.")
+            "closed. Other clients that send the header get an SMTP syntax error.")
     smtp_connections_per_ip: int = option(
         integer(1, 1_000_000), "100", per_port=True, reload=True,
         doc="Maximum concurrent connections per client IP (per /64 for IPv6), across all ports and processes. "
@@ -158,14 +159,14 @@ class ReceiveOptions:
             "`users://name,pattern*`. AUTH is offered only over TLS, so the port needs a certificate, unless "
             "`smtp-auth-plaintext-range` is set.")
     smtp_auth_plaintext_range: IpRanges = option(
-        parse_ranges, "", default_doc="nobody", unit="networks, `;`", per_port=True, reload=True,
+        parse_ranges, "", unit="networks, `;`", per_port=True, reload=True,
         example="192.168.20.0/24",
         doc="Networks whose clients may use SMTP AUTH without TLS, for legacy devices. Their passwords cross the "
             "network unencrypted.")
     smtp_auth_failures: int = option(
         integer(1, 1_000_000), "5", reload=True,
         doc="Number of failed logins within 10 minutes after which a client IP gets `421 4.7.0` for that username. "
-            "If every attempt used different credentials, the IP is blocked for 10 minutes.")
+            "If each of those attempts used different credentials, the whole IP is blocked for 10 minutes.")
     smtp_auth_required: bool = option(
         parse_boolean, "false", per_port=True, reload=True, rfc="RFC 6409 §4.3",
         doc="Require authentication for all mail, even to local addresses; other clients get `530 5.7.0` at MAIL. "
@@ -175,7 +176,7 @@ class ReceiveOptions:
         doc="Set to `false` to disable a port: `smtp-enabled@2525: false`.")
     smtp_relay: RelayPolicy | None = option(
         optional(_parse_relay_policy), "", per_port=True, reload=True,
-        default_doc="`authenticated` if `smtp-auth` is set, otherwise `range`",
+        default_doc="`authenticated` if `smtp-auth` or `smtp-tls-client-ca` is set, otherwise `range`",
         doc="Clients that may relay to non-local addresses: `authenticated` (others get `530 5.7.0`), `range` "
             "(every client in `smtp-range`) or `none` (`550 5.7.1`).")
     smtp_validate_address: EnvelopeSyntax = option(
@@ -183,7 +184,7 @@ class ReceiveOptions:
         rfc="RFC 5321 §4.1.2, RFC 6531 §3.3",
         doc="Syntax check for envelope addresses. `common` accepts any local part of up to 512 bytes, one `@` and "
             "a valid domain; `loose` also accepts addresses without angle brackets; `strict` accepts only "
-            "RFC-compliant local parts of up to 64 bytes. Control characters, `<` and `>` in an address are "
+            "RFC-compliant local parts of up to 64 bytes. Addresses with control characters, `<` or `>` are "
             "always rejected.")
     smtp_repair: tuple[Repair, ...] = option(
         parse_repairs, "all", unit="keywords, `,`", per_port=True, reload=True, example="long-lines,bcc",
@@ -222,8 +223,9 @@ class ReceiveOptions:
     smtp_greeting_delay: float = option(
         parse_seconds_or_zero, "0", unit="seconds", per_port=True, reload=True, rfc="RFC 5321 §4.3.1", example="2",
         doc="Delay before the greeting, to detect clients that send commands too early; they get `554 5.5.1`. Not "
-            "applied on `smtp-secure-port` or behind a proxy. With 0, only clients that have already sent data "
-            "when the connection is accepted are rejected.")
+            "applied on `smtp-secure-port` or behind a proxy. If 0, a client is rejected only if it has already sent "
+            "data "
+            "by the time its connection is accepted.")
     smtp_max_hops: int = option(
         integer(1, 1000), "50", reload=True, rfc="RFC 5321 §6.3",
         doc="Maximum number of Received headers. A message with more is rejected as a mail loop with `554 5.4.6`.")
@@ -232,7 +234,8 @@ class ReceiveOptions:
         doc="Tags added to every received message.")
     smtp_archive: Archive | None = option(
         optional(parse_archive), "", per_port=True, example="journal@archive.example.com",
-        doc="Archive a copy of every accepted message. An email address is added as an extra recipient, without "
+        doc="Archive a copy of every accepted message. If the value is an email address, it is added as an extra "
+        "recipient, without "
             "DSNs. A value without `@` names a queue, which receives each recipient's JSON.")
     smtp_extract: ExtractMode = option(
         extract_mode, "true", per_port=True, reload=True, example="trusted",
@@ -240,7 +243,7 @@ class ReceiveOptions:
             "does so only for authenticated clients and those in `smtp-extract-range`; for other clients they are "
             "removed and ignored. `false` leaves them in the message.")
     smtp_extract_range: IpRanges = option(
-        parse_ranges, "", default_doc="nobody", unit="networks, `;`", per_port=True, reload=True,
+        parse_ranges, "", unit="networks, `;`", per_port=True, reload=True,
         example="192.168.0.0/16",
         doc="Clients whose `x-mq-*` headers are honored without authentication under `smtp-extract: trusted`.")
     smtp_parse: ParseMode = option(
@@ -259,7 +262,8 @@ class ReceiveOptions:
             "from `spf` and `dmarc`.")
     smtp_auth_results: tuple[RecipientClass, ...] = option(
         auth_results, "", unit="keywords, `,`", per_port=True, reload=True, rfc="RFC 8601 §2", example="local",
-        doc="Recipients whose mail gets an Authentication-Results header: `local`, `nonlocal`. Incoming headers "
+        doc="Add an Authentication-Results header for `local` recipients, `nonlocal` recipients or both. Incoming "
+        "headers "
             "that claim to be from this server are always removed.")
     smtp_received_spf: bool = option(
         parse_boolean, "false", per_port=True, reload=True, rfc="RFC 7208 §9.1",
@@ -288,14 +292,14 @@ class ReceiveOptions:
             "`basic`), and `parse-full`. Custom steps use the `smtp-hook` syntax.")
     smtp_hook_timeout: float = option(
         parse_hook_timeout, "10", unit="seconds", per_port=True, reload=True, rfc="RFC 5321 §4.5.3.2",
-        doc="Timeout for each hook call and pipeline step. At most 300.")
+        doc="Timeout for each hook call and pipeline step, up to 300 seconds.")
     smtp_mappable_ips: IpRanges = option(
         parse_mappable_ranges, "non-loopback", unit="networks, `;`", reload=True,
         example="192.0.2.0/24;2001:db8::/64",
         doc="Mail received on a local IP in these networks is sent from the same IP, which is recorded in the "
             "message's `ips`. `non-loopback` means every address except 127.0.0.0/8 and ::1; empty disables "
             "mapping. A process that cannot bind the IP logs this and uses `smtp-default-ips`, unless another host "
-            "of the cluster has had that IP.")
+            "in the cluster is known to have that IP, now or in the past.")
     smtp_unmappable_ips: IpRanges = option(
         parse_ranges, "", unit="networks, `;`", reload=True, example="192.0.2.28",
         doc="Networks excluded from `smtp-mappable-ips`.")

@@ -1,7 +1,7 @@
 """Parsers for email addresses, tags and cipher strings.
 
-Addresses must be a Dot-string at a domain name; the full RFC 5321 syntax is in ``mtaq.smtp.grammar``. Invalid input
-raises ``ValueError``.
+An address must be an unquoted local part (Dot-string), ``@`` and a domain name; the full RFC 5321 syntax is in
+``mtaq.smtp.grammar``. Invalid input raises ``ValueError``.
 """
 
 from __future__ import annotations

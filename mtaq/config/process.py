@@ -62,7 +62,8 @@ class ProcessOptions:
         doc="Prefix of message IDs: 1 to 31 letters, digits or dashes, unique per host.")
     smtp_threads: int = option(
         integer(1, 4096), lambda: str(cpu_count()), default_doc="number of CPUs", example="2",
-        doc="Number of SMTP server processes, and of delivery processes. `mtaq run` starts both, so it defaults "
+        doc="Number of worker processes for each service (SMTP server and delivery). `mtaq run` starts both, so it "
+        "defaults "
             "to half the CPUs for each. Capped at the number of CPUs.")
     metrics_port: HostPort | None = option(
         optional(listen_address), "", unit="`[host:]port`", example="9100",
@@ -72,7 +73,7 @@ class ProcessOptions:
 
 @dataclass(frozen=True, kw_only=True)
 class LogOptions:
-    """The application log: one line per event, see [events](events.md)."""
+    """The application log, which has one line per [event](events.md)."""
 
     application_log: tuple[str, ...] = option(
         log_targets, "stderr", unit="`,`", example="stderr,/var/log/mtaq/mtaq.log",

@@ -33,7 +33,7 @@ class QueueOptions:
             "`embedded:///path/to/directory` selects the built-in durable single-host queue, for evaluation and "
             "small installations.")
     rabbitmq_verify: bool = option(
-        parse_boolean, "true", doc="Check the broker's certificate on `amqps://`.")
+        parse_boolean, "true", doc="Verify the broker's TLS certificate on `amqps://` connections.")
     rabbitmq_management: str | None = option(
         optional(parse_service_url), "", secret=mask_urls, default_doc=(
             "the `rabbitmq-address` host, port 15672 (15671 with TLS)"
@@ -56,7 +56,7 @@ class QueueOptions:
         doc="Queue for parsed reports sent to local addresses: bounces, read receipts, complaints, and DMARC and "
             "TLS aggregate reports.")
     rabbitmq_refused: str | None = option(
-        optional(queue_name), "", default_doc="not kept", example="refused",
+        optional(queue_name), "", default_doc="none (rejected mail is discarded)", example="refused",
         doc="Queue that keeps permanently rejected messages for inspection.")
     rabbitmq_results: str | None = option(
         optional(queue_name), "", example="results", doc="Queue for all final delivery results.")
@@ -68,7 +68,8 @@ class QueueOptions:
         optional(queue_name), "", example="retry",
         doc="Queue for the result of each deferred attempt; the message itself returns to the outbox.")
     rabbitmq_dsn: str | None = option(
-        optional(queue_name), "", default_doc="see the description", example="outbox", rfc="RFC 3464, RFC 5321 §6.1",
+        optional(queue_name), "", default_doc="the outbox, in the cases described", example="outbox",
+        rfc="RFC 3464, RFC 5321 §6.1",
         doc="Queue for generated bounces and other DSNs. Set it to the outbox's name to send them, or to an empty "
             "value to disable them. By default they are sent unless `rabbitmq-failure` or `rabbitmq-results` is "
             "set, but never for mail from untrusted clients, whose envelope sender may be forged.")
@@ -104,8 +105,9 @@ class QueueOptions:
         doc="Compress published messages. Consumed messages are decompressed according to their `content-encoding`.")
     rabbitmq_qos: int = option(
         integer(1, 2000), "1000",
-        doc="Maximum number of unacknowledged messages (prefetch count). At most 2000, the value that quorum "
-            "queues use for an unlimited prefetch. In a cluster, it also applies to the host's own queue.")
+        doc="Maximum number of unacknowledged messages (prefetch count). The upper limit is 2000, which is what quorum "
+            "queues apply when the prefetch is unlimited. In a cluster, the same count applies separately "
+            "to this host's own queue.")
     rabbitmq_throttle: int = option(
         integer(1, 65535), "100", doc="Maximum unconfirmed publishes per channel.")
     rabbitmq_maxsize: int = option(

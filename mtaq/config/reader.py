@@ -140,7 +140,7 @@ def _reject_duplicates(assignments: Iterable[Assignment], problems: ConfigProble
 
 
 def read_environment(environ: Mapping[str, str], problems: ConfigProblems) -> list[Assignment]:
-    """Read ``MTAQ_KEY``, ``MTAQ_KEY__port``, and ``MTAQ_KEY_FILE`` that names a file holding the value."""
+    """Read variables of the form ``MTAQ_KEY``, ``MTAQ_KEY__port`` and ``MTAQ_KEY_FILE`` (value in a file)."""
     assignments: list[Assignment] = []
     values = {name: text.strip() for name, text in environ.items() if name.startswith(_PREFIX)}
     values = {name: text for name, text in values.items() if name != PATH_VARIABLE and not _is_service_link(name, text)}
@@ -173,7 +173,7 @@ def _is_service_link(variable: str, text: str) -> bool:
 
 
 def _empty_means_unset(variable: str, environ: Mapping[str, str]) -> bool:
-    """Decide whether to ignore an empty variable, which is how Compose passes on an undefined ``${NAME}``.
+    """Return whether to ignore an empty variable. Compose passes an undefined ``${NAME}`` as an empty string.
 
     It is kept if the empty string is a valid value for its key, or if the key is unknown, so that typos are reported.
     """

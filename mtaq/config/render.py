@@ -31,7 +31,7 @@ To include a `#` in a value, wrap the value in single or double quotes: `smartho
 
 - `mtaq config check` validates the configuration.
 - `mtaq config show` prints the effective values and their sources.
-- `mtaq config example` prints a file with every key.
+- `mtaq config example` prints an example file with all keys.
 - `mtaq config docs` prints this page.
 
 ## Precedence
@@ -46,7 +46,7 @@ From lowest to highest:
 `MTAQ_<KEY>_FILE` reads the value from a file, such as a container secret.
 An empty value overrides the default: `rabbitmq-inbox:` is not the same as omitting the line.
 Unknown variables that start with `MTAQ_` are errors, except those that Kubernetes sets for services.
-An empty variable sets its key to the empty value if the key allows that, and is ignored otherwise.
+An empty environment variable is ignored, unless its key accepts an empty value.
 
 ## Per-port overrides
 
@@ -67,7 +67,8 @@ An override always takes precedence over the plain key, regardless of where each
 
 Up to 20 errors are reported at once, as `file:line: key: problem`, with exit status 78 (`EX_CONFIG`).
 Errors include unknown keys, conflicting options, unreadable files and open relays.
-An open relay has the same queue as inbox and outbox, and an `smtp-range` covering at least half of IPv4 or IPv6.
+A configuration counts as an open relay if the inbox and outbox are the same queue
+and `smtp-range` covers at least half of the IPv4 or IPv6 address space.
 Deprecated spellings and ignored MailerQ keys cause a warning.
 MailerQ keys that are unsafe to ignore cause an error that names the replacement.
 Passwords are never printed.
@@ -154,9 +155,10 @@ def _describe_format(unit: str) -> str:
 def _iter_description_parts(option: Option) -> Iterator[str]:
     yield option.doc
     if option.obsolete:
-        yield f"No effect: {option.obsolete}"
+        yield f"It has no effect. {option.obsolete}"
     if option.unit:
-        yield f"Format: {_describe_format(option.unit)}."
+        label = "Unit" if option.unit in ("seconds", "bytes", "percent") else "Format"
+        yield f"{label}: {_describe_format(option.unit)}."
     if option.example:
         yield f"Example: `{option.mask(option.example)}`."
     if option.aliases:
@@ -170,7 +172,7 @@ def _render_unsupported_keys() -> str:
         "\n## Unsupported MailerQ keys\n\nThese keys are ignored with a warning:\n\n| Key | Replacement |\n|---|---|\n"
     )
     rejected_head = (
-        "\nThese keys are errors, because ignoring them could misroute mail:\n\n| Key | Expected |\n|---|---|\n"
+        "\nThese keys are rejected, because ignoring them could misroute mail:\n\n| Key | Expected |\n|---|---|\n"
     )
     return "".join(
         [

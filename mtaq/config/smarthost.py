@@ -53,7 +53,7 @@ def parse_smarthost_list(text: str) -> str:
 
 
 def validate_token_url(text: str) -> str:
-    """Validate an OAuth2 token endpoint: HTTPS (RFC 6749 §3.2), or HTTP on this host. The value is never echoed."""
+    """Validate an OAuth2 token endpoint: HTTPS (RFC 6749 §3.2), or HTTP to localhost. The value is never echoed."""
     try:
         parts = urlsplit(text)
         name = parse_host_or_ip(parts.hostname or "")
@@ -172,7 +172,7 @@ class LoginSettings:
             if provider is None or provider.token_url is None:
                 raise LoginError(setting, f"no token endpoint is known; expected {prefix}oauth2-token-url as well")
             if "{tenant}" in provider.token_url and self.oauth2_tenant is None:
-                raise LoginError(setting, f"{provider.name} needs your tenant; expected {prefix}oauth2-tenant as well")
+                raise LoginError(setting, f"{provider.name} requires a tenant; set {prefix}oauth2-tenant")
             url = provider.token_url.format(tenant=self.oauth2_tenant)
         if scope is None and provider is not None and self.oauth2_refresh_token is None:
             scope = provider.client_credentials_scope

@@ -19,11 +19,13 @@ class SpoolOptions:
         doc="Directory scanned every second for messages, one per file. Recipients are read from `To`, `Cc` and "
             "`Bcc`. The directory must be owned by the user that mtaq runs as.")
     spool_fail_directory: str | None = option(
-        optional(parse_absolute_path), "", default_doc="left in place", example="/var/spool/mtaq-failed",
+        optional(parse_absolute_path), "", default_doc="none (rejected files are not moved)",
+        example="/var/spool/mtaq-failed",
         doc="Directory for permanently rejected files. Each file gets a `.reason` file with the error.")
     spool_delay: int = option(
         parse_seconds_or_zero, "0", unit="seconds", example="5",
-        doc="How long a file must be unmodified before it is picked up. Use this if writers do not rename "
+        doc="How long a file must be unmodified before it is picked up. Use this if programs write their files in "
+        "place instead of moving "
             "complete files into the directory.")
     spool_remove: bool = option(
         parse_boolean, "true",

@@ -27,7 +27,7 @@ def validate_database_address(text: str) -> str:
         raise ValueError(f"not a URL; {_FORMAT_HINT}") from None
     if parts.scheme == "sqlite":
         if not text.startswith("sqlite:///") or not parts.path.strip("/") or parts.query or parts.fragment:
-            raise ValueError("missing file; expected sqlite:/// and an absolute path: sqlite:///var/lib/mtaq/x.db")
+            raise ValueError("missing file path; expected an absolute path, as in sqlite:///var/lib/mtaq/x.db")
     elif parts.scheme not in ("postgresql", "postgres") or not re.match(r"postgres(ql)?://", text):
         raise ValueError(f"unknown scheme; {_FORMAT_HINT}")
     return text

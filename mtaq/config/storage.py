@@ -78,7 +78,7 @@ def parse_storage_address(text: str) -> StorageAddress:
 def _parse_directory(text: str) -> StorageAddress:
     parts = urlsplit(text)
     if parts.netloc or parts.path in ("", "/"):
-        raise ValueError("missing directory; expected dir:/// and an absolute path: dir:///var/lib/mtaq/store")
+        raise ValueError("missing directory; expected an absolute path, as in dir:///var/lib/mtaq/store")
     parameters = _parse_query(parts, "depth", "compression")  # MailerQ's "compression" is accepted and ignored
     depth = integer(0, 4)(parameters["depth"]) if "depth" in parameters else DEFAULT_DEPTH
     return StorageAddress(kind="dir", location=unquote(parts.path).rstrip("/"), depth=depth)
@@ -191,7 +191,7 @@ class StorageOptions:
     storage_queues: tuple[str, ...] = option(
         _parse_queue_names, "", unit="queue names, `,`", example="review",
         doc="Your own RabbitMQ queues that hold messages with stored content. The sweep that deletes unused "
-            "content reads them as well as mtaq's queues.")
+            "content checks these queues for references, in addition to mtaq's own.")
     storage_timeout: int = option(
         parse_whole_seconds, "20", unit="seconds", doc="Timeout for reading or writing one chunk of content.")
     storage_reschedule: int = option(

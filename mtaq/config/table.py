@@ -117,7 +117,7 @@ REJECTED_KEYS: dict[str, str] = {
     "smtp-username": _USE_SMTP_AUTH,
     "smtp-password": _USE_SMTP_AUTH,
     "paused": "`mtaq pause`, run before mail reaches the outbox",
-    "purge-database": "this line to be removed; mtaq deletes nothing at startup",
+    "purge-database": "a configuration without this key; mtaq never purges the database at startup",
 }
 """MailerQ keys that are unsafe to ignore (misrouted mail, missing authentication), mapped to their replacements."""
 

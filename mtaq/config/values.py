@@ -46,7 +46,7 @@ def parse_byte_count(text: str) -> int:
     match = _SIZE_PATTERN.fullmatch(text)
     size = int(match[1]) * _SIZE_UNITS[(match[2] or "").upper()] if match else 0
     if size < 1:
-        raise ValueError(f"{text!r} is not a size; expected bytes, or a number with KB, MB or GB, at least 1 byte")
+        raise ValueError(f"{text!r} is not a size; expected a positive number of bytes, KB, MB or GB")
     return size
 
 
@@ -61,7 +61,7 @@ def parse_fractional_seconds(text: str) -> float:
     duration_s = float(match[1]) * _DURATION_UNITS[match[2] or ""] if match else -1.0
     if not 0 < duration_s <= _TEN_YEARS_S:
         raise ValueError(
-            f"{text!r} is not a duration; expected a positive number of seconds, or one like 10m, 2h or 1d"
+            f"{text!r} is not a duration; expected a positive number of seconds, or a value like 10m, 2h or 1d"
         )
     return duration_s
 
@@ -73,7 +73,7 @@ def parse_whole_seconds(text: str) -> int:
     except ValueError:
         duration_s = 0.0
     if duration_s < 1 or duration_s != int(duration_s):
-        raise ValueError(f"{text!r} is not a duration; expected whole seconds (at least 1), or one like 10m, 2h or 1d")
+        raise ValueError(f"{text!r} is not a duration; expected whole seconds (1 or more) or a value like 10m, 2h, 1d")
     return int(duration_s)
 
 

@@ -59,7 +59,7 @@ class ConsoleState:
         return self._gauges
 
     def workers(self, now: int) -> list[ProcessStatus]:
-        """Return this instance's mail workers that have reported recently, or the cluster's if it has none."""
+        """Return the mail workers that reported recently: this instance's, or the cluster's if it runs none."""
         nodes = self.traffic.nodes(now)
         cluster = [process for node in nodes.values() for process in node] if self.database else []
         processes = nodes.get(self.settings.process.server_id, cluster)

@@ -3,9 +3,10 @@
 
 A route's fallback is tried if the route fails before MAIL or mtaq has paused it.
 
-A source IP is skipped if it is unusable, blocked by the site, paused, or at its daily warm-up cap. The result is
-``bind``/``error`` only if no source IP can be bound. A message that has to wait raises ``Postponed`` before anything is
-sent. In a cluster, so does a message whose source IP is on another host; see ``mtaq.deliver.routing.reroute``.
+A source IP is skipped if it is unusable, blocked by the site, paused, or at its daily warm-up cap. The attempt ends
+with state ``bind`` and result ``error`` only if no source IP can be bound. A message that has to wait raises
+``Postponed`` before anything is sent. In a cluster, so does a message whose source IP is on another host; see
+``mtaq.deliver.routing.reroute``.
 """
 
 from __future__ import annotations
@@ -414,8 +415,8 @@ def _select_failure(failures: Sequence[AttemptResult], postponements: Sequence[P
     """Pick the failure to report when no source IP worked, preferring a rejection to a bind error.
 
     Raises:
-        Postponed: Some source IPs only have to wait and none was rejected. A rejection is reported instead of
-            postponing, because it may clear before the wait ends.
+        Postponed: At least one source IP will be usable after a wait, and none was rejected. A rejection is reported
+            instead of postponing, because it may clear before the wait ends.
     """
     rejection = next(filter(is_ip_blocked, failures), None)
     if rejection is not None:

@@ -26,7 +26,7 @@ def check_cancelled(rules: LiveRules, message: OutboxMessage, seen_at: datetime 
     """Return the final result of *message* if it was cancelled, otherwise ``None``.
 
     Args:
-        seen_at: When delivery first saw the message, if its JSON does not say; by default, now.
+        seen_at: When a delivery worker first saw the message (default: now). Used if the JSON lacks this time.
     """
     table: CancellationTable | None = rules.tables.get(CANCELLATIONS)
     if table is None or (key := _find(table, message, seen_at or rules.now())) is None:

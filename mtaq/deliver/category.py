@@ -1,8 +1,9 @@
 """Classify a failed attempt: its ``category``, and whether it concerns the message, recipient, host or site.
 
-Unambiguous status codes rank first, then the reply text, other status codes, and the reply code. The first matching
-table row wins. Scripts suppress recipients for ``bad-mailbox`` and ``bad-domain``, so those categories are assigned
-only if the reply is about the recipient. ``tests/conformance`` checks the tables against real bounces.
+Unambiguous enhanced status codes are checked first, then the reply text, the other status codes, and the reply code.
+The first matching table row wins. Scripts suppress recipients for ``bad-mailbox`` and ``bad-domain``, so those
+categories are assigned only if the reply is about the recipient. ``tests/conformance`` checks the tables against real
+bounces.
 """
 
 from __future__ import annotations

@@ -55,8 +55,8 @@ def count_copies(message: OutboxMessage, content: bytes) -> int | None:
 def is_combinable(message: OutboxMessage) -> bool:
     """Return whether *message* may share a transaction with other recipients.
 
-    It may not if its last attempt was deferred after the content was sent, for a reason that may concern only one
-    recipient. Otherwise a single broken mailbox would keep all recipients deferred until they expire.
+    It must be sent alone if its last attempt was deferred after the content was sent, for a reason that may concern
+    only one recipient. Otherwise a single broken mailbox would keep all recipients deferred until they expire.
     """
     last_result = message.properties["results"][-1] if message.attempts else None
     if not isinstance(last_result, Mapping) or last_result.get("state") not in ("data", "message"):
@@ -65,15 +65,15 @@ def is_combinable(message: OutboxMessage) -> bool:
 
 
 def list_option_names(message: OutboxMessage) -> tuple[str, ...]:
-    """Return the JSON property names of a message that another program wrote; nothing if mtaq created it.
+    """Return a message's JSON property names if another program wrote it, or an empty tuple if mtaq did.
 
-    Such messages are taken for copies of one mail only if they set the same options.
+    Messages from other programs count as copies of the same email only if they set the same properties.
     """
     return () if _is_mtaq_id(message.message_id) else tuple(sorted(message.properties.keys() - {"dsn"}))
 
 
 def fingerprint(transaction: Transaction, *, across_domains: bool) -> Hashable | None:
-    """Return a cheap key that is equal for transactions that ``can_combine``, or ``None`` if this one must go alone.
+    """Return a cheap key that combinable transactions share, or ``None`` if this one must be sent alone.
 
     Bounces are sent alone, because servers reject bounces with several recipients. So is mail with a non-ASCII address,
     which would make SMTPUTF8 necessary for all recipients.
@@ -126,7 +126,7 @@ def _get_envelope_parameters(transaction: Transaction) -> tuple[object, ...]:
 
 
 def count_within_limits(transactions: Sequence[Transaction], peer: PeerExtensions) -> int:
-    """Return how many of *transactions*, from the first, fit the server's RCPTMAX and RCPTDOMAINMAX (RFC 9422)."""
+    """Return how many of the leading *transactions* fit the server's RCPTMAX and RCPTDOMAINMAX (RFC 9422)."""
     count = min(len(transactions), peer.max_recipients or len(transactions))
     if peer.max_recipient_domains is not None:
         domains = set()
@@ -236,6 +236,6 @@ def _is_cut_off(result: AttemptResult) -> bool:
 
 
 def _may_concern_one_recipient(result: AttemptResult) -> bool:
-    """Return whether a rejection of the content may be about one recipient, as with servers that verify them late."""
+    """Return whether a rejection of the content may be about one recipient, which some servers verify late."""
     category = failure_category(result)
     return category in _RECIPIENT_CATEGORIES or (result.final and category in _AMBIGUOUS_CATEGORIES)

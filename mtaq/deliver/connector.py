@@ -1,9 +1,10 @@
 """Connect to a site, trying its MX addresses in order until one accepts EHLO and meets the TLS policy.
 
 The next address is tried after a connection failure, a missing greeting, a rejection up to EHLO, or a TLS policy
-failure. The search stops after two rejections, or one that concerns our IP, but every smarthost in a list gets a turn.
-If the policy allows it, a failed handshake is retried on a new connection with weaker security (RFC 7435 §3). Passwords
-are sent in plaintext only if the route allows it. Handshakes are recorded as ``TlsSession``.
+failure. No further addresses are tried after two rejections, or after one that concerns our IP, except that every
+smarthost in a list is tried. If the policy allows it, a failed handshake is retried on a new connection with weaker
+security (RFC 7435 §3). Passwords are sent in plaintext only if the route allows it. Handshakes are recorded as
+``TlsSession``.
 
 The caller charges the first connection to the rate limit; further ones are charged here. If all addresses fail, a
 transient failure takes precedence, because an unreachable host might still accept the mail.

@@ -1,7 +1,8 @@
 """Message store access during delivery: load content for an attempt, and offload it for a retry.
 
 A store outage postpones the message without counting as an attempt. Missing or corrupt content is never sent. The
-message fails only after three such attempts, because the cause may just be that the wrong volume is mounted.
+message fails only after three attempts have found its content missing or corrupt, because the cause may just be that
+the wrong volume is mounted.
 """
 
 from __future__ import annotations

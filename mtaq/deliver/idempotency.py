@@ -1,8 +1,9 @@
 """Duplicate suppression for messages with an ``idempotency-key``.
 
 The first message claims its key and recipient before anything is sent. While the claim lasts, duplicates fail with
-``process``/``invalid`` and name the original. The owner is identified by ``message-id`` or, failing that, by its queue
-message, across redelivery and parking. Retries skip the check, so they can outlive the claim.
+``process``/``invalid`` and name the original. The claim's owner is identified by its ``message-id`` or, failing that,
+by its queue message. This identity survives redelivery and parking. Retries skip the check, so they can outlive the
+claim.
 
 While a cluster's database is unavailable, messages with a key are parked, so that other mail keeps flowing.
 """

@@ -1,8 +1,8 @@
 """Detect other instances that consume the same outbox but keep their own journal.
 
-Delivery processes announce their journal ID on the cluster exchange. Seeing another ID touches a marker file for
-processes that start later. Without the exchange, or if the peers are too old to announce themselves, no peer is
-detected and no message is flagged as a possible duplicate.
+Delivery processes announce their journal ID on the cluster exchange. A process that sees another ID touches a marker
+file, to inform processes that start later. Without the exchange, or if the peers are too old to announce themselves, no
+peer is detected and no message is flagged as a possible duplicate.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ class UnsharedPeers(PeerInstances):
         self._upgrade_ends_at: float | None = None
 
     def start(self) -> None:
-        """Open the upgrade window if this host had peers before it shared its journal."""
+        """Start the post-upgrade grace period if this host had peers before it switched to the shared journal."""
         if self._has_recent_marker():
             self._upgrade_ends_at = time.monotonic() + UPGRADE_WINDOW_S
 
@@ -133,11 +133,11 @@ class UnsharedPeers(PeerInstances):
                 self._schedule_announcement()
 
     def may_have_sent(self) -> bool:
-        """Return whether a redelivery may come from a peer that was gone before this process could hear it."""
+        """Return whether a redelivery may come from a peer that stopped before this process could detect it."""
         return self._upgrade_ends_at is not None
 
     def poll(self) -> None:
-        """Prompt the known peers to announce themselves again, and close the upgrade window when it is over."""
+        """Prompt the known peers to announce themselves again, and end the grace period when it expires."""
         if self._peer_ids and time.monotonic() - self._announced_at >= ANNOUNCE_INTERVAL_S:
             self._schedule_announcement()
         if self._upgrade_ends_at is not None and time.monotonic() >= self._upgrade_ends_at:

@@ -40,7 +40,7 @@ def separate_results(
 
 
 def _attribute_lines(chunks: Sequence[Chunk]) -> list[tuple[int | None, Chunk]]:
-    """Split *chunks* into lines, each with the index of the recipient whose RCPT command or reply it is, if any."""
+    """Split *chunks* into lines, and pair each RCPT command or reply with the index of its recipient."""
     lines: list[tuple[int | None, Chunk]] = []
     unanswered_commands: deque[int | None] = deque()
     recipient_count, partial_line = 0, b""

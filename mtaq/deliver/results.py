@@ -6,8 +6,8 @@ derived from the journaled outcome, so after a crash they are rebuilt with the s
 recognized as duplicates. Parking a message without ``message_id`` is journaled too, because its copy gets a new ID.
 
 While the broker or journal is unavailable, operations are retried indefinitely with backoff and the outbox message
-stays unacknowledged. A permanently rejected publish (missing queue, too large) is dead-lettered with the reason,
-falling back to the original message, so mail is neither lost nor stuck.
+stays unacknowledged. A permanently rejected publish (missing queue, too large) is dead-lettered with the reason. If
+that fails too, the original message is dead-lettered instead, so mail is neither lost nor stuck.
 """
 
 from __future__ import annotations
@@ -173,7 +173,8 @@ class ResultPublisher:
     ) -> None:
         """Republish the message with a delay and *headers*, then ack it. This does not count as an attempt.
 
-        A message for a host *queue* is not delayed, and goes to the outbox if that queue rejects it.
+        If *queue* names a host queue, the message goes there without a delay, or to the outbox if that queue rejects
+        it.
         """
         outcome: Outcome = {"outcome": "parked", "next": until.isoformat()}
         if queue:
@@ -343,7 +344,7 @@ class ResultPublisher:
     async def _publish(
         self, queue: str, queue_message: QueueMessage, *, until: datetime | None = None, max_rejections: float = 1
     ) -> UnconfirmedPublish | None:
-        """Publish a message, delayed to *until*; return the error after *max_rejections* rejections.
+        """Publish a message that becomes due at *until*; return the error after *max_rejections* rejections.
 
         Oversized messages are not retried. Broker outages are retried indefinitely.
         """

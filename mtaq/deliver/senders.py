@@ -1,4 +1,4 @@
-"""Whether an outbox message came from a trusted submitter, which decides DKIM signing and bounces."""
+"""Decide whether an outbox message came from a trusted submitter. DKIM signing and bounces depend on this."""
 
 from __future__ import annotations
 

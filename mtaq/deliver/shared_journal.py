@@ -1,8 +1,9 @@
 """The delivery journal and claims of a cluster, shared through PostgreSQL.
 
 A message is claimed for the whole cluster just before its content is sent, or else when its outcome is recorded. Until
-then it costs nothing, and a crash leaves no doubt about it. If another process got there first, ``ClaimConflict``
-aborts the attempt, and the message starts over with a journal lookup. Depending on the row, it then
+then it needs no database write, and after a crash it is known not to have been sent. If another process got there
+first, ``ClaimConflict`` aborts the attempt, and the message starts over with a journal lookup. Depending on the row, it
+then
 
 - waits while the owner is alive;
 - is acknowledged if there is an outcome, after publishing any results that the owner could not;
@@ -165,7 +166,7 @@ class SharedJournal:
         self._tasks = [asyncio.create_task(self._repeat(*entry)) for entry in schedule]
 
     async def stop(self) -> None:
-        """Write what is pending, since the local disk may be discarded. Call this before releasing the lease."""
+        """Flush pending writes, since the local disk may be discarded. Call this before releasing the lease."""
         if not self._tasks:
             return
         for task in self._tasks:
@@ -264,7 +265,10 @@ class SharedJournal:
         self._gaps.open()
 
     def _release(self, claim: SharedClaim, *, is_interrupted: bool) -> None:
-        """Give up the row of *claim*. Unless *is_interrupted*, its outcome is published, or it has not been sent."""
+        """Release the row of *claim*.
+
+        If *is_interrupted* is false, either the outcome has been published or the message was never sent.
+        """
         row, claim.row = claim.row, None
         if claim.has_sent and not is_interrupted:
             self._claims.clear_sending(claim.key)
@@ -352,7 +356,7 @@ class SharedJournal:
         return entry
 
     async def _read_row(self, claim: SharedClaim) -> tuple[JournalRow | None, bool]:
-        """Return a message's row, and whether it is a redelivery that may have been sent without leaving one."""
+        """Return a message's row, and whether it is a redelivery that may have been sent but not recorded."""
         delivery, give_up_at = claim.claimed.delivery, time.monotonic() + MAX_DOUBT_S
         while True:
             try:
@@ -372,7 +376,7 @@ class SharedJournal:
         """Become the owner of an unsettled row.
 
         Raises:
-            ClaimConflict: Its owner may be alive, or another process was faster.
+            ClaimConflict: Its owner may be alive, or another process took it over first.
         """
         is_held = row.state in (SENDING, RECORDED) and row.owner != self._lease.id
         if is_held and (row.is_owner_alive or not self._lease.is_settled):
@@ -450,7 +454,10 @@ def _describe(claim: SharedClaim) -> dict[str, Any]:
 
 
 def _build_entry(row: JournalRow) -> JournalEntry | None:
-    """Return the last outcome in *row*. If the row is being sent, that belongs to the previous identical message."""
+    """Return the last outcome in *row*.
+
+    If the row's message is still being sent, this is the outcome of the previous identical message.
+    """
     number = row.number - 1 if row.state in (SENDING, INTERRUPTED) else row.number
     if not number:
         return None
@@ -462,7 +469,10 @@ def _build_entry(row: JournalRow) -> JournalEntry | None:
 
 
 def _estimate_copies(row: JournalRow, *, is_in_doubt: bool) -> int:
-    """Return how many identical messages without an ID there were. If some may be uncounted, assume one is unsent."""
+    """Estimate the number of identical messages without an ID.
+
+    If the count may be incomplete, assume that one of them has not been sent yet.
+    """
     if row.copies < row.number or (is_in_doubt and row.owner != NO_OWNER):
         return row.number + 1
     return row.copies

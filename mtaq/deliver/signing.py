@@ -63,7 +63,7 @@ class _SealRequest:
 class _SigningPlan:
     """The conversion and signing to apply once the server's extensions are known.
 
-    Equal plans treat content alike, so their messages can share a transaction.
+    Equal plans transform content in the same way, so their messages can share a transaction.
 
     Attributes:
         signers: The first signer's header goes on top.

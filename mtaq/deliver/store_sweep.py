@@ -95,7 +95,7 @@ async def _read_queues(broker: Broker, settings: Settings, cutoff: datetime, vis
             raise BrokerError(f"queue {queue} is being read by another command")
         if queue != outbox and depth.consumers and received is not None and received < cutoff:
             # A hung consumer holds even older messages, which no scan can see.
-            raise BrokerError(f"the consumer of queue {queue} lags by more than max-delivertime")
+            raise BrokerError(f"the consumer of queue {queue} has fallen behind by more than max-delivertime")
 
 
 async def _read_queue(broker: Broker, queue: str, visit: Callable[[bytes], None]) -> tuple[int, datetime | None]:

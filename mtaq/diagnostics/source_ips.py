@@ -41,7 +41,7 @@ class PtrCheck(NamedTuple):
 def list_source_ips(settings: Settings, rules: RulesByType, observed_ips: Iterable[str] = ()) -> dict[str, str]:
     """Map each source IP to its EHLO name, which is empty if none is configured.
 
-    Covers ``smtp-default-ips``, source rules, pools and any *observed_ips* IPs. Falls back to this host's addresses.
+    Covers ``smtp-default-ips``, source rules, pools and any *observed_ips*. Falls back to this host's addresses.
     """
     now = utc_now()
     active_rules = [

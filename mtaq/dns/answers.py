@@ -1,9 +1,9 @@
 """DNS lookups with caching, query deduplication and serve-stale.
 
-Answers, including negative ones (RFC 2308), are cached for their TTL, clamped between ``dns-min-ttl`` and a maximum.
-Failures are cached for a few seconds (RFC 9520 §3.2), so that mail for a dead domain does not tie up the resolvers. If
-no server responds, an answer that expired up to five minutes ago is served while the query continues (RFC 8767).
-Lookups never raise.
+Answers, including negative ones (RFC 2308), are cached for their TTL, but for at least ``dns-min-ttl`` and at most a
+fixed maximum. Failures are cached for a few seconds (RFC 9520 §3.2), so that mail for a dead domain does not tie up the
+resolvers. If no server responds, an answer that expired up to five minutes ago is served while the query continues (RFC
+8767). Lookups never raise.
 """
 
 from __future__ import annotations

@@ -123,7 +123,7 @@ class UpstreamResolvers:
         """Return the first NOERROR or NXDOMAIN response.
 
         Raises:
-            ServerFailure: No server gave one.
+            ServerFailure: No server returned such a response.
             OutOfFiles: No socket could be opened.
         """
         candidates = self._list_candidate_servers()

@@ -1,6 +1,7 @@
 """Consumer scripts to run as they are (``python -m mtaq.examples.inbox_to_outbox``), or to copy and adapt.
 
-Expected errors, such as a wrong address or a missing file, end a script with one line instead of a traceback.
+Expected errors, such as a wrong address or a missing file, make a script exit with a one-line message instead of a
+traceback.
 """
 
 import sqlite3

@@ -23,7 +23,7 @@ PROGRAMS = AUTOMATED  # former name
 
 
 def answer(message: Message, text: str) -> dict[str, Any] | None:
-    """Return the auto-reply to *message*, or ``None`` if it is automated or does not name the recipient."""
+    """Return the auto-reply to *message*, or ``None`` if it is automated or not addressed to the recipient."""
     mail = extracted(message.content, message.envelope, message.recipient)
     evidence = [f"<{message.envelope}>", *(f"{name}: {value}" for name, value in mail["headers"].items())]
     checks = {check.get(name) for check in message.get("checks", []) for name in ("spf", "dmarc", "spam")}

@@ -17,7 +17,10 @@ def _text(x: int, y: int, label: str, attributes: str = "") -> str:
 
 
 def draw(charts: Mapping[str, Sequence[tuple[Any, ...]]], names: Sequence[str]) -> str:
-    """Return an SVG image with one chart per title. Rows have a label and values; *names* is the legend."""
+    """Return an SVG image of *charts*, which maps each chart's title to its rows.
+
+    Each row is a label followed by its values. *names* labels those values in the legend.
+    """
     parts, y = [_text(20 + 180 * index, 30, name, f'fill="{COLOURS[index]}"') for index, name in enumerate(names)], 50
     for title, rows in charts.items():
         parts.append(_text(20, y + 20, title if rows else f"{title}: none", 'font-weight="bold"'))

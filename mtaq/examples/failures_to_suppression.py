@@ -14,7 +14,10 @@ from mtaq.client.sync import Message, address_from_environment, connect
 
 
 def is_gone(message: Message) -> bool:
-    """Return whether the mailbox does not exist. Skips addresses with wildcards, which would match others too."""
+    """Return whether delivery failed because the mailbox does not exist.
+
+    Addresses that contain wildcard characters are excluded, because suppressing one would also suppress others.
+    """
     last_result = message["results"][-1]
     is_rejected = last_result.get("state") in ("rcptto", "data", "message") and last_result.get("code", 0) >= 500
     is_unknown = is_rejected and last_result.get("category") == "bad-mailbox"

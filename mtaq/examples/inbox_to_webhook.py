@@ -38,7 +38,10 @@ async def collect(messages: Consumption, first: Message, size: int) -> list[tupl
 
 @renamed_arguments(most="max_size")
 async def run(address: str, queue: str, url: str, key: bytes, max_size: int) -> None:
-    """Post messages until stopped. After a failure they are posted singly, so that a bad one blocks no others."""
+    """Post messages until stopped.
+
+    After a failure, messages are posted one at a time, so that a bad message does not block the others.
+    """
     async with connect(address) as queues:
         queues.stop_on_signals()
         messages, size = queues.consume(queue, prefetch=max_size), 1

@@ -133,7 +133,7 @@ async def queue_all(template: dict[str, Any], parts: Iterator[dict[str, Any]], a
 async def send(
     template: dict[str, Any], campaign: str, people: Iterator[dict[str, Any]], address: str, outbox: str
 ) -> None:
-    """Queue the template for each of *people*, once per *campaign*, without checking the list first."""
+    """Queue one message per person, at most once per *campaign*. The list is not validated first."""
     parts = (
         {"recipient": row["email"], "data": row, "idempotency-key": f"{campaign} {row['email']}"} for row in people
     )

@@ -15,7 +15,7 @@ _is_address = re.compile(r"\s*[^\s@,;|]+@[^\s@,;|]+\s*").fullmatch
 
 
 class Person(NamedTuple):
-    """A row of the list. ``data`` has its cells by column name, and ``email``, which may be empty."""
+    """A row of the list. ``data`` maps column names to cells and always has an ``email`` key, possibly empty."""
 
     line: int
     data: dict[str, Any]

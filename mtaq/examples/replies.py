@@ -105,7 +105,7 @@ class TicketReply(NamedTuple):
 
 
 def parse_reply(message: Message, ticket: str) -> TicketReply:
-    """Decode *message*. The text includes any quoted original, and is taken from the HTML if there is no other."""
+    """Decode *message*. The text includes any quoted original, and comes from the HTML if there is no text part."""
     content = message.content
     mail = extracted(content, message.envelope, message.recipient, full=True)
     return TicketReply(

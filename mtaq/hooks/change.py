@@ -152,11 +152,11 @@ def _select_content_properties(changed_message: Mapping[str, Any], original: Map
 
 
 def _build_stored_content_properties(new_properties: Mapping[str, Any], key: str) -> dict[str, str]:
-    """Return the properties of stored content whose headers were replaced."""
+    """Return the content properties for a message in the message store whose headers the hook replaced."""
     try:
         header = normalize_line_endings(get_stored_header(new_properties) or b"")
     except (BadMessage, UnicodeEncodeError) as error:
         raise HookFailure(f"the new header section cannot be used: {error}") from error
     if body_start(header) != len(header) or not header.endswith(b"\r\n\r\n"):
-        raise HookFailure("the new header section must end at its first empty line")
+        raise HookFailure("the new header section must end with an empty line and contain no other empty lines")
     return stored_properties(header, key)

@@ -245,7 +245,7 @@ def parse_handler_reply(status: Any, method: str) -> HandlerReply:
         status = status.decode("utf-8", "replace")
     lines = [_REPLY_LINE_PATTERN.fullmatch(line) for line in status.splitlines()] if isinstance(status, str) else []
     if not lines or None in lines:
-        raise HookFailure(f"{method} returned no reply, such as '250 OK'")
+        raise HookFailure(f"{method} did not return an SMTP reply; expected a string such as '250 OK'")
     parsed_lines = [line.groups() for line in lines if line is not None]
     code, enhanced_code, _ = parsed_lines[-1]
     reply = {"code": 451 if code == "421" else int(code), "text": " ".join(text for _, _, text in parsed_lines)}

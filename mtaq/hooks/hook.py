@@ -20,7 +20,7 @@ class Hook:
 
     @property
     def points(self) -> frozenset[HookPoint]:
-        """The hook points that the hook handles. At all others, mail is accepted without calling it."""
+        """The hook points that the hook handles. At other points, mail is accepted without a call."""
         return self._runner.backend.points
 
     @property

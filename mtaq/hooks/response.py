@@ -58,7 +58,7 @@ def _response_to_dict(value: Any, point: HookPoint) -> dict[str, Any]:
     if isinstance(value, HookMessage) or (isinstance(value, dict) and value.get("hook") == point):
         return {"message": dict(value)} if point in CONTENT_POINTS else {}
     if not isinstance(value, dict):
-        raise HookFailure(f"the response is {type(value).__name__}, not an object, true or false")
+        raise HookFailure(f"the response has type {type(value).__name__}; expected an object or a boolean")
     unknown_keys = value.keys() - _RESPONSE_KEYS
     if unknown_keys:
         raise HookFailure(f"the response has unknown properties: {', '.join(sorted(map(repr, unknown_keys)))[:200]}")
@@ -80,7 +80,7 @@ def _resolve_action(fields: Mapping[str, Any], response: HookResponse) -> Action
         raise HookFailure("action must be accept, reject, defer or drop")
     allowed_actions = {"accept": _ACTIONS, "reject": ("reject", "defer"), "drop": ("drop",)}[response.verdict]
     if action not in allowed_actions:
-        raise HookFailure(f"the response's status means {response.verdict}, but its action is {action}")
+        raise HookFailure(f"the response's status ({response.verdict}) conflicts with its action ({action})")
     valid_action: Action = action
     return valid_action
 

@@ -1,8 +1,8 @@
 """Rate limiting with the generic cell rate algorithm (GCRA, ITU-T I.371).
 
-The only state is the theoretical arrival time of the next event. With a burst of *n*, any 60-second window holds at
-most the rate plus *n* - 1 events. Reservations use a separate schedule of back-to-back slots. Integer nanoseconds keep
-rounding errors from exceeding the limit.
+The only state is the theoretical arrival time of the next event. With a burst of *n*, at most ``per_minute + n - 1``
+events are allowed in any 60-second window. Reservations use a separate schedule of back-to-back slots. Integer
+nanoseconds keep rounding errors from exceeding the limit.
 """
 
 from __future__ import annotations

@@ -111,7 +111,7 @@ class MemoryLease:
 
 
 class _Waiter(NamedTuple):
-    """A pending request. MemoryLease numbers are unique, so waiters sort by lease age."""
+    """A pending request. Lease numbers are unique, so waiters sort by lease age."""
 
     number: int
     size_bytes: int

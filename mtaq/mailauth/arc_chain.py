@@ -197,7 +197,7 @@ def _parse_instance(field: RawField) -> tuple[int, dict[str, str]]:
 
 
 def _parse_seals(rows: Sequence[Sequence[_ArcHeader]]) -> list[ArcSeal]:
-    """Parse and hash the seals. Each signs the earlier sets and its own, with ``b=`` empty (RFC 8617 §5.1.1)."""
+    """Parse and hash the seals. Each covers its own set and all earlier ones, with ``b=`` empty (RFC 8617 §5.1.1)."""
     seals: list[ArcSeal] = []
     hasher = hashlib.sha256()
     for row in rows:

@@ -39,7 +39,7 @@ class SignatureCandidate:
     Attributes:
         signature: ``None`` if it is already known to be invalid.
         digest: The SHA-256 of the signed data.
-        caveat: Why it must not pass even if it verifies.
+        caveat: A reason to report ``policy`` instead of ``pass`` even if the signature is cryptographically valid.
         error: Why it is invalid regardless of the key.
     """
 

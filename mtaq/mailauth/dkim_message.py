@@ -92,13 +92,13 @@ class SignedMessage:
         return self._body_hashes[relaxed].size_bytes
 
     def signed_hash(self, position: int, names: Iterable[bytes], *, relaxed: bool) -> bytes:
-        """Return the SHA-256 of the data that the signature at *position* signs: the *names* headers and itself."""
+        """Return the SHA-256 of the headers listed in *names*, followed by the signature header at *position*."""
         return self.hash_headers(self.fields[position], names, relaxed=relaxed, signature_position=position)
 
     def hash_headers(
         self, signature: RawField, names: Iterable[bytes], *, relaxed: bool, signature_position: int | None = None
     ) -> bytes:
-        """Return the SHA-256 that *signature* signs. Omit *signature_position* if it is not in the message yet."""
+        """Return the header hash for *signature*. Omit *signature_position* for a signature not yet in the message."""
         positions = select_signed_fields(self.index, names, signature_position)
         return compute_header_hash(
             [self._canonicalize(position, relaxed) for position in positions], signature, relaxed=relaxed

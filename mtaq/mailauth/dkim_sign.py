@@ -1,7 +1,7 @@
 """Create DKIM-Signature headers (RFC 6376 §5, RFC 8463, RFC 8616 §5).
 
 This module does no I/O; ``mtaq.deliver`` selects the keys. A message must not be modified after signing. Headers that
-relays change or remove are not signed (RFC 6376 §5.4.1); if a header is signed, all its occurrences are. ``From`` is
+relays change or remove are not signed (RFC 6376 §5.4.1); signing a header covers all its occurrences. ``From`` is
 oversigned, so that nobody can add a second one for mail clients to display (RFC 6376 §8.15). Domains are written as
 A-labels, which every verifier understands.
 """

@@ -101,8 +101,8 @@ def make_invalid_author_result(problem: str) -> DmarcResult:
 def find_policy(author: str, tree: DmarcTree) -> DnsSteps[AuthorPolicy]:
     """Discover the DMARC policy for *author* (RFC 9989 §4.10.1).
 
-    Do not wait for SPF and DKIM before calling this. The sender chooses the domains that they query, and could stall
-    them until no time is left for the policy lookup.
+    Do not wait for SPF and DKIM before calling this. The sender controls the domains that those checks query, and could
+    stall the queries until no time is left for the policy lookup.
 
     Args:
         tree: Caches the lookups. It must not be shared by concurrent walks.

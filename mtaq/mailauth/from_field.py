@@ -81,7 +81,7 @@ def find_author_domains(content: bytes) -> AuthorDomains:
 
 
 def find_author_addresses(content: bytes) -> list[Address]:
-    """Return every address that a mail client could show as the author of *content*; none if it has no From header.
+    """Return every address that a mail client could show as the author; empty if there is no From header.
 
     Raises:
         ValueError: The header is malformed or ambiguous, or has a mailbox without a domain, which a later server

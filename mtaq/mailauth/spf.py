@@ -1,8 +1,8 @@
 """Check SPF for the MAIL FROM and HELO identities (RFC 7208).
 
-The overall result is that of MAIL FROM. For the null sender it is that of HELO, since MAIL FROM is then ``postmaster``
-at the HELO name (RFC 7208 §2.4). Otherwise the HELO result is informational, because legitimate senders often have a
-misconfigured name.
+The MAIL FROM identity determines the overall result. For the null sender the HELO identity does, since MAIL FROM is
+then ``postmaster`` at the HELO name (RFC 7208 §2.4). Otherwise the HELO result is informational, because legitimate
+senders often have a misconfigured name.
 
 Queries go through ``mtaq.mailauth.lookup``, and no policy is applied. Untrusted text is reduced to one line of
 printable ASCII of limited length.

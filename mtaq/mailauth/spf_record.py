@@ -271,7 +271,7 @@ def _parse_macro(match: re.Match[str], is_explanation: bool) -> str | Macro:
 
 
 def expand(pieces: MacroString, get_macro_value: Callable[[str], str]) -> str:
-    """Return *pieces* with every macro replaced by what *get_macro_value* returns for its letter."""
+    """Return *pieces* with all macros expanded. *get_macro_value* maps a macro letter to its value."""
     return "".join(
         piece if isinstance(piece, str) else _expand_macro(piece, get_macro_value(piece.letter)) for piece in pieces
     )

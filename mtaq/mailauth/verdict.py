@@ -1,4 +1,4 @@
-"""Check results in the terms of RFC 8601.
+"""The results of authentication checks, as defined by RFC 8601.
 
 Each check has its own result class, with ``to_json`` for ``checks[]`` and ``verdicts`` for Authentication-Results.
 """

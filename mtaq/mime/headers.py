@@ -47,7 +47,10 @@ class Field(NamedTuple):
 
 
 def header_end(content: bytes, limit_bytes: int | None = None) -> int:
-    """Return the offset of the blank line after the headers, or else the content length, capped at *limit_bytes*."""
+    """Return the offset of the blank line that ends the headers.
+
+    If there is none, return the content length. The result is at most *limit_bytes*.
+    """
     limit_bytes = len(content) if limit_bytes is None else min(limit_bytes, len(content))
     if content.startswith((b"\r\n", b"\n")):
         return 0
@@ -74,7 +77,7 @@ def iter_fields(content: bytes, *, unlimited: bool = False) -> Iterator[Field]:
 
 
 def find_special_headers(content: bytes) -> list[bytes]:
-    """Return the lowercase name of each header occurrence that the SMTP server acts on.
+    """Return the lowercase names of the headers that the SMTP server acts on, once per occurrence.
 
     This single scan lets later steps skip unnecessary work. ``x-mq-`` represents any line with that prefix, and
     ``authentication-results`` is reported if the name appears anywhere, even obfuscated. Only the first

@@ -5,7 +5,7 @@ without raising:
 
 - A part that any header labels as HTML is sanitized, and ends up with one type, charset and encoding.
 - A part with ambiguous structure (conflicting or missing boundaries, conflicting types) or too many subparts
-  becomes plain text, with all its bytes.
+  is relabeled as plain text, and none of its content is removed.
 - A part containing a line that only some clients treat as a delimiter is base64-encoded.
 - HTML that is too large or complex to parse is shown as escaped source.
 
@@ -197,7 +197,7 @@ class _Sanitizer:
         return parse_entity(self._content, start, end)
 
     def _has_junk(self, entity: Entity) -> bool:
-        """Return whether some clients might start the body before the blank line."""
+        """Return whether the headers contain an invalid line, which some clients treat as the start of the body."""
         start = entity.start
         if mbox := _MBOX_LINE.match(self._content, start, entity.header_end):
             start = mbox.end()

@@ -134,7 +134,9 @@ def _parse_expiry(item: Mapping[str, Any], json_path: str) -> tuple[datetime | N
     try:
         return parse_time(value), None
     except (ValueError, TypeError, AttributeError) as error:
-        raise BadMessage(f"{json_path}.expire: expected a time as YYYY-MM-DD HH:MM:SS, or seconds") from error
+        raise BadMessage(
+            f"{json_path}.expire: expected a time as YYYY-MM-DD HH:MM:SS, or a number of seconds"
+        ) from error
 
 
 def _parse_canonicalization(value: Any, json_path: str) -> Canonicalizations:

@@ -121,13 +121,13 @@ class OutboxMessage:
         properties: The full JSON object except the content, including unknown properties. May contain secrets.
         envelope: The unvalidated envelope sender; empty for the null sender.
         recipient: The unvalidated recipient.
-        content: The bytes to send, with their original line endings. With ``key``, only the headers, or empty until
-            they are loaded.
+        content: The bytes to send, with their original line endings. If ``key`` is set, this holds only the headers,
+            and is empty until they are loaded.
         key: The message store key, if the content is stored.
         stored: The stored body that follows ``content``, once it is resolved.
         attempts: Attempts so far (the length of ``results``).
         due_at: The earliest delivery time; ``None`` means immediately.
-        seen_at: When delivery first saw the message; ``None`` if that is now.
+        seen_at: When a delivery worker first saw the message; ``None`` if this is the first time.
         expires_at: ``maxdelivertime``; ``None`` for the configured default.
         max_attempts: ``None`` for the configured default; 0 means unlimited.
         retries_s: Retry intervals; ``None`` for the configured default.

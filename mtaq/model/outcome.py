@@ -21,14 +21,14 @@ class Outcome(TypedDict):
         outcome: ``parked`` means that the message was delayed without an attempt.
         result: The new ``results[]`` item (docs/schema/result.json).
         seen: When delivery first saw the message.
-        next: When a deferred or parked message returns.
+        next: When a deferred or parked message is next due.
         site: The site that a deferred message was routed to, if any.
-        changes: Lasting property changes; a ``None`` value removes a property.
+        changes: Permanent changes to the message's properties; a ``None`` value removes a property.
         key: The message store key, if the content was offloaded for the retry.
         notice: The fields of the DSN to send.
         headers: AMQP headers for a parked message.
         queue: The host queue that a parked message goes to instead of the outbox.
-        number: The ordinal among identical messages without an AMQP ``message_id``.
+        number: A sequence number that distinguishes identical messages that have no AMQP ``message_id``.
         identity: A hexadecimal ID that is unique among those messages.
     """
 

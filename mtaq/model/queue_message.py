@@ -199,7 +199,7 @@ class ScannedMessage(Protocol):
 def copy_for_republish(
     scanned_message: ScannedMessage, headers: Mapping[str, str | int | bool], *, type: str = ""
 ) -> QueueMessage:
-    """Copy a scanned message for republishing, with new *headers* and *type* as its default type."""
+    """Copy a scanned message for republishing with new *headers*. *type* is used if the message has no type."""
     return QueueMessage(
         body=scanned_message.body,
         type=scanned_message.type or type,

@@ -139,8 +139,8 @@ class Table:
         Args:
             is_key: Returns whether a cell is definitely a key value rather than a heading.
             encoding: Used if none is detected; defaults to UTF-8.
-            all_columns: Whether every cell is data. This requires a header, keeps line breaks in cells and ``#`` at the
-                start of a row, and rejects a row that could be misread anywhere.
+            all_columns: Whether to return every column, not just the requested ones. This requires a header, keeps line
+                breaks in cells and ``#`` at the start of a row, and rejects a row if any of its cells could be misread.
 
         Raises:
             TableError: The columns cannot be identified.
@@ -463,7 +463,7 @@ def _check_encoding(line: _Line) -> None:
     if "\ufffd" in line.text or (
         line.is_encoding_guessed and line.text.encode(_FALLBACK_ENCODING).decode("cp1250", "replace") != line.text
     ):
-        raise ValueError("the encoding is uncertain; save the file as UTF-8, or use --encoding, such as cp1252")
+        raise ValueError("cannot detect the encoding; save the file as UTF-8, or set --encoding (such as cp1252)")
 
 
 def _normalize_name(name: str) -> str:

@@ -1,8 +1,9 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
 """A single timer for many deadlines that rarely expire.
 
-Creating and cancelling an event loop timer costs more than most of the operations it would guard. An alarm therefore
-stays set when a deadline is met; when it fires, its owner checks for overdue work and sets it again.
+Creating and cancelling an event loop timer costs more than most of the operations it would guard. The timer is
+therefore left running when an operation finishes in time. When it fires, its owner checks for overdue work and sets it
+again.
 """
 
 from __future__ import annotations

@@ -240,7 +240,7 @@ async def connect(address: str, port: int, *, source: str | None = None) -> TcpS
 
     Raises:
         SourceUnusable: *source* cannot be bound.
-        OSError: The connection failed, or *source* is in a the address family differs.
+        OSError: The connection failed, or *source* and *address* are in different address families.
     """
     loop = asyncio.get_running_loop()
     sock = _create_socket(address, source)

@@ -1,8 +1,8 @@
 """Rate and count tables in the run directory, shared by all processes and surviving their restarts.
 
 Each table is an 8-way set-associative LRU with 65,536 entries and one lock per set. A process killed in mid-write
-corrupts at most one entry, and a stalled lock holder is bypassed after a few milliseconds. Errors only loosen a limit,
-so the tables suit rate limiting but not accounting.
+corrupts at most one entry, and a stalled lock holder is bypassed after a few milliseconds. Such errors can only make a
+limit less strict, so the tables suit rate limiting but not accounting.
 
 Times come from ``uptime_s``, which is unaffected by wall clock changes. Tables from an earlier boot are reset. Open
 each file only once per process; see ``mtaq.net.shared_file``.

@@ -48,7 +48,7 @@ class RunningSupervisor(NamedTuple):
 
 @contextlib.contextmanager
 def register_supervisor(run_directory: Path, command: str) -> Iterator[str]:
-    """Hold the first free pid file for *command*, and yield the supervisor's name.
+    """Lock the first free PID file for *command*, and yield the supervisor's name.
 
     Raises:
         OSError: The file cannot be written, or this would be a second ``mtaq run``.

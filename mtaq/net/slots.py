@@ -4,9 +4,9 @@ Each allowed connection, inbound or outbound, has a slot. A process holds a slot
 frees it when the process dies and no counter can drift. A direction with its own lower limit also needs a slot from its
 own pool.
 
-The locks are authoritative, but hints in the same file avoid a system call per slot. Each slot is marked with an owner
-ID, whose lock the process holds for life, so dead processes' slots can be found. Each slot is also tagged with its
-client or site, for per-client and per-site limits.
+The locks are authoritative, but hints in the same file avoid a system call per slot. Each process keeps an owner ID
+locked until it exits and marks its slots with that ID, so the slots of dead processes can be identified. Each slot is
+also tagged with its client or site, for per-client and per-site limits.
 
 Open the file only once per process; see ``mtaq.net.shared_file``.
 """
@@ -137,7 +137,7 @@ class ConnectionSlots:
         return self._read_tags().count(tag) <= limit or self._claim_under_lock(slot, tag, limit)
 
     def _claim_under_lock(self, slot: int, tag: bytes, limit: int) -> bool:
-        """Recheck an apparently excess claim under a lock, so that concurrent claims are not all rejected."""
+        """Recheck a claim that seems to exceed the limit. The lock keeps concurrent claims from all being rejected."""
         lock = _CLAIM_LOCKS_OFFSET + int.from_bytes(tag, "big") % _CLAIM_LOCK_COUNT
         # Fails only if the holder is stalled. Concurrent claims may then both be rejected, but never both admitted.
         locked = self._file.lock(lock)
@@ -216,7 +216,7 @@ class _Owners:
             self._clear_stale_marks()
 
     def alive(self, marks: bytes) -> set[int]:
-        """Return the owner IDs in *marks* that are definitely alive, at one system call each."""
+        """Return the owner IDs in *marks* whose processes are definitely alive. Costs one system call per ID."""
         self._known_alive = {owner_id for owner_id in self._known_alive if self._is_alive(owner_id)}
         for owner_id in self._iter_unknown_owners(marks):
             if self._is_alive(owner_id):

@@ -31,7 +31,8 @@ async def open_stream(
     Args:
         host: A hostname or IP address, also used for certificate verification.
         tls: ``True`` to verify against the system CAs, ``False`` for plaintext, or a context to use.
-        timeout_s: The total timeout for the lookup, connection, handshake and block.
+        timeout_s: The total timeout for the DNS lookup, the connection, the handshake and the body of the ``with``
+            block.
         address: An IP address to connect to instead of resolving *host*.
 
     Raises:

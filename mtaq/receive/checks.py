@@ -78,7 +78,7 @@ class CheckRunner:
     ) -> CheckReport:
         """Check the unmodified *content*. Never raises.
 
-        DMARC also runs SPF and DKIM, but only the *requested_checks* checks are reported.
+        DMARC also runs SPF and DKIM, but only the checks in *requested_checks* are reported.
 
         Args:
             spam: The spam filter; without one the spam check is skipped.

@@ -34,14 +34,21 @@ class AbuseTracker:
     def __init__(
         self, *, counts: CountTable, state: State, now: Callable[[], float], shared: SharedLoginFailures | None = None
     ) -> None:
-        """Count in *counts* (a ``WINDOW_S`` window on the *now* clock) and *shared*, and record blocks in *state*."""
+        """Create a tracker.
+
+        Args:
+            counts: This instance's counters, with a window of ``WINDOW_S`` seconds.
+            state: The rules that blocks are added to.
+            now: The clock for *counts*, in seconds.
+            shared: The failed logins on all hosts; ``None`` outside a cluster.
+        """
         self._counts = counts
         self._shared = shared
         self._state = state
         self._now = now
 
     def is_locked_out(self, ip: str, user: str, *, max_failures: int) -> bool:
-        """Return whether *user* is locked out at *ip* by this instance's counts.
+        """Return whether *user* is locked out at *ip*, counting only the failures on this instance.
 
         That is the case once the client has failed *max_failures* times as *user*, or has failed with that many
         different credentials.
@@ -63,7 +70,7 @@ class AbuseTracker:
         Args:
             password_digest: A keyed hash that identifies a repeated password.
             block: Whether to block a client that reaches the limit with different credentials.
-            password: For the cluster's counts, because each instance has its own key for *password_digest*.
+            password: Needed for the cluster-wide counts, because *password_digest* differs between instances.
         """
         now, user_key = self._now(), _make_user_key(ip, user)
         self._counts.add(user_key, now=now)

@@ -105,7 +105,7 @@ class PortPolicy:
         """Return a rejection if the client may not connect, otherwise ``None``. *any_ip* skips ``smtp-range``.
 
         An automatic *block* gives a transient rejection, because legitimate clients may share the IP address and a
-        permanent one would bounce their mail.
+        permanent rejection would bounce their mail.
         """
         block = block if self.options.smtp_protection else None
         if block is not None and not block.automatic:
@@ -138,14 +138,17 @@ class PortPolicy:
         return authenticated or self._range_is_trusted or self.options.smtp_extract_range.contains(remote_ip)
 
     def is_trusted(self, remote_ip: str, *, authenticated: bool) -> bool:
-        """Return whether this client's mail may be DKIM-signed and bounced: it authenticated, or may relay.
+        """Return whether the client is authenticated or may relay, so that its mail may be DKIM-signed and bounced.
 
         An open relay trusts only clients on private networks.
         """
         return authenticated or self._range_is_trusted or (self._relay_policy == "range" and is_internal(remote_ip))
 
     def hostname(self, local_ip: str) -> str:
-        """Return our hostname on *local_ip*: the IP's configured name, else the port's, else the detected one."""
+        """Return our hostname on *local_ip*.
+
+        The name configured for the IP takes precedence, then the port's ``smtp-hostname``, then the detected hostname.
+        """
         return (
             self._hostnames.configured_name(local_ip)
             or self.options.smtp_hostname

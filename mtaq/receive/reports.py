@@ -63,7 +63,7 @@ class ReportReader:
         return report.to_json(available_bytes)
 
     def _compute_available_bytes(self, content_bytes: int) -> int:
-        """Return the space left for the property, assuming base64-encoded content."""
+        """Return the number of bytes left for the ``report`` property, assuming base64-encoded content."""
         if self._broker_max_bytes is None:
             return MAX_REPORT_BYTES
         return min(MAX_REPORT_BYTES, self._broker_max_bytes - JSON_OVERHEAD_BYTES - (content_bytes + 2) // 3 * 4)

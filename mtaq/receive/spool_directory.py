@@ -1,9 +1,9 @@
 """File operations on the spool directory.
 
 A file is claimed by renaming it into ``.taken``, which keeps it from being processed twice and frees its name for a new
-file. A claimed file stays on disk, so it survives a crash. A lock file in ``.taken`` admits only one process.
-Anything but a regular file is reported once and left alone; symlinks are not followed. All methods block, and raise
-``OSError`` if the directory is unusable.
+file. A claimed file stays on disk, so it survives a crash. A lock file in ``.taken`` ensures that only one process uses
+the directory. Anything but a regular file is reported once and left alone; symlinks are not followed. All methods
+block, and raise ``OSError`` if the directory is unusable.
 """
 
 from __future__ import annotations
@@ -226,7 +226,10 @@ class SpoolDirectory:
             _move(claimed_file.path, done_directory, claimed_file.name)
 
     def reject(self, claimed_file: SpoolFile, reason: str) -> None:
-        """Move a rejected file to the failure directory with a ``.reason`` file, or else back to the spool."""
+        """Move a rejected file to the failure directory with a ``.reason`` file.
+
+        If there is no failure directory, the file is moved back to the spool directory.
+        """
         if self._options.spool_fail_directory is None:
             path = _move(claimed_file.path, self._directory, claimed_file.name)
             self._ignore_file(path, path.lstat(), reason)

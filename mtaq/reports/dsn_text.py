@@ -1,7 +1,7 @@
 """The human-readable part of a DSN (RFC 3464 §2.1).
 
 It states what happened, why, and what the sender can do. Untrusted text is flattened to one line and truncated so that
-it cannot pass for our own.
+it cannot be mistaken for text written by mtaq.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Walk the MIME parts of a possible report, decoding them on demand.
 
-Attached messages are not entered, because a forwarded report is ordinary mail. A message that exceeds ``MAX_PARTS`` or
-``MAX_DEPTH`` is also treated as ordinary mail.
+The walk does not descend into attached messages, because a forwarded report is ordinary mail. A message that exceeds
+``MAX_PARTS`` or ``MAX_DEPTH`` is also treated as ordinary mail.
 """
 
 from __future__ import annotations

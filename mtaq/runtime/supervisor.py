@@ -120,7 +120,7 @@ class Supervisor:
         console: Sequence[Listener] = (),
         stats_relay: StatsRelay | None = None,
     ) -> None:
-        """Prepare a worker for each role and number in *worker_numbers*, and a console if it has listeners."""
+        """Prepare a worker for each role and number in *worker_numbers*, plus the console if it has listeners."""
         self._settings = settings
         self._listeners = {"receive": listeners, "console": console}
         self._events = events
@@ -187,7 +187,7 @@ class Supervisor:
         }
 
     def report_health(self) -> dict[str, Any]:
-        """Return the facts that ``mtaq.diagnostics.health.processes`` reads."""
+        """Return the workers' states and open incidents, for ``mtaq.diagnostics.health.processes``."""
         workers, now = [worker for worker in self.workers if worker.handles_mail], time.monotonic()
         incidents = [incident for worker in workers for incident in worker.last_report.get("incidents", ())]
         return {

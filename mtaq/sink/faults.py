@@ -118,7 +118,7 @@ class FaultRule:
 
 
 class FaultInjector:
-    """Selects faults. The first rule that matches and is due according to its percentage applies.
+    """Selects faults. The first matching rule that triggers, given its percentage, is applied.
 
     Args:
         percent: The default percentage for rules that have none. Each rule is counted separately.

@@ -81,7 +81,7 @@ def _add_fault_arguments(faults: argparse._ArgumentGroup) -> None:
         metavar="NAME",
         action="append",
         default=[],
-        help="reject with a mailbox provider's reply, such as gmail:rate",
+        help="imitate a mailbox provider's rejection, such as gmail:rate",
     )
     add_argument(
         "--reply", metavar="STAGE=ANSWER", action="append", default=[], help="short for --rule 'STAGE: ANSWER'"
@@ -95,13 +95,13 @@ def _add_fault_arguments(faults: argparse._ArgumentGroup) -> None:
         metavar="N",
         type=float,
         default=100.0,
-        help="apply each fault to N percent of its matches; default: 100",
+        help="trigger each fault only N percent of the time; default: 100",
     )
     add_argument(
         "--seed",
         metavar="N",
         type=int,
-        help="with --percent, pick matches at random using this seed, instead of evenly",
+        help="with --percent, trigger faults at random using this seed, not at regular intervals",
     )
 
 

@@ -40,9 +40,10 @@ class Profile:
         tls_max: The maximum TLS version.
         without: Extensions that are neither announced nor supported.
         logins: Passwords by username. ``None`` disables AUTH; an empty mapping rejects every user.
-        connections: The maximum number of concurrent connections per client, then 421; ``None`` for unlimited.
-        messages: The maximum number of messages per connection, then 421.
-        rate: The maximum number of messages per minute per client, then 451.
+        connections: The maximum number of concurrent connections per client, or ``None`` for unlimited; further ones
+            get 421.
+        messages: The maximum number of messages per connection; further ones get 421.
+        rate: The maximum number of messages per minute per client; further ones get 451.
     """
 
     hostname: str = "sink.localhost"
@@ -148,7 +149,7 @@ def _parse_login(text: str) -> Callable[[Profile], Profile]:
         return lambda profile: replace(profile, logins=profile.logins or {})
     user, colon, password = text.partition(":")
     if not (colon and user and password):
-        raise ValueError("expected USER:PASSWORD or nobody")
+        raise ValueError("expected USER:PASSWORD, or 'nobody' to reject all logins")
     return lambda profile: replace(profile, logins={**(profile.logins or {}), user: password})
 
 

@@ -270,7 +270,7 @@ def _parse_answer(stage: str, text: str, has_modifier: bool) -> dict[str, Any]:
         return {"reply": PROVIDER_REPLIES[text].fault.reply}
     if text == "ok" or (not text and has_modifier):
         if stage == "idle":
-            raise ValueError("expected a reply, drop or reset at the idle stage")
+            raise ValueError("expected an SMTP reply, 'drop' or 'reset' at the idle stage")
         return {}
     if not text[:1].isdigit():
         names = ", ".join(_ACTIONS)

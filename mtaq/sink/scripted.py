@@ -1,8 +1,8 @@
 """A sink connection with fault injection, which inspects each command before ``ServerSession`` receives it.
 
-Each connection is a coroutine, which is slower than ``connection`` but can wait at any point. The session replies to
-EHLO, DATA and some other commands itself, so a command that should fail is withheld from it. ``faults`` selects the
-faults, and ``wire`` does the I/O.
+Each connection is a coroutine, which is slower than the callbacks in ``sink.connection`` but can wait at any point. The
+session replies to EHLO, DATA and some other commands itself, so a command that should fail is withheld from it.
+``faults`` selects the faults, and ``wire`` does the I/O.
 """
 
 from __future__ import annotations
@@ -311,7 +311,7 @@ class ScriptedConnection:
         return self._sink.faults.next_fault(stage, context)
 
     async def _run_stage(self, stage: str, respond: Responder) -> None:
-        """Call *respond* with the scripted reply for *stage*, or ``None`` for the normal one, applying any fault."""
+        """Apply any fault for *stage*. *respond* receives the scripted reply, or ``None`` to reply normally."""
         await self._apply_fault(stage, self._next_fault(stage), respond)
 
     async def _apply_fault(self, stage: str, fault: Fault | None, respond: Responder) -> None:

@@ -2,7 +2,7 @@
 """An incremental SMTP reply parser with size limits (RFC 5321 §4.2).
 
 Harmless deviations are tolerated: bare LF line endings, inconsistent codes (the last line wins) and enhanced status
-codes that were not advertised. Anything else raises ``RemoteProtocolError``, after which the stream is unusable.
+codes that were not advertised. Any other deviation raises ``RemoteProtocolError``, after which the stream is unusable.
 """
 
 from __future__ import annotations

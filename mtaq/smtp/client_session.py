@@ -403,7 +403,7 @@ class ClientSession:
         A rejection applies to every recipient that has no reply yet. The connection cannot be reused afterwards.
         """
         if reply.code < 400:
-            raise RemoteProtocolError("the remote server accepted content before it was complete")
+            raise RemoteProtocolError("the remote server accepted the message before all of it had been sent")
         self.sending_content = False
         self.closing = True
         self._fill_missing_replies("data", reply)

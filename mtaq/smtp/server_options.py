@@ -28,7 +28,7 @@ class SessionOptions:
         max_errors: The number of bad commands tolerated since the last accepted message.
         timeout_s: The idle timeout, enforced by the caller.
         auth_mechanisms: The SASL mechanisms to offer over TLS, in order (RFC 4954 §3). Empty disables AUTH.
-        plaintext_auth: Offer them without TLS as well.
+        plaintext_auth: Offer AUTH without TLS as well.
         dsn: Offer DSN (RFC 3461); otherwise its parameters are rejected as unknown.
         requiretls: Offer REQUIRETLS over TLS (RFC 8689 §2).
         limits: Advertise ``max_recipients`` with LIMITS (RFC 9422).

@@ -24,7 +24,10 @@ class HardcodedBackend:
     max_concurrency = 1000
 
     def __init__(self, passwords: Mapping[str, str], *, scram_secret: bytes) -> None:
-        """Store *passwords* by user. *scram_secret* must be the one passed to ``mtaq.smtp.scram.make_fake_keys``."""
+        """Store *passwords* by user.
+
+        *scram_secret* must match the secret passed to ``mtaq.smtp.scram.make_fake_keys``.
+        """
         self._secret = secrets.token_bytes(32)
         self._scram_secret = scram_secret
         self._digests = {user: self._compute_digest(password) for user, password in passwords.items()}

@@ -5,9 +5,9 @@ worker loads it within two seconds and fails the message when it next sees it. T
 corrected message may reuse the ID.
 
 If a message finishes before its cancellation arrives, the unused cancellation must not affect later mail with the same
-key. Queued messages carry no publish time that would tell the two apart. A worker therefore waits until delivery has
-seen all mail that was queued when the cancellation was requested. After that point, the cancellation applies only to
-messages that were first seen before it.
+key. Queued messages carry no publish time that would tell the two apart. A worker therefore waits until the delivery
+workers have seen all mail that was queued when the cancellation was requested. After that point, the cancellation
+applies only to messages that had already been seen by then.
 
 The table is created on first use, so it needs no schema migration.
 """
@@ -91,7 +91,7 @@ class CancellationTable(NamedTuple):
 
     Attributes:
         bounces: Whether to send a bounce, for each cancelled message.
-        seen_before: For cancellations that no longer apply to new mail, the formatted time at which that began.
+        seen_before: The formatted cutoff time of each cancellation that no longer applies to new mail.
         latest_request: Increases whenever cancellations are added.
         progress: Saved at the next sync.
     """

@@ -1,7 +1,7 @@
-"""Merges the data directory of an ``mtaq receive`` into that of an ``mtaq deliver``.
+"""Merge the data directory of an ``mtaq receive`` instance into that of an ``mtaq deliver`` instance.
 
 The source is only read, and an interrupted merge can be repeated. If both have a rule with the same ID, the version
-from the role that applied it is kept: ``receive`` for local addresses and blocks, otherwise ``deliver``.
+from the role that enforces the rule is kept: ``receive`` for local addresses and blocks, otherwise ``deliver``.
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ class Peer(NamedTuple):
 
     Attributes:
         database: ID of its rule database; empty if that cannot be read at the moment.
-        store: ID of its message store, likewise.
+        store: ID of its message store; also empty if it cannot be read.
     """
 
     node: str

@@ -100,14 +100,14 @@ def nested_field(cls: type, *, default: Any = MISSING, exclude: Sequence[str] = 
 
 def reason_field() -> Any:
     """Declare the ``reason`` field."""
-    return cli_field("--reason", "TEXT", parse_reason, "a note to show in listings", default="")
+    return cli_field("--reason", "TEXT", parse_reason, "a comment, shown when the rules are listed", default="")
 
 
 def expiry_field(flags: str = "--expires --for") -> Any:
     """Declare the ``expires_at`` field."""
     return cli_field(
         flags, "WHEN", parse_future_time,
-        "when the rule expires: a duration (seconds, 10m, 2h, 1d) or a UTC time; default: never", default=None,
+        "when the rule expires: a UTC time or a duration (10m, 2h, 1d or seconds); default: never", default=None,
     )  # fmt: skip
 
 
@@ -139,7 +139,7 @@ def properties_field() -> Any:
     """Declare the ``properties`` field: message properties to set. A value of ``None`` removes the property."""
     return cli_field(
         "--set", "NAME=VALUE", parse_property,
-        "set a message property to JSON or text; an empty value removes it; may be repeated",
+        "set a message property; VALUE is JSON or plain text, or empty to remove the property; may be repeated",
         action="append", default={},
     )  # fmt: skip
 

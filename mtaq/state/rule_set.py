@@ -106,7 +106,7 @@ class LiveRules:
         return True
 
     def remove(self, rule: Rule) -> None:
-        """Remove an automatic rule, locally at once and from the database in the background."""
+        """Remove an automatic rule. This takes effect locally at once; the database is updated in the background."""
         rule_type = rule_type_of(rule).name
         self.unsaved.pop((rule_type, rule.id), None)
         self.unremoved.add((rule_type, rule.id))
@@ -122,7 +122,7 @@ class LiveRules:
             self.tables[rule_type] = RULE_TYPES[rule_type].table([rule])
 
     def mark_saved(self, saved_rules: Iterable[Rule]) -> None:
-        """Remove the *saved_rules* rules, and any expired ones, from ``unsaved``."""
+        """Remove *saved_rules* and any expired rules from ``unsaved``."""
         ids = {id(rule) for rule in saved_rules}
         self.unsaved = {
             key: rule for key, rule in self.unsaved.items() if id(rule) not in ids and not rule.is_expired(self.now())

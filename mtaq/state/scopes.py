@@ -36,7 +36,7 @@ _Key = tuple[str, str | None, str | None]
 
 
 class DeliveryPath(NamedTuple):
-    """The source and destination of a delivery. Rules restricted to a field do not match while it is ``None``.
+    """The source and destination of a delivery. Rules that filter on a field do not match if it is ``None``.
 
     Attributes:
         domain: The recipient domain.
@@ -44,7 +44,7 @@ class DeliveryPath(NamedTuple):
         source: The source IP, or ``None`` if not selected yet or left to the kernel.
         pools: The pools that contain the source IP; ``LiveRules`` adds those that it knows.
         route: The name of the route, or ``None`` if it is not selected yet or has no name.
-        is_smarthost: Whether the site relays for us rather than serving the recipient's domain.
+        is_smarthost: Whether the site is a smarthost rather than the MX of the recipient's domain.
     """
 
     domain: str
@@ -60,7 +60,7 @@ def path_arguments(*, needs_domain: bool) -> dict[str, Argument]:
     return {
         "source": argument("--source", "IP", parse_ip, "the source IP"),
         "pools": argument(
-            "--pool", "NAME", parse_identifier, "a pool containing the source IP; may be repeated", action="append"
+            "--pool", "NAME", parse_identifier, "a pool that the source IP belongs to; may be repeated", action="append"
         ),
         "domain": argument("--domain", "DOMAIN", parse_domain_only, "the recipient domain", required=needs_domain),
         "site": argument("--site", "SITE", parse_site, "the domain's MX hosts, separated by commas"),
@@ -88,7 +88,7 @@ class Scope:
     )  # fmt: skip
     site: str | None = cli_field(
         "--site", "SITE", parse_site,
-        "only mail to the site with this MX host; *.example.com matches all MX hosts under example.com", default=None,
+        "only mail to domains that use this MX host; *.example.com matches any MX host in that domain", default=None,
     )  # fmt: skip
 
     def __post_init__(self) -> None:

@@ -139,14 +139,14 @@ def _remove(connection: Connection, rule_type: RuleType, ids: Iterable[str]) -> 
 
 
 def _enforce_limits(connection: Connection, rule_type: RuleType) -> None:
-    """Reject too many manual rules and evict surplus automatic ones."""
+    """Raise ``TooManyRules`` if there are too many manual rules, and evict surplus automatic rules."""
     table = _get_table(rule_type)
     if "automatic" not in table.c:
         return
     manual_count = select(func.count()).select_from(table).where(*_build_type_filter(rule_type), ~table.c.automatic)
     if rule_type.is_bounded and connection.execute(manual_count).scalar_one() > MAX_RULES:
         label = rule_type.name.replace("_", " ")
-        raise TooManyRules(f"there would be more than {MAX_RULES} {label}; remove some, or use wildcards")
+        raise TooManyRules(f"this would exceed the limit of {MAX_RULES} {label}; remove some, or use wildcards")
     automatic_query = select(list(table.primary_key)[-1]).where(*_build_type_filter(rule_type), table.c.automatic)
     surplus_query = automatic_query.order_by(table.c.expires_at.desc()).offset(MAX_AUTOMATIC_RULES)
     _remove(connection, rule_type, connection.execute(surplus_query).scalars().all())

@@ -200,7 +200,10 @@ class SuppressionStore:
     def _find_replaced(
         self, connection: Connection, batch: Sequence[Suppression], now: datetime
     ) -> dict[str, Suppression]:
-        """Return the suppressions that *batch* will replace, by pattern, if each change gets its own audit record."""
+        """Return the suppressions that *batch* will replace, keyed by pattern, for the audit log.
+
+        The result is empty if the changes are not audited individually.
+        """
         if self._database.author is None or len(batch) > MAX_INDIVIDUAL_CHANGES:
             return {}
         return {

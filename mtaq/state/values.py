@@ -289,7 +289,7 @@ def parse_rate(text: str) -> float:
     """Parse ``60``, ``2/s``, ``100/h`` or ``1000/d`` into a rate per minute. 0 means unlimited."""
     match = _RATE_PATTERN.fullmatch(text)
     if match is None:
-        raise ValueError(f"{text!r} is not a rate; expected a number (per minute), optionally with /s, /m, /h or /d")
+        raise ValueError(f"{text!r} is not a rate; expected a number with an optional /s, /m (default), /h or /d")
     rate = float(match[1]) * _RATE_UNITS[match[2] or "m"]
     return int(rate) if rate == int(rate) else rate
 

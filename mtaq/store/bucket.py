@@ -147,7 +147,10 @@ def _to_object_path(name: str) -> str:
 
 
 def _request(name: str, send: Callable[[str], T]) -> T:
-    """Call *send* with the path of the object *name*, trying mtaq's layout first and then a script's plain name."""
+    """Call *send* with the path of the object *name*, in mtaq's layout.
+
+    If the object is not there, the plain name is tried, since a script may have written it.
+    """
     if get_origin_store_id(name) is not None:
         with _translate_errors(name):
             return send(_to_object_path(name))

@@ -175,7 +175,7 @@ class MessageStore:
             raise ContentLost(f"{key.name} in the message store is empty")
 
     async def read_header(self, key: StoredKey) -> tuple[bytes, StoredKey]:
-        """Read an object's headers; return them with the key's header length and size filled in.
+        """Return an object's headers, and a copy of its key with the header length and object size filled in.
 
         Raises:
             ContentLost: The object is missing.

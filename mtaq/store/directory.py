@@ -140,7 +140,7 @@ class DirectoryBackend:
         return self._depth > 0 or "~" in name or get_origin_store_id(name) is not None
 
     def _locate(self, name: str) -> Path:
-        """Return the path of the object *name*: in mtaq's subdirectories, or else as a file that a script wrote."""
+        """Return the path of the object *name*: in mtaq's subdirectories, or its plain path if a script wrote it."""
         path = self._get_path(name)
         return path if path.exists() else Path(self._directory, name)
 

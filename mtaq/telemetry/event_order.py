@@ -1,7 +1,7 @@
 """Order one message's events when they come from hosts whose clocks differ.
 
-Timestamps decide, unless two events from different hosts are close in time and a message can only pass through them in
-the opposite order: it is queued before it is attempted, and deferred before it is delivered.
+Events are sorted by timestamp, unless two events from different hosts are close in time and that order is impossible: a
+message is always queued before it is attempted, and deferred before it is delivered.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class MessageProgress(NamedTuple):
     attempt: int | None
 
     def precedes(self, other: MessageProgress) -> bool:
-        """Return whether a message can only reach *other* after this."""
+        """Return whether this point in a message's progress must come before *other*."""
         if self.stage == Stage.UNFINISHED and self.attempt and other.attempt:
             return self.attempt < other.attempt
         return self.stage < other.stage
@@ -93,7 +93,7 @@ def _is_queued(event: Record) -> bool:
 
 
 def order_events(records: Iterable[Record]) -> Iterator[Record]:
-    """Yield chronological *records* so that each message's events are in the order in which they happened.
+    """Reorder *records*, which are sorted by timestamp, so that each message's events are in their true order.
 
     The order between messages is not kept.
     """

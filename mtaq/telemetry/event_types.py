@@ -22,16 +22,16 @@ class Fields(TypedDict, total=False):
     arc: Annotated[str | None, "ARC result"]
     attempt: Annotated[int | None, "attempt number, starting at 1"]
     broker: Annotated[str | None, "broker URL, without the password"]
-    changed: Annotated[str | None, "keys whose new value is in effect"]
+    changed: Annotated[str | None, "changed configuration keys that have taken effect"]
     check: Annotated[str | None, "name of the check"]
-    concerns: Annotated[str | None, "scope of a failure: message, recipient, host, site, or here (local)"]
+    concerns: Annotated[str | None, "scope of a failure: message, recipient, host, site, or here (a local problem)"]
     connections: Annotated[int | None, "connection limit"]
-    dkim: Annotated[str | None, "distinct DKIM results"]
+    dkim: Annotated[str | None, "DKIM results, without duplicates"]
     dmarc: Annotated[str | None, "DMARC result"]
     domain: Annotated[str | None, "affected domain"]
     duration_ms: Annotated[float | None, "duration in milliseconds"]
     egress_source: Annotated[str | None, "source IP of the outbound connection"]
-    engine: Annotated[str | None, "spamassassin or rspamd"]
+    engine: Annotated[str | None, "spam filter: spamassassin or rspamd"]
     enhanced_code: Annotated[str | None, "enhanced status code (RFC 3463)"]
     error: Annotated[str | None, "underlying error message"]
     file: Annotated[str | None, "path of the affected file or directory"]
@@ -65,24 +65,24 @@ class Fields(TypedDict, total=False):
     recipients: Annotated[int | None, "number of recipients"]
     refused: Annotated[int | None, "number of rejections"]
     remote_ip: Annotated[str | None, "IP address of the remote server"]
-    repaired: Annotated[str | None, "`smtp-repair` repairs applied"]
+    repaired: Annotated[str | None, "repairs applied to the message (see `smtp-repair`)"]
     reply_code: Annotated[
         int | None, "SMTP reply code: mtaq's in session and message events, the remote server's in delivery events"
     ]
     reply_text: Annotated[str | None, "SMTP reply text"]
     report: Annotated[str | None, "report type: dsn, mdn, arf, dmarc or tlsrpt"]
     restart_s: Annotated[float | None, "seconds until the restart"]
-    result: Annotated[str | None, "`result` of the result message"]
+    result: Annotated[str | None, "outcome of the attempt, as in `result` in the result JSON"]
     reverse_path: Annotated[str | None, "envelope sender; empty for the null sender"]
-    role: Annotated[str | None, "receive, deliver, console or run"]
-    route: Annotated[str | None, "name of the route; `default` for the `smarthost` keys"]
+    role: Annotated[str | None, "process role: receive, deliver, console or run"]
+    route: Annotated[str | None, "name of the route; `default` for the configured `smarthost`"]
     session_id: Annotated[str | None, "SMTP session ID"]
     session_messages: Annotated[int | None, "messages accepted in the session"]
     site: Annotated[str | None, "destination site (all domains with the same MX hosts)"]
     size_bytes: Annotated[int | None, "size of the content"]
     spam: Annotated[str | None, "spam filter result"]
     spf: Annotated[str | None, "SPF result"]
-    state: Annotated[str | None, "`state` of the result message"]
+    state: Annotated[str | None, "stage at which the attempt ended, as in `state` in the result JSON"]
     status: Annotated[int | None, "exit status, or the negated signal number"]
     tags: Annotated[str | None, "message tags, separated by commas"]
     tls_version: Annotated[str | None, "TLS version; absent or empty for plaintext"]
@@ -195,14 +195,14 @@ MESSAGE_PURGED = Event(
 MESSAGE_CONSUMED = Event(
     "message.consumed",
     INFO,
-    "History only: the console saw that a script took a message and did not pass it on to delivery.",
+    "History only: the console detected that a script consumed a message without forwarding it for delivery.",
     f"{_NOTE} queue",
     share="mail",
 )
 MESSAGE_MISSING = Event(
     "message.missing",
     INFO,
-    "History only: the console saw that a message left its queue without a result on this host.",
+    "History only: the console detected that a message is no longer queued, but this host has no result for it.",
     _NOTE,
     share="mail",
 )
@@ -281,7 +281,8 @@ DELIVERY_FALLBACK = Event(
 DELIVERY_HELD = Event(
     "delivery.held",
     WARNING,
-    "The broker keeps rejecting an attempt's result or retry; the message stays in the outbox and publishing is "
+    "The broker keeps rejecting a delivery result or a requeued message; the original stays in the outbox and "
+    "publishing is "
     "retried.",
     "reason",
 )
@@ -294,7 +295,7 @@ DELIVERY_HOST_OFFLINE = Event(
 DELIVERY_UNWELCOME = Event(
     "delivery.unwelcome",
     WARNING,
-    "A site rejected a source IP before any mail was sent; that IP backs off from the site for a few minutes.",
+    "A site rejected a source IP before any mail was sent; that IP is not used for the site for a few minutes.",
     "site egress_source mx_host reply_code enhanced_code reply_text",
 )
 DELIVERY_ROUTE_PAUSED = Event(
@@ -309,14 +310,17 @@ DELIVERY_TOKEN_FAILED = Event(
     "A route cannot get an OAuth2 access token; its mail is deferred once the last token has expired.",
     "route reason",
 )
-DELIVERY_TOKEN_RESTORED = Event("delivery.token_restored", INFO, "A route gets OAuth2 access tokens again.", "route")
+DELIVERY_TOKEN_RESTORED = Event(
+    "delivery.token_restored", INFO, "A route can obtain OAuth2 access tokens again.", "route"
+)
 DELIVERY_PLAINTEXT_AUTH = Event(
-    "delivery.plaintext_auth", WARNING, "A named route may send its password without TLS.", "route"
+    "delivery.plaintext_auth", WARNING, "A named route is configured to allow authentication without TLS.", "route"
 )
 DELIVERY_BACKOFF = Event(
     "delivery.backoff",
     WARNING,
-    "A site reported too high a `rate` or `concurrency`, so its connection limit was lowered. It recovers gradually.",
+    "A site replied that its `rate` or `concurrency` limit was exceeded; its connection limit is lowered and recovers "
+    "gradually.",
     "site egress_source reason connections reply_code enhanced_code reply_text",
 )
 DELIVERY_PARKED = Event(
@@ -335,7 +339,7 @@ DELIVERY_REROUTED = Event(
 DELIVERY_NO_HOST_QUEUE = Event(
     "delivery.no_host_queue",
     WARNING,
-    "This host's queue is missing or cannot be declared, so other hosts cannot pass it mail for its source IPs.",
+    "This host's queue is missing or cannot be declared, so other hosts cannot forward mail that needs its source IPs.",
     "queue reason",
 )
 DELIVERY_THROTTLED = Event(
@@ -368,7 +372,7 @@ DELIVERY_UNSIGNED = Event(
 DELIVERY_FLOOD = Event(
     "delivery.flood",
     WARNING,
-    "A reply matched a flood pattern; delivery on this path is paused or throttled.",
+    "A reply matched a flood pattern; delivery to the site is paused or throttled.",
     "pattern message_id site egress_source reply_code enhanced_code reply_text",
 )
 MTA_STS_UNAVAILABLE = Event(
@@ -402,8 +406,8 @@ DELIVERY_NOT_SWEPT = Event(
 DELIVERY_WAITING = Event(
     "delivery.waiting",
     WARNING,
-    "Messages are waiting because the connection limit or a process's open file limit was reached (see `reason`). "
-    "Logged once a minute.",
+    "Messages are waiting because the connection limit or, if `reason` says so, a process's open file limit was "
+    "reached. Logged once a minute.",
     "reason",
 )
 JOURNAL_LOST = Event(
@@ -421,7 +425,8 @@ STORE_LOST = Event(
     "session_id message_id reason",
 )
 STORE_SWEEP_SKIPPED = Event(
-    "store.sweep_skipped", WARNING, "The message store sweep deleted nothing because it could not see all queued mail.",
+    "store.sweep_skipped", WARNING,
+    "The message store sweep deleted nothing because it could not scan all queued mail.",
     "reason",
 )  # fmt: skip
 STORE_SWEPT = Event(
@@ -436,7 +441,7 @@ BLOCK_ADDED = Event("block.added", WARNING, "A network was automatically added t
 OUTBOX_DEAD = Event(
     "outbox.dead",
     WARNING,
-    "An invalid outbox message, an unpublishable result or an undeliverable bounce was moved to the dead queue.",
+    "An invalid outbox message, an unpublishable result or an undeliverable bounce was dead-lettered.",
     "message_id reverse_path forward_path queue size_bytes reason",
     share="mail",
 )
@@ -470,7 +475,10 @@ CLUSTER_MISMATCH = Event(
     "peer_node role mismatch",
 )
 CLUSTER_LOST = Event(
-    "cluster.lost", ERROR, "PostgreSQL is unavailable; the local journal and the last share of limits apply.", "reason"
+    "cluster.lost",
+    ERROR,
+    "PostgreSQL is unavailable; this host uses its local journal and its last known share of the delivery limits.",
+    "reason",
 )
 CLUSTER_RESTORED = Event("cluster.restored", INFO, "PostgreSQL has recovered, and state is shared again.", "")
 CLUSTER_STATEMENT_FAILED = Event(

@@ -61,7 +61,7 @@ class EventDetail:
         transcript: The SMTP transcript.
         subject: The subject; hooks and scripts may have set it to any type.
         counts: A report's counts per domain.
-        header_id: The ``Message-ID`` header, of any type; by default it is read from ``header_prefix``.
+        header_id: The ``Message-ID`` header, which may not be a string; by default it is read from ``header_prefix``.
     """
 
     headers: Mapping[str, str | int | bool] = field(default_factory=dict)
@@ -83,7 +83,7 @@ class HistoryLimits(NamedTuple):
         age: The retention period for messages and rejections.
         transcript_age: The retention period for delivered messages' transcripts; zero disables them.
         subjects: Whether to record subjects.
-        files_per_share: How many full files make up a share's size.
+        files_per_share: The number of files that each share of the disk budget is divided into.
     """
 
     size_bytes: int
@@ -188,12 +188,15 @@ def retention(limits: HistoryLimits, share: Share) -> timedelta:
 
 
 def max_file_age(limits: HistoryLimits, share: Share) -> timedelta:
-    """Return how long after its start a file contains only expired lines."""
+    """Return the age at which all lines in a history file have expired."""
     return retention(limits, share) * (1 + 1 / FILES_PER_SHARE)
 
 
 def prune_history(directory: Path, limits: HistoryLimits, now: datetime) -> None:
-    """Delete any process's files that exceed the age or size limit, oldest first. *now* is naive UTC."""
+    """Delete history files that exceed the age or size limit, oldest first.
+
+    The files of all processes are included. *now* is naive UTC.
+    """
     disk = os.statvfs(directory)
     sizes = {path: path.stat().st_size for path in directory.glob("*.jsonl")}
     available_bytes = (disk.f_bavail * disk.f_frsize + sum(sizes.values())) * (1 - _RESERVED_FOR_MAIL)

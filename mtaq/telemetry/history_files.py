@@ -45,7 +45,7 @@ def is_copy(path: Path) -> bool:
 
 
 def process_of(path: Path) -> str:
-    """Return the name of the process that wrote a history file or its original, such as ``deliver-1``."""
+    """Return the name of the process that originally wrote a history file, such as ``deliver-1``."""
     return path.name.split(".")[2].partition(COPY_MARK)[0]
 
 

@@ -74,9 +74,10 @@ def _read_file(path: Path) -> Iterator[Record]:
 
 
 def fold_pending(records: Iterable[Record], now: datetime, inbox: str | None, outbox: str) -> list[Record]:
-    """Return one record per unfinished message, with the time of its first event and the latest other fields.
+    """Return one record per unfinished message, with the time of its first event and the latest field values.
 
-    Mail in the local or reports queue is left out, because a cancellation cannot keep it from its script.
+    Mail in the local or reports queue is left out, because a cancellation cannot stop it from reaching its consumer
+    script.
     """
     pending: dict[tuple[str, str], list[Record]] = {}  # several only if they have no ID
     awaiting_script: dict[str, Record] = {}

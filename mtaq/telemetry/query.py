@@ -1,8 +1,8 @@
 """The event filter syntax of the console, ``mtaq tail`` and ``mtaq trace``.
 
-Example: ``to:ann@example.com event:deferred -site:google``. All words must match. Other terms of the same kind are
-ORed, different kinds are ANDed, and ``-`` negates. The kind of a bare term is inferred. Only an invalid time, code or
-event name raises ``QueryError``.
+Example: ``to:ann@example.com event:deferred -site:google``. Plain-text words must all match. For other terms, those of
+the same kind are ORed, different kinds are ANDed, and ``-`` negates. The kind of a bare term is inferred. Only an
+invalid time, code or event name raises ``QueryError``.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Count events by name, site, source IP and reason, for the console's live statistics.
 
-The counts are drained once a second. They hold no text or timestamps, so counting costs only a few hundred nanoseconds.
+The counts are drained once a second. No text or timestamps are stored, so counting an event takes only a few hundred
+nanoseconds.
 """
 
 from __future__ import annotations

@@ -127,13 +127,13 @@ def _reject_unknown(properties: Mapping[str, Any], known_names: Collection[str],
 def _render_headers(
     properties: Mapping[str, Any], renderer: TextRenderer, *, sender: str, recipient: str
 ) -> Iterator[tuple[str, str]]:
-    """Yield each header field with its value, ``From`` first."""
+    """Yield the name and value of each header, ``From`` first."""
     merged_properties = {"from": sender, "to": recipient, **properties}
     for name, field in _ADDRESS_HEADERS.items():
         if addresses := _render_mailboxes(merged_properties.get(name), renderer, f"mime.{name}"):
             yield field, ", ".join(addresses)
         elif name == "from":
-            raise BadMessage("mime.from: an address is missing")
+            raise BadMessage("mime.from: a sender address is required")
     subject = merged_properties.get("subject", "")
     if not isinstance(subject, str):
         raise BadMessage("mime.subject: expected a string")
@@ -165,13 +165,13 @@ def _format_unsubscribe_uris(value: Any, renderer: TextRenderer) -> Iterator[str
 
 
 def _render_mailboxes(value: Any, renderer: TextRenderer, location: str) -> list[str]:
-    """Render a string, an object with ``name`` and ``address``, or an array of either, as mailboxes."""
+    """Render one mailbox or an array of them. A mailbox is a string, or an object with ``name`` and ``address``."""
     if isinstance(value, list):
         return [mailbox for item in value for mailbox in _render_mailboxes(item, renderer, location)]
     if isinstance(value, Mapping):
         name, address = value.get("name") or "", value.get("address") or value.get("email")
         if not isinstance(name, str) or not isinstance(address, str):
-            raise BadMessage(f"{location}: expected name and address")
+            raise BadMessage(f"{location}: expected strings for the name and address properties")
         name = renderer.render_header(decode_words(name), location)
         return [format_mailbox(name, renderer.render_header(address, location), location)]
     if value is None or value == "":

@@ -43,7 +43,7 @@ def format_number(
 def format_date(context: RenderContext, value: Any, date_format: Any = "%b %e, %Y") -> str:
     """Format a date or time in UTC.
 
-    Unparsable text is returned unchanged, but a number that does not represent a date is rejected.
+    Text that cannot be parsed is returned unchanged, but a number that is not a valid date raises an error.
     """
     text, clock = to_text(value).strip(), context.variables.get("smarty")
     if text.lower() == "now" and isinstance(clock, dict):

@@ -1,4 +1,4 @@
-"""Render the templates in a raw MIME message, leaving everything else byte for byte.
+"""Render the templates in a raw MIME message, leaving all other bytes unchanged.
 
 Text and HTML bodies (not attachments) and all headers except ``Content-*`` are templates. Each part keeps its transfer
 encoding and charset if the result allows it.

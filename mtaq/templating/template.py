@@ -109,7 +109,7 @@ class Template:
                 word = body.lower().replace("endif", "/if")
                 yield ("text", _DELIMITERS[word]) if word in _DELIMITERS else (word, "")
             elif kind == "torn":
-                raise BadMessage(f"{match[0][:80]}: HTML tags are inside the braces; retype the tag without formatting")
+                raise BadMessage(f"{match[0][:80]}: the template tag contains HTML; retype it without formatting")
             elif kind == "unknown":
                 raise BadMessage(f"{match[0][:80]} is not a supported tag; use {{literal}} to keep the braces")
             elif kind == "foreign":

@@ -130,7 +130,7 @@ def _strip_important(tag: re.Match[str]) -> str:
 
     Outlook ignores inline declarations that have it, and in other clients they override ``@media`` rules. The affected
     declarations are moved to the end so that they keep their precedence: otherwise a later ``padding`` would override a
-    ``padding-left`` that was important.
+    ``padding-left`` that was marked ``!important``.
     """
     declarations = sorted(
         _CSS_DECLARATION_PATTERN.findall(tag[2]),
@@ -147,7 +147,10 @@ def _restore_markup(source: str, inlined_html: str) -> str:
 
 
 def encode_body_text(text: str) -> tuple[str, bytes]:
-    """Encode *text* as UTF-8 with CRLF in the shorter transfer encoding; return its name and the result."""
+    """Encode *text* as UTF-8 with CRLF line endings, using whichever transfer encoding is shorter.
+
+    Return the name of the transfer encoding and the encoded bytes.
+    """
     lines = text.replace("\r\n", "\n").replace("\r", "\n").removesuffix("\n") + "\n"
     data = lines.replace("\n", "\r\n").encode("utf-8", "replace")
     if len(data) > 1.5 * len(lines) + lines.count("\n"):

@@ -16,7 +16,7 @@ _PUBLIC_PROPERTIES = (
     Property(
         "expire",
         {"anyOf": [ANY_TIME, {"type": "integer", "minimum": 1, "maximum": 99_999_999_999}]},
-        "Signature expiry (`x=`): a timestamp, a Unix time, or (up to 10^9) a number of seconds after signing.",
+        "Signature expiry (`x=`): a timestamp or a Unix time. Numbers up to 10^9 mean seconds after signing.",
     ),
     Property(
         "canonicalization",
@@ -31,7 +31,8 @@ _PUBLIC_PROPERTIES = (
     Property(
         "oversign",
         {"anyOf": [BOOLEAN, _NAMES]},
-        "Headers to oversign so that no copy can be added; `true` for all signed headers. From is always oversigned.",
+        "Headers to oversign, so that adding another one breaks the signature; `true` for all signed headers. From is "
+        "always oversigned.",
     ),
 )
 _KEY = Property("key", _TEXT, "The RSA or Ed25519 private key in PEM format; omitted from results.", required=True)

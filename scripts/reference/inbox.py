@@ -51,7 +51,7 @@ _CONNECTION = (
             Property(
                 "client-cert",
                 OBJECT,
-                "The client certificate, if one was presented. `smtp-tls-client-ca` requests it.",
+                "The client certificate, if one was presented. It is requested only if `smtp-tls-client-ca` is set.",
                 properties=(
                     Property("subject", TEXT, "The certificate's subject.", True),
                     Property("verified", BOOLEAN, "Whether a CA in `smtp-tls-client-ca` signed the certificate.", True),
@@ -79,14 +79,14 @@ _SPOOL = (
 )
 
 CONTENT = (
-    Property("mime", TEXT, "The raw message, if it is valid UTF-8. Encoding the string gives the original bytes."),
+    Property("mime", TEXT, "The raw message, if it is valid UTF-8. Encode it as UTF-8 to get the original bytes."),
     Property("mime-base64", BASE64, "The raw message in base64, if it is not valid UTF-8."),
     Property(
         "key", TEXT, "The content's key in the [message store](../guide/message-store.md), if it is stored there."
     ),
 )
 STORED_HEADER = (
-    Property("mime-header", TEXT, "With `key`: the headers to send instead of the stored ones."),
+    Property("mime-header", TEXT, "If `key` is set, the headers to send instead of the stored ones."),
     Property("mime-header-base64", BASE64, "Like `mime-header`, but in base64, for headers that are not valid UTF-8."),
 )
 
@@ -107,7 +107,7 @@ EXTRACTED = (
     Property("subject", TEXT, "The decoded subject."),
     Property("date", TEXT, "The Date header, unparsed."),
     Property("message-id", TEXT, "The Message-ID header, unparsed."),
-    Property("headers", LISTS, "All headers by lowercase name; a repeated header is an array."),
+    Property("headers", LISTS, "All headers, keyed by lowercase name; repeated headers become arrays."),
     Property("envelope", OBJECT, "The parts of the envelope sender address.", properties=_ADDRESS_PARTS),
     Property("recipient", OBJECT, "The parts of the recipient address.", properties=_ADDRESS_PARTS),
     Property("text", TEXT, "The text bodies, concatenated; requires `smtp-parse: full` or `parse-full`."),
@@ -135,7 +135,9 @@ _CHECK = (
     Property("spf", _AUTH_RESULT, "The SPF result for the client IP and envelope sender (RFC 8601 §2.7.2)."),
     Property("smtp.mailfrom", TEXT, "SPF: the envelope sender; empty for the null sender."),
     Property("smtp.helo", TEXT, "SPF: the client's EHLO or HELO name."),
-    Property("explanation", TEXT, "SPF: why this result was reached; for a `fail`, the domain's own text, if any."),
+    Property(
+        "explanation", TEXT, "SPF: why this result was reached; for `fail`, the domain's published explanation, if any."
+    ),
     Property("helo-spf", _AUTH_RESULT, "SPF: the separate result for the EHLO or HELO name."),
     Property(
         "dkim", _AUTH_RESULT, "The result for one DKIM signature (RFC 8601 §2.7.1); `none` if the message is unsigned."
@@ -146,7 +148,7 @@ _CHECK = (
     Property("header.b", TEXT, "DKIM: the start of `b=`, which identifies the signature (RFC 6008)."),
     Property("algorithm", TEXT, "DKIM: the algorithm (`a=`)."),
     Property("dmarc", _AUTH_RESULT, "The DMARC result for the From domain (RFC 9989)."),
-    Property("header.from", TEXT, "DMARC: the From domain, in A-labels."),
+    Property("header.from", TEXT, "DMARC: the From domain, in ASCII (Punycode) form."),
     Property("policy", _POLICY, "DMARC: the domain's published policy."),
     Property("disposition", _POLICY, "DMARC: the policy for this message; enforced only with `smtp-check-reject`."),
     Property(
@@ -160,7 +162,7 @@ _CHECK = (
     ),
     Property("arc", _AUTH_RESULT, "The result of ARC chain validation (RFC 8617)."),
     Property("instances", COUNT, "ARC: the number of ARC sets."),
-    Property("oldest-pass", COUNT, "ARC: the oldest set from which all message signatures still verify."),
+    Property("oldest-pass", COUNT, "ARC: the oldest set whose message signature, and all later ones, still verify."),
     Property("sealers", TEXTS, "ARC: the sealing domains (`d=`), oldest first."),
     Property("iprev", _AUTH_RESULT, "The forward-confirmed reverse DNS result for the client IP (RFC 8601 §2.7.3)."),
     Property("policy.iprev", TEXT, "iprev: the client IP."),

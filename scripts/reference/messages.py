@@ -42,10 +42,10 @@ Consumers should ignore unknown properties: later versions may add properties, b
 | `app_id` | `mtaq` |
 | `priority` | the message's priority; results and retries inherit it |
 | header `traceparent` | on results and retries: copied from the message, if present |
-| header `script` | when a script consumed and republished the message: two Unix times in milliseconds, joined by `-` |
+| header `script` | `<consumed>-<published>`: when a script handled the message, as Unix times in milliseconds |
 | header `outcome` | on results: `delivered`, `deferred` or `failed` |
 | header `reason` | in `rabbitmq-dead`: why the message was dead-lettered |
-| header `redelivered` | an earlier copy may already have been processed |
+| header `redelivered` | set if an earlier copy of the message may already have been processed |
 
 A script that republishes a message must remove the `x-death`, `x-first-death-*` and `x-delivery-count` headers.
 Otherwise the message would be lost on its second pass through the delay queues.
@@ -53,7 +53,7 @@ Otherwise the message would be lost on its second pass through the delay queues.
 
 ## Content
 
-`mime` holds the raw message if it is valid UTF-8; encoding the string gives exactly the bytes received.
+`mime` holds the raw message if it is valid UTF-8; encoding it as UTF-8 restores the exact bytes received.
 Other content, such as an attachment sent without a transfer encoding, is in `mime-base64` instead.
 With a [message store](../guide/message-store.md), large content is stored under `key`, and its headers are in
 `mime-header`.
@@ -105,12 +105,12 @@ mtaq accepts these variants where they are unambiguous. Results always use the f
 | `[]` or `""` for an object, `""` for a number, `[]` for `retries` | absent |
 | a single value for an array (`"ips": "192.0.2.1"`), or an object with numeric keys | an array |
 | a one-element array for a string; `"notify": ["FAILURE", "DELAY"]` | the string; a comma-separated list |
-| `"Grace <grace@example.com>"`, `"<grace@example.com>"` as `recipient` or `envelope` | the bare address |
+| `"Grace <grace@example.com>"`, `"<grace@example.com>"` as `recipient` or `envelope` | only the address |
 | `1767225600`, `1767225600000` for a time | Unix time in seconds or milliseconds; `0` means absent |
-| `"smarthost": {"name": …}`, `"smarthost": "relay.example.com:587"` | `smarthost.hostname`, and `port` |
+| `"smarthost": {"name": …}`, `"smarthost": "relay.example.com:587"` | `smarthost.hostname` and `smarthost.port` |
 | `"orcpt": "grace@example.com"` | `rfc822;grace@example.com` |
 
-MailerQ's `force` and `normalize`, and `priority` and `report` in `dkim`, have no effect.
+MailerQ's `force`, `normalize`, `dkim.priority` and `dkim.report` properties have no effect.
 With `"ips": []`, a message is sent from the default source IPs; in MailerQ it fails.
 """
 
@@ -118,7 +118,7 @@ _RESULT_HEAD = """
 ## Results
 
 The outbox message without its content, with the outcome of each delivery attempt in `results`.
-The message was delivered if and only if the last item has `state` `message` and `result` `accepted`.
+The message was delivered if and only if the last item's `state` is `message` and its `result` is `accepted`.
 Final results go to the results queue, and to either the success or the failure queue.
 After a temporary failure, the message returns to the outbox and is retried at `nextattempt.time`.
 A copy of that result, including the retry time, goes to the retry queue.
@@ -200,6 +200,8 @@ def _format_type(value_schema: Any) -> str:
     if "anyOf" in value_schema:
         return " or ".join(map(_format_type, value_schema["anyOf"]))
     types = value_schema["type"] if isinstance(value_schema["type"], list) else [value_schema["type"]]
+    if types == ["string", "object", "array"]:
+        return "string, object, or an array of these"
     return " or ".join(_format_single_type(type_name, value_schema) for type_name in types)
 
 
@@ -211,7 +213,7 @@ def _format_single_type(type_name: str, value_schema: Any) -> str:
         return "array of " + " or ".join(f"{name}s" for name in _format_type(items).split(" or "))
     if "pattern" in value_schema and "[0-9]{2}:[0-9]{2}" in value_schema["pattern"]:
         return "time"
-    return {"integer": "number", "boolean": "true or false", "null": "`null`"}.get(type_name, type_name)
+    return {"integer": "number", "null": "`null`"}.get(type_name, type_name)
 
 
 def _example(properties: dict[str, Any]) -> str:

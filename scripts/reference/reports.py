@@ -6,11 +6,11 @@ from reference.forms import BOOLEAN, OBJECT, OBJECTS, TEXT, TEXTS, Property, str
 from reference.inbox import INBOX
 
 _RECIPIENT = (
-    Property("final-recipient", TEXT, "The final recipient address, without its address type."),
-    Property("original-recipient", TEXT, "The recipient as given by the sender, without its address type."),
+    Property("final-recipient", TEXT, "The final recipient address, without the type prefix (`rfc822;`)."),
+    Property("original-recipient", TEXT, "The recipient as given by the sender, without the type prefix."),
     Property("action", TEXT, "`failed`, `delayed`, `delivered`, `relayed` or `expanded`, in lowercase."),
     Property("status", TEXT, "The enhanced status code."),
-    Property("diagnostic-code", TEXT, "The remote server's reply with its type: `smtp; 550 5.1.1 no such user`."),
+    Property("diagnostic-code", TEXT, "The remote server's reply, with a type prefix: `smtp; 550 5.1.1 no such user`."),
     Property("remote-mta", TEXT, "The server that sent the reply."),
     Property("last-attempt-date", TEXT, "The Last-Attempt-Date field, unparsed."),
     Property("will-retry-until", TEXT, "The Will-Retry-Until field, unparsed."),
@@ -45,9 +45,9 @@ REPORT = (
     ),
     Property("verp", TEXT, "`dsn`: the recipient encoded in the VERP address that received the bounce."),
     Property("original-envelope-id", TEXT, "`dsn`, `arf`: the sender's envelope ID."),
-    Property("reporting-mta", TEXT, "`dsn`, `arf`: the server that generated the report, without its name type."),
-    Property("dsn-gateway", TEXT, "`dsn`: the gateway that translated the report, without its name type."),
-    Property("received-from-mta", TEXT, "`dsn`: the server that the message came from, without its name type."),
+    Property("reporting-mta", TEXT, "`dsn`, `arf`: the server that generated the report, without the `dns;` prefix."),
+    Property("dsn-gateway", TEXT, "`dsn`: the gateway that translated the report, without the `dns;` prefix."),
+    Property("received-from-mta", TEXT, "`dsn`: the server that the message came from, without the `dns;` prefix."),
     Property("arrival-date", TEXT, "`dsn`, `arf`: the Arrival-Date field, unparsed."),
     Property("disposition", TEXT, "`mdn`: the disposition type: `displayed`, `deleted`, …"),
     Property("action-mode", TEXT, "`mdn`: `manual-action` or `automatic-action`."),

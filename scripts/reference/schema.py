@@ -66,7 +66,7 @@ ATTEMPT: tuple[Property, ...] = (
         properties=(
             Property("name", TEXT, "The OpenSSL cipher name.", True),
             Property("version", TEXT, "The TLS version.", True),
-            Property("bits", COUNT, "The length of the secret key in bits.", True),
+            Property("bits", COUNT, "The cipher's key length in bits.", True),
         ),
     ),
     Property(
@@ -113,10 +113,10 @@ _QUEUES = (
 
 _HEADER_EDITS = (
     Property("remove", NAME_OR_NAMES, "The names of headers to remove."),
-    Property("replace", VALUES, "Name → value: replaces the first header with that name, or appends one."),
-    Property("update", VALUES, "Name → value: replaces the first such header, only if there is one."),
-    Property("prepend", LISTS, "Name → value or values: added before the existing headers."),
-    Property("append", LISTS, "Name → value or values: added after the existing headers."),
+    Property("replace", VALUES, "Headers to set. Each replaces the first header with its name, or is appended."),
+    Property("update", VALUES, "Like `replace`, but a header that does not exist is not added."),
+    Property("prepend", LISTS, "Headers to add before the existing ones; a value may be an array."),
+    Property("append", LISTS, "Headers to add after the existing ones; a value may be an array."),
 )
 
 #: The properties that a script may set, apart from the content.
@@ -134,7 +134,7 @@ _DELIVERY_OPTIONS = (
         "Schedules the delivery. In the retry queue, it shows the time of the next attempt.",
         properties=(Property("time", ANY_TIME, "The earliest delivery time; UTC unless it has an offset."),),
     ),
-    Property("delayed", ANY_TIME, "A legacy alias of `nextattempt.time`, which takes precedence."),
+    Property("delayed", ANY_TIME, "A legacy alias of `nextattempt.time`; ignored if both are set."),
     Property("maxdelivertime", ANY_TIME, "When the message expires; overrides `max-delivertime`."),
     Property("maxattempts", COUNT, "The maximum number of attempts; overrides `max-attempts`. 0 means unlimited."),
     Property(
@@ -205,13 +205,13 @@ _STRUCTURE = (
     Property("from", _ADDRESS, "`Ann <ann@example.com>`, or an object with `name` and `address`; default: `envelope`."),
     Property("to", _ADDRESS, "One address in the same format as `from`, or an array of them; default: `recipient`."),
     Property(
-        "cc", _ADDRESS, "Same format as `to`. `to` and `cc` only set headers: the message is sent only to `recipient`."
+        "cc", _ADDRESS, "Same format as `to`. Both only set headers; the message is delivered to `recipient` alone."
     ),
     Property("reply-to", _ADDRESS, "Same format as `to`."),
     Property("subject", TEXT, "The subject."),
     Property("text", TEXT, "The plain-text body."),
     Property("html", TEXT, "The HTML body."),
-    Property("headers", LISTS, "Additional headers: name → value or values."),
+    Property("headers", LISTS, "Additional headers, keyed by name; a value may be an array."),
     Property("attachments", OBJECTS, "Attachments and inline images.", properties=_ATTACHMENT),
 )
 

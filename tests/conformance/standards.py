@@ -23,7 +23,7 @@ This page describes the choices that mtaq makes where a standard allows them, an
 The tests in `tests/conformance/` also run the test cases of other projects.
 `tests/conformance/departures.json` lists each case in which mtaq's result differs, with the reason.
 
-| followed | RFC |
+| Support | RFCs |
 |---|---|
 """
 
@@ -46,7 +46,7 @@ def render() -> str:
     """Return the page."""
     rows = standards()
     page = _HEAD
-    for extent, words in (("followed", "fully"), ("partly", "in part")):
+    for extent, words in (("followed", "Full"), ("partly", "Partial")):
         page += f"| {words} | {', '.join(str(row.number) for row in rows if row.extent == extent)} |\n"
     for row in rows:
         if row.choices:

@@ -72,7 +72,7 @@ class EmbeddedBroker:
         Args:
             path: The queue directory, created with mode 0700 if missing.
             max_size_bytes: The body size limit.
-            max_priority: Priorities are clamped to this, but never below urgent; ``None`` allows up to 255.
+            max_priority: The priority cap, raised to ``URGENT_PRIORITY`` if it is lower; ``None`` means 255.
             declare: Whether ``declare`` creates queues or only checks that they exist.
             on_state: Called with the new state and the reason.
             uptime: Monotonic clock for delays, in seconds.
@@ -132,7 +132,7 @@ class EmbeddedBroker:
 
         Raises:
             BrokerUnavailable: The write failed or timed out; the message may still have been stored.
-            UnconfirmedPublish: The queue is missing or has no delays, or the message is too large.
+            UnconfirmedPublish: The queue is missing or does not support delays, or the message is too large.
         """
         size_bytes = len(message.body)
         if size_bytes > self._max_size_bytes:
@@ -188,7 +188,7 @@ class EmbeddedBroker:
         return depths
 
     async def members(self, queues: Sequence[str]) -> Mapping[str, frozenset[str]]:
-        """Return no members, since there is no cluster."""
+        """Return an empty result, since the embedded queue has no cluster nodes."""
         return {}
 
     async def broadcast(self, exchange: str, body: bytes, *, timeout_s: float) -> None:

@@ -1,4 +1,4 @@
-"""Keep the messages of one submission with one consumer, which can then send them in a single SMTP transaction.
+"""Give all messages of a submission to the same consumer, so that it can send them in one SMTP transaction.
 
 Siblings are recognised by their correlation IDs, ``<transaction>.<n>``. This only affects which process gets a message.
 """

@@ -1,8 +1,8 @@
 """The embedded queue's store thread.
 
 Each transaction acknowledges, publishes, releases and fetches messages, in that order. This module also shares messages
-fairly between processes and recovers those of dead ones. The SQL is in ``tables``; batching and error recovery are in
-``mtaq.broker.group_commit``.
+fairly between processes and recovers the messages of dead processes. The SQL is in ``tables``; batching and error
+recovery are in ``mtaq.broker.group_commit``.
 
 A message is delivered only after its ownership is committed, so it is always marked as redelivered after a crash.
 In-memory state is updated after the commit, so a failed batch changes nothing.

@@ -144,7 +144,7 @@ def count_ready(connection: sqlite3.Connection, queue: int, limit: int) -> int:
 def fetch(
     connection: sqlite3.Connection, queue: int, owner: int, *, limit: int, max_bytes: int, urgent_streak: int = 0
 ) -> tuple[list[QueueRow], bool]:
-    """Assign up to *limit* messages to *owner*, within *max_bytes* except for the first.
+    """Assign up to *limit* messages and *max_bytes* to *owner*. The first message may exceed *max_bytes*.
 
     Args:
         urgent_streak: Urgent messages fetched since the last normal one, used to prevent starvation.
@@ -261,7 +261,7 @@ def requeue_all_except(connection: sqlite3.Connection, excluded_ids: Iterable[in
 
 
 def release_due(connection: sqlite3.Connection, now: float) -> bool:
-    """Make due messages ready; return whether there were any."""
+    """Mark the delayed messages that are due as ready; return whether there were any."""
     return connection.execute("UPDATE messages SET due_at = NULL WHERE due_at <= ?", (now,)).rowcount > 0
 
 

@@ -96,7 +96,7 @@ class ConfirmChannel:
         return True
 
     def _handle_content_frame(self, frame_type: int, payload: bytes) -> bool:
-        """Consume a returned message, resolving its future before the ack that follows can mark it as stored."""
+        """Handle a returned message. Its future is resolved now, or the ack that follows would mark it as stored."""
         if not self._is_reading_return:
             return False
         if frame_type == HEADER:

@@ -95,8 +95,8 @@ class RabbitMQMessage:
 class AckBatcher:
     """Batches the acks and nacks of one channel.
 
-    Each frame costs an entry in the queue's Raft log, so fewer is better. A batch is sent well before the prefetch is
-    exhausted, to keep deliveries flowing.
+    Each frame costs an entry in the queue's Raft log, so acks are combined into as few frames as possible. A batch is
+    sent well before the prefetch is exhausted, to keep deliveries flowing.
     """
 
     def __init__(self, channel: Channel, wire: Wire, *, prefetch: int, settle_within_s: float) -> None:

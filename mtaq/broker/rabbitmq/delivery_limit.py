@@ -6,7 +6,7 @@ policy can lower it, and other queues default to 20.
 
 A scan therefore republishes a message whose delivery count is getting high (the code calls this *renewing*): it
 publishes a copy, whose count starts at zero, and acknowledges the original after the confirm. The copy goes to the back
-of the queue, so this is avoided when the management API shows that the limit is far away.
+of the queue, so this is avoided when the management API shows that the count is well below the limit.
 """
 
 from __future__ import annotations

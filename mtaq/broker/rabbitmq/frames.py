@@ -1,5 +1,5 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""A fast codec for the hot AMQP 0-9-1 frames: publishes, deliveries, acks and nacks (§2.3, §4.2).
+"""A fast codec for the most frequent AMQP 0-9-1 frames: publishes, deliveries, acks and nacks (§2.3, §4.2).
 
 ``pamqp`` builds an object per frame, which costs more than the rest of a publish. Encoding raises ``ValueError`` for
 names or IDs over 255 bytes; decoding a malformed frame raises ``struct.error`` or ``IndexError``.

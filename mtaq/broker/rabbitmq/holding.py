@@ -106,7 +106,7 @@ class ScanChannel:
     async def close(self) -> None:
         """Close the channel, requeuing the held messages. Raises aiormq's exceptions.
 
-        RabbitMQ forwards 32 of a channel's acks to a quorum queue at a time, and drops the buffered rest when the
+        RabbitMQ forwards 32 of a channel's acks to a quorum queue at a time, and drops those still buffered when the
         channel closes. The ``basic.cancel`` reply confirms that the forwarded acks are written, and one more round trip
         ensures that the rest are forwarded.
         """
@@ -130,7 +130,7 @@ class ScanChannel:
             self.settle()
 
     def settle(self) -> None:
-        """Send pending acks, and requeue expired messages so that the broker dead-letters them onward.
+        """Send pending acks, and requeue expired messages so that the broker dead-letters them to the next queue.
 
         Acks are batched because each frame costs an entry in the queue's Raft log.
         """

@@ -107,7 +107,7 @@ class AmqpLink:
 
     @property
     def server_version(self) -> tuple[int, ...]:
-        """The broker's version, ``(3, 10, 8)``; empty when unknown."""
+        """The broker's version, such as ``(3, 10, 8)``; empty when unknown."""
         connection = self._get_active_connection()
         text = str(connection.server_properties.get("version", "")) if connection is not None else ""
         return tuple(int(part) for part in text.split(".") if part.isdigit())

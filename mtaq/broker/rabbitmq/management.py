@@ -45,7 +45,10 @@ class ManagementApi:
 
     @classmethod
     def locate(cls, address: RabbitMQAddress, url: str | None, *, verify: bool) -> ManagementApi | None:
-        """Use *url*, or else the broker's default management port; ``None`` if its AMQP port is non-standard."""
+        """Return a client for *url*, or else for the broker's default management port.
+
+        Without *url*, return ``None`` if the broker's AMQP port is non-standard.
+        """
         host, port = address.nodes[0]
         if url is None and port in _DEFAULT_PORTS:
             host = f"[{host}]" if ":" in host else host

@@ -37,7 +37,7 @@ _SOURCE, _TARGET, _SASL_INIT, _SASL_OUTCOME, _PROPERTIES, _VALUE = 0x28, 0x29, 0
 async def queue_members(
     link: AmqpLink, address: RabbitMQAddress, queues: Sequence[str]
 ) -> Mapping[str, frozenset[str]]:
-    """Return the nodes that replicate each quorum queue, omitting any not known within the timeout."""
+    """Return the nodes that replicate each quorum queue, omitting queues whose lookup times out."""
     members: dict[str, frozenset[str]] = {}
     with contextlib.suppress(BadFrame, OSError, EOFError, LookupError, ValueError):  # TimeoutError is an OSError
         async with asyncio.timeout(_TIMEOUT_S):

@@ -234,7 +234,7 @@ class _WindowedChannel:
         self._waiters: deque[asyncio.Future[None]] = deque()
 
     def full_windows(self) -> int:
-        """Return the channel's load: 0 if its window has room, otherwise the number of windows that it fills.
+        """Return the channel's load: 0 if its window has room, otherwise the load in whole windows.
 
         All channels with spare capacity return 0, so one fills before the next is used. This is more efficient, because
         a busy channel gets more confirms per frame.
@@ -284,7 +284,7 @@ _TOO_LARGE_PATTERN: Final = re.compile(r"message size \d+ is larger than configu
 
 
 def _raise_if_too_large(size_bytes: int, error: ChannelPreconditionFailed) -> None:
-    """Raise ``TooLarge`` if this message, rather than another on its channel, exceeded the limit."""
+    """Raise ``TooLarge`` if it was this message, not another on the same channel, that exceeded the limit."""
     match = _TOO_LARGE_PATTERN.search(str(error))
     if match and size_bytes > int(match[1]):
         raise TooLarge(f"message of {size_bytes} bytes exceeds the broker's limit of {match[1]}") from error

@@ -1,8 +1,8 @@
 """Scan a queue or its delay ladder, moving or deleting selected messages.
 
 RabbitMQ has no random access, so a scan consumes everything and holds unselected messages unacknowledged. Closing the
-channel then restores them to the head of a quorum queue (given a delivery limit, which ours have) with their order and
-remaining TTL. Requeuing them one by one would reorder them and redeliver them immediately.
+channel then restores them to the head of a quorum queue (provided that it has a delivery limit, as ours do) with their
+order and remaining TTL. Requeuing them one by one would reorder them and redeliver them immediately.
 
 Each ack costs a search of the channel's held messages, so the scan rotates through channels, using larger ones while
 nothing is acked. They are closed in order; after a crash the order is arbitrary and some messages may be late.
@@ -198,7 +198,7 @@ class QueueScanner:
         return scan.counts()
 
     async def _wait_until_requeued(self, queue: str, consumers: int, held_count: int) -> None:
-        """Wait briefly until the held messages are ready again, unless other *consumers* may take them first."""
+        """Wait briefly for the held messages to be ready again, unless the queue has *consumers* to take them."""
         for _ in range(_MAX_REQUEUE_POLLS):
             depth = await self._topology.depth(queue)
             if depth is None or (depth.consumers <= consumers and (consumers or depth.ready >= held_count)):

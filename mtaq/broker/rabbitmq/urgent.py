@@ -1,8 +1,8 @@
 """A separate queue for urgent outbox messages, which works on every RabbitMQ version and queue type.
 
-Quorum queues have no priorities before 4.0, two levels until 4.3, and strict priorities since. Consumers therefore read
-both queues with separate shares of the prefetch, so neither starves the other. If the urgent queue is missing, all
-messages use the outbox.
+Quorum queues have no priorities before RabbitMQ 4.0, two levels in 4.0 to 4.2, and strict priorities from 4.3.
+Consumers therefore read both queues with separate shares of the prefetch, so neither starves the other. If the urgent
+queue is missing, all messages use the outbox.
 """
 
 from __future__ import annotations

@@ -49,7 +49,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     parser = subparsers.add_parser("check-message", help=summary, description=summary)
     parser.set_defaults(func=_check_message)
     add_argument = parser.add_argument
-    add_argument("file", metavar="FILE", help="the message file; - reads standard input")
+    add_argument("file", metavar="FILE", help="the message file, or - for standard input")
     add_argument("--ip", required=True, metavar="IP", type=make_argument_type(parse_ip), help="the client's IP address")
     add_argument("--helo", required=True, metavar="NAME", help="the client's HELO name")
     add_argument(

@@ -52,7 +52,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     )
     parser.add_argument("--bounce", action="store_true", help="send a bounce for each message")
     parser.add_argument("--dry-run", action="store_true", help="count the messages without cancelling them")
-    parser.add_argument("--yes", action="store_true", help="do not ask before cancelling the results of a search")
+    parser.add_argument("--yes", action="store_true", help="cancel the matching messages without confirmation")
 
 
 def _cancel(args: argparse.Namespace) -> int:

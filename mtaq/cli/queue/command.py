@@ -46,12 +46,12 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     peek_parser.add_argument(
         "--delayed", action="store_true", help="show delayed messages instead, longest delay first"
     )
-    peek_parser.add_argument("--content", action="store_true", help="show the whole content; credentials stay masked")
+    peek_parser.add_argument("--content", action="store_true", help="show the full content, with credentials masked")
     move.add_parsers(commands)
     export.add_parsers(commands)
     inject_parser = add_command(subparsers, "inject", _run_inject, "submit JSON messages to the outbox")
     inject_parser.add_argument(
-        "files", nargs="+", metavar="FILE", help="a file with one JSON message, or one per line; - reads standard input"
+        "files", nargs="+", metavar="FILE", help="a JSON or JSON Lines file of messages, or - for standard input"
     )
 
 

@@ -62,7 +62,8 @@ def add_selection_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--match", dest="matches", metavar="NAME=VALUE", action="append", default=[],
         type=make_argument_type(parse_match),
-        help="only messages with this property, list element or queue header, e.g. tags=spring; NAME=*TEXT* matches "
+        help="only messages in which the JSON property or AMQP header NAME has this value (or, for a list, contains "
+        "it), e.g. tags=spring; NAME=*TEXT* matches "
              "a substring; may be repeated",
     )  # fmt: skip
 

@@ -28,7 +28,10 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register the ``resend`` command."""
     parser = add_command(subparsers, "resend", _run_resend, COMMANDS["resend"].summary)
     parser.add_argument(
-        "ids", metavar="ID", nargs="+", help=("a message ID: the ID in the 250 reply plus the recipient number")
+        "ids",
+        metavar="ID",
+        nargs="+",
+        help=("a message ID: the ID from the 250 reply, a dot and the recipient's number"),
     )
     parser.add_argument("--dry-run", action="store_true", help="show what would be sent, without sending")
 

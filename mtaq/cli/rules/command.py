@@ -58,7 +58,7 @@ def _add_rule_commands(commands: Subparsers[argparse.ArgumentParser], rule_type:
     common_arguments = {name: arguments.pop(name) for name in declared_arguments(Rule)}
     for name in secret_fields(rule_type.rule_class):
         flags, options = arguments[name]
-        help = f"a file that holds {options['help']}; - reads standard input"
+        help = f"a file that holds {options['help']}, or - for standard input"
         arguments[name] = Argument(flags, {**options, "type": _read_secret, "help": help})
     add_arguments(add_subparser, arguments)
     add_arguments(add_subparser, rule_type.arguments)
@@ -78,7 +78,8 @@ def _add_rule_commands(commands: Subparsers[argparse.ArgumentParser], rule_type:
             remove_parser, {name: arguments[name] for name in rule_type.key_fields if name != rule_type.repeated_field}
         )
     else:
-        id_help = f"the rule's ID, as shown by `mtaq {rule_type.command} list`"
+        id_noun = "ID" if rule_type.id_metavar == "ID" else rule_type.id_metavar.lower()
+        id_help = f"the {id_noun} of the {rule_type.singular_name}, as shown by `mtaq {rule_type.command} list`"
         remove_parser.add_argument("ids", nargs="+", metavar=rule_type.id_metavar, help=id_help)
         summary = "show all fields of a rule; exits with 1 if the rule is not found"
         show_parser = add_command(commands, "show", lambda args: _show(args, rule_type), summary)

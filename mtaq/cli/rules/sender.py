@@ -24,7 +24,7 @@ from mtaq.state.rules.sender import QuotaStatus, list_quota_status
 
 def add_commands(commands: Subparsers[argparse.ArgumentParser], rule_type: RuleType) -> None:
     """Register the ``sender usage`` subcommand."""
-    summary = "show the recipients that each user and token with a quota has sent"
+    summary = "show quota usage: the number of recipients that each user and token has sent mail to"
     add_command(commands, "usage", lambda args: _show_quota_usage(args, rule_type), summary)
 
 

@@ -1,4 +1,4 @@
-"""``mtaq source forget``: stop waiting for a source IP that no host of the cluster will have again."""
+"""``mtaq source forget``: stop holding mail for a source IP that has been permanently removed from the cluster."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from mtaq.state.values import parse_ip
 
 def add_commands(commands: Subparsers[argparse.ArgumentParser], _rule_type: RuleType) -> None:
     """Register the ``source forget`` subcommand."""
-    summary = "stop holding mail for an IP whose host has left the cluster; exit status 1 if it is unknown or in use"
+    summary = "stop holding mail for a source IP that has left the cluster; exits with 1 if it is unknown or in use"
     parser = add_command(commands, "forget", _run_forget, summary)
     parser.add_argument(
-        "ips", nargs="+", metavar="IP", type=make_argument_type(parse_ip), help="as shown by mtaq doctor"
+        "ips", nargs="+", metavar="IP", type=make_argument_type(parse_ip), help="a source IP, as shown by `mtaq doctor`"
     )
 
 
@@ -46,20 +46,20 @@ async def _forget(settings: Settings, ips: list[str]) -> list[str]:
     """Forget *ips*, and return those that were known.
 
     Raises:
-        ValueError: A running host has one of them. Nothing was changed.
+        ValueError: One of the IPs still belongs to a running host. Nothing was changed.
     """
     from mtaq.cluster.database import SharedDatabase
     from mtaq.cluster.ip_owners import IpOwners, relay_name
 
     if (relay := relay_name(settings)) is None:
-        raise ConfigError("only a cluster on PostgreSQL and RabbitMQ remembers source IPs", key="database-address")
+        raise ConfigError("source IPs are tracked only in a PostgreSQL and RabbitMQ cluster", key="database-address")
     database = SharedDatabase(settings.database_address)
     try:
         owners = IpOwners(database, relay)
         holders, known_ips = await owners.read()
         for ip in ips:
             if any(holder.is_alive and holder.ips.find(ip) for holder in holders):
-                raise ValueError(f"a running host has {ip}; remove the IP from it or stop its delivery service first")
+                raise ValueError(f"{ip} is assigned to a running host; unassign it or stop delivery on that host first")
         entries = {ip: entry for ip in ips if (entry := known_ips.find(ip)) is not None}
         for entry in entries.values():
             await owners.forget(entry)

@@ -65,7 +65,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     summary = "import suppressions from a file; invalid lines are reported and skipped, with exit status 65"
     import_parser = add_command(commands, "import", _import, summary)
     import_parser.add_argument(
-        "file", metavar="FILE", help=(f"a CSV file with the columns {','.join(COLUMN_NAMES)}; - reads standard input")
+        "file", metavar="FILE", help=(f"a CSV file with the columns {','.join(COLUMN_NAMES)}, or - for standard input")
     )
     import_parser.add_argument(
         "--encoding", metavar="NAME", type=make_argument_type(_parse_encoding),

@@ -80,7 +80,7 @@ def _has_known_header(content: bytes, start: int) -> bool:
 def add_missing_headers(
     content: bytes, *, author: Address, hostname: str, now: datetime, full_name: str | None = None
 ) -> bytes:
-    """Add missing or empty required headers (RFC 5322 §3.6) and the blank line before the body.
+    """Fill in required headers that are missing or empty (RFC 5322 §3.6), and the blank line before the body.
 
     Args:
         author: The default ``From`` address.

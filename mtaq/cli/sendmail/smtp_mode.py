@@ -1,4 +1,4 @@
-"""``sendmail -bs``: proxy an SMTP session between standard input and output and the relay."""
+"""``sendmail -bs``: proxy an SMTP session on standard input and output to the relay."""
 
 from __future__ import annotations
 

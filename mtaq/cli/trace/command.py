@@ -1,4 +1,4 @@
-"""``mtaq trace``: show the history of a message and a non-technical explanation for customers."""
+"""``mtaq trace``: show a message's history, with a plain-language explanation to pass on to customers."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """``mtaq tail``: follow message events live, optionally filtered.
 
 It reads the history files, so it adds no load to the relay and works with any application log setting. It must run as
-root or as the service user. If events arrive too fast to read, the excess is counted instead of shown.
+root or as the service user. If events arrive too fast to read, some are skipped and only counted.
 """
 
 from __future__ import annotations

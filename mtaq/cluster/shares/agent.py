@@ -1,7 +1,7 @@
 """Keeps an instance's shares in step with the database.
 
-Every delivery worker passes its own requests on. The one that holds a file lock is the instance's *agent*: several
-times a second it reads all pools in one query, and saves its moves in another.
+Every delivery worker sends its own permit requests to the database. The worker that holds a file lock is the instance's
+*agent*: several times a second it reads all pools in one query, and saves its changes in another.
 """
 
 from __future__ import annotations
@@ -185,7 +185,7 @@ class ShareAgent:
         return usage
 
     async def _rebalance(self, snapshot: Snapshot) -> float:
-        """Make this instance's moves in the roster and in all pools; return the seconds until the next round."""
+        """Update this instance's part of the roster and of all pools; return the seconds until the next round."""
         if ROSTER_KEY not in snapshot.records:
             await self.store.create({ROSTER_KEY: Roster().encode()})
             return FAST_INTERVAL_S
@@ -238,7 +238,10 @@ class ShareAgent:
     def _rebalance_pools(
         self, snapshot: Snapshot, rebalancer: Rebalancer
     ) -> tuple[list[RecordChange], dict[str, tuple[Grant, int]]]:
-        """Return the changes to save, and each pool's grant and held permits, which apply unless its change fails."""
+        """Return the changes to save, and each pool's grant and number of held permits.
+
+        A pool's grant and held permits apply only if saving its change does not fail.
+        """
         changes: list[RecordChange] = []
         deleted = self._managed.keys() - snapshot.records.keys()
         grants: dict[str, tuple[Grant, int]] = dict.fromkeys(deleted, (restore_home_share, 0))
@@ -267,7 +270,7 @@ class ShareAgent:
         return self._unchanged[key] == (version, share.allowed) and now >= share.wanted_until
 
     def _pool_used_permits(self, snapshot: Snapshot, kept: int) -> bool:
-        """Request a pool for each limit that uses more than the permits in *kept*; return whether all have one.
+        """Request a pool for each limit whose usage exceeds the *kept* partitions; return whether all are pooled.
 
         The next owner of the other partitions then knows not to use those permits.
         """
@@ -284,7 +287,7 @@ class ShareAgent:
         return is_complete
 
     async def _save(self, changes: list[RecordChange]) -> set[str]:
-        """Save *changes*; return the keys of those that lost against another instance's."""
+        """Save *changes*; return the keys of those that conflicted with another instance's changes."""
         if not changes:
             return set()
         self._must_rewrite = True
@@ -300,7 +303,7 @@ class ShareAgent:
             self._unchanged.pop(key, None)
 
     def _keep_held_permits(self) -> None:
-        """During an outage, use again the permits that were about to be handed over.
+        """During an outage, resume using the permits that were about to be handed over.
 
         Repeating this also keeps the table from evicting managed shares, which would bring back lent permits.
         """

@@ -10,8 +10,12 @@ from mtaq.cluster.shares.records import Holder
 def allocate(permits: int, holders: Mapping[str, Holder], *, floor: int = 0) -> dict[str, int]:
     """Return how many of *permits* each holder should have.
 
-    In order of precedence: enough for one message each, longest wait first; *floor*; equal shares up to each holder's
-    need; and its home share.
+    Permits are handed out in four rounds, until none are left:
+
+    1. Enough for one message per holder, starting with the holder that has waited longest.
+    2. Up to *floor* for each holder.
+    3. Equal shares, up to each holder's ``need``.
+    4. Up to each holder's ``home`` share.
     """
     targets = dict.fromkeys(sorted(holders), 0)
     for instance in sorted(targets, key=lambda instance: holders[instance].turn_at):

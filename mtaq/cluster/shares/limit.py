@@ -1,6 +1,7 @@
 """A delivery limit as a fixed number of *permits*, which instances divide among themselves.
 
-A permit covers one open connection, one message of a warm-up day, or one message, byte or new connection per window.
+Depending on the limit, a permit stands for one open connection, one message under a daily warm-up cap, or one unit of a
+rate (a message, a byte or a new connection per window).
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ _MAX_PERMITS = 1 << 52
 
 
 class Kind(IntEnum):
-    """When a used permit becomes free again: as its connection closes, after the window, or never."""
+    """The type of limit, which decides when a permit is freed: on disconnect, after the window, or never."""
 
     CONNECTIONS = 1
     RATE = 2
@@ -64,7 +65,10 @@ def connection_limit(counter: bytes, connections: int) -> SharedLimit:
 
 @lru_cache(maxsize=4096)
 def rate_limit(counter: bytes, amount: float, period_s: float, burst: int = 1) -> SharedLimit:
-    """Return the limit of *amount* per *period_s*. A fraction or a burst lengthens the window, keeping the average."""
+    """Return the limit of *amount* per *period_s*.
+
+    A fractional amount or a burst lengthens the window, so that the average rate stays the same.
+    """
     key = _make_key(b"rate %r %d %b" % (float(amount), burst, counter))
     permits = math.ceil(amount) + burst - 1
     return SharedLimit(key, make_tag(counter), Kind.RATE, min(permits, _MAX_PERMITS), period_s * permits / amount)

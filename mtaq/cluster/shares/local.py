@@ -1,7 +1,7 @@
 """Enforces an instance's shares, without waiting for the database.
 
-Methods that return a wait return 0 to proceed, the seconds until it is worth asking again, or ``math.inf`` if no permit
-is in sight and the mail should go back to the queue, where another instance can pick it up.
+Several methods return a wait in seconds. 0 means proceed, and a positive number says when to ask again. ``math.inf``
+means that no permit is expected soon, so the mail should go back to the queue for another instance to pick up.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class LocalShares:
         return self._update(limit, lambda share: self._check_rate(share, limit, amount, burst, now))
 
     def acquire_rate(self, limit: SharedLimit, amount: int = 1, *, burst: int = 1) -> float:
-        """Take *amount* permits, or all if the limit is smaller, and return 0; or return the wait."""
+        """Take *amount* permits (at most the whole limit) and return 0, or return the seconds to wait."""
         now = self.now()
 
         def acquire(share: Share) -> float:
@@ -152,7 +152,7 @@ class LocalShares:
         return self.table.read(limit, self.now()).allowed
 
     def excess_connections(self, limit: SharedLimit, *, has_backlog: bool) -> int:
-        """Return how many connections the instance must close. With a backlog, it keeps asking for its share."""
+        """Return how many connections the instance must close. With a backlog, also request its share again."""
         now = self.now()
         share = self.table.read(limit, now)
         if not share.is_managed:
@@ -174,7 +174,7 @@ class LocalShares:
         return max(self.table.read(limit, self.now()).spent, self.daily_counts.count(limit.counter))
 
     def peek_daily(self, limit: SharedLimit) -> float:
-        """Return the wait for a permit; 0 if one is available, and also if the cap is reached."""
+        """Return the seconds to wait for a daily permit; 0 if one is available or the cap has been reached."""
         share = self.table.read(limit, self.now())
         if share.is_managed and share.allowed and share.permits == limit.permits:
             return 0.0

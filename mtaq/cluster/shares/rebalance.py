@@ -1,7 +1,7 @@
-"""One instance's move in a pool: publish its demand, give up the permits it should not hold, and take free ones.
+"""Rebalance one instance's share of a pool: publish its demand, give up excess permits, and take free ones.
 
 An instance stops using permits *before* the pool says that it gave them up, and starts using them only *after* the pool
-says that it holds them. A limit therefore holds whichever step fails.
+says that it holds them. A limit is therefore never exceeded, no matter which step fails.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ Grant = Callable[[Share], None]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rebalancer:
-    """Makes this instance's moves, given one snapshot of the cluster.
+    """Rebalances this instance's shares, based on one snapshot of the cluster.
 
     Attributes:
         data_id: Identifies the data directory, which has the daily counts.
@@ -180,7 +180,7 @@ class Rebalancer:
         return holder.free_at if abs(self.now + wait_s - holder.free_at) < 1 else self.now + wait_s  # fewer writes
 
     def _next_free_at(self, pool: PermitPool) -> float:
-        """Return when the next permit becomes free anywhere; 0 if that may be soon."""
+        """Return when the next permit in the cluster becomes free, or 0 if one may be free at any moment."""
         if pool.unheld > 0 or not self.responsive <= pool.holders.keys():
             return 0.0
         cut_off = self.members - self.responsive

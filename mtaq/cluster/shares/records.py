@@ -39,7 +39,7 @@ class Roster:
         return sum(self.partitions[instance] for instance in self.dead_since)
 
     def assigned_to(self, instance: str) -> int:
-        """Return the partitions that *instance* should own. They alternate, so that small limits are spread too."""
+        """Return the partitions that *instance* should own. They are assigned round-robin, to spread small limits."""
         instances = sorted({instance, *self.partitions})
         return sum(1 << number for number in range(instances.index(instance), PARTITIONS, len(instances)))
 
@@ -79,7 +79,7 @@ class Holder:
     Attributes:
         held: The permits that the instance holds. It never uses more.
         need: The permits that it could use.
-        home: The permits that it should hold when nobody needs them.
+        home: Its default share: the permits that it should hold when no other instance needs them.
         step: The permits that its next message needs; 0 if none is waiting.
         is_saturated: Whether it is sending as fast as its pace allows.
         turn_at: Its place in line, for limits too small to serve all waiting instances at once.
@@ -101,7 +101,7 @@ class Holder:
 
 @dataclass(slots=True)
 class PermitPool:
-    """The permits of one limit that instances have pooled. It exists only while one of them needs more than its own.
+    """The pooled permits of one limit. A pool exists only while an instance needs more than its own share.
 
     Attributes:
         partitions: The partitions whose permits are in the pool.

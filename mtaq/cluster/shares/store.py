@@ -109,16 +109,16 @@ class ShareStore:
         return Snapshot(now, frozenset(alive), frozenset(reporting), records)
 
     async def create(self, records: Mapping[str, str]) -> None:
-        """Insert those *records* whose key does not exist yet."""
+        """Insert *records*, skipping any whose key already exists."""
         await self._database.query(_CREATE, [_new_version(), orjson.dumps(records).decode()])
 
     async def swap(self, changes: Iterable[RecordChange]) -> set[str]:
-        """Apply each change whose row still has the expected version; return the keys of those."""
+        """Apply each change whose row still has the expected version; return the keys of the applied changes."""
         encoded = orjson.dumps([change._asdict() for change in changes]).decode()
         return {key for (key,) in await self._database.query(_SWAP, {"changes": encoded, "version": _new_version()})}
 
     async def report(self, instance: str, usage: Mapping[bytes, int] | None) -> None:
-        """Record that *instance* is in touch, and its *usage* by tag unless that is ``None``."""
+        """Record a heartbeat for *instance*, and store its *usage* by tag if given."""
         encoded = None if usage is None else orjson.dumps({tag.hex(): count for tag, count in usage.items()}).decode()
         await self._database.query(_REPORT, {"instance": instance, "usage": encoded})
 

@@ -34,14 +34,14 @@ class Share:
     Attributes:
         is_managed: Whether the agent sets ``allowed``. If not, the instance has the permits of its partitions.
         allowed: The permits that may be in use at once; for a daily cap, the permits left.
-        pace: The permits per window by which messages are spaced.
+        pace: The rate, in permits per window, that determines the spacing between messages.
         spent: The permits of a daily cap that the cluster has used.
         step: The permits that a waiting message needs.
         last_amount: The permits that the last message took; the next one is spaced from ``paced_at`` accordingly.
         bucket: The number of the newest bucket in ``counts``.
-        wanted_until: Until when a message counts as waiting for permits.
-        saturated_until: Until when the instance counts as sending as fast as its pace allows.
-        blocked_at: Since when no permit has been available; 0 if one is.
+        wanted_until: A message counts as waiting for permits until this time.
+        saturated_until: The instance counts as sending at its full ``pace`` until this time.
+        blocked_at: When the permits ran out; 0 if one is available.
         retry_at: When the next permit becomes free anywhere in the cluster, if that is known.
         counts: The permits taken in each bucket, newest first.
     """
@@ -67,11 +67,11 @@ class Share:
 
     @property
     def limit(self) -> SharedLimit:
-        """The limit, without a daily cap's counter."""
+        """The limit that this share belongs to, with ``SharedLimit.counter`` left unset."""
         return SharedLimit(self.key, self.tag, Kind(self.kind), self.permits, self.window_s)
 
     def add(self, amount: int) -> None:
-        """Put *amount* permits of a rate in use."""
+        """Mark *amount* permits of a rate limit as in use."""
         self.counts[0] = min(self.counts[0] + amount, _MAX_COUNT)
 
     def free_in_s(self, amount: int, now: float) -> float:

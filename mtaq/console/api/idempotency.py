@@ -74,7 +74,7 @@ class IdempotentRoute(APIRoute):
 
 
 class SharedKeyRoute(IdempotentRoute):
-    """An operation whose keys are per recipient: one newsletter, many recipients."""
+    """A route whose idempotency keys apply per recipient, so that a newsletter can use one key for everyone."""
 
     shares_keys = True
 

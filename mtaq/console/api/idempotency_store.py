@@ -46,7 +46,7 @@ class StoredResponse(NamedTuple):
 
 
 class RequestStore(Protocol):
-    """Where the routes keep their requests: in this host's file, or in the cluster's database."""
+    """Storage for idempotent API requests: either a local file or the cluster's database."""
 
     async def begin(self, request_id: bytes, content: bytes, legacy_id: bytes | None = None) -> StoredResponse | None:
         """See ``IdempotencyStore.begin``."""
@@ -107,7 +107,7 @@ def replay_response(earlier: EarlierRequest, digest: bytes) -> StoredResponse:
 
 def make_storage_error(error: Exception) -> FieldError:
     """Return the error for a request whose key cannot be stored."""
-    text = f"Nothing was done: the idempotency key cannot be stored ({error}). Try again later."
+    text = f"The request was not run: its idempotency key cannot be stored ({error}). Try again later."
     return FieldError(IDEMPOTENCY_HEADER, text, 503)
 
 

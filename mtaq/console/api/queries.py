@@ -144,7 +144,7 @@ def _add_list_route(rule_type: RuleType) -> None:
     @router.get(
         f"/{rule_type.name.replace('_', '-')}",
         name=rule_type.name,
-        summary=f"List the rules of `mtaq {rule_type.command}`",
+        summary=f"List the rules managed by `mtaq {rule_type.command}`",
     )
     async def entries(console: ConsoleDep) -> EntryList:
         return await console.list_rules(rule_type.name)

@@ -132,6 +132,6 @@ async def bring(
         async for chunk in request.stream():
             size += len(chunk)
             if size > MAX_UPLOAD_BYTES:
-                raise HTTPException(413, "Expected at most 1 GB. Send the file in parts.")
+                raise HTTPException(413, "The file is larger than 1 GB. Upload it in parts.")
             body.write(chunk)
         return await (upload.preview if dry_run else upload.apply)(console.suppressed)

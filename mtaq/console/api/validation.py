@@ -15,7 +15,7 @@ _POSSIBLE_SURROGATE_PATTERN = re.compile(rb"\\u[dD][89a-fA-F]|\xed[\xa0-\xbf]|\x
 
 
 async def validate_request(request: Request) -> None:
-    """Reject unknown query parameters and invalid Unicode. A mistyped ``dry_run`` must not run the change.
+    """Reject unknown query parameters and invalid Unicode. A misspelled ``dry_run`` must not apply a change.
 
     Raises:
         FieldError: The request is invalid.

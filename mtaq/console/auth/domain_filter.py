@@ -25,7 +25,7 @@ def filter_event(record: Record, domains: Sequence[str] | None) -> Record | None
 
 
 def filter_trace(records: Iterable[Record], domains: Sequence[str], sender: str) -> list[dict[str, Any]]:
-    """Remove the recipients outside *domains* from the events of *sender*'s message.
+    """Remove the recipients outside *domains* from the trace of a message sent by *sender*.
 
     Their delivery attempts and SMTP transcripts are removed too.
     """

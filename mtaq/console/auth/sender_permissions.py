@@ -88,7 +88,7 @@ def _check_message(permissions: Permissions, injection: Injection, settings: Set
 
 
 def _pin_from_header(message: OutboxMessage, content: bytes) -> dict[str, Any]:
-    """Return header edits that keep the From header of *content*, since a template may render differently later."""
+    """Return header edits that pin From to its value in *content*, in case a template later renders another."""
     edits = dict(message.header_edits or {})
     for operation, headers in edits.items():
         if isinstance(headers, dict):

@@ -139,8 +139,8 @@ def reconcile(parts: Mapping[str, int], total: int | None) -> dict[str, int]:
     """Reconcile the message counts in *parts*, which come from the history, with the broker's *total*.
 
     Counts are never scaled. Messages that only the broker knows of, such as those from other hosts, are added as
-    ``unknown``. If the history counts clearly more messages than the broker, it has missed a removal and cannot be
-    trusted, so the whole total is reported as ``unknown``.
+    ``unknown``. If the history counts clearly more messages than the broker, it has missed messages leaving the queue
+    and cannot be trusted, so the whole total is reported as ``unknown``.
     """
     if total is None:
         return dict(parts)

@@ -88,7 +88,7 @@ def _build_signing_status(state: ConsoleState, dns: DnsMonitor, keys: Sequence[D
             text="No DKIM keys yet.", more=("Create a key and publish its DNS record to sign outgoing mail.")
         )
     elif invalid_count:
-        text = f"Receivers cannot verify the signatures of {spell_count(invalid_count, 'key').lower()}."
+        text = f"DKIM verification will fail for {spell_count(invalid_count, 'key').lower()}."
         headline = Headline(text=text, more="The DNS record is missing or contains a different key.", tone="lost")
     else:
         headline = Headline(text=f"{spell_count(len(rows), 'DKIM key')} can sign mail.")

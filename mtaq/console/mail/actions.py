@@ -70,7 +70,7 @@ class MailActions:
         """Retry one delayed message now.
 
         Raises:
-            FieldError: The user can see no such message.
+            FieldError: The message does not exist or is not visible to the user.
         """
         [row, *_] = await self._select_rows(MessageSelection([id]))
         return await self._audit(await flush(self._state, site="", ids=[row.id], dry_run=False))

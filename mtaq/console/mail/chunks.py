@@ -15,7 +15,8 @@ _LINE_START_BYTES = 200
 def read_oldest_chunks(paths: Iterable[Path], positions: Mapping[str, int]) -> tuple[dict[str, bytes], bool]:
     """Return unread lines by file name, and whether more remain.
 
-    To keep events in time order, all chunks are cut at the timestamp where the earliest incomplete one ends.
+    To keep events in time order, all chunks are cut at the same timestamp: the earliest at which a chunk ends before
+    its file does.
     """
     unread_files = [(path, positions.get(path.name, 0)) for path in paths]
     starts = [

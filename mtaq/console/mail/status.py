@@ -1,4 +1,4 @@
-"""Describe a message's delivery status, for listings and for the non-technical explanation for customers."""
+"""Describe a message's delivery status, both for listings and in plain language for customers."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ def find_trace(
     has_archive: bool = False,
     inbox: str | None = None,
 ) -> tuple[MessageStory, list[TraceStep]] | None:
-    """Return the trace of message *id* and its raw steps, or ``None`` if *caller* can see no such message."""
+    """Return the trace of message *id* and its raw steps, or ``None`` if it is not visible to *caller*."""
     row, domains = find_visible_message(index, id, caller), caller.domains
     if row is None:
         return None

@@ -23,7 +23,7 @@ def is_limited_to_own_mail(caller: Viewer) -> bool:
 
 
 def find_visible_message(index: MailIndex, id: str, caller: Viewer) -> sqlite3.Row | None:
-    """Return the newest message visible to *caller* whose message ID or, failing that, transaction ID matches."""
+    """Find the newest message that *caller* may see, by message ID or else by transaction ID."""
     return next(iter(find_by_id(index, id, caller) or _find(index, id, caller, is_exact=False, limit=1)), None)
 
 

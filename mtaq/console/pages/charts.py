@@ -95,7 +95,7 @@ class Chart:
         return {3600: "Last hour", 86_400: "Last day"}.get(int(seconds), f"Last {format_duration(seconds)}")
 
     def line(self, series: Series) -> str:
-        """Return the path of a line, over a width of 100."""
+        """Return the SVG path of a line, with x coordinates from 0 to 100."""
         return build_line_path(series.values, self.top, width=100, height=RATES_HEIGHT)
 
     def area(self, series: Series) -> str:

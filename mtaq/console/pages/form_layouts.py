@@ -20,7 +20,7 @@ class FieldLabel(NamedTuple):
 
 
 class FormLayout(NamedTuple):
-    """A form's fields. Arguments that it omits are added to *advanced*, with a label made from their name."""
+    """A form's fields. Unlisted arguments are added to *advanced*, with labels derived from their names."""
 
     main: tuple[FieldLabel, ...]
     advanced: tuple[FieldLabel, ...] = ()

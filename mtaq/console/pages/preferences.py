@@ -36,7 +36,7 @@ SHORTCUTS = (
 
 @router.get("/keys", name="page:keys")
 async def shortcuts(request: Request) -> HTMLResponse:
-    """List the keyboard shortcuts, with a switch for the single-letter ones."""
+    """List the keyboard shortcuts, with a toggle that turns the single-letter ones on or off."""
     frame = await request.app.state.console.frame()
     return render_page(request, "shortcuts.html", frame, "keys", shortcuts=SHORTCUTS)
 

@@ -151,7 +151,7 @@ def _format_column_label(name: str) -> str:
 
 
 def _list_note_columns(rule_type: RuleType) -> list[str]:
-    """Return the common columns, which follow those specific to the rule type."""
+    """Return the expiry, reason and comment columns, which are shown after the type-specific ones."""
     return [name for name in ("expires_at", "reason", "comment") if name in get_rule_arguments(rule_type)]
 
 
@@ -272,7 +272,7 @@ def _preview_effects(request: Request, selection: RulePageRequest, parsed: Parse
 
 
 def _hidden_field_differs(rule_type: RuleType, parsed: ParsedForm, new_row: EntryRow, old_row: EntryRow) -> bool:
-    """Return whether a field without a column, such as the reason or a password, has changed."""
+    """Return whether a field that the list does not show, such as the reason or a password, has changed."""
     has_new_secret = any(parsed.values.get(name, MASK) != MASK for name in secret_fields(rule_type.rule_class))
     return has_new_secret or build_form_values(rule_type, new_row) != build_form_values(rule_type, old_row)
 

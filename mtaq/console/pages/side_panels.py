@@ -19,7 +19,7 @@ router = APIRouter()
 
 
 class StatusPanel(NamedTuple):
-    """A panel above a rule list. Its *headline*, if any, becomes that of the page."""
+    """A panel above a rule list. Its *headline*, if any, is used as the page headline."""
 
     template: str
     data: object

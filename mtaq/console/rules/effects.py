@@ -55,8 +55,8 @@ def _describe_traffic(state: ConsoleState, rule_type: RuleType, scope: Scope, no
     rate_text = f"{pluralize(delivered_count, 'message')} per minute"
     if is_pause:
         return Chip(
-            text=f"Takes effect within {PROPAGATION_DELAY_S} s and holds {rate_text}, "
-            f"plus {waiting_count:,} already queued.",
+            text=f"Takes effect within {PROPAGATION_DELAY_S} s. Affected traffic: {rate_text}. "
+            f"Queued messages that will be held: {waiting_count:,}.",
             tone="held",
         )
     return Chip(text=f"Takes effect within {PROPAGATION_DELAY_S} s and affects {rate_text}.")

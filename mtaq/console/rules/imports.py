@@ -197,7 +197,7 @@ class _ImportStats:
             verb = "matches" if self.wildcards == 1 else "match"
             sentences.append(
                 Chip(
-                    text=f"{spell_count(self.wildcards, 'of them', 'of them')} {verb} many addresses: {names}.",
+                    text=f"{spell_count(self.wildcards, 'of them', 'of them')} {verb} multiple addresses: {names}.",
                     tone="later",
                 )
             )

@@ -92,7 +92,7 @@ class Backfill:
                 self._replies.add_past(record, at)
 
     async def fill_gaps(self, now: float) -> None:
-        """Count the events of the gaps whose history has been written."""
+        """Count the missed events in each gap whose history is now on disk."""
         coverage = self._traffic.coverage
         for gap in [gap for gap in coverage.missing if self._is_written(gap, now)]:
             process, since, until = gap

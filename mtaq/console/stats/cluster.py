@@ -23,8 +23,8 @@ from mtaq.net.frames import Frame
 class ClusterStats:
     """Exchanges counter frames with the other hosts, and passes each frame to *on_frame* once.
 
-    The frames of other hosts get this host's time as ``at``, and ``lag_s``: how far their clock is behind, plus the
-    time in transit.
+    In frames from other hosts, ``at`` is set to this host's time, and ``lag_s`` to how far the sender's clock is
+    behind, plus the time in transit.
     """
 
     def __init__(self, broker: Broker, settings: Settings, on_frame: Callable[[Frame], None]) -> None:

@@ -44,7 +44,8 @@ def compute_inbox_in_rate(state: ConsoleState, now: int) -> int | None:
 def compute_out_rate(state: ConsoleState, name: str | None, in_rate: int | None) -> int | None:
     """Return how many messages left a queue in the last minute, or ``None`` if that is unknown.
 
-    It is known in two cases: the queue stayed empty (*in_rate*), or it grew and has no consumer (0).
+    It is known in two cases: it equals *in_rate* if the queue stayed empty, and is 0 if the queue grew and has no
+    consumer.
     """
     depth, growth = get_current_depth(state, name), state.queues.growth(name or "")
     if depth is None or growth is None or in_rate is None:

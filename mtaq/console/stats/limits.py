@@ -107,7 +107,7 @@ def get_limit_usage(
         gauges: The instance's counters or the cluster's; with ``None``, usage is reported as unknown.
         sources: The source IPs that recently sent to the site.
         default_connections: The default connection limit, used if no throttle sets one.
-        is_held: Whether throttled mail is waiting. If so, the rate most likely to hold it up is reported as
+        is_held: Whether throttled mail is waiting. If so, the rate limit most likely to be delaying it is reported as
             reached regardless of its usage, because messages are spread over the minute.
     """
     scopes = {rule.id: rule.scope for rule in rules.list_rules("throttles") if isinstance(rule, Throttle)}
@@ -177,7 +177,10 @@ def _read_usage(gauges: SharedCounters | ClusterUsage | None, name: str, limit: 
 
 
 def _read_pressure(gauges: SharedCounters | ClusterUsage | None, name: str, limit: Limit) -> float:
-    """Rank a rate by the wait for its next token or, in a cluster, by its used fraction; 0 for other limits."""
+    """Return a score for how close a rate limit is to being reached; 0 for other limits.
+
+    The score is the wait for the next token or, in a cluster, the fraction of the limit that is used.
+    """
     if isinstance(gauges, ClusterUsage):
         return gauges.count(limit.counter) / limit.amount if name.endswith("_per_minute") else 0.0
     return 0.0 if gauges is None or gauges.meters is None else limit_wait_s(gauges.meters, name, limit)

@@ -47,7 +47,7 @@ def insert_rows(db: sqlite3.Connection, rows: Iterable[tuple[object, ...]]) -> N
 
 
 def prune(db: sqlite3.Connection, not_before: float) -> None:
-    """Delete old rows, and cap the total because anyone can send reports."""
+    """Delete old rows, and cap the number of rows, because anyone can send us reports."""
     statement = "SELECT at FROM report_counts ORDER BY at DESC LIMIT 1 OFFSET ?"
     last_row = db.execute(statement, (MAX_STORED_ROWS,)).fetchone()
     db.execute("DELETE FROM report_counts WHERE at < ?", (max(not_before, last_row[0] if last_row else 0.0),))

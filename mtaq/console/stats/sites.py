@@ -200,7 +200,7 @@ def _build_headline(
         prefix = f"{name} is accepting mail. " if hour["delivered"] else ""
         reached_limit = next((limit for limit in limits if limit.full), None)
         if reached_limit is not None:
-            detail = f"{reached_limit.limit}: {reached_limit.amount:,.12g} at most. {detail}"
+            detail = f"{reached_limit.limit}: limited to {reached_limit.amount:,.12g}. {detail}"
         return Headline(
             text=f"{prefix}{hold_reasons.get(cause, 'A throttle is limiting delivery')}.", more=detail, tone="held"
         )

@@ -95,8 +95,9 @@ class CountedIntervals:
     """Which events have been counted; see ``backfill``. Times are Unix times.
 
     Attributes:
-        counted_until: The end of the last frame, by process. On another host, its name ends with ``@`` and the node.
-        saved_at: When the counters restored at startup were saved. Used for processes not in ``counted_until``.
+        counted_until: The end of the last frame, by process. Names of processes on other hosts end in ``@NODE``.
+        saved_at: The save time of the counters that were restored at startup. Used for processes not in
+            ``counted_until``.
         missing: The process, start and end of each interval that is still to be counted.
     """
 

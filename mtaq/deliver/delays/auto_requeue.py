@@ -172,7 +172,7 @@ class AutoRequeuer:
         self._rules_changed.clear()
 
     async def _sweep(self, noticed_at: float) -> float:
-        """Scan the delay queues unless another process has since *noticed_at*; return the cooldown in seconds."""
+        """Scan the delay queues unless another process did so after *noticed_at*; return the cooldown in seconds."""
         await asyncio.sleep(PROPAGATION_S)
         async with self._lock.acquire() as record:
             started_at = uptime_s()

@@ -59,7 +59,7 @@ class Postponed(Exception):
     Attributes:
         wait_s: Seconds to wait.
         reason: Why the message must wait.
-        reservation_key: The schedule in which it reserved a send time; empty if none.
+        reservation_key: Identifies the rate limit schedule in which the message reserved a send time; empty if none.
         site: The destination site, if known.
         source: The source IP, if known.
         route: The name of the route on which the message is paused, if any.
@@ -97,7 +97,8 @@ class ParkingState:
         reservation_key: See ``Postponed``.
         park_count: Consecutive times the message was parked because the site was slow.
         seen_at: When a delivery worker first consumed the message.
-        visited_hosts: The hosts that it was rerouted to, or that tried their IPs, since it last waited.
+        visited_hosts: The cluster hosts that the message was rerouted to, or that tried to send it from their IPs,
+            since it was last delayed.
         was_blocked: Whether the site rejected an IP of those hosts.
     """
 

@@ -46,7 +46,7 @@ def schedule_message(
     """Schedule *message* according to its ``maxdelivertime`` and ``nextattempt``.
 
     Args:
-        seen_at: When delivery first saw the message, if its JSON does not say.
+        seen_at: When a delivery worker first saw the message. Used if the JSON lacks this time.
         flushed: Whether the operator requested an immediate attempt.
     """
     first_seen_at = message.seen_at or seen_at

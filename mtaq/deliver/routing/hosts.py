@@ -39,7 +39,7 @@ _STARTING = "is starting"
 
 
 def read_local_ips() -> tuple[IpSet, frozenset[str]]:
-    """Return all usable IPs and networks of this host, and those that mean the same on other hosts."""
+    """Return this host's usable IPs and networks, and the subset that is neither loopback nor link-local."""
     usable = {
         str(network) if network.num_addresses > 1 else str(network[0]): network
         for network in local_networks()
@@ -139,7 +139,7 @@ class ClusterHosts:
                 self._leases_are_settled, self._read_at = is_settled, time.monotonic()
 
     async def join(self) -> None:
-        """Announce this host and learn about the others. No mail may be sent before, so this waits for the database."""
+        """Announce this host and learn about the others. This waits for the database, since sending depends on it."""
         while True:
             try:
                 await self._save()
@@ -207,7 +207,7 @@ class ClusterHosts:
         self._saved_at = time.monotonic()
 
     async def _declare_queues(self) -> None:
-        """Declare this host's queues and all lower ones, because scans stop at the first missing number."""
+        """Declare this host's queues and all lower-numbered ones, because scans stop at the first missing number."""
         queues = [host_queue(self._outbox, number) for number in range(1, self.number + 1)]
         specs = [
             QueueSpec(name=name, dead_letter_to=self._outbox, ttl_s=HOST_QUEUE_TTL_S)
@@ -248,7 +248,7 @@ class ClusterHosts:
             del self._consumers[key]
 
     async def _list_abandoned_queues(self) -> list[int]:
-        """Return the numbers of the existing queues that no running host has."""
+        """Return the numbers of the host queues that do not belong to a running host."""
         holders = self._ownership.holders
         numbers = set(range(1, max((holder.number for holder in holders), default=0) + 1))
         numbers -= {self.number, *(holder.number for holder in holders if holder.is_alive)}

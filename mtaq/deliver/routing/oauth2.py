@@ -159,7 +159,7 @@ def _list_encoded_variants(secret: str) -> set[str]:
 
 
 def _read_token_file(path: str) -> str:
-    """Read a bare token, or JSON as written by MSAL (``access_token``) or google-auth (``token``)."""
+    """Read a plain-text token, or JSON as written by MSAL (``access_token``) or google-auth (``token``)."""
     try:
         with Path(path).open("rb") as file:
             content = file.read(MAX_RESPONSE_BYTES).strip()
@@ -170,7 +170,7 @@ def _read_token_file(path: str) -> str:
     token = document.get("access_token") or document.get("token") if is_json else content.decode("latin-1")
     if not isinstance(token, str) or not _is_token(token):
         raise TokenError(
-            f"the OAuth2 token file {path} holds no token; expected a bare token or JSON with access_token"
+            f"the OAuth2 token file {path} has no valid token; expected a plain-text token or JSON with access_token"
         )
     return token
 

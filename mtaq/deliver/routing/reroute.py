@@ -1,8 +1,9 @@
 """Pass a message to the host that has its source IP.
 
-Rerouting is parking without a delay and into another host's queue, so it is not a delivery attempt and is just as
-crash-safe. The first host follows the random draw, which keeps a pool's weights. From then on, a host tries all of its
-own IPs before it passes the message on, and never to a host that has had it. Mail therefore cannot loop.
+Rerouting works like parking, but with no delay and another host's queue as the destination, so it is not a delivery
+attempt and is just as crash-safe. The first host sends the message to the owner of the randomly chosen IP, which
+preserves a pool's weights. From then on, a host tries all of its own IPs before it passes the message on, and never
+passes it to a host that has already seen it. Mail therefore cannot loop.
 """
 
 from __future__ import annotations
@@ -78,7 +79,7 @@ class Rerouted(Postponed):
 
 
 class SourceSearch:
-    """Decides where each of a message's source IPs is used, during one pass over them.
+    """Decides, for each of a message's source IPs in turn, which host should send from it.
 
     Args:
         retry_s: The longest wait if the site has rejected an IP on another host, since a rejection may soon clear.
@@ -107,7 +108,7 @@ class SourceSearch:
         self._tried_elsewhere: list[str] = []
 
     async def should_try_here(self, source: str) -> bool:
-        """Return whether this host has *source*, or no host has ever had it.
+        """Return true if *source* belongs to this host or has never belonged to any host.
 
         Raises:
             Rerouted: Another host has the first IP that was drawn for the message.
@@ -129,14 +130,14 @@ class SourceSearch:
         return True
 
     def wait_if_owned(self, source: str) -> bool:
-        """Note that no host can use *source* now; return whether it has had an owner, so that mail waits for it."""
+        """Record that no host can use *source* now. Return true if it has had an owner, so mail should wait."""
         is_owned = self._hosts.has_had_owner(source)
         if is_owned:
             self._unavailable.append(source)
         return is_owned
 
     def finish(self, failures: list[AttemptResult], postponements: list[Postponed]) -> None:
-        """Amend the results of this host's IPs, none of which worked, to account for those of other hosts.
+        """After none of this host's IPs worked, adjust *postponements* to account for the other hosts' IPs.
 
         Raises:
             Rerouted: Another host has an IP that has not been tried.

@@ -260,7 +260,7 @@ class Router:
     def _filter_allowed(
         self, route: Route, resolved_hosts: list[_ResolvedHost], *, all_resolved: bool
     ) -> list[_ResolvedHost]:
-        """Remove private addresses, and MX hosts that are no more preferred than this host (RFC 5321 §5.1)."""
+        """Remove private addresses, and MX hosts that rank equal to or below this host (RFC 5321 §5.1)."""
         own_preferences = [
             host.preference for host, addresses in resolved_hosts if any(map(self._network.is_own, addresses))
         ]

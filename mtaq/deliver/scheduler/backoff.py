@@ -1,8 +1,8 @@
-"""Automatic backoff after a server says that we send too fast or over too many connections.
+"""Automatic backoff when a server replies that we are sending too fast or using too many connections.
 
-A concurrency reply lowers the site's connection limit by one, which converges on the number that the server allows. A
-rate reply halves it. The limit then recovers by one connection per ``RECOVERY_INTERVAL_S``. The rejected message is
-deferred as usual, but retried early.
+A reply about too many connections lowers the site's connection limit by one, which converges on the number that the
+server allows. A reply about the sending rate halves the limit. The limit then recovers by one connection per
+``RECOVERY_INTERVAL_S``. The rejected message is deferred as usual, but retried early.
 
 Processes share the limit through one timestamp in the rate table: the time at which the limit will have fully
 recovered.

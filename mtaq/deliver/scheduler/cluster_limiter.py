@@ -67,7 +67,7 @@ class ClusterPathLimiter(PathLimiter):
         )
 
     def reserve_standby(self, *, cost_s: float, not_before_s: float, within_s: float) -> float | None:
-        """Like ``reserve``, in a second schedule for messages that found their reserved time taken."""
+        """Like ``reserve``, but use a standby schedule, for messages whose reserved time was already taken."""
         return self.counters.reservations.reserve(
             self._standby_key, duration_s=cost_s, not_before_s=not_before_s, within_s=within_s, now=self.counters.now()
         )
@@ -81,7 +81,7 @@ class ClusterPathLimiter(PathLimiter):
         return 0.0 if daily is None else self.shares.peek_daily(daily_limit(daily.counter, daily.messages))
 
     def _peek_full_rate(self, prefix: str, rate: Limit, burst: int, now: float) -> float:
-        """Return the wait that keeps this instance alone within *rate*."""
+        """Return the seconds to wait so that this instance's own traffic stays within the full *rate*."""
         wait_s = self.counters.rates.peek(make_rate_key(prefix, rate), now=now) - (burst - 1) * MINUTE_S / rate.amount
         if wait_s <= 0:
             return 0.0

@@ -1,8 +1,8 @@
 """Collect jobs that can share a transaction.
 
-A job *follows* an identical one, its *leader*, that has not started yet. Only leaders enter a ready queue. The copies
-of one submission reach a worker one by one, so a leader that is known to have copies first *lingers* while they arrive.
-A lone message never lingers.
+A job can attach itself to an identical job that has not started yet, becoming a *follower* of that *leader*. Only
+leaders enter a ready queue. The copies of one submission reach a worker one by one, so a leader that is known to have
+copies first *lingers* while they arrive. A lone message never lingers.
 """
 
 from __future__ import annotations

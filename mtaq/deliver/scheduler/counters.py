@@ -26,7 +26,7 @@ class DeliveryCounters:
         volumes: Bytes sent per minute.
         daily_counts: Messages per day, for warm-ups. Kept in the data directory, so that they survive a reboot.
         shares: The instance's shares of the limits in a cluster; ``None`` on a single host.
-        now: The clock of the other tables, in seconds.
+        now: The clock, in seconds, for all tables except ``daily_counts``.
     """
 
     def __init__(self, run_directory: Path, data_directory: Path, *, min_processes: int = 1) -> None:

@@ -2,8 +2,9 @@
 """Ready queues and the connection pools that drain them.
 
 There is one ready queue per combination of route, source IP, TLS requirement, credentials and limits. Connections ramp
-up while jobs wait: one at first, then doubling, with at most two per answered message, up to a cap shared by all
-processes. A connection closes when it is idle, reaches its message limit, or must yield to a starved queue or process.
+up while jobs wait: the pool starts with one and then doubles, up to a cap shared by all processes. Growth is also
+limited to two connections for each message that the site has replied to. A connection closes when it is idle, reaches
+its message limit, or must yield to a starved queue or process.
 
 If a queue has no connection and cannot open one, all its jobs fail together, so a dead host costs one timeout rather
 than one per message. Each connection holds an instance-wide slot; mail that gets no slot in time returns to the outbox
@@ -110,7 +111,7 @@ class Dispatcher:
 
         Args:
             on_full: Called periodically while the instance has no free connection slot.
-            is_congested: Returns whether so many messages are in flight that slow sites must shed theirs.
+            is_congested: Returns whether so many messages are in flight that mail for slow sites must be parked.
             on_backoff: Called when a reply has lowered a site's connection limit.
             prefetch: Maximum number of messages in flight.
         """
@@ -414,7 +415,7 @@ class Dispatcher:
         return wait_s <= 0
 
     def _postpone_without_share(self, queue: ReadyQueue) -> None:
-        """Return the mail of a queue that cannot get a connection to the broker, for another instance to send."""
+        """Postpone the mail of a queue that gets no connection permit, so that another instance can send it."""
         while queue.jobs and not queue.connections and queue.opening == 1:
             job = queue.jobs.pop_first()
             job.resolve(queue.postpone_overflow(job, self._rng, NO_SHARE_DELAY_S))
@@ -541,7 +542,7 @@ class Dispatcher:
             self._groups.pop(group.counter, None)
 
     def _sweep(self) -> None:
-        """Time out overdue jobs and postpone the overflow of slow sites."""
+        """Time out overdue jobs and postpone the excess jobs of slow sites."""
         now, congested, cpu_bound = (
             self._loop.time(),
             self._is_congested(),

@@ -254,7 +254,7 @@ class ConnectionGroup:
         return min(self.max_connections(options), self.cluster_share) / counters.processes
 
     def shared_limit(self, options: DeliverOptions) -> SharedLimit | None:
-        """Return the configured limit as instances share it, or ``None`` if there is no limit."""
+        """Return the configured connection limit as a ``SharedLimit``, or ``None`` if there is no limit."""
         connections = self.configured_connections(options)
         return connection_limit(self.counter, int(connections)) if connections < math.inf else None
 
@@ -308,7 +308,7 @@ class ReadyQueue:
         busy: Jobs in progress, including followers.
         progress_at: When a job last finished, or started after an idle period.
         backlog_throughput: Smoothed jobs per second, measured only while there is a backlog.
-        late_s: Wait of the oldest job at the last update; 0 if below the threshold.
+        late_s: How long the oldest job had waited at the last update; 0 if below the threshold.
         overflow_count: Jobs parked for lack of capacity since the last update.
         parked_count: Jobs parked for lack of capacity that have not returned to this process.
         reply_count: Jobs that got a reply, most recently at ``last_reply_at``.
@@ -527,7 +527,7 @@ class ReadyQueue:
         return self.postpone_with_reservation(job, self.interval_s(job, options))
 
     def _postpone_on_standby(self, job: Job, cost_s: float, wait_s: float) -> Postponed | None:
-        """In a cluster, give another reservation to a job whose first one another instance had also given out."""
+        """In a cluster, reserve a new send time for a job whose time was double-booked by another instance."""
         limiter = self.limiter
         if not isinstance(limiter, ClusterPathLimiter):
             return None

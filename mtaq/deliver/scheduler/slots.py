@@ -59,7 +59,7 @@ class SlotQueue:
             WAITING.dec()
 
     def claim_for(self, slot: int, counter: bytes, cap: int) -> bool:
-        """Assign *slot* to *counter*; return false if that already has *cap* slots across all processes."""
+        """Assign *slot* to *counter*; return false if the counter already has *cap* slots across all processes."""
         return self._slots.claim_for(slot, counter, cap)
 
     def release(self, slot: int) -> None:

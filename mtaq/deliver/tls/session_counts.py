@@ -1,7 +1,8 @@
 """Per-process daily TLS session counts for TLS-RPT (RFC 8460 §4).
 
-Each process periodically rewrites its own file and reloads it on restart; a kill loses the counts since the last write.
-Only domains with a TLS-RPT record are kept. Sessions beyond the size limits are dropped and counted in a metric.
+Each process periodically rewrites its own file and reloads it on restart; if it is killed, the counts since the last
+write are lost. Only domains with a TLS-RPT record are kept. Sessions beyond the size limits are dropped and counted in
+a metric.
 """
 
 from __future__ import annotations

@@ -98,7 +98,7 @@ def check_unread_queues(observation: Observation) -> Iterator[Problem]:
 
 
 def check_pauses(observation: Observation) -> Iterator[Problem]:
-    """Report every pause, however little mail it holds."""
+    """Report every pause, even if it affects little or no mail."""
     pauses = [rule for rule in observation.rules.get("pauses", ()) if isinstance(rule, Pause)]
     for pause in filter(_is_route_pause, pauses):
         yield _describe_route_pause(pause, observation.now)
@@ -149,7 +149,7 @@ def _describe_route_pause(pause: Pause, now: float) -> Problem:
 
 
 def describe_pause(pause: Pause) -> str:
-    """Return the mail that *pause* holds, such as “all mail” or “mail to example.com tagged spring”."""
+    """Describe the mail that *pause* applies to, such as “all mail” or “mail to example.com tagged spring”."""
     conditions = _describe_scope(pause.scope)
     if pause.sender_domain is not None:
         conditions.append(f"from senders at {pause.sender_domain}" if pause.sender_domain else "from the null sender")

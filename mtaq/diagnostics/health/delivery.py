@@ -1,7 +1,7 @@
 """Find out from the latest delivery attempts why mail is stuck.
 
 A deferred message counts as stuck until it leaves the queue, or until another attempt at its destination gets past the
-stage that failed. Nothing depends on the volume of mail.
+stage that failed. The checks do not depend on mail volume.
 """
 
 from __future__ import annotations
@@ -172,7 +172,7 @@ def _describe_cause(
 
 
 def check_rejections(observation: Observation) -> Iterator[Problem]:
-    """Report if the latest messages were all rejected for reasons other than an invalid recipient address."""
+    """Report a problem if the latest messages were all rejected for reasons other than an invalid recipient."""
     rejected_attempts = []
     for attempt in reversed(observation.mail.attempts):
         if attempt.outcome == "delivered" or observation.now - attempt.at > REJECTION_TTL_S:

@@ -64,9 +64,9 @@ class Observation:
 
     Attributes:
         rules: The unexpired rules, by type.
-        database_error: Why the rules could not be read, if so.
-        store_error: Why the message store is unusable, if so.
-        unavailable_ips: The source IPs that no host of the cluster can use, ordered by their last owner.
+        database_error: The error from reading the rules, if any.
+        store_error: The error from probing the message store, if any.
+        unavailable_ips: The source IPs that no host of the cluster can use, sorted by the host that last had them.
     """
 
     settings: Settings

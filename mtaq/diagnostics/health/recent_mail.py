@@ -1,6 +1,6 @@
 """Read the latest delivery attempts and arrivals from the end of the message history.
 
-Reading is limited by size rather than by age, so that a quiet relay is judged by the last mail that it handled.
+Reading is limited by size rather than by age, so that even a quiet relay has mail to base the assessment on.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ class Attempt(NamedTuple):
     """A delivery attempt. Times are Unix times.
 
     Attributes:
-        outcome: ``delivered``, ``deferred`` or ``failed``; ``removed`` stands for a removal from the queue.
+        outcome: ``delivered``, ``deferred`` or ``failed``; ``removed`` means that the message was removed from the
+            queue.
         state: The stage at which the attempt ended, as in results.
         site: Empty if the attempt ended before routing.
         scope: The ``concerns`` log field.

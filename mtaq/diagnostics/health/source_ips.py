@@ -16,7 +16,10 @@ MAX_LISTED_IPS = 5
 
 
 def check_owners(observation: Observation) -> Iterator[Problem]:
-    """Report unavailable IPs that are configured or have mail waiting, by host. Containers leave many others behind."""
+    """Report unavailable source IPs, grouped by host.
+
+    Only IPs that are configured or have mail waiting are reported, because containers leave many unused IPs behind.
+    """
     unavailable = IpSet(entry.ip for entry in observation.unavailable_ips)
     configured = set(map(unavailable.find, _list_configured_ips(observation))) if unavailable.entries else set()
     relevant = [entry for entry in observation.unavailable_ips if entry.has_waiting_mail or entry.ip in configured]

@@ -68,7 +68,8 @@ class DkimKey(Rule):
     algorithm: Algorithm
     signs: tuple[str, ...] = cli_field(
         "--signs", "DOMAIN", parse_scope_domain,
-        "sign mail with this From: domain or wildcard (*.example.com); default: the signing domain; may be repeated",
+        "sign mail whose From: domain matches this domain or wildcard (*.example.com); default: the signing domain; "
+        "may be repeated",
         action="append", cli_default=[],
     )  # fmt: skip
     headers: tuple[str, ...] = cli_field(
@@ -80,7 +81,7 @@ class DkimKey(Rule):
 
     def _validate(self) -> None:
         if len(self.signs) > MAX_ITEMS or len(self.headers) > MAX_ITEMS:
-            raise ValueError(f"expected at most {MAX_ITEMS} domains and headers")
+            raise ValueError(f"too many domains or headers; expected at most {MAX_ITEMS} of each")
         signs = tuple(dict.fromkeys(self.signs)) or (self.domain,)
         self._set(signs=signs, headers=tuple(dict.fromkeys(self.headers)))
 
@@ -201,7 +202,7 @@ RuleType(
     row=_format_row,
     arguments={
         "key": argument(
-            "--key", "FILE", None, "an RSA or Ed25519 private key in PEM format; - reads standard input", required=True
+            "--key", "FILE", None, "an RSA or Ed25519 private key in PEM format, or - for standard input", required=True
         )
     },
     convert_arguments=_convert_arguments,

@@ -38,7 +38,9 @@ class LocalAddress(Rule):
     kind: PatternKind = cli_field(
         "--kind", "", None, "pattern type; default: wildcard if it contains * or ?", choices=get_args(PatternKind)
     )
-    comment: str = cli_field("--comment", "TEXT", parse_reason, "a note to show in listings", default="")
+    comment: str = cli_field(
+        "--comment", "TEXT", parse_reason, "a comment, shown when the rules are listed", default=""
+    )
 
     def _compute_id(self) -> str:
         return f"{self.kind} {self.pattern}"
@@ -121,7 +123,7 @@ RuleType(
     rule_class=LocalAddress,
     table=LocalAddresses,
     command="local",
-    add_help="accept mail for these addresses as local",
+    add_help="treat these addresses as local and accept mail for them",
     repeated_field="pattern",
     key_fields=("pattern", "kind"),
     format_added=lambda entry, is_new: f"{'added' if is_new else 'already exists:'} {entry.pattern} ({entry.kind})",

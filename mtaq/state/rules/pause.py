@@ -38,7 +38,7 @@ class Pause(Rule):
         "--route",
         "NAME",
         validate_route_name,
-        "only mail that uses this route; the route named default is the smarthost in the configuration",
+        "only mail that uses this route; use `default` for the smarthost in the configuration file",
         default=None,
     )
 

@@ -31,10 +31,10 @@ def parse_member(text: str) -> PoolMember:
 class Pool(Rule):
     """A weighted set of source IPs."""
 
-    name: str = cli_field("", "NAME", parse_identifier, "the pool name that messages refer to")
+    name: str = cli_field("", "NAME", parse_identifier, "the name by which messages select the pool")
     members: tuple[PoolMember, ...] = cli_field(
         "", "IP[=WEIGHT]", parse_member,
-        "a source IP; an IP with weight 3 sends three times as much as one with the default, 1", nargs="+",
+        "a source IP and its weight (default: 1); mail is distributed in proportion to the weights", nargs="+",
     )  # fmt: skip
 
     def _validate(self) -> None:

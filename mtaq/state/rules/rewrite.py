@@ -73,7 +73,7 @@ class RewriteRule(Rule):
         "--new-envelope",
         "ADDRESS",
         None,
-        "the new envelope sender, like --new-recipient; empty for the null sender",
+        "the new envelope sender, in the same format as --new-recipient; empty for the null sender",
         default=None,
     )
     properties: Mapping[str, Any] = properties_field()

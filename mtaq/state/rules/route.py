@@ -83,7 +83,8 @@ class RouteRule(Rule):
         "--direct", "", None, "deliver to the recipients' MX hosts", action="store_true", default=False
     )
     domains: tuple[str, ...] = cli_field(
-        "--domain", "DOMAIN", parse_scope_domain, "only mail to this domain or *.example.com; may be repeated",
+        "--domain", "DOMAIN", parse_scope_domain,
+        "only mail to this domain or wildcard (*.example.com); may be repeated",
         action="append", default=(),
     )  # fmt: skip
     senders: tuple[str, ...] = cli_field(
@@ -126,7 +127,7 @@ class RouteRule(Rule):
     )
     oauth2_token_file: str | None = cli_field(
         "--oauth2-token-file", "PATH", parse_absolute_path,
-        "a file in which another program keeps an OAuth2 access token", default=None,
+        "a file with an OAuth2 access token that another program refreshes", default=None,
     )  # fmt: skip
     allow_plaintext_auth: bool = cli_field(
         "--allow-plaintext-auth", "", None, "send the password even without TLS; only for trusted networks",
@@ -178,7 +179,10 @@ class RouteRule(Rule):
 
     @property
     def tls_level(self) -> Security | None:
-        """The route's configured TLS level, which credentials may raise; ``None`` uses the message's level."""
+        """The route's configured TLS level, or ``None`` to use the message's level.
+
+        A higher level may be enforced if the route has credentials.
+        """
         return self.security or ("verified" if self.provider else None)
 
     def rank(self, domain_keys: Sequence[str], sender_keys: Sequence[str], tags: Sequence[str]) -> _Rank | None:
@@ -202,7 +206,7 @@ def _find_first_match(keys: Sequence[str], accepted: Sequence[str]) -> int | Non
 
 
 def default_route(options: DeliverOptions) -> RouteRule:
-    """Return the route that the ``smarthost`` keys define; without a smarthost, that is direct delivery."""
+    """Return the route defined by the ``smarthost`` options, or direct delivery if no smarthost is configured."""
     values: dict[str, Any] = {"direct": True}
     if options.smarthost is not None:
         addresses = parse_smarthosts(options.smarthost)[:MAX_HOSTS]
@@ -252,7 +256,8 @@ def find_route(rules: LiveRules, name: str) -> RouteRule | None:
 def match_route(rules: LiveRules, domain: str, sender: str, tags: Sequence[str]) -> RouteRule | None:
     """Return the most specific route for a message, or ``None`` if a DNS override or the default route applies.
 
-    The recipient domain ranks first, then the sender, then tags. A DNS override competes as a match on its domain.
+    The recipient domain ranks first, then the sender, then tags. A DNS override is ranked like a route that matches on
+    its domain.
 
     Args:
         sender: The normalized envelope sender; empty for the null sender.
@@ -273,7 +278,7 @@ def _run_test(rules: LiveRules, values: Mapping[str, Any]) -> list[RouteRule]:
 
 def _convert_arguments(values: dict[str, Any]) -> dict[str, Any]:
     if values["name"] == DEFAULT_ROUTE:
-        raise ValueError("this name is reserved for the route that the smarthost keys define; choose another")
+        raise ValueError("this name is reserved for the route defined by the smarthost settings; choose another")
     return values
 
 

@@ -1,6 +1,6 @@
 """Set allowed senders and quotas for SMTP AUTH users and API tokens.
 
-This module holds the rule and its decisions. ``receive.senders`` enforces them for SMTP, and
+This module defines the rule type and the permission checks. ``receive.senders`` enforces them for SMTP, and
 ``console.auth.sender_permissions`` for the API.
 """
 
@@ -50,7 +50,8 @@ class Account(NamedTuple):
     def for_user(cls, username: str) -> Account:
         """Return the account of an SMTP AUTH user.
 
-        LDAP and other backends accept many spellings of one username (RFC 4518), and all of them must get its rule.
+        LDAP and other backends accept many spellings of one username (RFC 4518), and all of them must match the same
+        rule.
         """
         folded_name = unicodedata.normalize("NFKC", username).casefold()
         visible_name = "".join(char for char in folded_name if char.isspace() or not _is_ignorable(char))

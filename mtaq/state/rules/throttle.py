@@ -109,8 +109,8 @@ class Throttle(Rule):
         scope: The sources and destinations that the limits apply to.
         limits: The limits.
         one_for_sources: Whether all source IPs share one counter instead of having one each.
-        one_for_sites: Whether all destinations share one counter. Otherwise there is one per domain if the scope
-            selects domains, and one per site if not.
+        one_for_sites: Whether all destinations share one counter. If false, each site has its own counter, or each
+            domain if the scope selects domains.
     """
 
     scope: Scope = nested_field(Scope)

@@ -26,7 +26,8 @@ class TlsLevel(Rule):
     def _validate(self) -> None:
         if self.scope.source is not None or self.scope.pool is not None:
             raise ValueError(
-                "a TLS rule cannot be restricted to a source IP or pool; expected a domain, a site, or neither"
+                "a TLS rule cannot be restricted to a source IP or pool; it can only be restricted to a domain or a "
+                "site"
             )
 
     def _compute_id(self) -> str:

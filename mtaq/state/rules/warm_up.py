@@ -96,7 +96,8 @@ def build_growth_steps(initial_cap: int, factor: float, target: int) -> tuple[in
             break
     if initial_cap < 1 or steps[-1] < target or len(steps) > MAX_ITEMS:
         raise ValueError(
-            f"{initial_cap} does not grow to {target} within {MAX_ITEMS} days at a daily factor of {factor:g}"
+            f"a cap of {initial_cap} cannot reach {target} within {MAX_ITEMS} days at a daily growth factor of "
+            f"{factor:g}"
         )
     return tuple(steps)
 
@@ -137,7 +138,7 @@ RuleType(
             "--growth",
             "FACTOR",
             _parse_factor,
-            "the daily growth factor: a number, double, steady (1.5) or gentle (1.2)",
+            "the daily growth factor: a number, or a preset: double (2), steady (1.5) or gentle (1.2)",
         ),
         "to": argument("--to", "N", parse_count, "the final daily cap"),
         "then_unlimited": argument(
