@@ -33,7 +33,7 @@ from mtaq.state.database import Database, StateUnavailable
 from mtaq.telemetry.event_types import MESSAGE_CANCELLED, MESSAGE_PURGED
 from mtaq.telemetry.events import Record
 from mtaq.telemetry.history import WRITE_INTERVAL_S
-from mtaq.telemetry.message_trace import transaction_id_of
+from mtaq.telemetry.message_trace import get_transaction_id
 from mtaq.telemetry.pending import SYNTHETIC_ID_PREFIX, PendingMessage
 from mtaq.telemetry.query import Query
 
@@ -147,7 +147,7 @@ class _Canceller:
         self._dry_run = dry_run
         self._can_match_queued = _can_match_queued(request.query)
         self._copies: Counter[CancellationKey] = Counter()
-        self._known_dead: list[PendingMessage] = []
+        self._known_dead_letters: list[PendingMessage] = []
         self._deleted_records: list[Record] = []
         self.pending: list[PendingMessage] = []
         self.report = CancelReport()
@@ -156,15 +156,15 @@ class _Canceller:
         """Return the requested IDs that have not been found."""
         found = {message.id for message in self.pending} | {record["message_id"] for record in self._deleted_records}
         requested_ids = set(self._request.ids)
-        return requested_ids - found - {transaction_id_of(id) for id in found - requested_ids if id}
+        return requested_ids - found - {get_transaction_id(id) for id in found - requested_ids if id}
 
-    async def cancel(self, found: Iterable[PendingMessage]) -> None:
-        """Cancel the messages in *found*, skipping any that this request or an earlier one has already cancelled."""
+    async def cancel(self, pending_messages: Iterable[PendingMessage]) -> None:
+        """Cancel *pending_messages*, skipping any that this request or an earlier one has already cancelled."""
         copies: Counter[CancellationKey] = Counter()
         new_messages: list[PendingMessage] = []
-        for message in sorted(found, key=lambda message: not message.is_cancelled):
+        for message in sorted(pending_messages, key=lambda message: not message.is_cancelled):
             if message.is_dead:
-                self._known_dead.append(message)
+                self._known_dead_letters.append(message)
                 continue
             key = _get_cancellation_key(message)
             copies[key] += 1
@@ -207,11 +207,11 @@ class _Canceller:
         missing_keys = {(id, ANY_RECIPIENT) for id in missing_ids}
         if self._request.outcome not in ("all", "waiting") or not (missing_ids or self._can_match_queued):
             return
-        found: list[PendingMessage] = []
+        pending_messages: list[PendingMessage] = []
 
         def collect(scanned_message: ScannedMessage) -> None:
             if (record := self._select(scanned_message, missing_keys)) is not None:
-                found.append(PendingMessage.from_record(record))
+                pending_messages.append(PendingMessage.from_record(record))
 
         await self._broker.scan(outbox, collect, republish_headers=REPUBLISH_HEADERS)
         # Delayed mail is in the history, unless that is disabled or not shared between hosts.
@@ -219,13 +219,13 @@ class _Canceller:
             # The lock keeps this scan from hiding messages from the workers' sweep.
             async with SweepLock(Path(self._settings.process.run_directory)).acquire():
                 await self._broker.scan(outbox, collect, delayed=True, republish_headers=REPUBLISH_HEADERS)
-        await self.cancel(found)
+        await self.cancel(pending_messages)
 
     async def _delete_dead_letters(self) -> None:
         queue = self._settings.queues.rabbitmq_dead
         # A script's copies may share an ID, so a search result selects only the dead letter for its own recipient.
         keys = {(id, ANY_RECIPIENT) for id in self._request.ids} | {
-            *map(_get_cancellation_key, [*self._known_dead, *self.pending])
+            *map(_get_cancellation_key, [*self._known_dead_letters, *self.pending])
         }
 
         def select_removal(scanned_message: ScannedMessage) -> Removal | None:
@@ -285,18 +285,18 @@ class _Canceller:
                 )
         report.messages += [CancelledMessage(id, "", "not_queued") for id in sorted(self.missing_ids())]
 
-    async def _write(self, work: Callable[[Database], None]) -> None:
+    async def _write(self, operation: Callable[[Database], None]) -> None:
         def run() -> None:
             database = Database(self._settings.database_address, author=self._author)
             database.open()
             with contextlib.closing(database):
-                work(database)
+                operation(database)
 
         await run_in_thread(run, timeout_s=DATABASE_TIMEOUT_S)
 
 
 def _get_cancellation_key(message: PendingMessage) -> CancellationKey:
-    if message.is_with_script:
+    if message.is_awaiting_script:
         return message.id, ANY_RECIPIENT
     id = "" if message.id.startswith(SYNTHETIC_ID_PREFIX) else message.id
     return cancellation_key(id, message.recipient, message.sender, [message.tags])

@@ -52,7 +52,7 @@ async def requeue_dead(
         selected_count += 1
         return None if dry_run else _copy_for_requeue(message)
 
-    total = ScanCounts()
+    total_counts = ScanCounts()
     for destination in destinations:  # the first pass appends any other destinations
         previous_count = selected_count
         try:
@@ -63,8 +63,12 @@ async def requeue_dead(
             if destination == outbox:
                 raise
             result = ScanCounts(rejected=selected_count - previous_count)
-        total = ScanCounts(max(total.seen, result.seen), total.moved + result.moved, total.rejected + result.rejected)
-    return total
+        total_counts = ScanCounts(
+            max(total_counts.seen, result.seen),
+            total_counts.moved + result.moved,
+            total_counts.rejected + result.rejected,
+        )
+    return total_counts
 
 
 def _copy_for_requeue(message: ScannedMessage) -> QueueMessage:

@@ -65,7 +65,7 @@ def _get_writer(directory: Path, limits: HistoryLimits) -> HistoryWriter:
     return HistoryWriter(directory, "admin", limits, utc_now)
 
 
-def script_queues(settings: Settings) -> set[str]:
+def get_script_queue_names(settings: Settings) -> set[str]:
     """Return the queues in which received mail waits for a script."""
     queues = settings.queues
     names = (queues.rabbitmq_inbox, queues.rabbitmq_local, queues.rabbitmq_reports)

@@ -65,16 +65,20 @@ async def resend_messages(
         BrokerUnavailable: The connection was lost. Messages published before that will be sent.
     """
     queues = settings.queues
-    pending = dict.fromkeys(ids, "")  # ID -> why it could not be resent so far
-    results = await _requeue_dead_letters(broker, settings, pending, dry_run=dry_run)
-    results += [ResendResult(id, note=_STILL_QUEUED_REASON) for id in unfinished if pending.pop(id, None) is not None]
+    reasons_by_pending_id = dict.fromkeys(ids, "")  # ID -> why it could not be resent so far
+    results = await _requeue_dead_letters(broker, settings, reasons_by_pending_id, dry_run=dry_run)
+    results += [
+        ResendResult(id, note=_STILL_QUEUED_REASON)
+        for id in unfinished
+        if reasons_by_pending_id.pop(id, None) is not None
+    ]
     result_queues = (queues.rabbitmq_results, queues.rabbitmq_failure, queues.rabbitmq_success)
     truncated_queues = []
     for queue in dict.fromkeys(filter(None, (*result_queues, *archive_queues(settings)))):
-        if not pending:
+        if not reasons_by_pending_id:
             break
         try:
-            copies, scanned_count = await _find_copies(broker, queue, pending)
+            copies, scanned_count = await _find_copies(broker, queue, reasons_by_pending_id)
         except UnconfirmedPublish:  # the queue does not exist
             continue
         if scanned_count >= MAX_SCANNED_MESSAGES:
@@ -83,22 +87,27 @@ async def resend_messages(
             try:
                 injection = await _prepare_resend(copy.properties, settings)
             except BadMessage as error:
-                pending[id] = str(error)
+                reasons_by_pending_id[id] = str(error)
                 continue
             if not dry_run:
                 await inject_message(broker, settings, injection)
-            del pending[id]
+            del reasons_by_pending_id[id]
             note = "as originally received, without your script's changes" if copy.raw.type == INBOX_TYPE else ""
             results.append(ResendResult(id, injection.message_id, note))
-    not_found = _CONTENT_GONE_REASON
+    not_found_reason = _CONTENT_GONE_REASON
     if truncated_queues:
-        not_found = (
+        not_found_reason = (
             f"the message is not among the first {MAX_SCANNED_MESSAGES:,} messages of {' or '.join(truncated_queues)}"
         )
-    return [*results, *(ResendResult(id, note=reason or not_found) for id, reason in pending.items())]
+    return [
+        *results,
+        *(ResendResult(id, note=reason or not_found_reason) for id, reason in reasons_by_pending_id.items()),
+    ]
 
 
-async def _find_copies(broker: Broker, queue: str, pending: dict[str, str]) -> tuple[dict[str, QueuedMail], int]:
+async def _find_copies(
+    broker: Broker, queue: str, reasons_by_pending_id: dict[str, str]
+) -> tuple[dict[str, QueuedMail], int]:
     """Return the first copy in *queue* of each pending message, and the number of messages scanned."""
     copies: dict[str, QueuedMail] = {}
     total_bytes = 0
@@ -107,11 +116,11 @@ async def _find_copies(broker: Broker, queue: str, pending: dict[str, str]) -> t
         nonlocal total_bytes
         mail = QueuedMail(message)
         id = message.correlation_id or mail.id
-        if id not in pending or id in copies:
+        if id not in reasons_by_pending_id or id in copies:
             return
         total_bytes += len(message.body)
         if total_bytes > MAX_BATCH_BYTES:
-            pending[id] = "the batch is too large; resend the remaining messages separately"
+            reasons_by_pending_id[id] = "the batch is too large; resend the remaining messages separately"
         else:
             copies[id] = mail
 
@@ -120,21 +129,21 @@ async def _find_copies(broker: Broker, queue: str, pending: dict[str, str]) -> t
 
 
 async def _requeue_dead_letters(
-    broker: Broker, settings: Settings, pending: dict[str, str], *, dry_run: bool
+    broker: Broker, settings: Settings, reasons_by_pending_id: dict[str, str], *, dry_run: bool
 ) -> list[ResendResult]:
-    """Requeue the pending messages that are dead letters, and remove them from *pending*."""
+    """Requeue the pending messages that are dead letters, and remove them from *reasons_by_pending_id*."""
     queues, selected_ids = settings.queues, []
 
     def select(message: ScannedMessage) -> bool:
         id = QueuedMail(message).id
-        if id not in pending:
+        if id not in reasons_by_pending_id:
             return False
         selected_ids.append(id)
         return True
 
     result = await requeue_dead(broker, queues.rabbitmq_dead, queues.rabbitmq_outbox, select, dry_run=dry_run)
     for id in selected_ids:
-        pending.pop(id, None)
+        reasons_by_pending_id.pop(id, None)
     if result.rejected:
         return [ResendResult(id, note="it could not be moved out of the dead-letter queue") for id in selected_ids]
     return [ResendResult(id, id, "it was a dead letter and returns to its original queue") for id in selected_ids]

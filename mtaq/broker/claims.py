@@ -42,24 +42,24 @@ class Claims:
 
     def __init__(self, path: Path) -> None:
         self._locks = RangeLocks(path)
-        self._held: set[int] = set()
+        self._held_offsets: set[int] = set()
         self._duplicates = _map_shared_file(path.with_name(f"{path.name}.twins"), _COUNT_BYTES + _DUPLICATE_BITS // 8)
-        self._sending = _map_shared_file(path.with_name(f"{path.name}.sending"), _SENDING_SLOTS)
-        self._consumed = _map_shared_file(path.with_name(f"{path.name}.here"), _CONSUMED_SLOTS * 4)
+        self._sending_marks = _map_shared_file(path.with_name(f"{path.name}.sending"), _SENDING_SLOTS)
+        self._consumed_fingerprints = _map_shared_file(path.with_name(f"{path.name}.here"), _CONSUMED_SLOTS * 4)
         self._counters = _map_shared_file(path.with_name(f"{path.name}.equal"), _COUNTER_SLOTS * _COUNTER_SLOT.size)
 
     def try_claim(self, key: bytes) -> bool:
         """Claim *key*, a 32-byte digest; return false if any process, including this one, holds it."""
         offset = int.from_bytes(key[:8], "big") >> 2
-        if offset in self._held or not self._locks.try_lock(offset):
+        if offset in self._held_offsets or not self._locks.try_lock(offset):
             return False
-        self._held.add(offset)
+        self._held_offsets.add(offset)
         return True
 
     def release(self, key: bytes) -> None:
         """Release a claim held by this object."""
         offset = int.from_bytes(key[:8], "big") >> 2
-        self._held.remove(offset)
+        self._held_offsets.remove(offset)
         self._locks.unlock(offset)
 
     def mark_possible_duplicate(self, key: bytes) -> None:
@@ -83,21 +83,21 @@ class Claims:
 
     def mark_sending(self, key: bytes) -> None:
         """Record that the message's content is being transmitted."""
-        self._sending[int.from_bytes(key[16:24], "big") % _SENDING_SLOTS] = 1
+        self._sending_marks[int.from_bytes(key[16:24], "big") % _SENDING_SLOTS] = 1
 
     def clear_sending(self, key: bytes) -> None:
         """Clear the sending mark once the outcome is journaled."""
-        self._sending[int.from_bytes(key[16:24], "big") % _SENDING_SLOTS] = 0
+        self._sending_marks[int.from_bytes(key[16:24], "big") % _SENDING_SLOTS] = 0
 
     def was_sending(self, key: bytes) -> bool:
         """Return whether transmission began without an outcome being journaled (error rate about one in a million)."""
-        return bool(self._sending[int.from_bytes(key[16:24], "big") % _SENDING_SLOTS])
+        return bool(self._sending_marks[int.from_bytes(key[16:24], "big") % _SENDING_SLOTS])
 
     def mark_consumed(self, key: bytes) -> bool:
         """Record that this host consumed *key*; return whether it had done so before."""
         offset = int.from_bytes(key[28:32], "big") % _CONSUMED_SLOTS * 4
-        seen_before = self._consumed[offset : offset + 4] == key[24:28]
-        self._consumed[offset : offset + 4] = key[24:28]
+        seen_before = self._consumed_fingerprints[offset : offset + 4] == key[24:28]
+        self._consumed_fingerprints[offset : offset + 4] = key[24:28]
         return seen_before
 
     def increment_count(self, key: bytes) -> None:
@@ -113,11 +113,11 @@ class Claims:
 
     def close(self) -> None:
         """Release all claims and close the tables."""
-        self._consumed.close()
+        self._consumed_fingerprints.close()
         self._counters.close()
         self._duplicates.close()
-        self._sending.close()
-        self._held.clear()
+        self._sending_marks.close()
+        self._held_offsets.clear()
         self._locks.close()
 
 

@@ -93,12 +93,12 @@ class GroupCommit(Generic[Op, Result]):
         self._max_operations = max_operations
         self._max_bytes = max_bytes
         self._pending: queue.SimpleQueue[_Item[Op, Result] | None] = queue.SimpleQueue()
-        self._posted: list[Op] = []
+        self._posted_operations: list[Op] = []
         self._deadlines: dict[asyncio.Future[Result], tuple[float, float]] = {}  # (deadline, timeout_s)
         self._timer = DeadlineTimer(self._expire_overdue)
         self.state = BrokerState.DOWN
         self._retry_at = 0.0
-        self._accepting = False
+        self._is_accepting = False
         self._stopping = False
 
     async def start(self) -> None:
@@ -113,7 +113,7 @@ class GroupCommit(Generic[Op, Result]):
         self._stopped: asyncio.Future[None] = self._loop.create_future()
         threading.Thread(target=self._run, name=self._name, daemon=True).start()
         await self._opened
-        self._accepting = True
+        self._is_accepting = True
 
     def submit(self, op: Op, *, size_bytes: int = 0) -> asyncio.Future[Result]:
         """Queue *op* and return a future that completes once it is durable.
@@ -123,7 +123,7 @@ class GroupCommit(Generic[Op, Result]):
         Raises:
             BrokerUnavailable: The store is not open. Write failures are raised by the future.
         """
-        if not self._accepting:
+        if not self._is_accepting:
             raise BrokerUnavailable(f"{self._name} is not open")
         future: asyncio.Future[Result] = self._loop.create_future()
         self._pending.put(_Item(op, future, size_bytes))
@@ -159,9 +159,9 @@ class GroupCommit(Generic[Op, Result]):
 
     async def close(self) -> None:
         """Flush queued operations and close the store, waiting at most 15 s."""
-        if not self._accepting:
+        if not self._is_accepting:
             return
-        self._accepting = False
+        self._is_accepting = False
         self._pending.put(None)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_CLOSE_TIMEOUT_S):
@@ -202,19 +202,20 @@ class GroupCommit(Generic[Op, Result]):
         return batch
 
     def _process_batch(self, batch: list[_Item[Op, Result]]) -> None:
-        awaited = [item for item in batch if item.future is not None and not item.future.done()]
-        self._posted += [item.op for item in batch if item.future is None]
+        awaited_items = [item for item in batch if item.future is not None and not item.future.done()]
+        self._posted_operations += [item.op for item in batch if item.future is None]
         try:
-            results = self._write([*self._posted, *(item.op for item in awaited)])
+            results = self._write([*self._posted_operations, *(item.op for item in awaited_items)])
         # Top-level handler: treat the whole batch as failed and keep the thread alive.
         except Exception as error:
-            self._call_soon(_resolve_futures, [(item.future, self._wrap_error(error)) for item in awaited])
+            self._call_soon(_resolve_futures, [(item.future, self._wrap_error(error)) for item in awaited_items])
             return
-        awaited_results = results[len(self._posted) :]
-        self._posted = []
-        if awaited:
+        awaited_results = results[len(self._posted_operations) :]
+        self._posted_operations = []
+        if awaited_items:
             self._call_soon(
-                _resolve_futures, [(item.future, result) for item, result in zip(awaited, awaited_results, strict=True)]
+                _resolve_futures,
+                [(item.future, result) for item, result in zip(awaited_items, awaited_results, strict=True)],
             )
 
     def _write(self, operations: Sequence[Op]) -> Sequence[Result | Exception]:

@@ -230,11 +230,11 @@ class _JournalStore:
         """Delete up to 1,000 old entries, keeping the transaction short."""
         if (now := time.monotonic()) >= self._prune_at:
             wall_time = int(self._clock())
-            pruned = connection.execute(
+            pruned_count = connection.execute(
                 _PRUNE, (wall_time - RETENTION_S, wall_time - UNSETTLED_RETENTION_S, _PRUNE_ROWS)
             ).rowcount
             connection.execute("PRAGMA incremental_vacuum(256)").fetchall()
-            self._prune_at = now + (_PRUNE_BACKLOG_INTERVAL_S if pruned == _PRUNE_ROWS else _PRUNE_EVERY_S)
+            self._prune_at = now + (_PRUNE_BACKLOG_INTERVAL_S if pruned_count == _PRUNE_ROWS else _PRUNE_EVERY_S)
 
     def close(self) -> None:
         if self._file is not None:

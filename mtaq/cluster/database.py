@@ -81,7 +81,7 @@ class SharedDatabase:
         self._events = events
         self._schema: list[str] = []
         self._applied_count = 0
-        self._idle: list[AsyncConnection[Any]] = []
+        self._idle_connections: list[AsyncConnection[Any]] = []
         self._capacity = asyncio.Semaphore(MAX_CONNECTIONS)
         self._outage_reason: str | None = None
         self._reconnect_task: asyncio.Task[None] | None = None
@@ -158,8 +158,8 @@ class SharedDatabase:
 
     def _take_idle(self) -> AsyncConnection[Any] | None:
         """Return an idle connection, discarding those that the server closed, for example by restarting."""
-        while self._idle:
-            connection = self._idle.pop()
+        while self._idle_connections:
+            connection = self._idle_connections.pop()
             poller = select.poll()
             poller.register(connection.fileno(), select.POLLIN)
             if not poller.poll(0):
@@ -173,7 +173,7 @@ class SharedDatabase:
 
     def _release(self, connection: AsyncConnection[Any]) -> None:
         if self.is_available and connection.pgconn.transaction_status == self._driver.pq.TransactionStatus.IDLE:
-            self._idle.append(connection)
+            self._idle_connections.append(connection)
         else:
             connection.pgconn.finish()
 
@@ -222,8 +222,8 @@ class SharedDatabase:
         return True
 
     def _close_idle(self) -> None:
-        while self._idle:
-            self._idle.pop().pgconn.finish()
+        while self._idle_connections:
+            self._idle_connections.pop().pgconn.finish()
 
 
 def _count_cancellations() -> int:

@@ -14,10 +14,10 @@ BATCH_SIZE = 5000
 
 async def keep_deleting_expired(database: SharedDatabase, table: str, condition: str = "expires_at <= now()") -> None:
     """Delete the rows of *table* that match the SQL *condition*, and repeat periodically until cancelled."""
-    expired = f"SELECT ctid FROM {table} WHERE {condition} LIMIT {BATCH_SIZE} FOR UPDATE SKIP LOCKED"  # noqa: S608
-    delete = f"DELETE FROM {table} WHERE ctid = ANY(ARRAY({expired})) RETURNING 1"  # noqa: S608
+    select_expired_sql = f"SELECT ctid FROM {table} WHERE {condition} LIMIT {BATCH_SIZE} FOR UPDATE SKIP LOCKED"  # noqa: S608
+    delete_sql = f"DELETE FROM {table} WHERE ctid = ANY(ARRAY({select_expired_sql})) RETURNING 1"  # noqa: S608
     while True:
         with contextlib.suppress(DatabaseUnavailable):
-            if len(await database.query(delete)) == BATCH_SIZE:
+            if len(await database.query(delete_sql)) == BATCH_SIZE:
                 continue
         await asyncio.sleep(INTERVAL_S)

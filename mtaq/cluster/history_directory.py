@@ -80,7 +80,7 @@ class HistoryDirectory:
     def __init__(self, path: Path, limits: HistoryLimits) -> None:
         self.path = path
         self._limits = limits
-        self._saved = b""
+        self._saved_state = b""
         self._sender = ""
 
     @contextlib.contextmanager
@@ -103,8 +103,8 @@ class HistoryDirectory:
     def load_state(self) -> SharingState:
         """Return the saved progress, creating it on first use."""
         try:
-            self._saved = (self.path / _STATE_FILE).read_bytes()
-            state = SharingState(**orjson.loads(self._saved))
+            self._saved_state = (self.path / _STATE_FILE).read_bytes()
+            state = SharingState(**orjson.loads(self._saved_state))
             state.pending = [PendingBatch(*batch) for batch in state.pending]
             return state
         except FileNotFoundError:
@@ -114,21 +114,21 @@ class HistoryDirectory:
         state = SharingState()
         if is_lost:  # continue from now: a gap is better than repeating the whole history
             state.offsets, state.cursor = self._list_originals(), time.time_ns() // 1000
-        self._saved = b""
+        self._saved_state = b""
         self.save_state(state)
         return state
 
     def save_state(self, state: SharingState) -> None:
         """Replace the saved progress if it has changed. Pending batches are durable when this returns."""
         data = orjson.dumps(state, default=list)
-        if data == self._saved:
+        if data == self._saved_state:
             return
-        temporary = self.path / f"{_STATE_FILE}.new"
-        with _open(temporary, os.O_TRUNC) as descriptor:
+        temp_path = self.path / f"{_STATE_FILE}.new"
+        with _open(temp_path, os.O_TRUNC) as descriptor:
             _write_at(descriptor, data, 0)
             os.fdatasync(descriptor)
-        temporary.replace(self.path / _STATE_FILE)
-        self._saved = data
+        temp_path.replace(self.path / _STATE_FILE)
+        self._saved_state = data
         if state.pending:
             descriptor = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
             try:
@@ -141,15 +141,15 @@ class HistoryDirectory:
         sizes = self._list_originals()
         # A file is shorter than its offset if its end was lost in a power failure.
         state.offsets = {name: min(offset, sizes[name]) for name, offset in state.offsets.items() if name in sizes}
-        unsent = sorted(name for name, size in sizes.items() if size > state.offsets.get(name, 0))
+        unsent_names = sorted(name for name, size in sizes.items() if size > state.offsets.get(name, 0))
         has_more = False
         for share in SHARES:
             ranges: list[tuple[str, int, int]] = []
             room_bytes = BATCH_BYTES
-            age = retention(self._limits, share)
-            for name in (name for name in unsent if age and name.startswith(f"{share}.")):
+            max_age = retention(self._limits, share)
+            for name in (name for name in unsent_names if max_age and name.startswith(f"{share}.")):
                 # A batch expires with its oldest file, so it must not contain much newer ones.
-                is_newer = ranges and start_time(name) - start_time(ranges[0][0]) > age / FILES_PER_SHARE
+                is_newer = ranges and start_time(name) - start_time(ranges[0][0]) > max_age / FILES_PER_SHARE
                 if is_newer or room_bytes <= 0:
                     has_more = True
                     break
@@ -237,6 +237,6 @@ def _open(path: Path, flags: int = 0) -> Iterator[int]:
 
 
 def _write_at(descriptor: int, data: bytes, offset: int) -> None:
-    written = 0
-    while written < len(data):  # on a full disk, a short write precedes the error
-        written += os.pwrite(descriptor, data[written:], offset + written)
+    written_bytes = 0
+    while written_bytes < len(data):  # on a full disk, a short write precedes the error
+        written_bytes += os.pwrite(descriptor, data[written_bytes:], offset + written_bytes)

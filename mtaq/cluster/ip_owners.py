@@ -156,11 +156,15 @@ def choose_number(holders: Iterable[IpHolder], process_id: int, host_id: str) ->
 
     A host that was presumed dead may find its number reassigned. The host with the lower ID then keeps it.
     """
-    running = [holder for holder in holders if holder.is_alive or holder.process_id == process_id]
-    ours = {holder.number for holder in running if holder.host_id == host_id}
-    ours -= {holder.number for holder in running if holder.host_id < host_id}
-    taken = {holder.number for holder in running}
-    return min(ours) if ours else next(number for number in itertools.count(1) if number not in taken)
+    running_holders = [holder for holder in holders if holder.is_alive or holder.process_id == process_id]
+    own_numbers = {holder.number for holder in running_holders if holder.host_id == host_id}
+    own_numbers -= {holder.number for holder in running_holders if holder.host_id < host_id}
+    numbers_in_use = {holder.number for holder in running_holders}
+    return (
+        min(own_numbers)
+        if own_numbers
+        else next(number for number in itertools.count(1) if number not in numbers_in_use)
+    )
 
 
 class IpOwners:

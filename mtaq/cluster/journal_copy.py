@@ -84,10 +84,10 @@ class JournalCopier:
             return
         self.is_behind = False
         try:
-            started_at, since, last = time.time(), self._read_progress(), None
-            while page := await self._journal.list_entries(since=since, after=last, limit=PAGE_ENTRIES):
+            started_at, since, last_entry = time.time(), self._read_progress(), None
+            while page := await self._journal.list_entries(since=since, after=last_entry, limit=PAGE_ENTRIES):
                 await self._copy_page(page)
-                last = page[-1]
+                last_entry = page[-1]
             self._write_progress(started_at)
         except BaseException:
             self.is_behind = True

@@ -40,7 +40,7 @@ VALUES (%(writer)s, %(opened)s, %(closed)s, CASE WHEN %(is_running)s THEN pg_pos
 ON CONFLICT (writer) DO UPDATE
 SET opened = excluded.opened, closed = excluded.closed, server_started_at = excluded.server_started_at, seen_at = now()
 RETURNING server_started_at"""
-_STORE_HEARD = """
+_STORE_PEER_GAP = """
 INSERT INTO mtaq_journal_gaps AS old VALUES (%s, %s, 0, NULL, now())
 ON CONFLICT (writer) DO UPDATE SET opened = greatest(old.opened, excluded.opened), seen_at = now()"""
 _DELETE = "DELETE FROM mtaq_journal_gaps WHERE writer = %s"
@@ -64,10 +64,12 @@ class JournalGaps:
         self._writer = str(process_id)
         self._broker = broker
         self._exchange = exchange
-        self._opened = self._closed = self._announced = 0
-        self._reported = (0, 0)
+        self._last_opened_gap = self._last_closed_gap = self._last_announced_gap = 0
+        self._reported_gaps = (0, 0)
         self._may_need_vouching = False
-        self._heard: dict[str, int | None] = {}  # the gap's number by writer, until stored; None deletes the writer
+        self._unstored_peer_gaps: dict[
+            str, int | None
+        ] = {}  # the gap's number by writer, until stored; None deletes the writer
         self._server_started_at: datetime | None = None
         self._reported_at = self._announced_at = -math.inf
         self._listening_since = math.inf
@@ -78,25 +80,25 @@ class JournalGaps:
     @property
     def is_open(self) -> bool:
         """Whether this process has a gap."""
-        return self._opened > self._closed
+        return self._last_opened_gap > self._last_closed_gap
 
     def open(self) -> None:
         """Start a journal gap for this process, unless one is already open."""
-        self._opened = self._closed + 1
+        self._last_opened_gap = self._last_closed_gap + 1
 
     def close(self) -> None:
         """Close this process's gap. Peers see that after the next ``report``."""
-        self._closed = self._opened
+        self._last_closed_gap = self._last_opened_gap
 
     async def announce(self) -> bool:
         """Announce the open gap to the peers if that hasn't been done; return false if they are unreachable."""
-        if self._announced < self._opened:
+        if self._last_announced_gap < self._last_opened_gap:
             await asyncio.shield(self._start_announcement())
-        return self._announced == self._opened
+        return self._last_announced_gap == self._last_opened_gap
 
     def repeat_announcement(self) -> None:
         """Announce the open gap again if the database does not have it and the interval has passed."""
-        is_stored = self._database.is_available and self._reported[0] == self._opened
+        is_stored = self._database.is_available and self._reported_gaps[0] == self._last_opened_gap
         if self.is_open and not is_stored and time.monotonic() - self._announced_at >= ANNOUNCE_INTERVAL_S:
             self._start_announcement()
 
@@ -106,16 +108,16 @@ class JournalGaps:
             self._listening_since = time.monotonic()
         match = _parse_announcement(body)
         if match is not None and match[1].decode() != self._writer:
-            self._heard[match[1].decode()] = int(match[2])
+            self._unstored_peer_gaps[match[1].decode()] = int(match[2])
         return match is not None
 
     def note_unshared_peer(self, journal_id: bytes, has_left: bool) -> None:
         """Count an instance that does not use the shared journal as a gap, until it shuts down cleanly."""
-        self._heard[f"journal {journal_id[:64].hex()}"] = None if has_left else 1
+        self._unstored_peer_gaps[f"journal {journal_id[:64].hex()}"] = None if has_left else 1
 
     async def has_peer_gap(self) -> bool:
         """Return whether another process may have sent mail that is not in the shared journal."""
-        if any(self._heard.values()):
+        if any(self._unstored_peer_gaps.values()):
             return True
         if self._find_task is None or self._find_task.done():  # a crash causes many redeliveries at once
             self._find_task = asyncio.create_task(self._find_open())
@@ -124,7 +126,10 @@ class JournalGaps:
     @property
     def is_report_due(self) -> bool:
         """Whether ``report`` has something to store."""
-        has_changed = bool(self._heard) or self._reported != (self._opened, self._closed)
+        has_changed = bool(self._unstored_peer_gaps) or self._reported_gaps != (
+            self._last_opened_gap,
+            self._last_closed_gap,
+        )
         return has_changed or self._may_need_vouching or time.monotonic() - self._reported_at >= REPORT_INTERVAL_S
 
     async def report(self, *, is_running: bool = True) -> None:
@@ -133,21 +138,21 @@ class JournalGaps:
         Raises:
             DatabaseUnavailable: Anything that was not stored is kept for the next report.
         """
-        for writer, number in list(self._heard.items()):
+        for writer, number in list(self._unstored_peer_gaps.items()):
             if number is None:
                 await self._database.query(_DELETE, [writer])
             else:
-                await self._database.query(_STORE_HEARD, [writer, number])
-            if self._heard[writer] == number:
-                del self._heard[writer]
-        opened, closed, self._may_need_vouching = self._opened, self._closed, False
+                await self._database.query(_STORE_PEER_GAP, [writer, number])
+            if self._unstored_peer_gaps[writer] == number:
+                del self._unstored_peer_gaps[writer]
+        opened, closed, self._may_need_vouching = self._last_opened_gap, self._last_closed_gap, False
         row = {"writer": self._writer, "opened": opened, "closed": closed, "is_running": is_running}
         [(started_at,)] = await self._database.query(_REPORT, row)
         was_listening = self._listening_since < self._reported_at and self._broker.state is BrokerState.UP
         if is_running and started_at != self._server_started_at and was_listening:
             await self._database.query(_VOUCH, [self._server_started_at])
-        self._server_started_at, self._reported, self._reported_at = started_at, (opened, closed), time.monotonic()
-        self._announced = max(self._announced, opened)
+        self._server_started_at, self._reported_gaps, self._reported_at = started_at, (opened, closed), time.monotonic()
+        self._last_announced_gap = max(self._last_announced_gap, opened)
 
     async def prune(self) -> None:
         """Delete the records of processes that stopped long ago.
@@ -167,7 +172,7 @@ class JournalGaps:
 
     def _start_announcement(self) -> asyncio.Task[None]:
         if self._announce_task is None or self._announce_task.done():
-            self._announce_task = asyncio.create_task(self._broadcast(self._opened))
+            self._announce_task = asyncio.create_task(self._broadcast(self._last_opened_gap))
         return self._announce_task
 
     async def _broadcast(self, number: int) -> None:
@@ -181,4 +186,4 @@ class JournalGaps:
                 return
         except BrokerError:
             pass  # a missing or forbidden exchange must not stop the mail
-        self._announced = max(self._announced, number)
+        self._last_announced_gap = max(self._last_announced_gap, number)

@@ -181,7 +181,7 @@ class JournalTable:
         self._writes: list[_Write] = []
         self._reads: list[tuple[str, asyncio.Future[JournalRow | None]]] = []
         self._counts: Counter[str] = Counter()
-        self._unwritten: list[RowChange] = []
+        self._unwritten_changes: list[RowChange] = []
         self._waiting_senders = 0
         self._expected_senders = 1
         self._linger_until = 0.0
@@ -226,7 +226,7 @@ class JournalTable:
     @property
     def has_unwritten(self) -> bool:
         """Whether any writes from ``post`` have failed and are waiting for ``flush`` to retry them."""
-        return bool(self._unwritten)
+        return bool(self._unwritten_changes)
 
     async def take_over(self, row: JournalRow, state: str) -> bool:
         """Take ownership of *row* and set it to *state*; return false if it has changed since it was read.
@@ -247,9 +247,9 @@ class JournalTable:
         Raises:
             DatabaseUnavailable: The entries may not have been added.
         """
-        ordered = sorted(changes)
-        owners = _format_array([str(changes[change]) for change in ordered])
-        return await self._upsert(_COPY, ordered, copies, owners=owners)
+        sorted_changes = sorted(changes)
+        owners = _format_array([str(changes[change]) for change in sorted_changes])
+        return await self._upsert(_COPY, sorted_changes, copies, owners=owners)
 
     async def prune(self) -> bool:
         """Delete some expired rows; return whether there may be more.
@@ -283,9 +283,9 @@ class JournalTable:
         self._task = None
 
     async def _run_batch(self) -> None:
-        writes = [*((change, None) for change in self._unwritten), *self._writes]
+        writes = [*((change, None) for change in self._unwritten_changes), *self._writes]
         reads, counts = self._reads, self._counts
-        self._unwritten, self._writes, self._reads, self._counts = [], [], [], Counter()
+        self._unwritten_changes, self._writes, self._reads, self._counts = [], [], [], Counter()
         try:
             while writes or counts:
                 writes = await self._write_distinct(writes, counts)
@@ -299,7 +299,7 @@ class JournalTable:
         except Exception as error:  # top-level handler: every caller gets an answer
             for change, write in writes:
                 if write is None:
-                    self._unwritten.append(change)
+                    self._unwritten_changes.append(change)
                 elif write.done():
                     pass
                 elif isinstance(error, DatabaseUnavailable):
@@ -312,27 +312,29 @@ class JournalTable:
 
     async def _write_distinct(self, writes: Sequence[_Write], counts: Mapping[str, int]) -> list[_Write]:
         """Apply the first write for each key and return the others, since a statement can change a row only once."""
-        first: dict[str, _Write] = {}
-        others = [write for write in writes if first.setdefault(write[0].key, write) is not write]
-        changes = [first[key][0] for key in sorted(first)]
-        rejected = await self._upsert(_WRITE, changes, counts, owner=self._owner)
-        for key, (_, future) in first.items():
+        first_write_by_key: dict[str, _Write] = {}
+        duplicate_writes = [
+            write for write in writes if first_write_by_key.setdefault(write[0].key, write) is not write
+        ]
+        changes = [first_write_by_key[key][0] for key in sorted(first_write_by_key)]
+        rejected_keys = await self._upsert(_WRITE, changes, counts, owner=self._owner)
+        for key, (_, future) in first_write_by_key.items():
             if future is not None and not future.done():
-                future.set_result(key not in rejected)
-        return others
+                future.set_result(key not in rejected_keys)
+        return duplicate_writes
 
     async def _upsert(
         self, sql: str, changes: Sequence[RowChange], counts: Mapping[str, int], **parameters: object
     ) -> set[str]:
         """Run *sql* for *changes*, which are sorted by key, and return the keys that it rejected."""
-        keys, counted = [change.key for change in changes], sorted(counts)
+        keys, counted_keys = [change.key for change in changes], sorted(counts)
         columns = {
             "keys": _format_array(keys),
             "states": _format_array([change.state for change in changes]),
             "numbers": _format_array([str(change.number) for change in changes]),
             "outcomes": "\n".join([change.outcome or "-" for change in changes]),
-            "counted": _format_array(counted),
-            "counts": _format_array([str(counts[key]) for key in counted]),
+            "counted": _format_array(counted_keys),
+            "counts": _format_array([str(counts[key]) for key in counted_keys]),
         }
         rows = await self._database.query(sql, {**columns, **parameters})
         return set(keys).difference((rows[0][0] or "").replace("-", "").split(",")) if rows else set()

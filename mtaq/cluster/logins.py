@@ -84,8 +84,8 @@ class SharedLoginFailures:
 
     async def _record_and_count(self, logins: Sequence[_Login]) -> list[FailureCounts]:
         """Record a failure, then count in a separate statement, to include simultaneous failures on other hosts."""
-        if failed := [login for login in logins if login.failed_password_hash is not None]:
-            await self._database.query(_INSERT, [self._window_s, *map(list, zip(*failed, strict=True))])
+        if failed_logins := [login for login in logins if login.failed_password_hash is not None]:
+            await self._database.query(_INSERT, [self._window_s, *map(list, zip(*failed_logins, strict=True))])
         failures: dict[bytes, list[tuple[bytes, bytes]]] = {login.client: [] for login in logins}
         for client, user_hash, password_hash in await self._database.query(_SELECT, [list(failures)]):
             failures[client].append((user_hash, password_hash))

@@ -132,7 +132,7 @@ class QuotaTables:
 
     async def charge(self, requests: Sequence[ChargeRequest]) -> list[ChargeResult]:
         """Handle each account's requests in order. Accounts are locked in sorted order, which prevents deadlocks."""
-        order = sorted(range(len(requests)), key=lambda index: requests[index].quota.account)
+        sorted_indexes = sorted(range(len(requests)), key=lambda index: requests[index].quota.account)
         rows = [
             (
                 _encode(quota.account),
@@ -140,11 +140,11 @@ class QuotaTables:
                 quota.per_hour - reserved.hour if quota.per_hour else None,
                 quota.per_day - reserved.day if quota.per_day else None,
             )
-            for quota, recipients, reserved in (requests[index] for index in order)
+            for quota, recipients, reserved in (requests[index] for index in sorted_indexes)
         ]
-        answers = await self._database.query(_CHARGE, [*map(list, zip(*rows, strict=True)), self.origin])
+        result_rows = await self._database.query(_CHARGE, [*map(list, zip(*rows, strict=True)), self.origin])
         results = []
-        for index, (is_charged, minute, *sums) in sorted(zip(order, answers, strict=True)):
+        for index, (is_charged, minute, *sums) in sorted(zip(sorted_indexes, result_rows, strict=True)):
             (quota, recipients, reserved), usage = requests[index], _parse_usage(sums)
             if is_charged:
                 results.append(

@@ -204,14 +204,14 @@ def check_connections(draft: DraftSettings, problems: ConfigProblems) -> None:
 def check_queues(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Check for queue name conflicts, such as results being published to the outbox."""
     queues = draft.settings.queues
-    accepted = (queues.rabbitmq_inbox, queues.rabbitmq_local, queues.rabbitmq_reports)
+    accepted_mail_queues = (queues.rabbitmq_inbox, queues.rabbitmq_local, queues.rabbitmq_reports)
     for key in (*_KEYS_ALLOWING_OUTBOX, *_KEYS_FORBIDDING_OUTBOX):
         name = getattr(queues, key.replace("-", "_")) or ""
         if name == queues.rabbitmq_outbox and key in _KEYS_FORBIDDING_OUTBOX:
             draft.report_error(
                 problems, "is the outbox, so messages would be delivered again; expected another queue", key
             )
-        elif name and key == "rabbitmq-refused" and name in accepted:
+        elif name and key == "rabbitmq-refused" and name in accepted_mail_queues:
             draft.report_error(
                 problems, "also receives accepted mail; expected a dedicated queue for rejected mail", key
             )

@@ -60,10 +60,10 @@ def create_app(console: Console, events: EventLog) -> ASGIApp:
 def _open_request_store(console: Console, data_directory: Path) -> RequestStore:
     """Return the store for requests with an ``Idempotency-Key``, and register its housekeeping with *console*."""
     ttl_s = console.settings_now.deliver.idempotency_ttl
-    local = IdempotencyStore(data_directory / "requests.db", ttl_s=ttl_s)
-    console.cleanups.append(local.delete_expired)
+    local_store = IdempotencyStore(data_directory / "requests.db", ttl_s=ttl_s)
+    console.cleanups.append(local_store.delete_expired)
     if console.database is None:
-        return LocalRequests(local)
-    shared = SharedRequests(console.database, local, ttl_s=ttl_s)
-    console.jobs.append(shared.run)
-    return shared
+        return LocalRequests(local_store)
+    shared_store = SharedRequests(console.database, local_store, ttl_s=ttl_s)
+    console.jobs.append(shared_store.run)
+    return shared_store

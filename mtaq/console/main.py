@@ -67,25 +67,25 @@ class WebConsole:
         trim_task = asyncio.create_task(trim_memory_loop())
         console = Console(self._settings, self._events)
         app = create_app(console, self._events)
-        secure = [listener for listener in listeners if listener.implicit_tls]
+        tls_listeners = [listener for listener in listeners if listener.implicit_tls]
         plain_listeners = [listener for listener in listeners if not listener.implicit_tls]
         servers = []
-        if secure:
-            servers.append((self._create_server(app, self._load_tls()), secure))
+        if tls_listeners:
+            servers.append((self._create_server(app, self._load_tls()), tls_listeners))
         if plain_listeners:
-            plain_app = _redirect_to_https(app, secure[0].port, self._settings.console) if secure else app
+            plain_app = _redirect_to_https(app, tls_listeners[0].port, self._settings.console) if tls_listeners else app
             servers.append((self._create_server(plain_app), plain_listeners))
         await console.start()
-        serving = [
+        server_tasks = [
             asyncio.create_task(server.serve([listener.sock for listener in server_listeners]))
             for server, server_listeners in servers
         ]
-        stopping = asyncio.create_task(stop.wait())
-        await asyncio.wait({*serving, stopping}, return_when=asyncio.FIRST_COMPLETED)
-        stopping.cancel()
+        stop_task = asyncio.create_task(stop.wait())
+        await asyncio.wait({*server_tasks, stop_task}, return_when=asyncio.FIRST_COMPLETED)
+        stop_task.cancel()
         for server, _ in servers:
             server.should_exit = True
-        await asyncio.gather(*serving)
+        await asyncio.gather(*server_tasks)
         trim_task.cancel()
         await console.stop()
 

@@ -101,10 +101,10 @@ def result_from_reply(
 
     Rejections before MAIL concern our IP or credentials rather than the message, so they are never permanent.
     """
-    accepted = state == "message" and reply.code < 300
+    is_accepted = state == "message" and reply.code < 300
     return AttemptResult(
         state=state,
-        result="accepted" if accepted else "error",
+        result="accepted" if is_accepted else "error",
         code=reply.code,
         status=reply.status,
         description=reply.text,

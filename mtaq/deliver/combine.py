@@ -182,23 +182,29 @@ def plan_resend(results: Sequence[AttemptResult]) -> Resend:
     """
     total = len(results)
     failed_indexes = [index for index, result in enumerate(results) if result.result != "accepted"]
-    over_limit = _find_over_limit(results)
-    after_rcpt = [index for index in failed_indexes if results[index].state in ("data", "message")]
-    if after_rcpt and (shared_result := results[after_rcpt[0]]).has_remote_reply:
+    over_limit_indexes = _find_over_limit(results)
+    after_rcpt_indexes = [index for index in failed_indexes if results[index].state in ("data", "message")]
+    if after_rcpt_indexes and (shared_result := results[after_rcpt_indexes[0]]).has_remote_reply:
         if _reports_recipient_count(shared_result):
-            return Resend(sorted(after_rcpt + over_limit), (total + 1) // 2, is_server_limit=True)
-        mentions_other_recipient = any(OTHER_RECIPIENT in results[index].description for index in after_rcpt)
-        if len(after_rcpt) > 1 and (mentions_other_recipient or _may_concern_one_recipient(shared_result)):
-            return Resend(sorted(after_rcpt + over_limit), 1)
+            return Resend(sorted(after_rcpt_indexes + over_limit_indexes), (total + 1) // 2, is_server_limit=True)
+        mentions_other_recipient = any(OTHER_RECIPIENT in results[index].description for index in after_rcpt_indexes)
+        if len(after_rcpt_indexes) > 1 and (mentions_other_recipient or _may_concern_one_recipient(shared_result)):
+            return Resend(sorted(after_rcpt_indexes + over_limit_indexes), 1)
     # Servers hang up after too many rejected recipients, which is no reason to defer the valid ones.
     cut_off_indexes = [index for index in failed_indexes if _is_cut_off(results[index])]
     if cut_off_indexes and len(cut_off_indexes) < total:
-        return Resend(sorted(cut_off_indexes + over_limit), over_limit[0] if over_limit else total)
-    if over_limit and _reports_recipient_count(results[over_limit[0]]):
+        return Resend(
+            sorted(cut_off_indexes + over_limit_indexes), over_limit_indexes[0] if over_limit_indexes else total
+        )
+    if over_limit_indexes and _reports_recipient_count(results[over_limit_indexes[0]]):
         # A server that accepts recipients after this reply objects to their domains rather than their number.
-        is_count = len(over_limit) == total - over_limit[0]
-        return Resend(over_limit, over_limit[0] if is_count else total, is_server_limit=is_count)
-    return Resend(over_limit, total)
+        is_recipient_count_limit = len(over_limit_indexes) == total - over_limit_indexes[0]
+        return Resend(
+            over_limit_indexes,
+            over_limit_indexes[0] if is_recipient_count_limit else total,
+            is_server_limit=is_recipient_count_limit,
+        )
+    return Resend(over_limit_indexes, total)
 
 
 def _to_reply(result: AttemptResult) -> Reply:

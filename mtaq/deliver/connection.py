@@ -302,8 +302,8 @@ class OutboundConnection:
             if data := session.data_to_send():
                 if session.content_bytes_sent:
                     if on_content is not None:
-                        if (permission := on_content()) is not None:
-                            await permission
+                        if (send_permission := on_content()) is not None:
+                            await send_permission
                         on_content = None
                         transcript.append((self._now(), NOTE, f"{session.content_bytes} bytes of content"))
                 elif session.step.phase != "auth":  # keep credentials out of the transcript

@@ -130,7 +130,7 @@ def _is_same_queue_message(owner_id: str, our_id: str) -> bool:
 
 
 def _make_duplicate_result(owner_id: str) -> AttemptResult:
-    original = (
+    original_description = (
         f"message {owner_id.removeprefix(_ID_PREFIX)}"
         if owner_id.startswith(_ID_PREFIX)
         else "a message without message-id"
@@ -138,7 +138,7 @@ def _make_duplicate_result(owner_id: str) -> AttemptResult:
     return AttemptResult(
         state="process",
         result="invalid",
-        description=f"not sent: duplicate of {original}, which has the same idempotency-key and recipient",
+        description=f"not sent: duplicate of {original_description}, which has the same idempotency-key and recipient",
         final=True,
         suppress_dsn=True,
     )

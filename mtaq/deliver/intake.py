@@ -26,7 +26,7 @@ from mtaq.smtp.client_commands import OnContent, Transaction
 from mtaq.smtp.data import normalize_line_endings
 from mtaq.smtp.dsn import RecipientDsn
 from mtaq.smtp.grammar import parse_mailbox
-from mtaq.store.line_endings import with_crlf
+from mtaq.store.line_endings import normalize_body_line_endings
 
 #: AMQP header marking a possible duplicate. It is set on anything that may be published twice after a crash, including
 #: parked messages.
@@ -157,7 +157,7 @@ def build_transaction(
     content, stored_body = message.content, message.stored
     if message.body != "binarymime":
         if stored_body is not None:
-            stored_body = with_crlf(stored_body, content)
+            stored_body = normalize_body_line_endings(stored_body, content)
         content = normalize_line_endings(content)
     if message.header_edits:
         content = edit_headers(content, message.header_edits, smtputf8=message.smtputf8)

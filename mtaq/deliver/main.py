@@ -41,10 +41,10 @@ from mtaq.deliver.tls.setup import TlsManager
 from mtaq.dns.resolver import create_resolver
 from mtaq.model.queue_message import BrokerState, QueueSpec
 from mtaq.model.times import utc_now
-from mtaq.net.addresses import host_ips, is_local_ip, is_private, local_networks
+from mtaq.net.addresses import is_local_ip, is_private, list_host_ips, local_networks
 from mtaq.net.slots import open_slots
 from mtaq.state.hostnames import Hostnames
-from mtaq.state.state import ANNOUNCE_TIMEOUT_S, state_for
+from mtaq.state.state import ANNOUNCE_TIMEOUT_S, create_state
 from mtaq.store.content import open_message_store
 from mtaq.telemetry.event_types import JOURNAL_LOST, JOURNAL_RESTORED
 from mtaq.telemetry.events import EventLog
@@ -63,7 +63,7 @@ class DeliveryWorker:
         self._settings = settings
         self._events = events
         self._broker = create_broker(settings, f"deliver {number}", settle_within_s=MAX_ACK_DELAY_S)
-        self._state = state_for(settings, self._broker, events, for_delivery=True)
+        self._state = create_state(settings, self._broker, events, for_delivery=True)
         self._hostnames = Hostnames(self._state)
         self._database: SharedDatabase | None = None
         self._lease: Lease | None = None
@@ -151,7 +151,7 @@ class DeliveryWorker:
             await self._shared_journal.start()
         settings, resolver = self._settings, create_resolver(self._settings)
         if settings.reception.smtp_hostname is None:
-            await self._hostnames.resolve([*host_ips(), *settings.deliver.smtp_default_ips], resolver)
+            await self._hostnames.resolve([*list_host_ips(), *settings.deliver.smtp_default_ips], resolver)
         queues, hosts = settings.queues, await self._join_hosts()
         tls = TlsManager(
             settings,
@@ -305,12 +305,12 @@ class DeliveryWorker:
 
     async def _declare(self, queue: str) -> None:
         """Declare a queue named by a message."""
-        created = await self._broker.declare(
+        created_flags = await self._broker.declare(
             [QueueSpec(name=queue, dead_letter_to=self._settings.queues.rabbitmq_dead)]
         )
-        if created and not is_embedded(self._settings):
+        if created_flags and not is_embedded(self._settings):
             await asyncio.sleep(POST_DECLARE_DELAY_S)
 
     def _ehlo_name(self, source: str | None) -> str:
-        configured = source and self._hostnames.configured_name(source)
-        return configured or self._settings.reception.smtp_hostname or self._hostnames.resolved_name(source or "")
+        configured_name = source and self._hostnames.configured_name(source)
+        return configured_name or self._settings.reception.smtp_hostname or self._hostnames.resolved_name(source or "")

@@ -76,13 +76,13 @@ class DeliveryLogger:
         self._counts = {outcome_name: BatchedCounter(ATTEMPTS.labels(outcome_name)) for outcome_name in _OUTCOME_EVENTS}
         self._next_log_at: dict[tuple[str, str | None], float] = {}
 
-    def log_parked(self, claimed: ClaimedMessage, postponement: Postponed, until: datetime) -> None:
+    def log_parked(self, claimed_message: ClaimedMessage, postponement: Postponed, until: datetime) -> None:
         """Log and count a parked message."""
         _PARKED_COUNTERS[postponement.reason].inc()
-        message = claimed.message
+        message = claimed_message.message
         self._events.write(
             DELIVERY_PARKED,
-            _build_history_detail(claimed, ()),
+            _build_history_detail(claimed_message, ()),
             message_id=message.message_id,
             reverse_path=message.envelope,
             forward_path=message.recipient,
@@ -108,16 +108,16 @@ class DeliveryLogger:
             queue=queue,
         )
 
-    def log_scheduled(self, claimed: ClaimedMessage, until: datetime) -> None:
+    def log_scheduled(self, claimed_message: ClaimedMessage, until: datetime) -> None:
         """Log a message that its sender scheduled for later.
 
         Nothing is logged for a retry that returned early, so that its status remains deferred.
         """
-        message = claimed.message
+        message = claimed_message.message
         if not message.attempts:
             self._events.write(
                 DELIVERY_PARKED,
-                _build_history_detail(claimed, ()),
+                _build_history_detail(claimed_message, ()),
                 message_id=message.message_id,
                 reverse_path=message.envelope,
                 forward_path=message.recipient,
@@ -135,17 +135,17 @@ class DeliveryLogger:
         self._next_log_at[key] = now + THROTTLE_LOG_INTERVAL_S
         return True
 
-    def log_redelivery(self, message: OutboxMessage, sent: Literal[True] | DuplicateRisk | None) -> None:
+    def log_redelivery(self, message: OutboxMessage, sent_status: Literal[True] | DuplicateRisk | None) -> None:
         """Count a broker redelivery, and log it if it may cause duplicate mail."""
-        _REDELIVERED_COUNTERS["known" if sent is True else "unknown" if sent else "not-sent"].inc()
-        if sent and sent is not True:
+        _REDELIVERED_COUNTERS["known" if sent_status is True else "unknown" if sent_status else "not-sent"].inc()
+        if sent_status and sent_status is not True:
             self._events.write(
                 DELIVERY_UNCERTAIN,
                 message_id=message.message_id,
                 attempt=message.attempts + 1,
                 reverse_path=message.envelope,
                 forward_path=message.recipient,
-                reason=sent,
+                reason=sent_status,
             )
 
     def log_duplicate(self, message: OutboxMessage, outcome: str) -> None:
@@ -159,10 +159,10 @@ class DeliveryLogger:
             outcome=outcome,
         )
 
-    def log_outcome(self, claimed: ClaimedMessage, attempt_result: AttemptResult, outcome: Outcome) -> None:
+    def log_outcome(self, claimed_message: ClaimedMessage, attempt_result: AttemptResult, outcome: Outcome) -> None:
         """Log and count the outcome of an attempt."""
         message, result, peer, outcome_name = (
-            claimed.message,
+            claimed_message.message,
             outcome["result"],
             attempt_result.peer,
             outcome["outcome"],
@@ -195,7 +195,9 @@ class DeliveryLogger:
             fields["tls_version"] = peer.cipher["version"] if peer.cipher is not None else None
         event = _OUTCOME_EVENTS[outcome_name]
         self._counts[outcome_name].inc()
-        self._events.write(event, _build_history_detail(claimed, () if peer is None else peer.transcript), **fields)
+        self._events.write(
+            event, _build_history_detail(claimed_message, () if peer is None else peer.transcript), **fields
+        )
         if "notice" in outcome:
             self._log_dsn(message, outcome["notice"])
 
@@ -226,20 +228,24 @@ def _extract_subject(message: OutboxMessage, header_section: bytes) -> object:
     return text.strip()
 
 
-def is_in_history(claimed: ClaimedMessage) -> bool:
+def is_in_history(claimed_message: ClaimedMessage) -> bool:
     """Return whether the message itself was recorded when it was first consumed."""
-    message, headers = claimed.message, claimed.delivery.headers
+    message, headers = claimed_message.message, claimed_message.delivery.headers
     if UNRECORDED_HEADER in headers:
         return False
     was_scheduled = message.due_at is not None and REDELIVERED_HEADER in headers
     return message.attempts > 0 or UNTIL_HEADER in headers or was_scheduled
 
 
-def _build_history_detail(claimed: ClaimedMessage, transcript: Sequence[Chunk]) -> EventDetail:
+def _build_history_detail(claimed_message: ClaimedMessage, transcript: Sequence[Chunk]) -> EventDetail:
     """Return the extra data for the message history: the outbox message and the SMTP transcript."""
-    message, headers, header_section = claimed.message, claimed.delivery.headers, header_prefix(claimed.message.content)
+    message, headers, header_section = (
+        claimed_message.message,
+        claimed_message.delivery.headers,
+        header_prefix(claimed_message.message.content),
+    )
     subject = _extract_subject(message, header_section)
-    if is_in_history(claimed):
+    if is_in_history(claimed_message):
         return EventDetail(headers, transcript=transcript, subject=subject)
     content = message.content
     size_bytes = len(content) if message.key is None else message.size_bytes if content else 0

@@ -111,51 +111,53 @@ class ResultPublisher:
         self._clock = clock
         self._sleep = sleep
 
-    async def record(self, claimed: ClaimedMessage, outcome: Outcome) -> None:
+    async def record(self, claimed_message: ClaimedMessage, outcome: Outcome) -> None:
         """Write *outcome* to the journal, retrying until it is durable."""
-        message = _apply_changes(claimed, outcome) if "changes" in outcome else claimed.message
+        message = _apply_changes(claimed_message, outcome) if "changes" in outcome else claimed_message.message
         queues = self._result_queues(message, outcome)
         settled = not queues and "notice" not in outcome and outcome["outcome"] != "deferred"
         settled = settled and not is_undeliverable_bounce(message, outcome)
-        await self._retry_while_unavailable(self._journal.record, claimed.key, outcome, settled=settled)
+        await self._retry_while_unavailable(self._journal.record, claimed_message.key, outcome, settled=settled)
 
     async def find_entry(self, key: bytes) -> JournalEntry | None:
         """Return the journal entry for *key*, retrying until the journal is available."""
         return await self._retry_while_unavailable(self._journal.look_up, key)
 
-    async def publish_outcome(self, claimed: ClaimedMessage, outcome: Outcome) -> None:
+    async def publish_outcome(self, claimed_message: ClaimedMessage, outcome: Outcome) -> None:
         """Publish the messages for a journaled *outcome* and settle its entry."""
         if outcome["outcome"] == "parked":
-            await self._publish_parked(claimed, outcome)
-            self._journal.settle(claimed.key)
+            await self._publish_parked(claimed_message, outcome)
+            self._journal.settle(claimed_message.key)
             return
         unpublished_queues: list[str | None] = []  # publishes that even the dead-letter queue rejected
         if "changes" in outcome:
-            claimed = replace(claimed, message=_apply_changes(claimed, outcome))
+            claimed_message = replace(claimed_message, message=_apply_changes(claimed_message, outcome))
         if outcome["outcome"] == "deferred":
-            unpublished_queues.append(await self._publish_retry(claimed, outcome))
+            unpublished_queues.append(await self._publish_retry(claimed_message, outcome))
         if "notice" in outcome:
-            unpublished_queues.append(await self._publish_dsn(claimed, outcome))
-        if is_undeliverable_bounce(claimed.message, outcome):
-            unpublished_queues.append(await self._dead_letter_bounce(claimed, outcome))
-        if queues := self._result_queues(claimed.message, outcome):
-            queue_message = _build_follow_up(claimed, _encode_result_body(claimed.message, outcome), RESULT_TYPE)
+            unpublished_queues.append(await self._publish_dsn(claimed_message, outcome))
+        if is_undeliverable_bounce(claimed_message.message, outcome):
+            unpublished_queues.append(await self._dead_letter_bounce(claimed_message, outcome))
+        if queues := self._result_queues(claimed_message.message, outcome):
+            queue_message = _build_follow_up(
+                claimed_message, _encode_result_body(claimed_message.message, outcome), RESULT_TYPE
+            )
             queue_message = replace(
                 queue_message, headers={**queue_message.headers, OUTCOME_HEADER: outcome["outcome"]}
             )
-            build_short_body = partial(_encode_short_result_body, claimed.message, outcome)
+            build_short_body = partial(_encode_short_result_body, claimed_message.message, outcome)
             for queue in queues:
                 rejection = await self._publish(queue, queue_message)
                 if rejection is not None:
                     unpublished_queues.append(
                         await self._recover_from_rejection(
-                            rejection, queue, queue_message, claimed, outcome, build_short_body
+                            rejection, queue, queue_message, claimed_message, outcome, build_short_body
                         )
                     )
         if any(unpublished_queues):
-            await self._dead_letter_original(claimed.delivery, "; ".join(filter(None, unpublished_queues)))
+            await self._dead_letter_original(claimed_message.delivery, "; ".join(filter(None, unpublished_queues)))
         if queues or unpublished_queues:
-            self._journal.settle(claimed.key)
+            self._journal.settle(claimed_message.key)
 
     def _result_queues(self, message: OutboxMessage, outcome: Outcome) -> list[str]:
         """Return the queues that receive the result."""
@@ -169,7 +171,7 @@ class ResultPublisher:
         return [name for name in queues if name]
 
     async def park(
-        self, claimed: ClaimedMessage, until: datetime, headers: Headers | None = None, queue: str = ""
+        self, claimed_message: ClaimedMessage, until: datetime, headers: Headers | None = None, queue: str = ""
     ) -> None:
         """Republish the message with a delay and *headers*, then ack it. This does not count as an attempt.
 
@@ -181,27 +183,29 @@ class ResultPublisher:
             outcome["queue"] = queue
         if headers is not None:
             outcome["headers"] = headers
-        if claimed.delivery.publish_id:  # the copy keeps the ID and therefore the key
-            await self._publish_parked(claimed, outcome)
+        if claimed_message.delivery.publish_id:  # the copy keeps the ID and therefore the key
+            await self._publish_parked(claimed_message, outcome)
         else:
-            claimed.assign_identity(outcome)
-            await self._retry_while_unavailable(self._journal.record, claimed.key, outcome)
-            await self.publish_outcome(claimed, outcome)
-        claimed.delivery.ack()
+            claimed_message.assign_identity(outcome)
+            await self._retry_while_unavailable(self._journal.record, claimed_message.key, outcome)
+            await self.publish_outcome(claimed_message, outcome)
+        claimed_message.delivery.ack()
 
-    async def _publish_parked(self, claimed: ClaimedMessage, outcome: Outcome) -> None:
+    async def _publish_parked(self, claimed_message: ClaimedMessage, outcome: Outcome) -> None:
         queue_message = _copy_for_republish(
-            claimed.delivery, _truncate_id(claimed.message.message_id), outcome.get("headers")
+            claimed_message.delivery, _truncate_id(claimed_message.message.message_id), outcome.get("headers")
         )
-        queue_message = replace(queue_message, priority=claimed.priority)
-        if not claimed.delivery.publish_id:
-            queue_message = replace(queue_message, publish_id=_derive_publish_id(claimed, outcome, b"parked"))
+        queue_message = replace(queue_message, priority=claimed_message.priority)
+        if not claimed_message.delivery.publish_id:
+            queue_message = replace(queue_message, publish_id=_derive_publish_id(claimed_message, outcome, b"parked"))
         if "queue" in outcome and await self._publish(outcome["queue"], queue_message) is None:
             return
         until = datetime.fromisoformat(outcome["next"])
         rejection = await self._publish(self._names.outbox, queue_message, until=until, max_rejections=MAX_REJECTIONS)
         if rejection is not None:
-            await self._dead_letter(claimed.delivery, f"not due yet, but the delay queue rejected it: {rejection}")
+            await self._dead_letter(
+                claimed_message.delivery, f"not due yet, but the delay queue rejected it: {rejection}"
+            )
 
     async def delay_contested(self, delivery: QueueDelivery, delay_s: float) -> bool:
         """Delay a message claimed by another process and ack it; return false if the broker rejects the copy."""
@@ -230,59 +234,61 @@ class ResultPublisher:
         )
         await self._publish(self._names.dead, queue_message, max_rejections=math.inf)
 
-    async def _publish_retry(self, claimed: ClaimedMessage, outcome: Outcome) -> str | None:
+    async def _publish_retry(self, claimed_message: ClaimedMessage, outcome: Outcome) -> str | None:
         """Publish the retry; return the reason if it could be neither published nor dead-lettered."""
         changes = {
-            "results": _list_all_results(claimed.message, outcome),
-            "nextattempt": _build_next_attempt_property(claimed.message, outcome),
+            "results": _list_all_results(claimed_message.message, outcome),
+            "nextattempt": _build_next_attempt_property(claimed_message.message, outcome),
             "seen": outcome["seen"],
         }
-        publish_id = _derive_publish_id(claimed, outcome, b"retry")
-        message = _without_content(claimed.message, outcome["key"]) if "key" in outcome else claimed.message
-        queue_message = _build_follow_up(claimed, encode_outbox(message, changes), OUTBOX_TYPE, publish_id)
+        publish_id = _derive_publish_id(claimed_message, outcome, b"retry")
+        message = (
+            _without_content(claimed_message.message, outcome["key"]) if "key" in outcome else claimed_message.message
+        )
+        queue_message = _build_follow_up(claimed_message, encode_outbox(message, changes), OUTBOX_TYPE, publish_id)
         headers = {**queue_message.headers, **site_headers(outcome.get("site", ""))}
-        queue_message = replace(queue_message, priority=claimed.priority, headers=headers)
+        queue_message = replace(queue_message, priority=claimed_message.priority, headers=headers)
         due_at = parse_time(outcome["next"])
         rejection = await self._publish(self._names.outbox, queue_message, until=due_at, max_rejections=MAX_REJECTIONS)
         if rejection is None:
             return None
         return await self._dead_letter_follow_up(
-            claimed, queue_message, f"deferred, but the delay queue rejected it: {rejection}"
+            claimed_message, queue_message, f"deferred, but the delay queue rejected it: {rejection}"
         )
 
-    async def _publish_dsn(self, claimed: ClaimedMessage, outcome: Outcome) -> str | None:
+    async def _publish_dsn(self, claimed_message: ClaimedMessage, outcome: Outcome) -> str | None:
         """Publish the DSN; return the reason if it could be neither published nor dead-lettered."""
         try:
-            dsn, queue = build_dsn(claimed.message, outcome), outcome["notice"]["queue"]
+            dsn, queue = build_dsn(claimed_message.message, outcome), outcome["notice"]["queue"]
         except Exception as error:  # would recur on redelivery and must not block the result
-            self._events.bug(error, message_id=claimed.message.message_id)
+            self._events.bug(error, message_id=claimed_message.message.message_id)
             return None
         # A crash can publish this twice, so mark it for a journal lookup.
         queue_message = QueueMessage(
             body=dsn.body,
             type=DSN_TYPE,
             correlation_id=dsn.message_id,
-            publish_id=_derive_publish_id(claimed, outcome, b"notice"),
-            headers={**_get_trace_headers(claimed.delivery), REDELIVERED_HEADER: True},
+            publish_id=_derive_publish_id(claimed_message, outcome, b"notice"),
+            headers={**_get_trace_headers(claimed_message.delivery), REDELIVERED_HEADER: True},
         )
         rejection = await self._publish(queue, queue_message)
-        build_short_dsn = partial(build_dsn, claimed.message, outcome, with_content=False)
+        build_short_dsn = partial(build_dsn, claimed_message.message, outcome, with_content=False)
         if rejection is None:
             return None
         return await self._recover_from_rejection(
-            rejection, queue, queue_message, claimed, outcome, lambda: build_short_dsn().body
+            rejection, queue, queue_message, claimed_message, outcome, lambda: build_short_dsn().body
         )
 
-    async def _dead_letter_bounce(self, claimed: ClaimedMessage, outcome: Outcome) -> str | None:
+    async def _dead_letter_bounce(self, claimed_message: ClaimedMessage, outcome: Outcome) -> str | None:
         """Keep a failed bounce in the dead queue, without its retry state so that a requeue starts afresh."""
-        properties = dict(claimed.message.properties)
+        properties = dict(claimed_message.message.properties)
         for name in ("results", "seen", "nextattempt"):
             properties.pop(name, None)
         queue_message = _build_follow_up(
-            claimed, encode_outbox(replace(claimed.message, properties=properties), {}), DSN_TYPE
+            claimed_message, encode_outbox(replace(claimed_message.message, properties=properties), {}), DSN_TYPE
         )
         return await self._dead_letter_follow_up(
-            claimed, queue_message, f"undeliverable bounce: {outcome['result']['description']}"
+            claimed_message, queue_message, f"undeliverable bounce: {outcome['result']['description']}"
         )
 
     async def _recover_from_rejection(
@@ -290,7 +296,7 @@ class ResultPublisher:
         rejection: BrokerError | None,
         queue: str,
         queue_message: QueueMessage,
-        claimed: ClaimedMessage,
+        claimed_message: ClaimedMessage,
         outcome: Outcome,
         build_short_body: Callable[[], bytes],
     ) -> str | None:
@@ -311,13 +317,13 @@ class ResultPublisher:
             return None
         label = "DSN" if queue_message.type == DSN_TYPE else "result"
         reason = f"{outcome['outcome']}, but queue {queue} rejected the {label}: {rejection}"
-        return await self._dead_letter_follow_up(claimed, queue_message, reason)
+        return await self._dead_letter_follow_up(claimed_message, queue_message, reason)
 
     async def _dead_letter_follow_up(
-        self, claimed: ClaimedMessage, queue_message: QueueMessage, reason: str
+        self, claimed_message: ClaimedMessage, queue_message: QueueMessage, reason: str
     ) -> str | None:
         """Dead-letter a rejected message; return *reason* if that is rejected too."""
-        message = claimed.message
+        message = claimed_message.message
         log_fields = {
             "message_id": message.message_id or None,
             "reverse_path": message.envelope,
@@ -376,9 +382,9 @@ class ResultPublisher:
             await self._sleep(BACKOFF_S[min(tries, len(BACKOFF_S)) - 1])
 
 
-def _apply_changes(claimed: ClaimedMessage, outcome: Outcome) -> OutboxMessage:
+def _apply_changes(claimed_message: ClaimedMessage, outcome: Outcome) -> OutboxMessage:
     """Return the message with a response pattern's changes applied."""
-    return apply_outbox_changes(claimed.message, outcome["changes"])
+    return apply_outbox_changes(claimed_message.message, outcome["changes"])
 
 
 def _without_content(message: OutboxMessage, key: str) -> OutboxMessage:
@@ -411,15 +417,15 @@ def _copy_for_republish(
 
 
 def _build_follow_up(
-    claimed: ClaimedMessage, body: bytes, message_type: str, publish_id: str | None = None
+    claimed_message: ClaimedMessage, body: bytes, message_type: str, publish_id: str | None = None
 ) -> QueueMessage:
     return QueueMessage(
         body=body,
         type=message_type,
-        correlation_id=_truncate_id(claimed.message.message_id) or claimed.delivery.correlation_id,
+        correlation_id=_truncate_id(claimed_message.message.message_id) or claimed_message.delivery.correlation_id,
         publish_id=publish_id,
-        priority=claimed.delivery.priority,
-        headers=_get_trace_headers(claimed.delivery),
+        priority=claimed_message.delivery.priority,
+        headers=_get_trace_headers(claimed_message.delivery),
     )
 
 
@@ -465,13 +471,13 @@ def _truncate_id(message_id: str) -> str:
     return message_id.encode()[:MAX_CORRELATION_ID_BYTES].decode(errors="ignore")
 
 
-def _derive_publish_id(claimed: ClaimedMessage, outcome: Outcome, purpose: bytes) -> str:
+def _derive_publish_id(claimed_message: ClaimedMessage, outcome: Outcome, purpose: bytes) -> str:
     """Derive a deterministic AMQP ``message_id`` from an outcome's identity.
 
     If the message's own ID has ``STABLE_ID_PREFIX``, so does the derived ID. Duplicates of such a message may differ in
     their JSON, so their retries and DSNs must also be recognized by ID alone.
     """
-    digest = hashlib.sha256(id_seed(claimed.key, outcome) + purpose).digest()[:16]
-    if claimed.delivery.publish_id.startswith(STABLE_ID_PREFIX):
+    digest = hashlib.sha256(id_seed(claimed_message.key, outcome) + purpose).digest()[:16]
+    if claimed_message.delivery.publish_id.startswith(STABLE_ID_PREFIX):
         return STABLE_ID_PREFIX + digest.hex()
     return str(uuid.UUID(bytes=digest, version=4))

@@ -20,13 +20,13 @@ from mtaq.model.errors import BadMessage
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import apply_outbox_changes
 from mtaq.state.rule_set import LiveRules
-from mtaq.state.rules.flood import flood_pattern_for, react_to_flood
-from mtaq.state.rules.force_error import forced_error_for
-from mtaq.state.rules.pause import Pause, pause_for
-from mtaq.state.rules.response import response_for
+from mtaq.state.rules.flood import find_flood_pattern, react_to_flood
+from mtaq.state.rules.force_error import find_forced_error
+from mtaq.state.rules.pause import Pause, find_pause
+from mtaq.state.rules.response import find_response_pattern
 from mtaq.state.rules.rewrite import rewrite
 from mtaq.state.scopes import DeliveryPath
-from mtaq.state.suppressions import suppression_for
+from mtaq.state.suppressions import find_suppression
 from mtaq.telemetry.event_types import DELIVERY_FLOOD
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.metrics import counter
@@ -75,13 +75,13 @@ class DeliveryRules:
 
     def check_recipient(self, recipient: Address, sender_domain: str, message: OutboxMessage) -> AttemptResult | None:
         """Return a failure if *recipient* is suppressed or matches a forced error, otherwise ``None``."""
-        suppression = suppression_for(self.rules, recipient, sender_domain=sender_domain, tags=message.tags)
+        suppression = find_suppression(self.rules, recipient, sender_domain=sender_domain, tags=message.tags)
         if suppression is not None:
             text = suppression.reason or "the recipient is on the suppression list"
             return AttemptResult(
                 state="suppression", result="error", code=550, status="5.7.1", description=text, final=True
             )
-        forced_error = forced_error_for(self.rules, recipient, sender_domain=sender_domain, tags=message.tags)
+        forced_error = find_forced_error(self.rules, recipient, sender_domain=sender_domain, tags=message.tags)
         if forced_error is None:
             return None
         return AttemptResult(
@@ -98,7 +98,7 @@ class DeliveryRules:
     ) -> Postponed | None:
         """Return a postponement if a pause applies to *message*, otherwise ``None``."""
         rules = self.rules
-        pause = pause_for(
+        pause = find_pause(
             rules,
             path,
             tags=message.tags,
@@ -122,7 +122,7 @@ class DeliveryRules:
             return result
         self._check_flood_patterns(result, path, message)
         rules = self.rules
-        pattern = response_for(
+        pattern = find_response_pattern(
             rules,
             path,
             code=result.code,
@@ -148,7 +148,7 @@ class DeliveryRules:
 
     def _check_flood_patterns(self, result: AttemptResult, path: DeliveryPath, message: OutboxMessage) -> None:
         rules = self.rules
-        pattern = flood_pattern_for(rules, path, code=result.code, status=result.status, text=result.description)
+        pattern = find_flood_pattern(rules, path, code=result.code, status=result.status, text=result.description)
         if pattern is None or path.site is None:
             return
         FLOODS.inc()

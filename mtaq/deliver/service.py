@@ -173,7 +173,7 @@ class DeliveryService:
             options, resolver=resources.resolver, rules=resources.rules, network=resources.network, rng=resources.rng
         )
         self._accounts = SmarthostAccounts(self._router, resources.rules, events)
-        self._offline = OfflineAddresses(now=self._loop.time, on_offline=self._log_offline)
+        self._offline_addresses = OfflineAddresses(now=self._loop.time, on_offline=self._log_offline)
         self._connector = Connector(
             options,
             tls=resources.tls,
@@ -182,7 +182,7 @@ class DeliveryService:
             network=resources.network,
             ehlo_name=names.ehlo_name,
             now=self._loop.time,
-            offline=self._offline,
+            offline=self._offline_addresses,
         )
         self._dispatcher = Dispatcher(
             options,
@@ -269,14 +269,14 @@ class DeliveryService:
             if not is_done:
                 delivery.requeue()
 
-    async def deliver(self, delivery: QueueDelivery, shared: SharedClaim | None = None) -> None:
+    async def deliver(self, delivery: QueueDelivery, shared_claim: SharedClaim | None = None) -> None:
         """Deliver one outbox message, publish its result, and acknowledge it.
 
         The order makes a crash safe: claim the message, send it, record the outcome in the journal, wait for the
         result's publisher confirm, and only then acknowledge.
 
         Args:
-            shared: In a cluster, the message's claim in the shared journal.
+            shared_claim: In a cluster, the message's claim in the shared journal.
 
         Raises:
             ClaimConflict: Another host may have the message, so it was not sent.
@@ -284,51 +284,59 @@ class DeliveryService:
         """
         key, claims, publisher = journal_key(delivery), self._claims, self._publisher
         seen_locally = claims.mark_consumed(key)
-        claim = await self._claim(delivery, key, is_repeat=shared is not None and shared.is_repeat)
+        claim = await self._claim(delivery, key, is_repeat=shared_claim is not None and shared_claim.is_repeat)
         if claim is ClaimStatus.DELAYED:
             return None
         try:
-            claimed = ClaimedMessage(delivery, key, await self._parse_message(delivery))
-            if shared is not None:
-                shared.attach(claimed)
+            claimed_message = ClaimedMessage(delivery, key, await self._parse_message(delivery))
+            if shared_claim is not None:
+                shared_claim.attach(claimed_message)
             contested = claim is ClaimStatus.CONTESTED
-            if await self._resume_from_journal(claimed, shared, contested=contested, seen_locally=seen_locally):
+            if await self._resume_from_journal(
+                claimed_message, shared_claim, contested=contested, seen_locally=seen_locally
+            ):
                 return delivery.ack()
-            message, headers = claimed.message, delivery.headers
-            parked = parse_parking_headers(headers) if UNTIL_HEADER in headers else None
+            message, headers = claimed_message.message, delivery.headers
+            parking_state = parse_parking_headers(headers) if UNTIL_HEADER in headers else None
             schedule = schedule_message(
                 message,
                 now=self._clock(),
                 max_delivertime=timedelta(0, self._options.max_delivertime),
-                seen_at=None if parked is None else parked.seen_at,
+                seen_at=None if parking_state is None else parking_state.seen_at,
                 flushed=bool(headers.get(REQUEUE_HEADER)),
             )
             rules = self._resources.rules
             if schedule.until is not None and check_cancelled(rules, message, schedule.seen_at) is None:
-                self._logger.log_scheduled(claimed, schedule.until)
-                return await publisher.park(claimed, schedule.until)
+                self._logger.log_scheduled(claimed_message, schedule.until)
+                return await publisher.park(claimed_message, schedule.until)
             while self._resources.journal.state is BrokerState.DOWN:
                 # Don't send unless the outcome can be journaled, or a restart would cause a duplicate.
                 await self._wait_for_disk()
 
             try:
                 started_at = self._loop.time()
-                result, rewritten = await self._attempt(claimed, shared, started_at, schedule, parked)
+                result, rewritten_message = await self._attempt(
+                    claimed_message, shared_claim, started_at, schedule, parking_state
+                )
                 outcome = self._build_outcome(
-                    claimed, result, rewritten, schedule, duration_ms=int((self._loop.time() - started_at) * 1000)
+                    claimed_message,
+                    result,
+                    rewritten_message,
+                    schedule,
+                    duration_ms=int((self._loop.time() - started_at) * 1000),
                 )
                 if outcome["outcome"] == "deferred":
-                    await self._content_loader.offload(claimed.message, outcome)
-                await publisher.record(claimed, outcome)  # journal first, so that a crash cannot cause a resend
+                    await self._content_loader.offload(claimed_message.message, outcome)
+                await publisher.record(claimed_message, outcome)  # journal first, so that a crash cannot cause a resend
                 claims.clear_sending(key)
                 if rules.tables and outcome["outcome"] != "deferred":
                     complete_cancellation(rules, message, schedule.seen_at)
-                self._logger.log_outcome(claimed, result, outcome)
-                await publisher.publish_outcome(claimed, outcome)
+                self._logger.log_outcome(claimed_message, result, outcome)
+                await publisher.publish_outcome(claimed_message, outcome)
                 return delivery.ack()
             except Postponed as caught:
-                postponed = caught  # compiled code must not await inside a handler
-            return await self._park(claimed, postponed, schedule, parked)
+                postponement = caught  # compiled code must not await inside a handler
+            return await self._park(claimed_message, postponement, schedule, parking_state)
         except BadMessage as error:
             reason = str(error)
         finally:
@@ -337,47 +345,51 @@ class DeliveryService:
 
     async def _attempt(
         self,
-        claimed: ClaimedMessage,
-        shared: SharedClaim | None,
+        claimed_message: ClaimedMessage,
+        shared_claim: SharedClaim | None,
         started_at: float,
         schedule: Schedule,
-        parked: ParkingState | None,
+        parking_state: ParkingState | None,
     ) -> tuple[AttemptResult, OutboxMessage]:
         """Attempt delivery, unless the message is cancelled, expired or a duplicate; see ``AttemptRunner.run``.
 
         Raises:
             Postponed: No attempt was made; the message must be parked.
         """
-        message = claimed.message
+        message = claimed_message.message
         if self._resources.rules.tables:
-            cancelled = check_cancelled(self._resources.rules, message, schedule.seen_at)
-            if cancelled is not None:
-                return cancelled, message
+            cancelled_result = check_cancelled(self._resources.rules, message, schedule.seen_at)
+            if cancelled_result is not None:
+                return cancelled_result, message
         if schedule.action == "expire":
             return _EXPIRED, message
-        if message.idempotency_key is not None and not (shared is not None and shared.has_idempotency_key):
+        if message.idempotency_key is not None and not (shared_claim is not None and shared_claim.has_idempotency_key):
             ttl_s = self._options.idempotency_ttl
-            duplicate = await self._duplicate_filter.check(claimed.delivery, claimed.key, message, ttl_s=ttl_s)
-            if duplicate is not None:
-                return duplicate, message
-            if shared is not None:
-                shared.has_idempotency_key = True
+            duplicate_result = await self._duplicate_filter.check(
+                claimed_message.delivery, claimed_message.key, message, ttl_s=ttl_s
+            )
+            if duplicate_result is not None:
+                return duplicate_result, message
+            if shared_claim is not None:
+                shared_claim.has_idempotency_key = True
         try:
             if message.key is not None or message.template is not None:
-                message = claimed.message = await self._load_content(claimed)
-            result, rewritten = await self._attempt_runner.run(
+                message = claimed_message.message = await self._load_content(claimed_message)
+            result, rewritten_message = await self._attempt_runner.run(
                 message,
                 deadline=started_at + self._options.delivery_attempt_timeout,
                 expires_at=schedule.expires_at,
-                parked=parked,
-                on_content=partial(self._claims.mark_sending, claimed.key) if shared is None else shared.mark_sending,
-                urgent=claimed.priority >= URGENT_PRIORITY,
+                parked=parking_state,
+                on_content=partial(self._claims.mark_sending, claimed_message.key)
+                if shared_claim is None
+                else shared_claim.mark_sending,
+                urgent=claimed_message.priority >= URGENT_PRIORITY,
             )
         except HostFailure as failure:
-            result, rewritten = failure.result, message
+            result, rewritten_message = failure.result, message
         if result.state == "storage":
             result = self._content_loader.classify_storage_error(result, message)
-        return result, rewritten
+        return result, rewritten_message
 
     async def _claim(self, delivery: QueueDelivery, key: bytes, *, is_repeat: bool) -> ClaimStatus:
         """Claim a message, waiting while another process holds it.
@@ -427,29 +439,34 @@ class DeliveryService:
             self._events.bug(error, message_id=delivery.correlation_id)
             raise BadMessage(f"internal error ({type(error).__name__}); see the mtaq log for details") from error
 
-    async def _load_content(self, claimed: ClaimedMessage) -> OutboxMessage:
+    async def _load_content(self, claimed_message: ClaimedMessage) -> OutboxMessage:
         """Return the message with its stored content resolved; see ``ContentLoader.load``."""
-        if not needs_store(claimed.message):
-            return claimed.message
+        if not needs_store(claimed_message.message):
+            return claimed_message.message
         return await self._content_loader.load(
-            claimed.message, claimed.delivery.correlation_id or claimed.delivery.publish_id
+            claimed_message.message, claimed_message.delivery.correlation_id or claimed_message.delivery.publish_id
         )
 
     async def _resume_from_journal(
-        self, claimed: ClaimedMessage, shared: SharedClaim | None, *, contested: bool, seen_locally: bool
+        self, claimed_message: ClaimedMessage, shared_claim: SharedClaim | None, *, contested: bool, seen_locally: bool
     ) -> bool:
         """Finish publishing any journaled outcome; return whether this message was already attempted."""
-        delivery, key, claims, message = claimed.delivery, claimed.key, self._claims, claimed.message
+        delivery, key, claims, message = (
+            claimed_message.delivery,
+            claimed_message.key,
+            self._claims,
+            claimed_message.message,
+        )
         copies = 0 if delivery.publish_id else claims.get_count(key)
-        is_repeat = shared is not None and shared.is_repeat
+        is_repeat = shared_claim is not None and shared_claim.is_repeat
         if copies > 1 or is_repeat or needs_journal_lookup(delivery, attempts=message.attempts, contested=contested):
             entry = await self._publisher.find_entry(key)
-            if shared is not None:
-                copies = max(copies, shared.copies)
+            if shared_claim is not None:
+                copies = max(copies, shared_claim.copies)
             is_done = entry is not None and not is_distinct_copy(delivery, entry.data, copies)
-            if shared is not None:
-                if delivery.redelivered or (shared.risk is not None and not is_done):
-                    self._logger.log_redelivery(message, is_done or shared.risk)
+            if shared_claim is not None:
+                if delivery.redelivered or (shared_claim.risk is not None and not is_done):
+                    self._logger.log_redelivery(message, is_done or shared_claim.risk)
             elif delivery.redelivered:
                 duplicate_risk: DuplicateRisk | None = "interrupted" if claims.was_sending(key) else None
                 if duplicate_risk is None and not seen_locally and self._resources.peer_may_have_sent():
@@ -460,21 +477,21 @@ class DeliveryService:
                     claims.clear_sending(key)
                     self._logger.log_duplicate(message, entry.data["outcome"])
                 if not entry.settled:  # even for an identical message, since its entry will be overwritten
-                    await self._publisher.publish_outcome(claimed, entry.data)
+                    await self._publisher.publish_outcome(claimed_message, entry.data)
                     if entry.data["outcome"] in ("delivered", "failed"):
                         complete_cancellation(self._resources.rules, message)
                 if is_done:
                     return True
-                claimed.copy_number = copy_count(entry.data)
+                claimed_message.copy_number = copy_count(entry.data)
         if not delivery.publish_id:
-            claimed.copy_number += 1
+            claimed_message.copy_number += 1
         return False
 
     def _build_outcome(
         self,
-        claimed: ClaimedMessage,
+        claimed_message: ClaimedMessage,
         result: AttemptResult,
-        rewritten: OutboxMessage,
+        rewritten_message: OutboxMessage,
         schedule: Schedule,
         *,
         duration_ms: int,
@@ -482,51 +499,60 @@ class DeliveryService:
         """Build the outcome of an attempt, including any DSN."""
         now, rng = self._clock(), self._rng
         if result.result != "accepted" and not result.final:
-            if (retry_s := early_retry_s(result, rewritten, self._options)) is not None:
+            if (retry_s := early_retry_s(result, rewritten_message, self._options)) is not None:
                 result = replace(result, retry_after_s=retry_s)
-            elif count_copies(rewritten, rewritten.content) != 1:
+            elif count_copies(rewritten_message, rewritten_message.content) != 1:
                 # The recipients of one submission get the same jitter, so that their retries can be combined too.
-                rng = random.Random(f"{rewritten.message_id.rpartition('.')[0]} {rewritten.attempts}")  # noqa: S311
+                rng = random.Random(f"{rewritten_message.message_id.rpartition('.')[0]} {rewritten_message.attempts}")  # noqa: S311
         outcome = build_outcome(
-            result, rewritten, schedule, duration_ms=duration_ms, now=now, options=self._options, rng=rng
+            result, rewritten_message, schedule, duration_ms=duration_ms, now=now, options=self._options, rng=rng
         )
-        if claimed.copy_number:
-            claimed.assign_identity(outcome)
+        if claimed_message.copy_number:
+            claimed_message.assign_identity(outcome)
         if result.changes:
             try:
-                validate_result_queues(apply_outbox_changes(claimed.message, result.changes), self._names.outbox)
+                validate_result_queues(
+                    apply_outbox_changes(claimed_message.message, result.changes), self._names.outbox
+                )
                 outcome["changes"] = result.changes
             except BadMessage as error:
-                self._events.write(DELIVERY_UNCHANGED, message_id=claimed.message.message_id, reason=str(error))
-        dsn = self._dsn_planner.plan(outcome, result, claimed.message, schedule, claimed.key, now)
+                self._events.write(DELIVERY_UNCHANGED, message_id=claimed_message.message.message_id, reason=str(error))
+        dsn = self._dsn_planner.plan(outcome, result, claimed_message.message, schedule, claimed_message.key, now)
         if dsn is not None:
             outcome["notice"] = dsn
             outcome["result"]["notice"] = dsn["kind"]
         return outcome
 
     async def _park(
-        self, claimed: ClaimedMessage, postponed: Postponed, schedule: Schedule, previous: ParkingState | None
+        self,
+        claimed_message: ClaimedMessage,
+        postponement: Postponed,
+        schedule: Schedule,
+        previous_parking_state: ParkingState | None,
     ) -> None:
         """Park a postponed message, at most until it expires, or pass it to the host that has its source IP."""
         now = self._clock()
-        if isinstance(postponed, Rerouted):
-            queue = postponed.choose_queue(self._names.outbox, claimed.priority)
-            self._logger.log_rerouted(claimed.message, postponed.source, queue)
-            headers = postponed.build_headers(
-                claimed.delivery.headers, now=now, seen_at=schedule.seen_at, is_recorded=is_in_history(claimed)
+        if isinstance(postponement, Rerouted):
+            queue = postponement.choose_queue(self._names.outbox, claimed_message.priority)
+            self._logger.log_rerouted(claimed_message.message, postponement.source, queue)
+            headers = postponement.build_headers(
+                claimed_message.delivery.headers,
+                now=now,
+                seen_at=schedule.seen_at,
+                is_recorded=is_in_history(claimed_message),
             )
-            headers |= owner_headers(claimed.delivery, claimed.key, claimed.message)
-            return await self._publisher.park(claimed, now, headers, queue)
+            headers |= owner_headers(claimed_message.delivery, claimed_message.key, claimed_message.message)
+            return await self._publisher.park(claimed_message, now, headers, queue)
         remaining = schedule.expires_at - now
         until = (
             schedule.expires_at
-            if postponed.wait_s >= remaining.total_seconds()
-            else now + timedelta(seconds=postponed.wait_s)
+            if postponement.wait_s >= remaining.total_seconds()
+            else now + timedelta(seconds=postponement.wait_s)
         )
-        self._logger.log_parked(claimed, postponed, until)
-        headers = build_parking_headers(postponed, until, schedule.seen_at, previous)
-        headers |= owner_headers(claimed.delivery, claimed.key, claimed.message)
-        return await self._publisher.park(claimed, until, headers)
+        self._logger.log_parked(claimed_message, postponement, until)
+        headers = build_parking_headers(postponement, until, schedule.seen_at, previous_parking_state)
+        headers |= owner_headers(claimed_message.delivery, claimed_message.key, claimed_message.message)
+        return await self._publisher.park(claimed_message, until, headers)
 
     async def _wait_for_disk(self) -> None:
         if self._stopping:
@@ -550,7 +576,9 @@ class DeliveryService:
         """Return this process's rows for ``sites`` or ``connections``; other topics have none."""
         if topic == "sites":
             backoffs = self._attempt_runner.ip_backoff.list_active(self._clock())
-            return view.site_rows(self._dispatcher, [*self._offline.list_offline(), *backoffs], self._resources.rules)
+            return view.site_rows(
+                self._dispatcher, [*self._offline_addresses.list_offline(), *backoffs], self._resources.rules
+            )
         return view.connection_rows(self._dispatcher, self._loop.time()) if topic == "connections" else []
 
     async def stop(self, grace_s: float = 30.0) -> None:

@@ -88,10 +88,10 @@ class SharedClaim:
 
     claimed: ClaimedMessage
 
-    def __init__(self, journal: SharedJournal, previous: SharedClaim | None) -> None:
+    def __init__(self, journal: SharedJournal, previous_claim: SharedClaim | None) -> None:
         self._journal = journal
-        self.is_repeat = previous is not None
-        self.has_idempotency_key: bool = previous is not None and previous.has_idempotency_key
+        self.is_repeat = previous_claim is not None
+        self.has_idempotency_key: bool = previous_claim is not None and previous_claim.has_idempotency_key
         self.task = asyncio.current_task()
         self.key = b""
         self.copies = 0
@@ -135,7 +135,7 @@ class SharedJournal:
         exchange: str | None,
         events: EventLog,
     ) -> None:
-        self._local = local
+        self._local_journal = local
         self._claims = claims
         self._database = database
         self._lease = lease
@@ -145,7 +145,7 @@ class SharedJournal:
         self._copier = JournalCopier(directory, local, claims, self._table, events)
         announce = partial(broker.broadcast, exchange, timeout_s=ANNOUNCE_TIMEOUT_S) if exchange else None
         self.peers = UnsharedPeers(directory, announce, on_peer=self._gaps.note_unshared_peer)
-        self._active: dict[bytes, SharedClaim] = {}
+        self._active_claims: dict[bytes, SharedClaim] = {}
         self._fallback_count = 0
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -209,8 +209,8 @@ class SharedJournal:
                 is_interrupted = not isinstance(error, ShuttingDown)
                 raise
             finally:
-                if self._active.get(claim.key) is claim:
-                    del self._active[claim.key]
+                if self._active_claims.get(claim.key) is claim:
+                    del self._active_claims[claim.key]
                 self._release(claim, is_interrupted=is_interrupted)
             if not await wait(delivery, conflicts):
                 return None
@@ -218,7 +218,7 @@ class SharedJournal:
 
     def activate(self, claim: SharedClaim) -> None:
         """Use *claim* for the journal operations on its key, until ``run`` releases it."""
-        self._active[claim.key] = claim
+        self._active_claims[claim.key] = claim
 
     async def mark_sending(self, claim: SharedClaim) -> None:
         """Claim a message whose content is about to be sent.
@@ -227,13 +227,13 @@ class SharedJournal:
             ClaimConflict: The content must not be sent.
         """
         is_accepted: bool | None = False
-        if self._active.get(claim.key) is claim:
+        if self._active_claims.get(claim.key) is claim:
             change = RowChange(to_row_key(claim.key), SENDING, claim.claimed.copy_number or 1, None)
             is_accepted = await self._write(claim, change)
         if is_accepted is None:
             self._fall_back(claim)
             is_accepted = await self._may_send_unshared(claim.claimed.delivery)
-        if not is_accepted or self._active.get(claim.key) is not claim:
+        if not is_accepted or self._active_claims.get(claim.key) is not claim:
             raise ClaimConflict
         claim.has_sent = True
         self._claims.mark_sending(claim.key)
@@ -290,7 +290,7 @@ class SharedJournal:
     @property
     def state(self) -> BrokerState:
         """UP if an outcome can be recorded in either journal."""
-        return BrokerState.UP if self._database.is_available else self._local.state
+        return BrokerState.UP if self._database.is_available else self._local_journal.state
 
     async def record(self, key: bytes, outcome: Outcome, *, settled: bool = False) -> None:
         """Durably record an outcome.
@@ -299,7 +299,7 @@ class SharedJournal:
             BrokerUnavailable: Neither journal can be written.
             ClaimConflict: Another process has handled the message, and this one has not sent it.
         """
-        claim = self._active[key]
+        claim = self._active_claims[key]
         name = claim.outcome_name = outcome["outcome"]
         state, text = (SETTLED, name) if settled else (RECORDED, encode_outcome(outcome))
         is_accepted = await self._write(claim, RowChange(to_row_key(key), state, copy_count(outcome), text))
@@ -311,17 +311,17 @@ class SharedJournal:
             # A row that this claim did not write belongs to another copy, even if this process sent that one too.
             is_unclaimed = claim.row is None and bool(claim.claimed.delivery.publish_id)
             owner = secrets.randbits(63) if is_unclaimed else self._lease.id
-            await self._copier.record(key, outcome, settled=settled, owner=owner, log_fields=_describe(claim))
+            await self._copier.record(key, outcome, settled=settled, owner=owner, log_fields=_build_log_fields(claim))
             await self._gaps.announce()
         elif claim.has_sent:  # this process was cut off or taken for dead
-            self._events.write(DELIVERY_UNCERTAIN, **_describe(claim), reason="elsewhere")
+            self._events.write(DELIVERY_UNCERTAIN, **_build_log_fields(claim), reason="elsewhere")
         else:
             raise ClaimConflict
 
     def settle(self, key: bytes) -> None:
         """Settle any local entry. The shared row is settled when the claim is released."""
-        if self._active[key].has_local_entry:
-            self._local.settle(key)
+        if self._active_claims[key].has_local_entry:
+            self._local_journal.settle(key)
 
     async def look_up(self, key: bytes) -> JournalEntry | None:
         """Return the entry for *key*, and set ``risk`` and ``copies`` of its claim.
@@ -330,9 +330,9 @@ class SharedJournal:
             BrokerUnavailable: The local journal cannot be read.
             ClaimConflict: A live process is sending the message or publishing its results.
         """
-        claim = self._active[key]
+        claim = self._active_claims[key]
         delivery = claim.claimed.delivery
-        entry = await self._local.look_up(key)
+        entry = await self._local_journal.look_up(key)
         claim.has_local_entry = entry is not None
         if entry is not None and delivery.publish_id:
             return entry
@@ -408,7 +408,7 @@ class SharedJournal:
 
         Those messages are redelivered. Racing another host for each of them would abort many transactions.
         """
-        for claim in self._active.values():
+        for claim in self._active_claims.values():
             is_waiting = claim.row is None and not (claim.has_sent or claim.is_unshared or claim.outcome_name)
             if is_waiting and claim.claimed.delivery.is_stale and claim.task and not claim.task.cancelling():
                 claim.task.cancel()
@@ -430,7 +430,7 @@ class SharedJournal:
                 self._gaps.close()
 
     def _has_unshared_claims(self) -> bool:
-        return any(claim.is_unshared for claim in self._active.values())
+        return any(claim.is_unshared for claim in self._active_claims.values())
 
     async def _report(self) -> None:
         if self._gaps.is_report_due:
@@ -442,7 +442,7 @@ class SharedJournal:
             await asyncio.sleep(POLL_S / 10)
 
 
-def _describe(claim: SharedClaim) -> dict[str, Any]:
+def _build_log_fields(claim: SharedClaim) -> dict[str, Any]:
     """Return the log fields that identify a message."""
     message = claim.claimed.message
     return {

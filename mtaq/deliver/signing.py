@@ -110,7 +110,7 @@ class _SigningPlan:
     def _needs_thread(self, transaction: Transaction) -> bool:
         keys = [signer.key for signer in self._iter_signers()]
         is_slow = transaction.stored is not None or is_large(transaction.content)
-        return is_slow or len(keys) > MAX_INLINE_SIGNATURES or not all(key.is_quick for key in keys)
+        return is_slow or len(keys) > MAX_INLINE_SIGNATURES or not all(key.can_sign_inline for key in keys)
 
     def _iter_signers(self) -> Iterable[Signer]:
         return self.signers if self.seal_request is None else (*self.signers, self.seal_request.signer)
@@ -245,15 +245,15 @@ class SigningPlanner:
             key = await self._keys.get(request.key)
         except UnusableKey as error:
             raise _make_invalid_request_failure(f"{request.json_path}.key: {error}", "5.7.5") from None
-        oversigned = () if request.oversign is True else _encode_header_names(request.oversign)
+        oversigned_headers = () if request.oversign is True else _encode_header_names(request.oversign)
         try:
             return Signer(
                 domain=normalize_signing_name(request.domain, f"{request.json_path}.domain", 2),
                 selector=normalize_signing_name(request.selector, f"{request.json_path}.selector", 1),
                 key=key,
                 canonicalization=parse_canonicalization(request.canonicalization),
-                extra_headers=(*_encode_header_names(request.headers), *oversigned),
-                oversigned=None if request.oversign is True else OVERSIGNED_HEADERS.union(oversigned),
+                extra_headers=(*_encode_header_names(request.headers), *oversigned_headers),
+                oversigned=None if request.oversign is True else OVERSIGNED_HEADERS.union(oversigned_headers),
                 expires_at=request.expires_at,
                 lifetime=request.lifetime,
             )

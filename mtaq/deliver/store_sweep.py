@@ -72,8 +72,10 @@ def _list_written_before(store: MessageStore, cutoff: datetime) -> set[str]:
     return {entry.name for entry in group_entries(store.backend.list_objects()) if entry.written_at <= cutoff}
 
 
-async def _read_queues(broker: Broker, settings: Settings, cutoff: datetime, visit: Callable[[bytes], None]) -> None:
-    """Call *visit* with the body of every queued message that a broker scan can see."""
+async def _read_queues(
+    broker: Broker, settings: Settings, cutoff: datetime, on_message_body: Callable[[bytes], None]
+) -> None:
+    """Call *on_message_body* with the body of every queued message that a broker scan can see."""
     outbox, extra_queues = settings.queues.rabbitmq_outbox, settings.storage.storage_queues
     queues = list(dict.fromkeys([*(spec.name for spec in required_queues(settings)), *extra_queues]))
     depths = await broker.depths(queues)
@@ -81,37 +83,42 @@ async def _read_queues(broker: Broker, settings: Settings, cutoff: datetime, vis
         if depths[queue] is None:
             raise BrokerError(f"queue {queue} does not exist; check rabbitmq-address and storage-queues")
     if isinstance(broker, EmbeddedBroker):
-        await broker.read_all(visit)
+        await broker.read_all(on_message_body)
         return
     await broker.scan(
-        outbox, lambda scanned_message: visit(scanned_message.body), delayed=True, republish_headers=REPUBLISH_HEADERS
+        outbox,
+        lambda scanned_message: on_message_body(scanned_message.body),
+        delayed=True,
+        republish_headers=REPUBLISH_HEADERS,
     )
     for queue in queues:
         depth = depths[queue]
         if depth is None:
             continue
-        seen_count, received = await _read_queue(broker, queue, visit)
+        seen_count, oldest_received_at = await _read_queue(broker, queue, on_message_body)
         if not depth.consumers and seen_count < depth.ready:
             raise BrokerError(f"queue {queue} is being read by another command")
-        if queue != outbox and depth.consumers and received is not None and received < cutoff:
+        if queue != outbox and depth.consumers and oldest_received_at is not None and oldest_received_at < cutoff:
             # A hung consumer holds even older messages, which no scan can see.
             raise BrokerError(f"the consumer of queue {queue} has fallen behind by more than max-delivertime")
 
 
-async def _read_queue(broker: Broker, queue: str, visit: Callable[[bytes], None]) -> tuple[int, datetime | None]:
-    """Call *visit* for each ready message in *queue*; return the count and the earliest time of receipt."""
-    received: datetime | None = None
+async def _read_queue(
+    broker: Broker, queue: str, on_message_body: Callable[[bytes], None]
+) -> tuple[int, datetime | None]:
+    """Call *on_message_body* for each ready message in *queue*; return the count and the earliest time of receipt."""
+    oldest_received_at: datetime | None = None
 
     def read(scanned_message: ScannedMessage) -> None:
-        nonlocal received
-        visit(scanned_message.body)
+        nonlocal oldest_received_at
+        on_message_body(scanned_message.body)
         if scanned_message.type != RESULT_TYPE:  # a fresh result can be about old mail
             with suppress(ValueError):
                 received_at = parse_time(str(QueuedMail(scanned_message).properties.get("received")))
-                received = min(received or received_at, received_at)
+                oldest_received_at = min(oldest_received_at or received_at, received_at)
 
     scan_counts = await broker.scan(queue, read, republish_headers=REPUBLISH_HEADERS)
-    return scan_counts.seen, received
+    return scan_counts.seen, oldest_received_at
 
 
 def _collect_garbage(

@@ -17,7 +17,7 @@ from mtaq.mailauth.iprev import check_iprev
 from mtaq.mailauth.lookup import run_dns_steps
 from mtaq.model.dns import DnsLookup
 from mtaq.model.times import utc_now
-from mtaq.net.addresses import host_ips, is_private
+from mtaq.net.addresses import is_private, list_host_ips
 from mtaq.state.rule import Rule
 from mtaq.state.rules.pool import Pool
 from mtaq.state.rules.source import Source
@@ -52,7 +52,7 @@ def list_source_ips(settings: Settings, rules: RulesByType, observed_ips: Iterab
     ]
     ehlo_names = {rule.ip: rule.ehlo_name for rule in active_rules if isinstance(rule, Source)}
     pool_ips = [member.ip for rule in active_rules if isinstance(rule, Pool) for member in rule.members]
-    ips = [*settings.deliver.smtp_default_ips, *ehlo_names, *pool_ips, *observed_ips] or host_ips()
+    ips = [*settings.deliver.smtp_default_ips, *ehlo_names, *pool_ips, *observed_ips] or list_host_ips()
     return {ip: ehlo_names.get(ip) or settings.reception.smtp_hostname or "" for ip in ips}
 
 

@@ -51,8 +51,10 @@ async def check_spf_coverage(
         ]
     if smarthost and not sources:
         text = f"mail is relayed through {smarthost}; make sure the record has the include: that its provider documents"
-        delegates = any(term.lstrip("+").startswith(("include:", "redirect=")) for term in records[0].lower().split())
-        return [Finding(WARNING, text, records=() if delegates else suggest_record(()))]
+        has_include_or_redirect = any(
+            term.lstrip("+").startswith(("include:", "redirect=")) for term in records[0].lower().split()
+        )
+        return [Finding(WARNING, text, records=() if has_include_or_redirect else suggest_record(()))]
     findings, unauthorized_ips = [], []
     for ip, ehlo_name in sources.items():
         mtaq_result, pyspf = await _evaluate_spf(domain, ip, ehlo_name, lookup)
@@ -61,9 +63,9 @@ async def check_spf_coverage(
         text = f"the result for {ip} is {mtaq_result}" + (
             "" if mtaq_result == pyspf else f" ({pyspf} according to pyspf)"
         )
-        is_definite = mtaq_result not in ("pass", "temperror")
-        findings.append(Finding(ERROR if is_definite else WARNING, text))
-        if is_definite:
+        is_definite_failure = mtaq_result not in ("pass", "temperror")
+        findings.append(Finding(ERROR if is_definite_failure else WARNING, text))
+        if is_definite_failure:
             unauthorized_ips.append(ip)
     if unauthorized_ips:
         findings[-1] = replace(findings[-1], records=suggest_record(unauthorized_ips))

@@ -35,7 +35,7 @@ class QueryLimiter:
         self._sequence = itertools.count()
         self._waiters: list[tuple[int, int, asyncio.Future[None]]] = []  # a heap; includes cancelled waiters
         self._waiter_count = 0
-        self._full_timeouts: dict[asyncio.Timeout, float] = {}  # timer -> start time, oldest first
+        self._unshortened_timers: dict[asyncio.Timeout, float] = {}  # timer -> start time, oldest first
 
     @asynccontextmanager
     async def slot(self, attempt: int) -> AsyncIterator[None]:
@@ -53,11 +53,11 @@ class QueryLimiter:
             min(timeout_s, self._contended_timeout_s) if self._waiter_count else timeout_s
         ) as timer:
             if not self._waiter_count:
-                self._full_timeouts[timer] = asyncio.get_running_loop().time()
+                self._unshortened_timers[timer] = asyncio.get_running_loop().time()
             try:
                 yield
             finally:
-                self._full_timeouts.pop(timer, None)
+                self._unshortened_timers.pop(timer, None)
 
     async def _acquire(self, attempt: int) -> None:
         if self._free_slots:
@@ -79,9 +79,9 @@ class QueryLimiter:
 
     def _shorten_oldest_timeout(self) -> None:
         """Shorten the timeout of the oldest query whose timeout has not been shortened yet."""
-        while self._full_timeouts:
-            timer = next(iter(self._full_timeouts))
-            started_at = self._full_timeouts.pop(timer)
+        while self._unshortened_timers:
+            timer = next(iter(self._unshortened_timers))
+            started_at = self._unshortened_timers.pop(timer)
             if not timer.expired():
                 deadline = started_at + self._contended_timeout_s
                 timer.reschedule(deadline if (old_deadline := timer.when()) is None else min(deadline, old_deadline))

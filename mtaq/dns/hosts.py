@@ -24,7 +24,7 @@ class HostsFile:
         self._refresh()
         return list(self._addresses.get(name.lower(), ()))
 
-    def name_of(self, ip: str) -> str | None:
+    def find_hostname(self, ip: str) -> str | None:
         """Return the first hostname listed for *ip*, if any."""
         self._refresh()
         return self._names.get(ip)

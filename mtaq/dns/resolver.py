@@ -191,7 +191,7 @@ class Resolver:
         The peer may control the record, so only valid lowercase hostnames are returned, and they prove nothing about
         its identity.
         """
-        from_hosts_file = self._hosts.name_of(ip)
+        from_hosts_file = self._hosts.find_hostname(ip)
         if from_hosts_file is not None:
             return from_hosts_file
         try:

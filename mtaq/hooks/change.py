@@ -36,41 +36,45 @@ MAX_RECIPIENTS = 1000
 _READ_ONLY_NAMES = (*READ_ONLY_PROPERTIES, "hook", "recipient", "refused", "report", "results")
 
 
-def apply_changes(original: Mapping[str, Any], changes: Any) -> dict[str, Any]:
-    """Return *original* with *changes* applied; ``null`` removes a property.
+def apply_changes(original_message: Mapping[str, Any], changes: Any) -> dict[str, Any]:
+    """Return *original_message* with *changes* applied; ``null`` removes a property.
 
     Raises:
         HookFailure: *changes* is not an object.
     """
     if not isinstance(changes, dict):
         raise HookFailure("the changes property is not an object")
-    return {name: value for name, value in {**original, **changes}.items() if value is not None or name not in changes}
+    return {
+        name: value
+        for name, value in {**original_message, **changes}.items()
+        if value is not None or name not in changes
+    }
 
 
-def validate_message(changed_message: Any, original: Mapping[str, Any]) -> dict[str, Any] | None:
+def validate_message(changed_message: Any, original_message: Mapping[str, Any]) -> dict[str, Any] | None:
     """Validate and normalize a modified message; return ``None`` if nothing changed.
 
     Args:
         changed_message: The complete JSON from the hook. If it has no content, the original content is kept.
-        original: The JSON passed to the hook.
+        original_message: The JSON passed to the hook.
 
     Raises:
         HookFailure: The modified message is invalid.
     """
-    if changed_message == original:
+    if changed_message == original_message:
         return None
     if not isinstance(changed_message, dict) or not all(isinstance(name, str) for name in changed_message):
         raise HookFailure("the changed message is not an object")
-    excluded_names = (*_READ_ONLY_NAMES, *content_property_names(original))
+    excluded_names = (*_READ_ONLY_NAMES, *content_property_names(original_message))
     properties = {name: value for name, value in changed_message.items() if name not in excluded_names}
-    properties |= {name: original[name] for name in _READ_ONLY_NAMES if name in original}
+    properties |= {name: original_message[name] for name in _READ_ONLY_NAMES if name in original_message}
     properties = _json_round_trip(properties)
-    smtputf8 = original.get("smtputf8") is True
-    properties["envelope"] = _validate_sender(properties.get("envelope"), original, smtputf8)
-    properties["recipients"] = _validate_recipients(properties.get("recipients"), original, smtputf8)
+    smtputf8 = original_message.get("smtputf8") is True
+    properties["envelope"] = _validate_sender(properties.get("envelope"), original_message, smtputf8)
+    properties["recipients"] = _validate_recipients(properties.get("recipients"), original_message, smtputf8)
     properties = _normalize_properties(properties)
-    result = properties | _select_content_properties(changed_message, original)
-    return None if result == original else result
+    result = properties | _select_content_properties(changed_message, original_message)
+    return None if result == original_message else result
 
 
 def _json_round_trip(properties: dict[str, Any]) -> dict[str, Any]:
@@ -82,14 +86,14 @@ def _json_round_trip(properties: dict[str, Any]) -> dict[str, Any]:
     return result
 
 
-def _validate_sender(text: Any, original: Mapping[str, Any], smtputf8: bool) -> str:
-    if text in ("", original["envelope"]):
+def _validate_sender(text: Any, original_message: Mapping[str, Any], smtputf8: bool) -> str:
+    if text in ("", original_message["envelope"]):
         return str(text)
     return _validate_address(text, "envelope", smtputf8)
 
 
-def _validate_recipients(texts: Any, original: Mapping[str, Any], smtputf8: bool) -> list[str]:
-    original_recipients = original["recipients"]
+def _validate_recipients(texts: Any, original_message: Mapping[str, Any], smtputf8: bool) -> list[str]:
+    original_recipients = original_message["recipients"]
     if not isinstance(texts, list) or not 1 <= len(texts) <= max(MAX_RECIPIENTS, len(original_recipients)):
         raise HookFailure("recipients must be a non-empty array of addresses within the recipient limit")
     unchanged_recipients = set(original_recipients)
@@ -124,19 +128,27 @@ def _normalize_properties(properties: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in message.properties.items() if name != "recipient"}
 
 
-def _select_content_properties(changed_message: Mapping[str, Any], original: Mapping[str, Any]) -> dict[str, str]:
+def _select_content_properties(
+    changed_message: Mapping[str, Any], original_message: Mapping[str, Any]
+) -> dict[str, str]:
     """Return the content properties that the hook modified, or the original ones if it modified none."""
     content_properties = {
         name: changed_message[name]
-        for name in content_property_names(original)
+        for name in content_property_names(original_message)
         if changed_message.get(name) is not None
     }
-    new_properties = {name: value for name, value in content_properties.items() if value is not original.get(name)}
-    new_properties = {name: value for name, value in new_properties.items() if value != original.get(name)}
+    new_properties = {
+        name: value for name, value in content_properties.items() if value is not original_message.get(name)
+    }
+    new_properties = {name: value for name, value in new_properties.items() if value != original_message.get(name)}
     if not new_properties:
-        return {name: original[name] for name in content_property_names(original) if name in original}
+        return {
+            name: original_message[name]
+            for name in content_property_names(original_message)
+            if name in original_message
+        }
     if set(new_properties) <= set(HEADER_PROPERTIES):
-        return _build_stored_content_properties(new_properties, original["key"])
+        return _build_stored_content_properties(new_properties, original_message["key"])
     if not set(new_properties) <= set(CONTENT_PROPERTIES):
         raise HookFailure("the key property is read-only: set mime to replace the content")
     if len(new_properties) > 1:
@@ -145,7 +157,7 @@ def _select_content_properties(changed_message: Mapping[str, Any], original: Map
         content = decode_content(new_properties)
     except (BadMessage, UnicodeEncodeError) as error:
         raise HookFailure(f"the new content cannot be used: {error}") from error
-    if original.get("body") != "binarymime":
+    if original_message.get("body") != "binarymime":
         content = normalize_line_endings(content)
     name, text = encode_content(content)
     return {name: text}

@@ -148,9 +148,9 @@ class HookProcess:
         process.wait()  # after this, the PID may be reused
 
 
-def _kill_group(leader: int) -> None:
+def _kill_group(leader_pid: int) -> None:
     with contextlib.suppress(ProcessLookupError, PermissionError):  # already exited, or setuid
-        os.killpg(leader, signal.SIGKILL)
+        os.killpg(leader_pid, signal.SIGKILL)
 
 
 def _write_all(descriptor: int, data: bytes) -> None:

@@ -52,13 +52,13 @@ def _start_thread(function: Callable[[], T]) -> asyncio.Future[T]:
 
     def work() -> None:
         outcome: Any
-        settle: Callable[[Any], None] = future.set_result
+        set_outcome: Callable[[Any], None] = future.set_result
         try:
             outcome = function()
         except BaseException as error:  # includes sys.exit()
-            outcome, settle = to_safe_exception(error), future.set_exception
+            outcome, set_outcome = to_safe_exception(error), future.set_exception
         with contextlib.suppress(RuntimeError):  # the loop is already closed
-            loop.call_soon_threadsafe(settle, outcome)
+            loop.call_soon_threadsafe(set_outcome, outcome)
 
     threading.Thread(target=work, name="mtaq-hook", daemon=True).start()
     return future

@@ -33,10 +33,10 @@ class SlidingWindow(NamedTuple):
 
     def advance_to(self, bucket: int) -> SlidingWindow:
         """Return the window advanced to *bucket*. It never moves backwards."""
-        elapsed = min(bucket - self.bucket, BUCKET_COUNT)
-        if elapsed <= 0:
+        elapsed_buckets = min(bucket - self.bucket, BUCKET_COUNT)
+        if elapsed_buckets <= 0:
             return self
-        return SlidingWindow(bucket, (*(0,) * elapsed, *self.counts[: BUCKET_COUNT - elapsed]))
+        return SlidingWindow(bucket, (*(0,) * elapsed_buckets, *self.counts[: BUCKET_COUNT - elapsed_buckets]))
 
     def add(self, count: int = 1) -> SlidingWindow:
         """Return the window with *count* added to the current bucket."""
@@ -49,10 +49,10 @@ class SlidingWindow(NamedTuple):
         A count larger than the limit is allowed once the window is empty.
         """
         total = self.total + min(count, limit)
-        for elapsed in range(BUCKET_COUNT):
+        for elapsed_buckets in range(BUCKET_COUNT):
             if total <= limit:
-                return elapsed
-            total -= self.counts[BUCKET_COUNT - 1 - elapsed]
+                return elapsed_buckets
+            total -= self.counts[BUCKET_COUNT - 1 - elapsed_buckets]
         return BUCKET_COUNT
 
 

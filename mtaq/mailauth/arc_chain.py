@@ -11,7 +11,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from mtaq.mailauth.dkim_canonical import CRLF, RawField, canonicalize_field, without_signature
+from mtaq.mailauth.dkim_canonical import CRLF, RawField, canonicalize_field, strip_signature_value
 from mtaq.mailauth.dkim_message import SignedMessage
 from mtaq.mailauth.dkim_signature import (
     Signature,
@@ -112,9 +112,9 @@ def find_chain(message: SignedMessage) -> ArcChain:
     try:
         if message.problem is not None:
             raise BrokenChain(message.problem)
-        by_name = _collect_complete_sets(message)
-        instances = len(by_name[0])
-        rows = [[headers[instance] for headers in by_name] for instance in range(1, instances + 1)]
+        headers_by_name = _collect_complete_sets(message)
+        instances = len(headers_by_name[0])
+        rows = [[headers[instance] for headers in headers_by_name] for instance in range(1, instances + 1)]
         seals = _parse_seals(rows)
         return ArcChain(_build_sets(message, [row[1] for row in rows], seals), instances)
     except (BrokenChain, TagError, VerificationError) as error:
@@ -133,10 +133,10 @@ def list_sealed_headers(message: SignedMessage) -> list[RawField]:
         BrokenChain: The chain is malformed.
     """
     try:
-        by_name = _collect_complete_sets(message)
+        headers_by_name = _collect_complete_sets(message)
     except TagError as error:
         raise BrokenChain(str(error)) from error
-    return [headers[instance].field for instance in sorted(by_name[0]) for headers in by_name]
+    return [headers[instance].field for instance in sorted(headers_by_name[0]) for headers in headers_by_name]
 
 
 def find_highest_instance(message: SignedMessage) -> int:
@@ -162,11 +162,11 @@ def is_chain_terminated(message: SignedMessage) -> bool:
 
 def _collect_complete_sets(message: SignedMessage) -> list[dict[int, _ArcHeader]]:
     """Return an instance-to-header map for each ARC header name, checking that every set is complete."""
-    by_name = [_index_headers_by_instance(message, name) for name in _ARC_HEADERS]
-    instances = max(max(headers) for headers in by_name)
-    if any(set(headers) != set(range(1, instances + 1)) for headers in by_name):
+    headers_by_name = [_index_headers_by_instance(message, name) for name in _ARC_HEADERS]
+    instances = max(max(headers) for headers in headers_by_name)
+    if any(set(headers) != set(range(1, instances + 1)) for headers in headers_by_name):
         raise BrokenChain("missing or incomplete ARC set")
-    return by_name
+    return headers_by_name
 
 
 def _index_headers_by_instance(message: SignedMessage, name: bytes) -> dict[int, _ArcHeader]:
@@ -205,7 +205,7 @@ def _parse_seals(rows: Sequence[Sequence[_ArcHeader]]) -> list[ArcSeal]:
         for covered_header in row[:-1]:
             hasher.update(canonicalize_field(covered_header.field, relaxed=True) + CRLF)
         seal_hasher = hasher.copy()
-        seal_hasher.update(canonicalize_field(without_signature(seal.field), relaxed=True))
+        seal_hasher.update(canonicalize_field(strip_signature_value(seal.field), relaxed=True))
         hasher.update(canonicalize_field(seal.field, relaxed=True) + CRLF)
         seals.append(_parse_seal(seal.tags, seal_hasher.digest(), is_first=not seals))
     return seals
@@ -261,5 +261,5 @@ def _hash_message_signature(
     if message.count(b"from") > signature.signed_headers.count(b"from"):
         return ArcMessageSignature(problem="the message has an additional, unsigned From header")
     return ArcMessageSignature(
-        signature, message.signed_hash(header.index, signature.signed_headers, relaxed=relaxed_header)
+        signature, message.hash_signed_headers(header.index, signature.signed_headers, relaxed=relaxed_header)
     )

@@ -22,7 +22,7 @@ from mtaq.mailauth.arc_chain import (
     is_chain_terminated,
     list_sealed_headers,
 )
-from mtaq.mailauth.dkim_canonical import CRLF, RawField, canonicalize_field, without_signature
+from mtaq.mailauth.dkim_canonical import CRLF, RawField, canonicalize_field, strip_signature_value
 from mtaq.mailauth.dkim_message import SignedMessage
 from mtaq.mailauth.dkim_sign import (
     SIGNED_HEADERS,
@@ -146,7 +146,7 @@ def _build_seal(
     ]
 
     def sign(unsigned_header: RawField) -> bytes:
-        hasher.update(canonicalize_field(without_signature(unsigned_header), relaxed=True))
+        hasher.update(canonicalize_field(strip_signature_value(unsigned_header), relaxed=True))
         return signer.key.sign(hasher.digest())
 
     return build_signed_header("ARC-Seal", tags, sign, folded=False)

@@ -97,12 +97,12 @@ def merge_results_headers(message: SignedMessage, authserv_id: str, *, arc: str 
     methods: set[str] = set()
     for field in message.get_all(b"authentication-results")[:MAX_RESULTS]:
         try:
-            parsed = parse_authres(field.value)
+            parsed_header = parse_authres(field.value)
         except AuthresSyntaxError:
             continue
-        if parsed.authserv_id.lower() == authserv_id.lower() and parsed.verdicts:
+        if parsed_header.authserv_id.lower() == authserv_id.lower() and parsed_header.verdicts:
             results.append(_extract_results(field.value))
-            methods.update(verdict.method for verdict in parsed.verdicts)
+            methods.update(verdict.method for verdict in parsed_header.verdicts)
     if arc is not None and "arc" not in methods:
         results.insert(0, f"arc={arc}")
     return _fold(f"{authserv_id}; {'; '.join(results) or 'none'}").encode()

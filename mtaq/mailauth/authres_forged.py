@@ -66,31 +66,31 @@ class _Field(NamedTuple):
 def remove_forged_results(content: bytes, authserv_id: str) -> bytes:
     """Return *content* without the Authentication-Results headers that claim *authserv_id*."""
     end = header_end(content)
-    section = content[:end]
-    if _NAME not in section.translate(None, _CONTROL_BYTES).lower():
+    header_section = content[:end]
+    if _NAME not in header_section.translate(None, _CONTROL_BYTES).lower():
         return content
     our_ids = _list_id_variants(authserv_id)
     kept_pieces, position, read_bytes = [], 0, 0
-    for index, field in enumerate(_find_results_headers(section)):
+    for index, field in enumerate(_find_results_headers(header_section)):
         read_bytes += field.end - field.start
         over_limit = index >= MAX_FIELDS or read_bytes > MAX_READ_BYTES
         if over_limit or _uses_our_id(field.value, our_ids):
-            kept_pieces += [section[position : field.start], field.line_end]
+            kept_pieces += [header_section[position : field.start], field.line_end]
             position = field.end
-    return b"".join([*kept_pieces, section[position:end], content[end:]])
+    return b"".join([*kept_pieces, header_section[position:end], content[end:]])
 
 
-def _find_results_headers(section: bytes) -> Iterator[_Field]:
+def _find_results_headers(header_section: bytes) -> Iterator[_Field]:
     """Yield the Authentication-Results headers in order."""
-    scanned_to = 0
-    for name in _LENIENT_NAME.finditer(section):
-        start = max(section.rfind(line_end, scanned_to, name.start()) for line_end in _LINE_ENDS) + 1
-        same_line, scanned_to = start == 0 and scanned_to > 0, name.end()
-        if same_line or _JUNK_BEFORE_NAME.fullmatch(section, start, name.start()) is None:
+    scan_position = 0
+    for name in _LENIENT_NAME.finditer(header_section):
+        start = max(header_section.rfind(line_end, scan_position, name.start()) for line_end in _LINE_ENDS) + 1
+        is_same_line, scan_position = start == 0 and scan_position > 0, name.end()
+        if is_same_line or _JUNK_BEFORE_NAME.fullmatch(header_section, start, name.start()) is None:
             continue
-        value = _VALUE.match(section, name.end())
+        value = _VALUE.match(header_section, name.end())
         assert value is not None
-        is_mid_line = start > 0 and section[start - 1 : start] != b"\n"
+        is_mid_line = start > 0 and header_section[start - 1 : start] != b"\n"
         yield _Field(start, value.end(), value[1], b"\r\n" if is_mid_line else b"")
 
 
@@ -119,6 +119,6 @@ def _list_id_variants(authserv_id: str) -> frozenset[str]:
 
 def _iter_lenient_interpretations(text: str) -> Iterator[str]:
     """Yield the text as lenient parsers may see it: with and without comments and encoded-word decoding."""
-    for form in (text, decode_words(text)):
-        for variant in (form, _PAIR_OR_COMMENT.sub(r"\1", form)):
+    for text_variant in (text, decode_words(text)):
+        for variant in (text_variant, _PAIR_OR_COMMENT.sub(r"\1", text_variant)):
             yield _IGNORED_CHARS_PATTERN.sub("", variant).lower()

@@ -100,15 +100,15 @@ class DkimResult:
 def find_signatures(message: SignedMessage) -> DkimSignatures:
     """Parse and hash the signatures of *message*. Never raises."""
     indexes = message.index.get(b"dkim-signature", ())
-    parsed = [_parse_signature(message, index) for index in indexes[:MAX_SIGNATURES]]
+    parsed_signatures = [_parse_signature(message, index) for index in indexes[:MAX_SIGNATURES]]
     message.hash_bodies(
         (signature.canonicalization.relaxed_body, signature.length)
-        for _, signature in parsed
+        for _, signature in parsed_signatures
         if isinstance(signature, Signature)
     )
     candidates = [
         _build_candidate(message, index, signature_id, signature)
-        for index, (signature_id, signature) in zip(indexes, parsed, strict=False)
+        for index, (signature_id, signature) in zip(indexes, parsed_signatures, strict=False)
     ]
     return DkimSignatures(tuple(candidates), max(len(indexes) - MAX_SIGNATURES, 0))
 
@@ -140,7 +140,7 @@ def _build_candidate(
         )
     if body_hash != signature.body_hash:
         return SignatureCandidate(signature_id, error=VerificationError("fail", "body hash mismatch"))
-    digest = message.signed_hash(index, signature.signed_headers, relaxed=relaxed_header)
+    digest = message.hash_signed_headers(index, signature.signed_headers, relaxed=relaxed_header)
     return SignatureCandidate(signature_id, signature, digest, _find_unsigned_content(message, signature))
 
 

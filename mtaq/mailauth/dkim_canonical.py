@@ -64,10 +64,10 @@ def parse_canonicalization(text: str) -> Canonicalization:
     return Canonicalization(*(algorithm == "relaxed" for algorithm in algorithms))
 
 
-def parse_raw_fields(section: bytes) -> list[RawField]:
+def parse_raw_fields(header_section: bytes) -> list[RawField]:
     """Return the fields of a header section in order, skipping malformed lines."""
     fields = []
-    for raw in _FIELD_END.split(section):
+    for raw in _FIELD_END.split(header_section):
         match = _FIELD_NAME.match(raw)
         if match is not None:
             fields.append(RawField(match[1].lower(), raw))
@@ -82,7 +82,7 @@ def canonicalize_field(field: RawField, *, relaxed: bool) -> bytes:
     return field.name + b":" + b" ".join([word for word in words if word])
 
 
-def without_signature(field: RawField) -> RawField:
+def strip_signature_value(field: RawField) -> RawField:
     """Return a signature header as it was signed, with ``b=`` empty (RFC 6376 §3.7)."""
     raw_name, colon, value = field.raw.partition(b":")
     return RawField(field.name, raw_name + colon + clear_b_tag(value))
@@ -119,7 +119,7 @@ def build_field_index(fields: Iterable[RawField]) -> dict[bytes, list[int]]:
 
 def compute_header_hash(canonical_fields: Iterable[bytes], signature: RawField, *, relaxed: bool) -> bytes:
     """Return the SHA-256 of the signed fields and the signature header with ``b=`` empty (RFC 6376 §3.7)."""
-    canonical_signature = canonicalize_field(without_signature(signature), relaxed=relaxed)
+    canonical_signature = canonicalize_field(strip_signature_value(signature), relaxed=relaxed)
     return hashlib.sha256(CRLF.join([*canonical_fields, canonical_signature])).digest()
 
 

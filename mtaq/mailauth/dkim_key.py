@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 from cryptography.hazmat.primitives.serialization import load_der_public_key
 
 from mtaq.mailauth.dkim_signature import ALGORITHMS, SignatureId, VerificationError
-from mtaq.mailauth.dkim_tags import TagError, list_tag, parse_base64_tag, parse_tags
+from mtaq.mailauth.dkim_tags import TagError, parse_base64_tag, parse_list_tag, parse_tags
 from mtaq.model.dns import DnsAnswer, DnsStatus
 
 #: RFC 8301 §3.2: shorter keys are insecure.
@@ -98,7 +98,7 @@ def parse_key_record(record: bytes, algorithm: str) -> PublicKey:
         raise VerificationError("permerror", f"malformed key record: {error}") from error
     if problem := _find_record_problem(tags, algorithm):
         raise VerificationError("permerror", problem)
-    flags = list_tag(tags, "t")
+    flags = parse_list_tag(tags, "t")
     return PublicKey(_load_public_key(key_data, ALGORITHMS[algorithm]), "s" in flags, "y" in flags)
 
 
@@ -112,9 +112,9 @@ def _find_record_problem(tags: Mapping[str, str], algorithm: str) -> str | None:
         return "the key has been revoked"
     if tags.get("k", "rsa") != ALGORITHMS[algorithm]:
         return "the key type does not match the signature algorithm"
-    if "h" in tags and "sha256" not in list_tag(tags, "h"):
+    if "h" in tags and "sha256" not in parse_list_tag(tags, "h"):
         return "the key does not allow SHA-256 (h=)"
-    if not {"*", "email"}.intersection(list_tag(tags, "s") or ("*",)):
+    if not {"*", "email"}.intersection(parse_list_tag(tags, "s") or ("*",)):
         return "the key is not valid for email (s=)"
     return None
 

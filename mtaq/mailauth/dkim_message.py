@@ -47,14 +47,14 @@ class SignedMessage:
         once for each canonicalization mode.
         """
         end, self._body_start = _find_header_end(content)
-        section = content[: min(end, MAX_HEADER_BYTES)]
+        header_section = content[: min(end, MAX_HEADER_BYTES)]
         self._content = content
         self._stored_body = stored_body
         self._body_hashes: dict[bool, BodyHashes] = {}
         self._canonical_fields: dict[tuple[int, bool], bytes] = {}
-        self.fields = parse_raw_fields(section)
+        self.fields = parse_raw_fields(header_section)
         self.index = build_field_index(self.fields)
-        self.problem = _find_header_problem(section, end)
+        self.problem = _find_header_problem(header_section, end)
 
     def get_all(self, name: bytes) -> list[RawField]:
         """Return the fields with the lowercase *name*, in order."""
@@ -91,7 +91,7 @@ class SignedMessage:
         """Return the size of the canonical body in bytes. Call ``hash_bodies`` for this mode first."""
         return self._body_hashes[relaxed].size_bytes
 
-    def signed_hash(self, position: int, names: Iterable[bytes], *, relaxed: bool) -> bytes:
+    def hash_signed_headers(self, position: int, names: Iterable[bytes], *, relaxed: bool) -> bytes:
         """Return the SHA-256 of the headers listed in *names*, followed by the signature header at *position*."""
         return self.hash_headers(self.fields[position], names, relaxed=relaxed, signature_position=position)
 
@@ -122,11 +122,11 @@ def _find_header_end(content: bytes) -> tuple[int, int]:
     return (end, end + 4) if end >= 0 else (len(content), len(content))
 
 
-def _find_header_problem(section: bytes, end: int) -> str | None:
+def _find_header_problem(header_section: bytes, end: int) -> str | None:
     if end > MAX_HEADER_BYTES:
         return f"the header section exceeds {MAX_HEADER_BYTES} bytes"
     # Mail clients treat a bare CR or LF as a line ending, and would see different headers than were signed.
-    crlf_count = section.count(b"\r\n")
-    if section.count(b"\r") != crlf_count or section.count(b"\n") != crlf_count:
+    crlf_count = header_section.count(b"\r\n")
+    if header_section.count(b"\r") != crlf_count or header_section.count(b"\n") != crlf_count:
         return "the header section contains a bare CR or LF"
     return None

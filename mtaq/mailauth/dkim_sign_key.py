@@ -40,11 +40,11 @@ class SigningKey:
 
     Attributes:
         algorithm: The ``a=`` value.
-        is_quick: Whether signing is fast enough to run on the event loop.
+        can_sign_inline: Whether signing is fast enough to run on the event loop.
     """
 
     algorithm: Algorithm
-    is_quick: bool
+    can_sign_inline: bool
     _key: RSAPrivateKey | Ed25519PrivateKey = field(repr=False)
 
     def sign(self, digest: bytes) -> bytes:
@@ -69,9 +69,9 @@ def load_key(pem: str) -> SigningKey:
     except (ValueError, UnsupportedAlgorithm):
         raise UnusableKey("not a PEM private key") from None
     if isinstance(key, Ed25519PrivateKey):
-        return SigningKey("ed25519-sha256", is_quick=True, _key=key)
+        return SigningKey("ed25519-sha256", can_sign_inline=True, _key=key)
     if not isinstance(key, RSAPrivateKey):
         raise UnusableKey("unsupported key type; expected RSA or Ed25519")
     if not MIN_RSA_BITS <= key.key_size <= MAX_RSA_BITS:  # RFC 8301 §3.2
         raise UnusableKey(f"the RSA key has {key.key_size} bits; expected {MIN_RSA_BITS} to {MAX_RSA_BITS}")
-    return SigningKey("rsa-sha256", is_quick=key.key_size <= _MAX_FAST_RSA_BITS, _key=key)
+    return SigningKey("rsa-sha256", can_sign_inline=key.key_size <= _MAX_FAST_RSA_BITS, _key=key)

@@ -16,9 +16,9 @@ from mtaq.mailauth.dkim_tags import (
     TagError,
     decode_dkim_quoted_printable,
     get_required_tag,
-    list_tag,
     normalize_domain,
     parse_base64_tag,
+    parse_list_tag,
     parse_name_tag,
     parse_number_tag,
 )
@@ -164,7 +164,7 @@ def parse_signature(tags: Mapping[str, str], signature_id: SignatureId) -> Signa
     parse_algorithm(tags)
     parse_name_tag(tags, "d", 2)
     parse_name_tag(tags, "s", 1)
-    if "q" in tags and "dns/txt" not in list_tag(tags, "q"):
+    if "q" in tags and "dns/txt" not in parse_list_tag(tags, "q"):
         raise TagError("unknown query method (q=)")
     body_hash = parse_base64_tag(tags, "bh")
     if len(body_hash) != _SHA256_BYTES:
@@ -186,7 +186,7 @@ def parse_signature(tags: Mapping[str, str], signature_id: SignatureId) -> Signa
 
 def _parse_signed_headers(tags: Mapping[str, str]) -> tuple[bytes, ...]:
     get_required_tag(tags, "h")
-    names = tuple(name.lower().encode("utf-8") for name in list_tag(tags, "h"))
+    names = tuple(name.lower().encode("utf-8") for name in parse_list_tag(tags, "h"))
     if b"from" not in names:  # RFC 6376 §5.4: the one field that every signature covers
         raise VerificationError("permerror", "the From header is not signed (h=)")
     return names

@@ -106,7 +106,7 @@ def parse_number_tag(tags: Mapping[str, str], name: str, max_digits: int) -> int
     return int(value)
 
 
-def list_tag(tags: Mapping[str, str], name: str) -> tuple[str, ...]:
+def parse_list_tag(tags: Mapping[str, str], name: str) -> tuple[str, ...]:
     """Split a colon-separated tag, stripping whitespace and omitting empty items."""
     parts = (part.strip(_FWS) for part in tags.get(name, "").split(":"))
     return tuple(part for part in parts if part)

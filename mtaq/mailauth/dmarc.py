@@ -155,18 +155,18 @@ class _Identifiers:
 
     spf: tuple[str, ...]
     dkim: tuple[str, ...]
-    spf_unknown: tuple[str, ...]
-    dkim_unknown: tuple[str, ...]
+    spf_temperror_domains: tuple[str, ...]
+    dkim_temperror_domains: tuple[str, ...]
 
     @classmethod
     def from_results(cls, spf: tuple[str, str] | None, dkim: Sequence[tuple[str, str]]) -> _Identifiers:
-        from_spf = [spf] if spf is not None else []
+        spf_identities = [spf] if spf is not None else []
         signers = _list_domains_with_result(dkim, "pass")[:MAX_IDENTIFIERS]
         temperror_domains = _list_domains_with_result(dkim, "temperror")[: MAX_IDENTIFIERS - len(signers)]
         return cls(
-            _list_domains_with_result(from_spf, "pass"),
+            _list_domains_with_result(spf_identities, "pass"),
             signers,
-            _list_domains_with_result(from_spf, "temperror"),
+            _list_domains_with_result(spf_identities, "temperror"),
             temperror_domains,
         )
 
@@ -207,9 +207,13 @@ def _check_alignment(
     if spf is None or dkim is None:
         return replace(result, result="temperror", reason="temporary DNS failure while checking alignment")
     # An SPF or DKIM temperror matters only if that domain could have made the message pass.
-    if (yield from tree.check_alignment(author, identifiers.spf_unknown, strict=record.strict_spf)) is not False:
+    if (
+        yield from tree.check_alignment(author, identifiers.spf_temperror_domains, strict=record.strict_spf)
+    ) is not False:
         return replace(result, result="temperror", reason="temporary SPF error for an aligned domain")
-    if (yield from tree.check_alignment(author, identifiers.dkim_unknown, strict=record.strict_dkim)) is not False:
+    if (
+        yield from tree.check_alignment(author, identifiers.dkim_temperror_domains, strict=record.strict_dkim)
+    ) is not False:
         return replace(result, result="temperror", reason="temporary DKIM error for an aligned domain")
     return replace(result, result="fail", reason=_describe_failure(result, identifiers))
 

@@ -22,7 +22,7 @@ class DmarcLookupError(Exception):
     """A required DNS lookup failed."""
 
 
-def walk_names(domain: str) -> list[str]:
+def list_tree_walk_names(domain: str) -> list[str]:
     """Return the names in a tree walk from *domain*, in order of precedence (RFC 9989 §4.10)."""
     labels = domain.split(".")
     parent_labels = labels[-min(len(labels) - 1, MAX_PARENT_LABELS) :] if len(labels) > 1 else []
@@ -52,9 +52,9 @@ class DmarcTree:
             DmarcLookupError: A lookup that could affect the result failed.
         """
         # Fetch the whole walk even if the author has a record, since alignment needs the Organizational Domain.
-        yield from self._fetch_records(walk_names(author))
-        if (own_record := self._record(author)) is not None:
-            return author, own_record
+        yield from self._fetch_records(list_tree_walk_names(author))
+        if (author_record := self._get_record(author)) is not None:
+            return author, author_record
         records = self._walk(author)
         if not records:
             return None
@@ -84,13 +84,13 @@ class DmarcTree:
         related_names = [name for name in identifiers if _get_last_label(name) == _get_last_label(author)]
         if strict or not related_names:
             return False
-        yield from self._fetch_records(walk_names(author))
+        yield from self._fetch_records(list_tree_walk_names(author))
         try:
             organizational_domain = self._find_organizational_domain(author)
         except DmarcLookupError:
             return None
         related_names = [name for name in related_names if f".{name}".endswith(f".{organizational_domain}")]
-        yield from self._fetch_records([name for start in related_names for name in walk_names(start)])
+        yield from self._fetch_records([name for start in related_names for name in list_tree_walk_names(start)])
         results = [self._has_organizational_domain(name, organizational_domain) for name in related_names]
         return True if True in results else None if None in results else False
 
@@ -110,14 +110,14 @@ class DmarcTree:
     def _walk(self, domain: str) -> list[tuple[str, DmarcRecord]]:
         """Return the records on the walk from *domain*, longest name first, stopping at a ``psd`` tag."""
         records = []
-        for name in walk_names(domain):
-            if (record := self._record(name)) is not None:
+        for name in list_tree_walk_names(domain):
+            if (record := self._get_record(name)) is not None:
                 records.append((name, record))
                 if record.psd != "u":
                     break
         return records
 
-    def _record(self, name: str) -> DmarcRecord | None:
+    def _get_record(self, name: str) -> DmarcRecord | None:
         record = self._records[name]
         if isinstance(record, DmarcLookupError):
             raise record

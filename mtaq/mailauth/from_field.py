@@ -115,16 +115,18 @@ def _find_from_header(content: bytes) -> bytes | None:
     return unfold(values[0])
 
 
-def _count_lenient_from(section: bytes) -> int:
+def _count_lenient_from(header_section: bytes) -> int:
     """Return how many From headers a lenient parser could find, including lines that are invalid under RFC 5322."""
-    lines = section.replace(b"\r\n", b"\n").translate(_OTHER_LINE_ENDS, _IGNORED_CONTROLS).lower()
-    count = int(section.startswith((b" ", b"\t")))  # a stray continuation line, which some parsers treat as a header
-    scanned_to = 0
+    lines = header_section.replace(b"\r\n", b"\n").translate(_OTHER_LINE_ENDS, _IGNORED_CONTROLS).lower()
+    count = int(
+        header_section.startswith((b" ", b"\t"))
+    )  # a stray continuation line, which some parsers treat as a header
+    scan_position = 0
     for match in _LENIENT_FROM.finditer(lines):
-        line_start = lines.rfind(b"\n", scanned_to, match.start()) + 1
-        if line_start or not scanned_to:  # the first match on its line
+        line_start = lines.rfind(b"\n", scan_position, match.start()) + 1
+        if line_start or not scan_position:  # the first match on its line
             count += _JUNK_BEFORE_NAME.fullmatch(lines, line_start, match.start()) is not None
-        scanned_to = match.end()
+        scan_position = match.end()
     return count
 
 

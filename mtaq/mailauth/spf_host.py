@@ -21,7 +21,7 @@ from mtaq.mailauth.spf_record import (
     SpfRecord,
     SpfSyntaxError,
     expand,
-    is_record,
+    is_spf_record,
     parse_explanation,
     parse_record,
     uses_macro,
@@ -164,7 +164,7 @@ class SpfEvaluator:
         if "." not in domain:
             return None
         answer = yield from self._query(domain, "TXT")
-        texts = [text for strings in answer.records if is_record(text := b"".join(strings).decode("latin-1"))]
+        texts = [text for strings in answer.records if is_spf_record(text := b"".join(strings).decode("latin-1"))]
         if len(texts) > 1:
             raise _Permerror(f"{domain} has {len(texts)} SPF records; only one is allowed")
         return parse_record(texts[0]) if texts else None
@@ -198,7 +198,7 @@ class SpfEvaluator:
                 names = yield from self._resolve_validated_ptr_names()
                 return any(name == target or name.endswith("." + target) for name in names)
         answer = yield from self._query(target, "A")  # exists: always an A query (RFC 7208 §5.7)
-        self._count_void(answer)
+        self._count_void_lookup(answer)
         return bool(answer.records)
 
     def _matches_include(self, target: str) -> DnsSteps[bool]:
@@ -208,7 +208,7 @@ class SpfEvaluator:
         return match.result == "pass"
 
     def _matches_a(self, answer: DnsAnswer, directive: Directive) -> bool:
-        self._count_void(answer)
+        self._count_void_lookup(answer)
         return self._contains_client(answer, directive)
 
     def _contains_client(self, answer: DnsAnswer, directive: Directive) -> bool:
@@ -216,7 +216,7 @@ class SpfEvaluator:
 
     def _matches_mx(self, target: str, directive: Directive) -> DnsSteps[bool]:
         answer = yield from self._query(target, "MX")
-        self._count_void(answer)
+        self._count_void_lookup(answer)
         hosts = [host for _, host in sorted(answer.records)]
         if len(hosts) > MAX_MX:
             raise _Permerror(f"{_format_name(target)} has more than {MAX_MX} MX records")
@@ -226,7 +226,7 @@ class SpfEvaluator:
             host_answer = _require_answer(addresses, host)
             if host_answer.status is DnsStatus.NO_NAME and not is_void:  # lacking the client's address family is fine
                 is_void = True  # a term counts once
-                self._count_void(host_answer)
+                self._count_void_lookup(host_answer)
             if self._contains_client(host_answer, directive):
                 return True
         return False
@@ -312,7 +312,7 @@ class SpfEvaluator:
         if self._dns_terms > MAX_DNS_TERMS:
             raise _Permerror(f"too many DNS lookups (the limit is {MAX_DNS_TERMS})")
 
-    def _count_void(self, answer: DnsAnswer) -> None:
+    def _count_void_lookup(self, answer: DnsAnswer) -> None:
         if answer.status is not DnsStatus.RECORDS and answer is not _NO_NAME:
             self._void_lookups += 1
             if self._void_lookups > MAX_VOID_LOOKUPS:

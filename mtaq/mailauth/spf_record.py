@@ -96,13 +96,13 @@ class SpfRecord:
     explanation: MacroString | None
 
 
-def is_record(text: str) -> bool:
+def is_spf_record(text: str) -> bool:
     """Return whether *text* is an SPF record, valid or not (RFC 7208 §4.5)."""
     return _match_version(text) is not None
 
 
 def parse_record(text: str) -> SpfRecord:
-    """Parse *text*, for which ``is_record`` must be true.
+    """Parse *text*, for which ``is_spf_record`` must be true.
 
     Raises:
         SpfSyntaxError: The record is invalid.

@@ -20,14 +20,14 @@ ADDRESS_TOKEN: Final = re.compile(
 )
 _ADDR_CHARS: Final = r"""[^"<>\[\](),;:\\@\s]+"""
 #: Fast path for a single address, with or without a display name.
-_match_one: Final = re.compile(
+_match_single_address: Final = re.compile(
     rf"""(?:[^"<>\[\](),;:\\@]*|"[^"\\]*"[ ]*)<({_ADDR_CHARS}@{_ADDR_CHARS})>|({_ADDR_CHARS}@{_ADDR_CHARS})"""
 ).fullmatch
 
 
 def extract_addresses(value: str) -> list[str]:
     """Return the addresses in a field such as ``To`` (RFC 5322 §3.4): no display names, comments or group names."""
-    match = _match_one(value)
+    match = _match_single_address(value)
     return [match[1] or match[2]] if match is not None else _extract_address_list(value)
 
 

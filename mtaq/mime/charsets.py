@@ -97,8 +97,8 @@ _MAX_MESSAGE_SCAN_BYTES = 262_144
 #: Labels that browsers reject.
 _REJECTED_LABELS = {"unicode-1-1-utf-7", "csunicode11utf7"}
 
-_code_page = re.compile(r"(?:cp|ibm|dos|ms|win|windows)[-_ ]?([0-9]{3,5})").fullmatch
-_iso_8859 = re.compile(r"(?:cs)?iso[-_ ]?8859[-_ ]?([0-9]{1,2}?)(?:-?[ei])?").fullmatch
+_match_code_page = re.compile(r"(?:cp|ibm|dos|ms|win|windows)[-_ ]?([0-9]{3,5})").fullmatch
+_match_iso_8859 = re.compile(r"(?:cs)?iso[-_ ]?8859[-_ ]?([0-9]{1,2}?)(?:-?[ei])?").fullmatch
 
 
 def find_codec(charset: str) -> str | None:
@@ -116,9 +116,9 @@ def _find_codec(name: str) -> str | None:
 
 def _normalize_name(name: str) -> str:
     """Translate a charset label to its likely Python name."""
-    if (match := _code_page(name)) is not None:
+    if (match := _match_code_page(name)) is not None:
         return _CODE_PAGES.get(match[1], f"cp{match[1]}")
-    if (match := _iso_8859(name)) is not None:
+    if (match := _match_iso_8859(name)) is not None:
         return f"iso8859-{match[1]}"
     return _ALIASES.get(name, name)
 
@@ -158,9 +158,9 @@ def decode(data: bytes, charset: str | None = None, *, fallback: str | None = No
     order mark, ISO-2022-JP and UTF-8. If none matches, *fallback* is used, or else Windows-1252.
     """
     codec = find_codec(charset) if charset else None
-    for bom, marked_codec in _BYTE_ORDER_MARKS:
+    for bom, bom_codec in _BYTE_ORDER_MARKS:
         if codec in (None, "ascii") and data.startswith(bom):
-            data, codec = data[len(bom) :], marked_codec
+            data, codec = data[len(bom) :], bom_codec
     if codec in (None, "ascii"):
         if b"\x1b" in data and data.isascii() and _find_jis_escape(data):
             codec = "iso2022-jp"

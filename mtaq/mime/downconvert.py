@@ -55,9 +55,9 @@ def downconvert(content: bytes, *, seven_bit: bool = False) -> bytes:
 def normalize_header_line_endings(content: bytes) -> bytes:
     """Convert LF to CRLF in the headers only."""
     root_entity = parse_entity(content, 0, len(content))
-    section = content[: root_entity.body_start]
-    normalized_section = _LINE_END.sub(CRLF, section)
-    return content if normalized_section == section else normalized_section + content[root_entity.body_start :]
+    header_section = content[: root_entity.body_start]
+    normalized_section = _LINE_END.sub(CRLF, header_section)
+    return content if normalized_section == header_section else normalized_section + content[root_entity.body_start :]
 
 
 class _Converter:
@@ -151,14 +151,14 @@ class _Converter:
                 if field.name == b"content-transfer-encoding":
                     kept_chunks.append(self._content[position : field.start])
                     position = field.end
-        section = _LINE_END.sub(CRLF, b"".join([*kept_chunks, self._content[position : entity.header_end]]))
-        if section and not section.endswith(CRLF):
-            section += CRLF
-        if not _is_data_safe(section):
+        header_section = _LINE_END.sub(CRLF, b"".join([*kept_chunks, self._content[position : entity.header_end]]))
+        if header_section and not header_section.endswith(CRLF):
+            header_section += CRLF
+        if not _is_data_safe(header_section):
             raise ConversionError(
                 f"the headers contain a bare CR, a NUL, or a line of more than {_MAX_LINE_BYTES} bytes"
             )
-        yield section
+        yield header_section
         if encoding is not None:
             yield b"Content-Transfer-Encoding: " + encoding + CRLF
         yield CRLF

@@ -41,9 +41,9 @@ _ADDRESS_FIELDS = {"from", "sender", "reply-to", "to", "cc", "bcc"}
 class _HeaderSection:
     """Headers as (lowercase name, raw bytes) pairs. Malformed lines have an empty name."""
 
-    def __init__(self, section: bytes) -> None:
+    def __init__(self, header_section: bytes) -> None:
         self.fields: list[tuple[bytes, bytes]] = []
-        for match in _RAW_FIELD.finditer(section):
+        for match in _RAW_FIELD.finditer(header_section):
             raw = match[0]
             if raw:
                 name = _RAW_NAME.match(raw)
@@ -82,16 +82,16 @@ def edit_headers(content: bytes, edits: Mapping[str, Any], *, smtputf8: bool = F
         if operation not in _OPERATIONS:
             raise BadMessage(f"headers.{operation}: expected one of {', '.join(_OPERATIONS)}")
     end = header_end(content)
-    section = _HeaderSection(content[:end])
+    header_section = _HeaderSection(content[:end])
     for name in _iter_names_to_remove(edits):
-        section.remove(name)
+        header_section.remove(name)
     for operation in ("replace", "update"):
-        for name, raw in _iter_new_fields(edits, operation, smtputf8, single=True):
-            if not section.replace(name, raw) and operation == "replace":
-                section.fields.append((name, raw))
+        for name, raw in _iter_new_fields(edits, operation, smtputf8, single_value=True):
+            if not header_section.replace(name, raw) and operation == "replace":
+                header_section.fields.append((name, raw))
     top_fields = list(_iter_new_fields(edits, "prepend", smtputf8))
     bottom_fields = [*_iter_new_fields(edits, "append", smtputf8), *_iter_new_fields(edits, "add", smtputf8)]
-    return b"".join([*(raw for _, raw in (*top_fields, *section.fields, *bottom_fields)), content[end:]])
+    return b"".join([*(raw for _, raw in (*top_fields, *header_section.fields, *bottom_fields)), content[end:]])
 
 
 def _iter_names_to_remove(edits: Mapping[str, Any]) -> Iterator[bytes]:
@@ -103,7 +103,7 @@ def _iter_names_to_remove(edits: Mapping[str, Any]) -> Iterator[bytes]:
 
 
 def _iter_new_fields(
-    edits: Mapping[str, Any], operation: str, smtputf8: bool, *, single: bool = False
+    edits: Mapping[str, Any], operation: str, smtputf8: bool, *, single_value: bool = False
 ) -> Iterator[tuple[bytes, bytes]]:
     headers = edits.get(operation)
     if headers is None:
@@ -113,7 +113,7 @@ def _iter_new_fields(
         raise BadMessage(f"{location}: expected an object of names and values")
     for name, values in headers.items():
         _validate_name(name, location)
-        for value in values if isinstance(values, list) and not single else [values]:
+        for value in values if isinstance(values, list) and not single_value else [values]:
             yield (
                 name.lower().encode("ascii"),
                 make_field(name, value, location=f"{location}.{name}", smtputf8=smtputf8),

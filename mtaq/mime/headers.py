@@ -84,10 +84,10 @@ def find_special_headers(content: bytes) -> list[bytes]:
     ``MAX_TRACE_BYTES`` are scanned; if the header section is larger, those two names are always reported, since they
     may occur in the unscanned part.
     """
-    section = b"\n" + content[: header_end(content, MAX_TRACE_BYTES)].lower()
-    names: list[bytes] = _SPECIAL_HEADERS.findall(section)
-    is_truncated = len(section) > MAX_TRACE_BYTES
-    if is_truncated or section.translate(None, _CONTROL_BYTES).find(b"authentication-results") >= 0:
+    header_section = b"\n" + content[: header_end(content, MAX_TRACE_BYTES)].lower()
+    names: list[bytes] = _SPECIAL_HEADERS.findall(header_section)
+    is_truncated = len(header_section) > MAX_TRACE_BYTES
+    if is_truncated or header_section.translate(None, _CONTROL_BYTES).find(b"authentication-results") >= 0:
         names.append(b"authentication-results")
     if is_truncated:
         names.append(b"x-mq-")
@@ -99,16 +99,16 @@ def headers_to_dict(content: bytes) -> dict[str, str | list[str]]:
 
     Repeated headers map to a list.
     """
-    section = content[: header_end(content, MAX_HEADER_BYTES)].decode("utf-8", "surrogateescape")
+    header_section = content[: header_end(content, MAX_HEADER_BYTES)].decode("utf-8", "surrogateescape")
     texts: dict[str, str | list[str]] = {}
-    is_plain = section.isascii() and "\x1b" not in section
-    fallback = None if is_plain else find_message_charset(content)
-    for match in islice(_TEXT_FIELD.finditer(section), MAX_FIELDS):
+    is_plain_ascii = header_section.isascii() and "\x1b" not in header_section
+    fallback = None if is_plain_ascii else find_message_charset(content)
+    for match in islice(_TEXT_FIELD.finditer(header_section), MAX_FIELDS):
         name, text = match.groups()
         if "\n" in text:
             text = _TEXT_FOLD.sub("", text)
         text = text.strip(" \t\r\n")
-        if not is_plain:
+        if not is_plain_ascii:
             text = decode(text.encode("utf-8", "surrogateescape"), fallback=fallback)
         name = name.lower()
         existing_text = texts.get(name)

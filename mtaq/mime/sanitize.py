@@ -174,19 +174,21 @@ class _Sanitizer:
         self._part_count[0] += 1
         types = entity.values(_TYPE)
         media_types = [_normalize_media_type(value.partition(b";")[0]) for value in types]
-        ambiguous_in_part = tuple(offset for offset in ambiguous_offsets if start <= offset < end)
+        ambiguous_part_offsets = tuple(offset for offset in ambiguous_offsets if start <= offset < end)
         if self._part_count[0] > MAX_PARTS or depth > MAX_DEPTH:
-            self._make_text(entity, ambiguous_in_part)
+            self._make_text(entity, ambiguous_part_offsets)
         elif any(media_type.startswith((b"multipart/", b"message/")) for media_type in media_types) or (
             in_digest and not types
         ):
-            self._walk_composite(entity, types, depth, ambiguous_in_part)
+            self._walk_composite(entity, types, depth, ambiguous_part_offsets)
         elif any(b"html" in media_type or b"=?" in media_type for media_type in media_types):
-            self._make_text(entity, ambiguous_in_part) if self._has_junk(entity) else self._clean_part(entity, types)
-        elif any(entity.body_start <= offset for offset in ambiguous_in_part):
+            self._make_text(entity, ambiguous_part_offsets) if self._has_junk(entity) else self._clean_part(
+                entity, types
+            )
+        elif any(entity.body_start <= offset for offset in ambiguous_part_offsets):
             self._make_base64(entity)
-        elif ambiguous_in_part:
-            self._make_text(entity, ambiguous_in_part)
+        elif ambiguous_part_offsets:
+            self._make_text(entity, ambiguous_part_offsets)
 
     def _parse_entity(self, start: int, end: int) -> Entity:
         """Parse a part, replacing bare CR and NUL in its headers with spaces so that all clients agree."""
@@ -262,18 +264,18 @@ class _Sanitizer:
         data = decode_body(bytes(self._content[entity.body_start : entity.end]), entity.encoding)
         charset = parse_parameters(entity.text(_TYPE)).get("charset", "")
         codec = find_codec(charset) if charset else None
-        is_plain = len(types) == 1 and len(_CHARSET_WORD.findall(types[0])) == 1
-        is_plain = is_plain and entity.media_type == "text/html"
-        keeps_type = is_plain and codec is not None and _is_ascii_compatible(codec) is not None
+        is_unambiguous_html = len(types) == 1 and len(_CHARSET_WORD.findall(types[0])) == 1
+        is_unambiguous_html = is_unambiguous_html and entity.media_type == "text/html"
+        keeps_content_type = is_unambiguous_html and codec is not None and _is_ascii_compatible(codec) is not None
         text = _clean_or_escape(decode(data, charset or None), self._get_html_cleaner.clean)
         if data.endswith(b"\n") and not text.endswith("\n"):
             text += "\n"
-        clean = text.encode(codec if keeps_type and codec else "utf-8", "xmlcharrefreplace")
+        sanitized_body = text.encode(codec if keeps_content_type and codec else "utf-8", "xmlcharrefreplace")
         self._remove_headers(entity, b"content-md5", b"content-length")
-        if not keeps_type:
+        if not keeps_content_type:
             self._remove_headers(entity, _TYPE)
             self._add_header(entity, b"Content-Type: text/html; charset=utf-8")
-        self._put_body(entity, clean.replace(b"\n", newline), newline)
+        self._put_body(entity, sanitized_body.replace(b"\n", newline), newline)
 
     def _put_body(self, entity: Entity, data: bytes, newline: bytes) -> None:
         encodings = entity.values(_ENCODING)
@@ -327,13 +329,13 @@ def _normalize_media_type(media_type: bytes) -> bytes:
     return re.sub(rb"[\x00-\x20\"'()<>\\\x7f]", b"", media_type).lower()
 
 
-def _clean_or_escape(text: str, clean: Callable[[str], str]) -> str:
+def _clean_or_escape(text: str, clean_html: Callable[[str], str]) -> str:
     """Return sanitized HTML with LF line endings, or the escaped source if parsing would take too long."""
     text = text.replace("\r\n", "\n").replace("\r", "\n").replace("\0", "")
-    return clean(text).replace("\r", "") if _is_tractable(text) else f"<pre>{html.escape(text)}</pre>"
+    return clean_html(text).replace("\r", "") if _is_within_parser_limits(text) else f"<pre>{html.escape(text)}</pre>"
 
 
-def _is_tractable(text: str) -> bool:
+def _is_within_parser_limits(text: str) -> bool:
     return (
         len(text) <= MAX_CHARACTERS
         and text.count("<") <= MAX_TAGS

@@ -66,9 +66,9 @@ def unpack(data: bytes, depth: int = 0) -> tuple[list[TnefAttachment], bool]:
     attachments: list[TnefAttachment] = []
     is_complete = is_complete and len(raw_attachments) <= MAX_ATTACHMENTS
     for attachment in raw_attachments[:MAX_ATTACHMENTS]:
-        inner_files, inner_complete = _expand_attachment(attachment, depth)
+        inner_files, is_inner_complete = _expand_attachment(attachment, depth)
         attachments += inner_files
-        is_complete = is_complete and inner_complete
+        is_complete = is_complete and is_inner_complete
     return attachments[:MAX_ATTACHMENTS], is_complete and len(attachments) <= MAX_ATTACHMENTS
 
 

@@ -34,7 +34,7 @@ def decode_words(text: str) -> str:
     if "=?" not in text:
         return text
     pieces: list[str] = []
-    pending: tuple[str, bytes] | None = None  # merge adjacent words: a character may span two
+    pending_word: tuple[str, bytes] | None = None  # merge adjacent words: a character may span two
     position = 0
     text = _GAP_BETWEEN_WORDS.sub(r"\1", text)
     for match in _ENCODED_WORD_PATTERN.finditer(text):
@@ -42,13 +42,13 @@ def decode_words(text: str) -> str:
         if payload is None or find_codec(charset) is None:
             continue
         gap_text = text[position : match.start()]
-        if pending is not None and not gap_text and pending[0] == charset:
-            pending = (charset, pending[1] + payload)
+        if pending_word is not None and not gap_text and pending_word[0] == charset:
+            pending_word = (charset, pending_word[1] + payload)
         else:
-            pieces += [_decode_pending(pending), gap_text]
-            pending = (charset, payload)
+            pieces += [_decode_pending(pending_word), gap_text]
+            pending_word = (charset, payload)
         position = match.end()
-    return "".join([*pieces, _decode_pending(pending), text[position:]])
+    return "".join([*pieces, _decode_pending(pending_word), text[position:]])
 
 
 def has_encoded_word(text: str) -> bool:

@@ -44,7 +44,7 @@ def host_queue(outbox: str, number: int) -> str:
     return f"{outbox}.host.{number}"
 
 
-def outbox_of_host_queue(name: str) -> str | None:
+def get_parent_outbox(name: str) -> str | None:
     """Return the outbox that *name* belongs to if it is a host queue or its urgent queue, otherwise ``None``."""
     match = re.fullmatch(r"(.+)\.host\.[0-9]+(?:\.urgent)?", name)
     return None if match is None else match[1]
@@ -52,7 +52,7 @@ def outbox_of_host_queue(name: str) -> str | None:
 
 def is_outbox_subqueue(name: str, outbox: str) -> bool:
     """Return whether *name* is the urgent queue, a delay queue or a host queue of *outbox*."""
-    return name == urgent_queue(outbox) or name.startswith(f"{outbox}.delay.") or outbox_of_host_queue(name) == outbox
+    return name == urgent_queue(outbox) or name.startswith(f"{outbox}.delay.") or get_parent_outbox(name) == outbox
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -472,16 +472,16 @@ def _normalize_name(name: str) -> str:
 
 def _split_lines(blocks: Iterator[bytes]) -> Iterator[bytes]:
     """Yield lines with any line ending, truncating overlong ones."""
-    rest = b""
+    partial_line = b""
     for block in blocks:
-        lines = (rest + block).splitlines(keepends=True)
+        lines = (partial_line + block).splitlines(keepends=True)
         # The last line, or its CRLF, may continue in the next block.
-        rest = lines.pop() if lines and not lines[-1].endswith(b"\n") else b""
+        partial_line = lines.pop() if lines and not lines[-1].endswith(b"\n") else b""
         yield from lines
-        if len(rest) > _MAX_LINE_BYTES and not rest.endswith(b"\r"):
-            rest = rest[:_MAX_LINE_BYTES]
-    if rest:
-        yield rest
+        if len(partial_line) > _MAX_LINE_BYTES and not partial_line.endswith(b"\r"):
+            partial_line = partial_line[:_MAX_LINE_BYTES]
+    if partial_line:
+        yield partial_line
 
 
 def _has_unclosed_quote(text: str) -> bool:

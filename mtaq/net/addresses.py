@@ -109,7 +109,7 @@ def _parse_and_unwrap(ip: str) -> _Ip:
     return address.ipv4_mapped or address.sixtofour or address
 
 
-def host_ips(proc_net: Path = Path("/proc/net")) -> list[str]:
+def list_host_ips(proc_net: Path = Path("/proc/net")) -> list[str]:
     """Return this host's possible source IPs, excluding loopback and link-local addresses."""
     host_addresses = [network[0] for network in local_networks(proc_net) if network.num_addresses == 1]
     return [str(ip) for ip in host_addresses if not ip.is_loopback and not ip.is_link_local]

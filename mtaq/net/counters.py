@@ -57,7 +57,7 @@ class SharedTable:
         self._set_bytes = self._entry_bytes * WAYS
         size = _HEADER_BYTES + self._set_bytes * sets
         self._file = SharedFile(path, size, used_ranges=[(0, size)])
-        self._empty = bytes(payload_bytes)
+        self._empty_payload = bytes(payload_bytes)
         self._reset_if_stale(_HEADER.pack(magic, boot), size)
 
     def update(
@@ -78,10 +78,14 @@ class SharedTable:
         try:
             set_data = self._file.memory[start : start + self._set_bytes]
             offset = self._find(set_data, tag)
-            old = self._empty if offset is None else set_data[offset + _PAYLOAD_OFFSET : offset + self._entry_bytes]
+            old_payload = (
+                self._empty_payload
+                if offset is None
+                else set_data[offset + _PAYLOAD_OFFSET : offset + self._entry_bytes]
+            )
             offset = start + (self._find_oldest(set_data) if offset is None else offset)
-            new, result = transform(old)
-            self._file.memory[offset : offset + self._entry_bytes] = tag + _LAST_USED.pack(now) + new
+            new_payload, result = transform(old_payload)
+            self._file.memory[offset : offset + self._entry_bytes] = tag + _LAST_USED.pack(now) + new_payload
             return result
         finally:
             if locked:
@@ -94,7 +98,9 @@ class SharedTable:
         start = _HEADER_BYTES + set_index * self._set_bytes
         set_data = self._file.memory[start : start + self._set_bytes]
         offset = self._find(set_data, tag)
-        return self._empty if offset is None else set_data[offset + _PAYLOAD_OFFSET : offset + self._entry_bytes]
+        return (
+            self._empty_payload if offset is None else set_data[offset + _PAYLOAD_OFFSET : offset + self._entry_bytes]
+        )
 
     def payloads(self, used_since: float) -> Iterator[bytes]:
         """Yield the payloads that were last updated after *used_since*. Their size must be a multiple of 8."""
@@ -169,8 +175,10 @@ class RateTable:
             0 if the event was counted; otherwise the seconds to wait.
         """
 
-        def transform(old: bytes) -> tuple[bytes, int]:
-            decision = check_rate(self._DUE.unpack(old)[0], per_minute=per_minute, burst=burst, now_ns=int(now * 1e9))
+        def transform(old_payload: bytes) -> tuple[bytes, int]:
+            decision = check_rate(
+                self._DUE.unpack(old_payload)[0], per_minute=per_minute, burst=burst, now_ns=int(now * 1e9)
+            )
             return self._DUE.pack(decision.due_ns), decision.wait_ns
 
         return self._table.update(key, now, transform) / 1e9
@@ -195,16 +203,16 @@ class RateTable:
             The seconds until the slot, or ``None`` if none is available in time.
         """
 
-        def transform(old: bytes) -> tuple[bytes, float | None]:
+        def transform(old_payload: bytes) -> tuple[bytes, float | None]:
             earliest_ns = int((now + not_before_s) * 1e9)
             reservation = reserve_slot(
-                self._DUE.unpack(old)[0],
+                self._DUE.unpack(old_payload)[0],
                 cost_ns=max(1, int(duration_s * 1e9)),
                 from_ns=earliest_ns,
                 until_ns=int((now + within_s) * 1e9),
             )
             if reservation is None:
-                return old, None
+                return old_payload, None
             return self._DUE.pack(reservation.due_ns), not_before_s + reservation.wait_ns / 1e9
 
         return self._table.update(key, now, transform)
@@ -227,7 +235,7 @@ class CountTable:
     _WINDOW = struct.Struct(f"<Q{BUCKET_COUNT}I")
 
     def __init__(self, path: Path, *, window_s: float, boot: bytes | None = None) -> None:
-        self._part_s = window_s / (BUCKET_COUNT - 1)
+        self._bucket_s = window_s / (BUCKET_COUNT - 1)
         magic = b"count" + struct.pack("<H", int(window_s)) + b"\1"
         self._table = SharedTable(path, magic, self._WINDOW.size, boot or boot_id())
 
@@ -238,10 +246,10 @@ class CountTable:
             0 if it was added; otherwise the seconds to wait.
         """
 
-        def transform(old: bytes) -> tuple[bytes, int]:
-            window = self._unpack_window(old, now)
-            parts = window.buckets_until_allowed(limit, count)
-            return self._pack_window(window if parts else window.add(count)), parts
+        def transform(old_payload: bytes) -> tuple[bytes, int]:
+            window = self._unpack_window(old_payload, now)
+            wait_buckets = window.buckets_until_allowed(limit, count)
+            return self._pack_window(window if wait_buckets else window.add(count)), wait_buckets
 
         return self._wait_seconds(self._table.update(key, now, transform), now)
 
@@ -254,8 +262,8 @@ class CountTable:
     def add(self, key: bytes, *, now: float) -> int:
         """Increment the count for *key* and return the new total."""
 
-        def transform(old: bytes) -> tuple[bytes, int]:
-            window = self._unpack_window(old, now).add()
+        def transform(old_payload: bytes) -> tuple[bytes, int]:
+            window = self._unpack_window(old_payload, now).add()
             return self._pack_window(window), window.total
 
         return self._table.update(key, now, transform)
@@ -268,12 +276,12 @@ class CountTable:
         """Close the file, keeping its contents."""
         self._table.close()
 
-    def _wait_seconds(self, parts: int, now: float) -> float:
-        return parts * self._part_s - now % self._part_s if parts else 0.0
+    def _wait_seconds(self, wait_buckets: int, now: float) -> float:
+        return wait_buckets * self._bucket_s - now % self._bucket_s if wait_buckets else 0.0
 
-    def _unpack_window(self, packed: bytes, now: float) -> SlidingWindow:
-        part, *counts = self._WINDOW.unpack(packed)
-        return SlidingWindow(part, counts).advance_to(int(now / self._part_s))
+    def _unpack_window(self, packed_window: bytes, now: float) -> SlidingWindow:
+        bucket, *counts = self._WINDOW.unpack(packed_window)
+        return SlidingWindow(bucket, counts).advance_to(int(now / self._bucket_s))
 
     def _pack_window(self, window: SlidingWindow) -> bytes:
         return self._WINDOW.pack(window.bucket, *window.counts)
@@ -295,18 +303,18 @@ class TotalsTable:
     def __init__(self, path: Path, *, legacy_path: Path | None = None) -> None:
         magic, any_boot = b"tally\0\0\1", b""
         if legacy_path is not None and legacy_path.exists() and not path.exists():
-            with tempfile.NamedTemporaryFile(dir=path.parent) as copy, contextlib.suppress(FileExistsError):
-                copy.write(_HEADER.pack(magic, any_boot) + legacy_path.read_bytes()[_HEADER.size :])
-                copy.flush()
-                os.link(copy.name, path)  # fails if another worker was faster
+            with tempfile.NamedTemporaryFile(dir=path.parent) as temp_file, contextlib.suppress(FileExistsError):
+                temp_file.write(_HEADER.pack(magic, any_boot) + legacy_path.read_bytes()[_HEADER.size :])
+                temp_file.flush()
+                os.link(temp_file.name, path)  # fails if another worker was faster
         self._table = SharedTable(path, magic, self._COUNT.size, any_boot)
 
     def try_increment(self, key: bytes, *, limit: int) -> bool:
         """Increment the total for *key* if it is below *limit*; return whether it was incremented."""
 
-        def transform(old: bytes) -> tuple[bytes, bool]:
-            count = self._COUNT.unpack(old)[0]
-            return (old, False) if count >= limit else (self._COUNT.pack(count + 1), True)
+        def transform(old_payload: bytes) -> tuple[bytes, bool]:
+            count = self._COUNT.unpack(old_payload)[0]
+            return (old_payload, False) if count >= limit else (self._COUNT.pack(count + 1), True)
 
         return self._table.update(key, time.time(), transform)  # by uptime, keys from before a reboot would look newest
 

@@ -42,5 +42,5 @@ def _check_result(descriptor: int) -> int:
 
 def shut_down_socket(descriptor: int) -> None:
     """End the connection of a socket that a library owns, without closing its descriptor."""
-    with contextlib.suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as duplicate:
-        duplicate.shutdown(socket.SHUT_RDWR)
+    with contextlib.suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as duplicate_socket:
+        duplicate_socket.shutdown(socket.SHUT_RDWR)

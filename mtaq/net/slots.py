@@ -69,8 +69,10 @@ class ConnectionSlots:
     """
 
     def __init__(self, path: Path, total: int, *, direction: SlotDirection = "in", limit: int | None = None) -> None:
-        used = [(base, max(total, 1)) for base in (_TOTAL_OFFSET, *_DIRECTION_OFFSETS.values())]
-        self._file = SharedFile(path, _FILE_BYTES, used_ranges=[*used, (_TAGS_OFFSET, _TAG_BYTES * max(total, 1))])
+        used_ranges = [(base, max(total, 1)) for base in (_TOTAL_OFFSET, *_DIRECTION_OFFSETS.values())]
+        self._file = SharedFile(
+            path, _FILE_BYTES, used_ranges=[*used_ranges, (_TAGS_OFFSET, _TAG_BYTES * max(total, 1))]
+        )
         self._owners = _Owners(self._file)
         self._total_pool = _SlotPool(self._file, self._owners, _TOTAL_OFFSET, total)
         self._direction_pool = None
@@ -131,8 +133,8 @@ class ConnectionSlots:
         # Tag first, then count: the last concurrent writer sees all tags, so the limit is never exceeded. Hundreds of
         # stores separate the two steps, so the tag has left the CPU's store buffer.
         self._set_tag(slot, tag)
-        marks = self._total_pool.marks()
-        if len(marks) - marks.count(_FREE) <= limit:  # fast path: even the total is within the limit
+        owner_marks = self._total_pool.read_owner_marks()
+        if len(owner_marks) - owner_marks.count(_FREE) <= limit:  # fast path: even the total is within the limit
             return True
         return self._read_tags().count(tag) <= limit or self._claim_under_lock(slot, tag, limit)
 
@@ -156,18 +158,24 @@ class ConnectionSlots:
 
     def count_by_tag(self) -> Counter[bytes]:
         """Return ``count_tagged`` for every tag in use."""
-        tags, marks = self._read_tags(), self._total_pool.marks()
-        slots = [slot for owner_id in self._owners.alive(marks) for slot in _find_all(marks, owner_id, 0, len(marks))]
-        slots += filter(self._total_pool.is_taken, _find_all(marks, _OVERFLOW_OWNER, 0, len(marks)))
+        tags, owner_marks = self._read_tags(), self._total_pool.read_owner_marks()
+        slots = [
+            slot
+            for owner_id in self._owners.find_live_owners(owner_marks)
+            for slot in _find_all(owner_marks, owner_id, 0, len(owner_marks))
+        ]
+        slots += filter(self._total_pool.is_taken, _find_all(owner_marks, _OVERFLOW_OWNER, 0, len(owner_marks)))
         return Counter(tags[slot * _TAG_BYTES : (slot + 1) * _TAG_BYTES] for slot in slots)
 
     def in_use(self, direction: SlotDirection | None = None) -> int:
         """Count the slots in use across all processes. A *direction* is tracked only if it has its own limit."""
         base = _TOTAL_OFFSET if direction is None else _DIRECTION_OFFSETS[direction]
         pool = _SlotPool(self._file, self._owners, base, (self._tags_end - _TAGS_OFFSET) // _TAG_BYTES)
-        marks = pool.marks()
-        uncertain = _find_all(marks, _OVERFLOW_OWNER, 0, len(marks))
-        return sum(map(marks.count, self._owners.alive(marks))) + sum(map(pool.is_taken, uncertain))
+        owner_marks = pool.read_owner_marks()
+        overflow_slots = _find_all(owner_marks, _OVERFLOW_OWNER, 0, len(owner_marks))
+        return sum(map(owner_marks.count, self._owners.find_live_owners(owner_marks))) + sum(
+            map(pool.is_taken, overflow_slots)
+        )
 
     def close(self) -> None:
         """Release all slots and close the file."""
@@ -184,12 +192,12 @@ class ConnectionSlots:
 
     def count_tagged(self, tag: bytes) -> int:
         """Count the slots with *tag* exactly, ignoring dead processes and matches that span two tags."""
-        tags, marks = self._read_tags(), self._total_pool.marks()
-        alive = self._owners.alive(marks)
+        tags, owner_marks = self._read_tags(), self._total_pool.read_owner_marks()
+        live_owners = self._owners.find_live_owners(owner_marks)
         count, offset = 0, tags.find(tag)
         while offset >= 0:
             slot, misalignment = divmod(offset, _TAG_BYTES)
-            count += not misalignment and (marks[slot] in alive or self._total_pool.is_taken(slot))
+            count += not misalignment and (owner_marks[slot] in live_owners or self._total_pool.is_taken(slot))
             offset = tags.find(tag, offset + 1)
         return count
 
@@ -211,28 +219,28 @@ class _Owners:
             ),
             _OVERFLOW_OWNER,
         )
-        self._known_alive: set[int] = set()
+        self._known_live_owners: set[int] = set()
         if self.own_id != _OVERFLOW_OWNER:
             self._clear_stale_marks()
 
-    def alive(self, marks: bytes) -> set[int]:
-        """Return the owner IDs in *marks* whose processes are definitely alive. Costs one system call per ID."""
-        self._known_alive = {owner_id for owner_id in self._known_alive if self._is_alive(owner_id)}
-        for owner_id in self._iter_unknown_owners(marks):
+    def find_live_owners(self, owner_marks: bytes) -> set[int]:
+        """Return the owner IDs in *owner_marks* whose processes are definitely alive. Costs one system call per ID."""
+        self._known_live_owners = {owner_id for owner_id in self._known_live_owners if self._is_alive(owner_id)}
+        for owner_id in self._iter_unknown_owners(owner_marks):
             if self._is_alive(owner_id):
-                self._known_alive.add(owner_id)
-        return self._known_alive
+                self._known_live_owners.add(owner_id)
+        return self._known_live_owners
 
-    def uncertain(self, marks: bytes) -> list[int]:
-        """Return the owner IDs in *marks* that are not known to be alive."""
-        self.alive(marks)
-        return list(self._iter_unknown_owners(marks))
+    def list_uncertain_owners(self, owner_marks: bytes) -> list[int]:
+        """Return the owner IDs in *owner_marks* that are not known to be alive."""
+        self.find_live_owners(owner_marks)
+        return list(self._iter_unknown_owners(owner_marks))
 
-    def _iter_unknown_owners(self, marks: bytes) -> Iterator[int]:
-        rest = marks.translate(None, bytes((_FREE, *self._known_alive)))
-        while rest:
-            yield rest[0]
-            rest = rest.translate(None, rest[:1])
+    def _iter_unknown_owners(self, owner_marks: bytes) -> Iterator[int]:
+        unknown_marks = owner_marks.translate(None, bytes((_FREE, *self._known_live_owners)))
+        while unknown_marks:
+            yield unknown_marks[0]
+            unknown_marks = unknown_marks.translate(None, unknown_marks[:1])
 
     def _is_alive(self, owner_id: int) -> bool:
         return owner_id != _OVERFLOW_OWNER and (
@@ -241,13 +249,13 @@ class _Owners:
 
     def _clear_stale_marks(self) -> None:
         """Clear the marks left by the previous holder of this owner ID."""
-        memory, marks = self._file.memory, os.pread(self._file.fd, _MARKS_END, 0)
-        offset = marks.find(self.own_id)
+        memory, owner_marks = self._file.memory, os.pread(self._file.fd, _MARKS_END, 0)
+        offset = owner_marks.find(self.own_id)
         while offset >= 0:
             if self._file.try_lock(offset):  # otherwise another process is acquiring it
                 memory[offset] = _FREE
                 self._file.unlock(offset)
-            offset = marks.find(self.own_id, offset + 1)
+            offset = owner_marks.find(self.own_id, offset + 1)
 
 
 class _SlotPool:
@@ -264,9 +272,9 @@ class _SlotPool:
         self._base = base
         self._count = count
         # Processes begin far from each other, so that the first try usually succeeds.
-        self._next = os.getpid() * 0x9E3779B1 % count if count else 0
+        self._next_slot = os.getpid() * 0x9E3779B1 % count if count else 0
 
-    def marks(self) -> bytes:
+    def read_owner_marks(self) -> bytes:
         """Return each slot's owner ID, or 0 if it is free."""
         return self._file.memory[self._base : self._base + self._count]
 
@@ -277,10 +285,10 @@ class _SlotPool:
     def acquire(self) -> int | None:
         """Acquire a slot that is free or whose owner has died."""
         end = self._base + self._count
-        candidate = self._file.memory.find(_FREE_MARK, self._base + self._next, end) - self._base
+        candidate = self._file.memory.find(_FREE_MARK, self._base + self._next_slot, end) - self._base
         if candidate >= 0 and self._try_acquire(candidate):
             return candidate
-        return next((slot for slot in self._candidates(self.marks()) if self._try_acquire(slot)), None)
+        return next((slot for slot in self._candidates(self.read_owner_marks()) if self._try_acquire(slot)), None)
 
     def _try_acquire(self, slot: int) -> bool:
         # try_lock also succeeds for this process's own locks.
@@ -294,7 +302,7 @@ class _SlotPool:
         self.held.discard(slot)
         self._file.memory[self._base + slot] = _FREE
         self._file.unlock(self._base + slot)
-        self._next = slot
+        self._next_slot = slot
 
     def _mark_slot(self, slot: int) -> None:
         memory = self._file.memory
@@ -302,13 +310,13 @@ class _SlotPool:
             memory[_TAGS_OFFSET + _TAG_BYTES * slot : _TAGS_OFFSET + _TAG_BYTES * (slot + 1)] = _NO_TAG
         memory[self._base + slot] = self._owners.own_id
         self.held.add(slot)
-        self._next = (slot + 1) % self._count
+        self._next_slot = (slot + 1) % self._count
 
-    def _candidates(self, marks: bytes) -> Iterator[int]:
-        yield from _find_all(marks, _FREE, self._next, self._count)
-        yield from _find_all(marks, _FREE, 0, self._next)
-        for owner_id in self._owners.uncertain(marks):
-            yield from _find_all(marks, owner_id, 0, self._count)
+    def _candidates(self, owner_marks: bytes) -> Iterator[int]:
+        yield from _find_all(owner_marks, _FREE, self._next_slot, self._count)
+        yield from _find_all(owner_marks, _FREE, 0, self._next_slot)
+        for owner_id in self._owners.list_uncertain_owners(owner_marks):
+            yield from _find_all(owner_marks, owner_id, 0, self._count)
 
 
 @lru_cache(maxsize=1024)
@@ -318,11 +326,11 @@ def make_tag(name: bytes) -> bytes:
     return (int.from_bytes(digest, "big") | _NONZERO_MASK).to_bytes(_TAG_BYTES, "big")
 
 
-def _find_all(marks: bytes, mark: int, start: int, end: int) -> Iterator[int]:
-    offset = marks.find(mark, start, end)
+def _find_all(owner_marks: bytes, mark: int, start: int, end: int) -> Iterator[int]:
+    offset = owner_marks.find(mark, start, end)
     while offset >= 0:
         yield offset
-        offset = marks.find(mark, offset + 1, end)
+        offset = owner_marks.find(mark, offset + 1, end)
 
 
 def open_slots(settings: Settings, direction: SlotDirection) -> ConnectionSlots:

@@ -84,11 +84,11 @@ class CheckRunner:
             spam: The spam filter; without one the spam check is skipped.
             stored: The body, if it is in the message store.
         """
-        new_lookup = partial(self._resolver.bounded_lookup, timeout_s=self._timeout_s * DNS_TIMEOUT_FRACTION)
+        make_lookup = partial(self._resolver.bounded_lookup, timeout_s=self._timeout_s * DNS_TIMEOUT_FRACTION)
         applicable_checks = [
             check for check in CHECKS if check in requested_checks and _is_applicable(check, origin, spam)
         ]
-        message_checks = _MessageChecks(self, content, origin, new_lookup, spam, stored)
+        message_checks = _MessageChecks(self, content, origin, make_lookup, spam, stored)
         tasks = message_checks.start(
             {*applicable_checks, "spf", "dkim"} if "dmarc" in applicable_checks else {*applicable_checks}
         )
@@ -155,14 +155,14 @@ class _MessageChecks:
         runner: CheckRunner,
         content: bytes,
         origin: Origin,
-        new_lookup: Callable[[], DnsLookup],
+        make_lookup: Callable[[], DnsLookup],
         spam: SpamFilter | None,
         stored_body: StoredBody | None,
     ) -> None:
         self._runner = runner
         self._content = content
         self._origin = origin
-        self._new_lookup = new_lookup
+        self._make_lookup = make_lookup
         self._spam = spam
         self._stored_body = stored_body
         self._tasks: dict[Check, asyncio.Task[CheckResult]] = {}
@@ -187,8 +187,8 @@ class _MessageChecks:
 
     async def _parse(self, dkim: bool, arc: bool) -> _ParsedSignatures:
         function = partial(_parse_signatures, self._content, self._stored_body, dkim=dkim, arc=arc)
-        is_slow = self._stored_body is not None or is_large(self._content)
-        return await self._runner.run_in_thread(function) if is_slow else function()
+        needs_thread = self._stored_body is not None or is_large(self._content)
+        return await self._runner.run_in_thread(function) if needs_thread else function()
 
     async def _check_spf(self) -> SpfResult:
         origin = self._origin
@@ -199,19 +199,19 @@ class _MessageChecks:
             receiver=origin.receiver,
             now=origin.received_at,
         )
-        return await run_dns_steps(steps, self._new_lookup())
+        return await run_dns_steps(steps, self._make_lookup())
 
     async def _check_iprev(self) -> CheckResult:
-        return await run_dns_steps(check_iprev(self._origin.client_ip or ""), self._new_lookup())
+        return await run_dns_steps(check_iprev(self._origin.client_ip or ""), self._make_lookup())
 
     async def _check_dkim(self) -> DkimResult:
-        lookup = self._new_lookup()
+        lookup = self._make_lookup()
         assert self._parse_task is not None
         signatures = (await self._parse_task).signatures
         return await run_dns_steps(check_dkim(signatures, now=self._origin.received_at), lookup)
 
     async def _check_arc(self) -> CheckResult:
-        lookup = self._new_lookup()
+        lookup = self._make_lookup()
         assert self._parse_task is not None
         chain = (await self._parse_task).chain
         return await run_dns_steps(check_arc(chain, now=self._origin.received_at), lookup)
@@ -228,9 +228,9 @@ class _MessageChecks:
             return make_invalid_author_result(author_domains.problem)
         # Fetch each author's policy immediately and with its own DNS budget. Otherwise a sender could evade DMARC by
         # exhausting the budget with slow SPF or DKIM domains.
-        lookup = self._new_lookup()
+        lookup = self._make_lookup()
         policies = await asyncio.gather(
-            *(run_dns_steps(find_policy(author, DmarcTree()), self._new_lookup()) for author in author_domains.domains)
+            *(run_dns_steps(find_policy(author, DmarcTree()), self._make_lookup()) for author in author_domains.domains)
         )
         spf, dkim = self._tasks["spf"], self._tasks["dkim"]
         await asyncio.wait((spf, dkim))

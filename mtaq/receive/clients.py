@@ -43,7 +43,7 @@ class AbuseTracker:
             shared: The failed logins on all hosts; ``None`` outside a cluster.
         """
         self._counts = counts
-        self._shared = shared
+        self._shared_failures = shared
         self._state = state
         self._now = now
 
@@ -60,7 +60,10 @@ class AbuseTracker:
         """Like ``is_locked_out``, including the failures on other hosts."""
         if self.is_locked_out(ip, user, max_failures=max_failures):
             return True
-        return self._shared is not None and max(await self._shared.count(client_key(ip), user)) >= max_failures
+        return (
+            self._shared_failures is not None
+            and max(await self._shared_failures.count(client_key(ip), user)) >= max_failures
+        )
 
     async def record_failed_login(
         self, ip: str, user: str, password_digest: bytes, *, max_failures: int, block: bool, password: str = ""
@@ -76,7 +79,11 @@ class AbuseTracker:
         self._counts.add(user_key, now=now)
         is_new = self._counts.add(b"attempt " + password_digest + user_key, now=now) == 1
         count = self._counts.add(_make_counter_key(b"login ", ip), now=now) if is_new else 0
-        shared = FailureCounts() if self._shared is None else await self._shared.add(client_key(ip), user, password)
+        shared = (
+            FailureCounts()
+            if self._shared_failures is None
+            else await self._shared_failures.add(client_key(ip), user, password)
+        )
         count = max(count, shared.distinct)
         if count >= max_failures and block:
             await self._block_client(ip, f"{count} failed logins")

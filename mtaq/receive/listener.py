@@ -191,7 +191,7 @@ class Acceptor:
     def _serve(self, client: socket.socket, address: tuple[str, int], slot: int | None) -> None:
         if self._is_proxy(address[0]):
             self._start_task(self._open_proxied(client, address, slot))
-        elif self._may_open(address[0], slot):
+        elif self._may_open_session(address[0], slot):
             self._start_task(self._open(client, slot, None))
         else:
             self._close_client(client, slot)
@@ -219,7 +219,7 @@ class Acceptor:
         client.close()
         self._release_slot(slot)
 
-    def _may_open(self, client_ip: str, slot: int | None) -> bool:
+    def _may_open_session(self, client_ip: str, slot: int | None) -> bool:
         """Return whether to set up this connection. With implicit TLS, access is checked before the handshake."""
         return self._handshake is None or (slot is not None and self._is_allowed(client_ip, slot))
 
@@ -243,7 +243,7 @@ class Acceptor:
             raise
         client_ip = header.source[0] if header.source else peer[0]
         # A proxy's health check is exempt from the client IP range.
-        if (header.is_local and slot is not None) or self._may_open(client_ip, slot):
+        if (header.is_local and slot is not None) or self._may_open_session(client_ip, slot):
             await self._open(client, slot, header)
         else:
             self._close_client(client, slot)

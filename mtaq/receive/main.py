@@ -23,7 +23,7 @@ from mtaq.hooks.loading import HookRegistry
 from mtaq.limits.memory import MemoryBudget
 from mtaq.model.queue_message import BrokerState
 from mtaq.model.times import utc_now
-from mtaq.net.addresses import host_ips
+from mtaq.net.addresses import list_host_ips
 from mtaq.net.certificates import ServerTls, TlsOptions, tls_options
 from mtaq.net.counters import CountTable, uptime_s
 from mtaq.net.listeners import Listener
@@ -42,7 +42,7 @@ from mtaq.smtpauth.build import build_authenticator
 from mtaq.spam.filter import SpamFilter, build_spam_filter
 from mtaq.state.hostnames import Hostnames
 from mtaq.state.rules.sender import has_quotas
-from mtaq.state.state import state_for, subscribe_to_changes
+from mtaq.state.state import create_state, subscribe_to_changes
 from mtaq.store.content import open_message_store
 from mtaq.telemetry.event_types import LOGIN_BACK_END_LOST, SPAM_FILTER_LOST
 from mtaq.telemetry.events import EventLog
@@ -71,7 +71,7 @@ class ReceiveWorker:
         self._secret = secret
         self._broker = create_broker(settings, f"receive {number}")
         self._broker_watch = BrokerHealth(self._broker)
-        self._state = state_for(settings, self._broker, events, for_delivery=False)
+        self._state = create_state(settings, self._broker, events, for_delivery=False)
         self._hostnames = Hostnames(self._state)
         self._resolver = create_resolver(settings)
         self._slots = open_slots(settings, "in")
@@ -148,7 +148,7 @@ class ReceiveWorker:
             slot_wait_s=settings.listen.smtp_connections_wait,
         )
         if settings.reception.smtp_hostname is None:
-            self._hostname_task = asyncio.create_task(self._hostnames.resolve(host_ips(), self._resolver))
+            self._hostname_task = asyncio.create_task(self._hostnames.resolve(list_host_ips(), self._resolver))
         self._ports = [self._build_port(listener, settings) for listener in self._listeners]
         self._service = service
         self._watch_spool(service, settings)
@@ -290,7 +290,9 @@ class ReceiveWorker:
             self._authenticators[backend_configs] = build_authenticator(
                 backend_configs,
                 clock=time.monotonic,
-                on_unavailable=lambda form, reason: self._events.write(LOGIN_BACK_END_LOST, form=form, reason=reason),
+                on_unavailable=lambda backend_name, reason: self._events.write(
+                    LOGIN_BACK_END_LOST, form=backend_name, reason=reason
+                ),
                 scram_secret=self._secret,
             )
         return self._authenticators[backend_configs] if backend_configs else None

@@ -240,9 +240,9 @@ class ReceivedMessage:
             self.content = get_stored_header(message) or b""
         else:
             self.content, self.key, self.stored = decode_content(message), None, None
-        read_only = {name: self.properties[name] for name in READ_ONLY_PROPERTIES if name in self.properties}
+        read_only_properties = {name: self.properties[name] for name in READ_ONLY_PROPERTIES if name in self.properties}
         changed_properties = {name: value for name, value in message.items() if name not in excluded_names}
-        self.properties = {**changed_properties, **read_only}
+        self.properties = {**changed_properties, **read_only_properties}
         self.recipients = self._assign_ids(recipients)
 
     def _assign_ids(self, recipients: Sequence[Address]) -> list[InboxRecipient]:

@@ -100,9 +100,9 @@ class PortPolicy:
         return min(HANDSHAKE_TIMEOUT_S, float(self.options.smtp_timeout))
 
     def check_connection(
-        self, remote_ip: str, broker: BrokerState, *, block: Block | None = None, any_ip: bool = False
+        self, remote_ip: str, broker: BrokerState, *, block: Block | None = None, skip_range_check: bool = False
     ) -> Reply | None:
-        """Return a rejection if the client may not connect, otherwise ``None``. *any_ip* skips ``smtp-range``.
+        """Return a rejection if the client may not connect, or ``None``. *skip_range_check* skips ``smtp-range``.
 
         An automatic *block* gives a transient rejection, because legitimate clients may share the IP address and a
         permanent rejection would bounce their mail.
@@ -110,7 +110,7 @@ class PortPolicy:
         block = block if self.options.smtp_protection else None
         if block is not None and not block.automatic:
             return codes.BLOCKED
-        if not any_ip and not self.options.smtp_range.contains(remote_ip):
+        if not skip_range_check and not self.options.smtp_range.contains(remote_ip):
             return codes.NOT_ALLOWED
         if block is not None:
             return codes.TEMPORARILY_BLOCKED

@@ -37,7 +37,7 @@ async def publish_all(broker: Broker, copies: Iterator[tuple[str, QueueMessage]]
     if second_copy is None:  # common case: the broker enforces the timeout, so skip the task and timer
         await broker.publish(*first_copy, timeout_s=TIMEOUT_S)
         return
-    pending: set[asyncio.Task[None]] = set()
+    pending_confirms: set[asyncio.Task[None]] = set()
     pending_bytes = 0
     copies = chain((first_copy, second_copy), copies)
     del first_copy, second_copy
@@ -45,19 +45,19 @@ async def publish_all(broker: Broker, copies: Iterator[tuple[str, QueueMessage]]
         async with asyncio.timeout(TIMEOUT_S):
             for queue, message in copies:
                 pending_bytes += len(message.body)
-                pending.add(asyncio.create_task(broker.publish(queue, message, timeout_s=TIMEOUT_S)))
+                pending_confirms.add(asyncio.create_task(broker.publish(queue, message, timeout_s=TIMEOUT_S)))
                 del message
                 if pending_bytes >= WINDOW_BYTES:
-                    await _wait_for_confirms(pending)
+                    await _wait_for_confirms(pending_confirms)
                     pending_bytes = 0
-            await _wait_for_confirms(pending)
+            await _wait_for_confirms(pending_confirms)
     except TimeoutError as error:
         raise BrokerUnavailable(f"the broker did not confirm the message within {TIMEOUT_S:g} s") from error
     finally:
-        for task in pending:
+        for task in pending_confirms:
             task.cancel()
 
 
-async def _wait_for_confirms(pending: set[asyncio.Task[None]]) -> None:
-    await asyncio.gather(*pending)
-    pending.clear()
+async def _wait_for_confirms(pending_confirms: set[asyncio.Task[None]]) -> None:
+    await asyncio.gather(*pending_confirms)
+    pending_confirms.clear()

@@ -27,8 +27,8 @@ MAX_IN_FLIGHT_BYTES = 32 * 1024 * 1024
 #: Approximate size of a message's JSON without its content.
 JSON_OVERHEAD_BYTES = 4096
 
-SAVED = counter("mtaq_evidence_kept", "Rejected messages saved to rabbitmq-refused, counted per recipient.")
-LOST = counter("mtaq_evidence_lost", "Rejected messages that could not be saved to rabbitmq-refused.")
+MESSAGES_SAVED = counter("mtaq_evidence_kept", "Rejected messages saved to rabbitmq-refused, counted per recipient.")
+MESSAGES_LOST = counter("mtaq_evidence_lost", "Rejected messages that could not be saved to rabbitmq-refused.")
 
 
 class RejectedMailSaver:
@@ -63,7 +63,7 @@ class RejectedMailSaver:
             return
         size_bytes = (len(message.content) + JSON_OVERHEAD_BYTES) * len(message.recipients)
         if self._in_flight_bytes and self._in_flight_bytes + size_bytes > MAX_IN_FLIGHT_BYTES:
-            LOST.inc(len(message.recipients))
+            MESSAGES_LOST.inc(len(message.recipients))
             return
         self._in_flight_bytes += size_bytes
         self._track_task(
@@ -102,8 +102,8 @@ class RejectedMailSaver:
                 ),
             )
         except BrokerError:
-            LOST.inc(len(message.recipients))
+            MESSAGES_LOST.inc(len(message.recipients))
         else:
-            SAVED.inc(len(message.recipients))
+            MESSAGES_SAVED.inc(len(message.recipients))
         finally:
             self._in_flight_bytes -= size_bytes

@@ -28,7 +28,7 @@ JSON_OVERHEAD_BYTES = 16 * 1024
 #: The smallest useful ``report`` property.
 MIN_REPORT_BYTES = 64
 
-RECOGNIZED = counter("mtaq_reports_recognised", "Reports recognized in mail to local addresses.", ("type",))
+REPORTS_RECOGNIZED = counter("mtaq_reports_recognised", "Reports recognized in mail to local addresses.", ("type",))
 
 
 class ReportReader:
@@ -71,7 +71,7 @@ class ReportReader:
     def _log_report(
         self, report: Report, message: ReceivedMessage, recipients: Sequence[InboxRecipient], context: SessionContext
     ) -> None:
-        RECOGNIZED.labels(report.type).inc()
+        REPORTS_RECOGNIZED.labels(report.type).inc()
         self._events.write(
             REPORT_RECOGNIZED,
             EventDetail(counts=count_by_domain({"type": report.type, **report.properties})),

@@ -46,17 +46,19 @@ class SenderGuard:
         return None if permissions is None else permissions.quota
 
     async def check_recipient(
-        self, quota: Quota, accepted: Sequence[Address], recipient: Address
+        self, quota: Quota, accepted_recipients: Sequence[Address], recipient: Address
     ) -> MessageRejected | None:
         """Return a rejection if *recipient* would exceed *quota* together with the transaction's other recipients."""
         try:
             usage = await self._quotas.usage(quota)
         except (BrokerError, ConfigError) as error:
             return MessageRejected(codes.TRY_LATER, stage="rcpt", reason=str(error))
-        if usage.exceeded_limit(quota, len(accepted) + 1) is None:
+        if usage.exceeded_limit(quota, len(accepted_recipients) + 1) is None:
             return None
-        distinct = {(address.local_part.lower(), address.domain) for address in (*accepted, recipient)}
-        limit = usage.exceeded_limit(quota, len(distinct))  # duplicates are merged later
+        distinct_recipients = {
+            (address.local_part.lower(), address.domain) for address in (*accepted_recipients, recipient)
+        }
+        limit = usage.exceeded_limit(quota, len(distinct_recipients))  # duplicates are merged later
         return None if limit is None else _make_quota_rejection(limit, "rcpt")
 
     def check_message(self, user: str | None, message: ReceivedMessage, header_properties: Mapping[str, Any]) -> None:

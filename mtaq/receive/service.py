@@ -325,8 +325,8 @@ class SmtpServer:
             return codes.TOO_MANY_CONNECTIONS
         if not self._slots.claim(slot, remote_ip, policy.options.smtp_connections_per_ip):
             return codes.TOO_MANY_FROM_CLIENT
-        block = self._state.block_for(remote_ip)
-        return policy.check_connection(remote_ip, self._broker_watch.state, block=block, any_ip=is_proxy)
+        block = self._state.find_block(remote_ip)
+        return policy.check_connection(remote_ip, self._broker_watch.state, block=block, skip_range_check=is_proxy)
 
     def tls(self, policy: PortPolicy) -> ServerTls:
         """Return the TLS setup of a port that has a certificate."""

@@ -32,7 +32,7 @@ MAX_CONCURRENT_BYTES = 32 * 1024 * 1024
 MIN_RETRY_DELAY_S = 2.0
 MAX_RETRY_DELAY_S = 300.0
 
-FILES = counter("mtaq_spool_files", "Spool files processed, by outcome.", ("outcome",))
+FILES_PROCESSED = counter("mtaq_spool_files", "Spool files processed, by outcome.", ("outcome",))
 
 AcceptCallback = Callable[[SpooledMessage], Awaitable[Reply]]
 """Queues a message and returns an SMTP reply: 2xx accepted, 4xx retry later, 5xx rejected."""
@@ -183,7 +183,7 @@ class SpoolWatcher:
         if reply.is_positive:
             await asyncio.to_thread(self._spool_directory.finish, claimed_file)
             self._retries.pop(claimed_file.path, None)
-            FILES.labels("taken").inc()
+            FILES_PROCESSED.labels("taken").inc()
         elif reply.is_permanent:
             await self._reject(claimed_file, str(reply))
         else:
@@ -192,9 +192,9 @@ class SpoolWatcher:
     async def _reject(self, claimed_file: SpoolFile, reason: str) -> None:
         await asyncio.to_thread(self._spool_directory.reject, claimed_file, reason)
         self._retries.pop(claimed_file.path, None)
-        FILES.labels("refused").inc()
+        FILES_PROCESSED.labels("refused").inc()
 
     def _schedule_retry(self, path: Path) -> None:
-        _, previous_s = self._retries.get(path, (0.0, 0.0))
-        delay_s = min(max(MIN_RETRY_DELAY_S, previous_s * 2), MAX_RETRY_DELAY_S)
+        _, previous_delay_s = self._retries.get(path, (0.0, 0.0))
+        delay_s = min(max(MIN_RETRY_DELAY_S, previous_delay_s * 2), MAX_RETRY_DELAY_S)
         self._retries[path] = (self._clock().timestamp() + delay_s, delay_s)

@@ -103,11 +103,11 @@ def _parse_recipients(headers: Iterable[Field], *, strict: bool) -> tuple[Addres
 
 
 def _find_sender(headers: Iterable[Field], *, extract: bool, strict: bool) -> Address | None:
-    by_name: dict[bytes, list[bytes]] = {}
+    values_by_name: dict[bytes, list[bytes]] = {}
     for field in headers:
-        by_name.setdefault(field.name.lower(), []).append(field.value)
+        values_by_name.setdefault(field.name.lower(), []).append(field.value)
     for name in (_ENVELOPE_FIELD, *_SENDER_FIELDS) if extract else _SENDER_FIELDS:
-        for value in by_name.get(name, ()):
+        for value in values_by_name.get(name, ()):
             for path in _iter_sender_candidates(value):
                 try:
                     return parse_reverse_path(path, strict=strict, smtputf8=True)

@@ -90,7 +90,7 @@ class SpoolDirectory:
         self._claimed_directory = self._directory / CLAIMED_DIRECTORY
         self._max_bytes = max_bytes
         self._strict = strict
-        self._report = report
+        self._on_rejected = report
         self._lock_fd: int | None = None
         self._ignored_files: dict[str, tuple[int, ...]] = {}  # ignored until they change
 
@@ -150,7 +150,7 @@ class SpoolDirectory:
 
     def _ignore_file(self, path: Path, file_stat: os.stat_result, reason: str) -> None:
         self._ignored_files[path.name] = _stat_signature(file_stat)
-        self._report(_to_display_name(str(path)), reason)
+        self._on_rejected(_to_display_name(str(path)), reason)
 
     def claim(self, file: SpoolFile) -> SpoolFile | None:
         """Move a file into ``.taken``; return ``None`` if it has disappeared or cannot be moved."""
@@ -235,7 +235,7 @@ class SpoolDirectory:
             self._ignore_file(path, path.lstat(), reason)
             return
         path = _move(claimed_file.path, Path(self._options.spool_fail_directory), claimed_file.name)
-        self._report(_to_display_name(str(path)), reason)
+        self._on_rejected(_to_display_name(str(path)), reason)
         reason_file = path.with_name(os.fsdecode(os.fsencode(path.name)[:240]) + ".reason")
         reason_file.write_text(f"{reason}\n", "utf-8", errors="replace")
 

@@ -53,9 +53,9 @@ def parse_arf(feedback: ReportPart, parts: Sequence[ReportPart]) -> Report:
         for name, values in islice(group.items(), _MAX_FIELDS)
         if name not in _RESERVED_NAMES
     }
-    original = summarize_original(parts)
-    if original is not None:
-        properties["original"] = original
+    original_summary = summarize_original(parts)
+    if original_summary is not None:
+        properties["original"] = original_summary
     return Report("arf", properties)
 
 

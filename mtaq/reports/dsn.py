@@ -65,13 +65,13 @@ def parse_dsn(status: ReportPart, parts: Sequence[ReportPart], *, allow_no_recip
     properties["recipients"] = recipients
     if len(data) > MAX_GROUPS_BYTES or len(field_groups) == MAX_GROUPS:
         properties["truncated"] = True
-    original = summarize_original(parts)
-    if original is not None:
-        properties["original"] = original
+    original_summary = summarize_original(parts)
+    if original_summary is not None:
+        properties["original"] = original_summary
     return Report("dsn", properties, ("recipients",))
 
 
 def _parse_fields(group: FieldGroup, parsers: dict[str, Any]) -> dict[str, str]:
     values = ((name, get_first_value(group, name), parse) for name, parse in parsers.items())
-    parsed = ((name, parse(value)) for name, value, parse in values if value is not None)
-    return {name: value for name, value in parsed if value}
+    parsed_fields = ((name, parse(value)) for name, value, parse in values if value is not None)
+    return {name: value for name, value in parsed_fields if value}

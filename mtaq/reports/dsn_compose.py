@@ -224,12 +224,12 @@ def _build_returned_part(dsn_type: DsnType, original: OriginalMessage, max_bytes
 
 def _extract_header_section(content: bytes) -> bytes:
     """Return the headers, stopping before the first one that is invalid or exceeds the size limit."""
-    section = content[: header_end(content)]
-    invalid_match = _INVALID_LINE.search(section)
-    end = min(invalid_match.start() if invalid_match else len(section), MAX_RETURN_HEADER_BYTES)
-    if end == len(section):
-        return section
-    lines = section[:end].splitlines(keepends=True)
+    header_section = content[: header_end(content)]
+    invalid_match = _INVALID_LINE.search(header_section)
+    end = min(invalid_match.start() if invalid_match else len(header_section), MAX_RETURN_HEADER_BYTES)
+    if end == len(header_section):
+        return header_section
+    lines = header_section[:end].splitlines(keepends=True)
     while lines and lines.pop().startswith((b" ", b"\t")):
         pass
     return b"".join(lines)

@@ -41,9 +41,9 @@ def parse_mdn(disposition: ReportPart, parts: Sequence[ReportPart]) -> Report:
         raise NotAReport("disposition notification has no disposition or recipient")
     properties |= _parse_disposition(get_first_value(group, "disposition") or "")
     properties |= {name: group[name] for name in _ERROR_FIELDS if name in group}
-    original = summarize_original(parts)
-    if original is not None:
-        properties["original"] = original
+    original_summary = summarize_original(parts)
+    if original_summary is not None:
+        properties["original"] = original_summary
     return Report("mdn", properties)
 
 

@@ -73,9 +73,9 @@ def parse_nonstandard_bounce(content: bytes, parts: Iterable[ReportPart], recipi
     if not recipients:
         verp_address = _recipient_from_verp(content, recipient)
         properties = {"recipients": [{"final-recipient": verp_address}], "recognised-by": "verp"}
-    original = summarize_original(list(parts))
-    if original is not None:
-        properties["original"] = original
+    original_summary = summarize_original(list(parts))
+    if original_summary is not None:
+        properties["original"] = original_summary
     return Report("dsn", properties)
 
 

@@ -110,8 +110,8 @@ def parse_destinations(records: Iterable[Sequence[bytes]]) -> tuple[str, ...]:
         return ()
     values = [match[1] for part in texts[0].split(b";")[1:] if (match := _RUA_PATTERN.fullmatch(part))]
     uris = values[0].decode("ascii", "replace").split(",") if values else []
-    parsed = [_parse_destination(uri.strip(" \t")) for uri in uris[:MAX_DESTINATIONS]]
-    return tuple(dict.fromkeys(destination for destination in parsed if destination))
+    parsed_destinations = [_parse_destination(uri.strip(" \t")) for uri in uris[:MAX_DESTINATIONS]]
+    return tuple(dict.fromkeys(destination for destination in parsed_destinations if destination))
 
 
 def _parse_destination(uri: str) -> str:

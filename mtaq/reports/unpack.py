@@ -86,13 +86,13 @@ def _inflate(stream: zlib._Decompress, data: bytes, start: int) -> Generator[byt
     """Yield the decompressed stream at *start*, and return its end offset."""
     try:
         while not stream.eof:
-            pending = data[start : start + _CHUNK_BYTES]
-            if not pending:
+            pending_input = data[start : start + _CHUNK_BYTES]
+            if not pending_input:
                 raise NotAReport("truncated compressed stream")
-            start += len(pending)
-            while pending and not stream.eof:
-                yield stream.decompress(pending, _CHUNK_BYTES)
-                pending = stream.unconsumed_tail
+            start += len(pending_input)
+            while pending_input and not stream.eof:
+                yield stream.decompress(pending_input, _CHUNK_BYTES)
+                pending_input = stream.unconsumed_tail
     except zlib.error as error:
         raise NotAReport(f"corrupt compressed stream: {error}") from error
     return start - len(stream.unused_data)

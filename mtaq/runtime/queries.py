@@ -23,7 +23,7 @@ class WorkerQueries:
 
     def __init__(self) -> None:
         self._query_ids = itertools.count(1)
-        self._pending: dict[tuple[str, int, int], asyncio.Future[list[dict[str, Any]]]] = {}
+        self._pending_replies: dict[tuple[str, int, int], asyncio.Future[list[dict[str, Any]]]] = {}
 
     async def query_all(self, request: dict[str, Any], workers: Sequence[Worker]) -> dict[str, Any]:
         """Query all mail workers and return their rows, each labelled with its process."""
@@ -38,18 +38,18 @@ class WorkerQueries:
             for worker, worker_rows in zip(mail_workers, replies, strict=True)
             for row in worker_rows or ()
         ]
-        unresponsive = [
+        unresponsive_workers = [
             f"{worker.role} {worker.number}"
             for worker, worker_rows in zip(mail_workers, replies, strict=True)
             if worker_rows is None
         ]
-        return {"rows": rows, "silent": unresponsive}
+        return {"rows": rows, "silent": unresponsive_workers}
 
     async def _query_worker(self, worker: Worker, topic: str, query_id: int) -> list[dict[str, Any]] | None:
         assert worker.control is not None, "only connected workers are queried"
         key = (worker.role, worker.number, query_id)
         future: asyncio.Future[list[dict[str, Any]]] = asyncio.get_running_loop().create_future()
-        self._pending[key] = future
+        self._pending_replies[key] = future
         worker.control.send(ask=topic, id=query_id)
         try:
             async with asyncio.timeout(REPLY_TIMEOUT_S):
@@ -57,16 +57,16 @@ class WorkerQueries:
         except (TimeoutError, ConnectionError):
             return None
         finally:
-            del self._pending[key]
+            del self._pending_replies[key]
 
     def on_reply(self, worker: Worker, message: dict[str, Any]) -> None:
         """Complete the pending query that *message* replies to."""
-        future = self._pending.get((worker.role, worker.number, message["answer"]))
+        future = self._pending_replies.get((worker.role, worker.number, message["answer"]))
         if future is not None and not future.done():
             future.set_result(message["rows"])
 
     def on_worker_exit(self, worker: Worker) -> None:
         """Fail the pending queries of a worker that has exited."""
-        for (role, number, _), future in self._pending.items():
+        for (role, number, _), future in self._pending_replies.items():
             if (role, number) == (worker.role, worker.number) and not future.done():
                 future.set_exception(ConnectionError("the worker exited"))

@@ -68,7 +68,7 @@ STOP_TIMEOUT_S = 35.0
 
 #: A worker is unhealthy if it has not reported for this long, or is not ready this long after its start.
 SILENT_AFTER_S = 5.0
-STARTUP_S = 30.0
+STARTUP_GRACE_S = 30.0
 
 
 @dataclass
@@ -83,7 +83,9 @@ class Worker:
     last_report: dict[str, Any] = field(default_factory=dict)
     restart_delay_s: float = MIN_RESTART_DELAY_S
     reported_at: float = 0.0  # monotonic, like the next field
-    starting_until: float = field(default_factory=lambda: time.monotonic() + STARTUP_S)  # 0 once it has been ready
+    starting_until: float = field(
+        default_factory=lambda: time.monotonic() + STARTUP_GRACE_S
+    )  # 0 once it has been ready
 
     def state(self, now: float) -> str:
         """Return ``starting``, ``running``, ``silent`` or ``stopped``."""
@@ -160,7 +162,7 @@ class Supervisor:
             listener.sock.close()  # refuse new connections instead of leaving them waiting
         self._events.write(SERVICE_STOPPING, role="run", pid=os.getpid())
         for worker in self.workers:
-            self._signal(worker, signal.SIGTERM)
+            self._send_signal(worker, signal.SIGTERM)
         await self._wait_stopped(worker_tasks)
         await asyncio.gather(declare_task, return_exceptions=True)
         return self.status
@@ -231,10 +233,14 @@ class Supervisor:
         if "rejected" in outcome:
             return outcome
         # Workers handle messages in order, so one that answers this has applied or rejected the settings.
-        unresponsive = (await self.queries.query_all({"show": "connections"}, self.workers))["silent"]
+        unresponsive_workers = (await self.queries.query_all({"show": "connections"}, self.workers))["silent"]
         if self._worker_error:
             return {"rejected": self._worker_error}
-        return {"error": f"the reload is not yet confirmed by {', '.join(unresponsive)}"} if unresponsive else outcome
+        return (
+            {"error": f"the reload is not yet confirmed by {', '.join(unresponsive_workers)}"}
+            if unresponsive_workers
+            else outcome
+        )
 
     # Signals.
 
@@ -278,19 +284,21 @@ class Supervisor:
             self._apply_settings(previous_settings)
 
     @staticmethod
-    def _signal(worker: Worker, signum: int) -> None:
+    def _send_signal(worker: Worker, signum: int) -> None:
         if worker.process is not None and worker.process.returncode is None:
             with contextlib.suppress(ProcessLookupError):
                 worker.process.send_signal(signum)
 
     async def _wait_stopped(self, worker_tasks: Sequence[asyncio.Task[None]]) -> None:
-        done: asyncio.Task[Any] = asyncio.create_task(asyncio.wait(worker_tasks))
-        force: asyncio.Task[Any] = asyncio.create_task(self._force_stop.wait())
-        await asyncio.wait({done, force}, timeout=STOP_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
-        force.cancel()
-        if not done.done():
+        workers_stopped_task: asyncio.Task[Any] = asyncio.create_task(asyncio.wait(worker_tasks))
+        force_stop_task: asyncio.Task[Any] = asyncio.create_task(self._force_stop.wait())
+        await asyncio.wait(
+            {workers_stopped_task, force_stop_task}, timeout=STOP_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED
+        )
+        force_stop_task.cancel()
+        if not workers_stopped_task.done():
             for worker in self.workers:
-                self._signal(worker, signal.SIGKILL)
+                self._send_signal(worker, signal.SIGKILL)
         await asyncio.gather(*worker_tasks)
 
     # Queue setup.
@@ -342,7 +350,7 @@ class Supervisor:
                 continue
             reader_task = asyncio.create_task(self._read_messages(worker))
             if self._stopping.is_set():
-                self._signal(worker, signal.SIGTERM)
+                self._send_signal(worker, signal.SIGTERM)
             status = await process.wait()
             await reader_task
             worker.last_report = {}
@@ -393,7 +401,7 @@ class Supervisor:
             queues="ready" if self._queues_ready else "",
         )
         worker.process, worker.control = process, control
-        worker.starting_until = time.monotonic() + STARTUP_S
+        worker.starting_until = time.monotonic() + STARTUP_GRACE_S
         self._events.write(WORKER_STARTED, role=worker.role, pid=process.pid)
         return process
 

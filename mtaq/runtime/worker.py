@@ -65,35 +65,39 @@ async def run_worker(role: str, fd: int) -> None:
     stop_event = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop_event.set)
     control_channel = await ControlChannel.open(fd)
-    startup = await control_channel.receive()
-    if startup is None:
+    startup_message = await control_channel.receive()
+    if startup_message is None:
         return
-    settings = Settings.from_raw(startup["settings"])
+    settings = Settings.from_raw(startup_message["settings"])
     events = open_log(settings, clock=utc_now)
     if role == "console":
         from mtaq.cli.console import run_console_worker
 
-        await run_console_worker(control_channel, settings, startup, events, stop_event)
+        await run_console_worker(control_channel, settings, startup_message, events, stop_event)
         return
-    startup.setdefault("is_first", startup["number"] == 1)  # an older supervisor may still be running after an upgrade
-    history = start_history(events, settings, f"{role}-{startup['number']}", clock=utc_now)
+    startup_message.setdefault(
+        "is_first", startup_message["number"] == 1
+    )  # an older supervisor may still be running after an upgrade
+    history = start_history(events, settings, f"{role}-{startup_message['number']}", clock=utc_now)
     gc.disable()  # the imports create many objects and no garbage
-    service = build_service(role, settings, startup, events)
+    service = build_service(role, settings, startup_message, events)
     await service.start()
     tune_garbage_collector()
     tasks = [
-        asyncio.create_task(handle_control_messages(control_channel, service, settings, startup, events, stop_event)),
+        asyncio.create_task(
+            handle_control_messages(control_channel, service, settings, startup_message, events, stop_event)
+        ),
         asyncio.create_task(watch_broker(control_channel, service, events)),
     ]
     for task in tasks:
         task.add_done_callback(lambda task: stop_event.set() if log_task_failure(task, events) else None)
-    if startup["is_first"]:
+    if startup_message["is_first"]:
         tasks.append(asyncio.create_task(watch_peers(service, settings, events, role)))
     stats_task = asyncio.create_task(
         stream_stats(
-            events, Path(settings.process.run_directory), f"{role} {startup['number']}",
+            events, Path(settings.process.run_directory), f"{role} {startup_message['number']}",
             lambda: {"broker": service.broker_state.value},
-            (lambda line: control_channel.send(frame=line)) if startup.get("relays_stats") else None,
+            (lambda line: control_channel.send(frame=line)) if startup_message.get("relays_stats") else None,
         )
     )  # fmt: skip
     await stop_event.wait()
@@ -116,29 +120,31 @@ def tune_garbage_collector() -> None:
 
 
 def build_service(
-    role: str, settings: Settings, startup: dict[str, Any], events: EventLog
+    role: str, settings: Settings, startup_message: dict[str, Any], events: EventLog
 ) -> ReceiveWorker | DeliveryWorker:
     """Build the service for *role* from the supervisor's startup message."""
     if role == "deliver":
         from mtaq.deliver.main import DeliveryWorker
 
-        return DeliveryWorker(settings, events, number=startup["number"], is_first=startup["is_first"])
+        return DeliveryWorker(settings, events, number=startup_message["number"], is_first=startup_message["is_first"])
     from mtaq.receive.main import ReceiveWorker
 
-    listeners = [Listener.from_fd(fd, implicit_tls=implicit_tls) for fd, implicit_tls in startup["listeners"]]
-    return ReceiveWorker(settings, listeners, events, number=startup["number"], secret=bytes.fromhex(startup["secret"]))
+    listeners = [Listener.from_fd(fd, implicit_tls=implicit_tls) for fd, implicit_tls in startup_message["listeners"]]
+    return ReceiveWorker(
+        settings, listeners, events, number=startup_message["number"], secret=bytes.fromhex(startup_message["secret"])
+    )
 
 
 async def handle_control_messages(
     control_channel: ControlChannel,
     service: ReceiveWorker | DeliveryWorker,
     settings: Settings,
-    startup: dict[str, Any],
+    startup_message: dict[str, Any],
     events: EventLog,
     stop_event: asyncio.Event,
 ) -> None:
     """Handle messages from the supervisor until the control channel closes."""
-    message: dict[str, Any] | None = startup
+    message: dict[str, Any] | None = startup_message
     open_task: asyncio.Task[None] | None = None
     try:
         while message is not None:
@@ -147,7 +153,7 @@ async def handle_control_messages(
                 open_task.add_done_callback(lambda task: stop_event.set() if log_task_failure(task, events) else None)
             if "ask" in message:
                 control_channel.send(answer=message["id"], rows=list(service.show(message["ask"])))
-            if "settings" in message and message is not startup:
+            if "settings" in message and message is not startup_message:
                 merged_settings = merge_live(settings, Settings.from_raw(message["settings"]))
                 try:
                     service.reload(merged_settings)
@@ -181,18 +187,18 @@ async def watch_broker(
     from mtaq.broker.health import OutageLog
 
     last_state: BrokerState | None = None
-    outage = OutageLog(events)
+    outage_log = OutageLog(events)
     report_at = 0.0
     while True:
         state = service.broker_state
         if state is not last_state:
             report_at = 0.0
             if state is BrokerState.UP:
-                outage.record_up(service.broker)
+                outage_log.record_up(service.broker)
             elif last_state is not None and service.broker.failure_reason:
-                outage.record_down(service.broker, service.broker.failure_reason)
+                outage_log.record_down(service.broker, service.broker.failure_reason)
             elif last_state is BrokerState.UP and state is BrokerState.SILENT:
-                outage.record_down(
+                outage_log.record_down(
                     service.broker,
                     "no publisher confirms: the cluster may have lost its quorum, or the host may be hung",
                 )

@@ -31,11 +31,11 @@ _split_path = re.compile(rb"(?i:MAIL FROM|RCPT TO): ?<[^>]*>(.*)", re.DOTALL).ma
 _find_auth = re.compile(rb"(?i: AUTH)=(\S+)").search
 
 
-def filter_ehlo_reply(ehlo_reply: bytes, disabled: frozenset[str]) -> bytes:
-    """Remove the *disabled* extensions from a positive EHLO reply."""
-    if not disabled:
+def filter_ehlo_reply(ehlo_reply: bytes, disabled_extensions: frozenset[str]) -> bytes:
+    """Remove the *disabled_extensions* extensions from a positive EHLO reply."""
+    if not disabled_extensions:
         return ehlo_reply
-    unavailable_extensions = _add_dependent_extensions(disabled)
+    unavailable_extensions = _add_dependent_extensions(disabled_extensions)
     lines = [line[4:] for line in ehlo_reply.splitlines()]
     kept_lines = [
         lines[0],
@@ -47,12 +47,12 @@ def filter_ehlo_reply(ehlo_reply: bytes, disabled: frozenset[str]) -> bytes:
     )
 
 
-def check_disabled_extensions(line: bytes, disabled: frozenset[str]) -> Reply | None:
-    """Return the error reply if the command *line* uses a *disabled* extension, otherwise ``None``."""
-    if not disabled:
+def check_disabled_extensions(line: bytes, disabled_extensions: frozenset[str]) -> Reply | None:
+    """Return the error reply if the command *line* uses a *disabled_extensions* extension, otherwise ``None``."""
+    if not disabled_extensions:
         return None
     verb = line[:8].split(b" ", 1)[0].strip().upper()
-    unavailable_extensions = _add_dependent_extensions(disabled)
+    unavailable_extensions = _add_dependent_extensions(disabled_extensions)
     if any(verb in EXTENSIONS[name] for name in unavailable_extensions):
         return codes.UNKNOWN_COMMAND
     return (
@@ -62,8 +62,10 @@ def check_disabled_extensions(line: bytes, disabled: frozenset[str]) -> Reply | 
     )
 
 
-def _add_dependent_extensions(disabled: frozenset[str]) -> frozenset[str]:
-    return disabled | {"BINARYMIME"} if "CHUNKING" in disabled else disabled  # RFC 3030 §3: BINARYMIME requires BDAT
+def _add_dependent_extensions(disabled_extensions: frozenset[str]) -> frozenset[str]:
+    return (
+        disabled_extensions | {"BINARYMIME"} if "CHUNKING" in disabled_extensions else disabled_extensions
+    )  # RFC 3030 §3: BINARYMIME requires BDAT
 
 
 def _split_parameters(line: bytes) -> list[bytes]:

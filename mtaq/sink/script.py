@@ -112,13 +112,13 @@ def expand_shorthand_options(replies: Sequence[str], drops: Sequence[str], delay
     Raises:
         ValueError: A ``--reply`` or ``--delay`` value has no ``=``.
     """
-    waits, answers = (
+    delay_by_stage, reply_by_stage = (
         dict(map(_split_stage_option, delays)),
         dict(map(_split_stage_option, replies)) | dict.fromkeys(drops, "drop"),
     )
-    for stage in waits | answers:
-        wait_text = f"wait {waits[stage]}, " if stage in waits else ""
-        yield f"{stage}: {wait_text}{answers.get(stage, 'ok')}"
+    for stage in delay_by_stage | reply_by_stage:
+        wait_text = f"wait {delay_by_stage[stage]}, " if stage in delay_by_stage else ""
+        yield f"{stage}: {wait_text}{reply_by_stage.get(stage, 'ok')}"
 
 
 def _split_stage_option(text: str) -> tuple[str, str]:

@@ -207,11 +207,11 @@ class ScriptedConnection:
             self._begin_content(line)
 
     def _check_extensions(self, line: bytes) -> Reply | None:
-        disabled = self._sink.profile.without
-        if "PIPELINING" in disabled and self._wire.buffer and _match_chunk(line) is None:
+        disabled_extensions = self._sink.profile.without
+        if "PIPELINING" in disabled_extensions and self._wire.buffer and _match_chunk(line) is None:
             self._wire.buffer.clear()
             return PIPELINING_NOT_OFFERED
-        return check_disabled_extensions(line, disabled)
+        return check_disabled_extensions(line, disabled_extensions)
 
     def _is_in_sequence(self, stage: str) -> bool:
         transaction = self._session.transaction
@@ -300,8 +300,8 @@ class ScriptedConnection:
     def _authenticate(self, event: Event) -> Reply:
         assert isinstance(event, PasswordLogin), "no other mechanism is offered"
         expected_password = (self._sink.profile.logins or {}).get(event.user, "")
-        matches = hmac.compare_digest(expected_password.encode(), event.password.encode())
-        return codes.AUTH_SUCCEEDED if expected_password and matches else codes.LOGIN_FAILED
+        password_matches = hmac.compare_digest(expected_password.encode(), event.password.encode())
+        return codes.AUTH_SUCCEEDED if expected_password and password_matches else codes.LOGIN_FAILED
 
     # Faults
 

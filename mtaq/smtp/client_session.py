@@ -142,7 +142,7 @@ class ClientSession:
         self.closing = False
         self._ehlo_name = ehlo_name
         self._parser = ReplyParser()
-        self._unsent: deque[tuple[PendingCommand, bytes]] = deque()
+        self._unsent_commands: deque[tuple[PendingCommand, bytes]] = deque()
         self._greeted = False
         self._login_lines: deque[bytes] = deque()
         self._transaction: Transaction | None = None
@@ -159,7 +159,7 @@ class ClientSession:
     @property
     def ready(self) -> bool:
         """Whether a transaction can begin."""
-        return self._greeted and not (self.closing or self.pending or self._unsent)
+        return self._greeted and not (self.closing or self.pending or self._unsent_commands)
 
     # Sending commands
 
@@ -180,18 +180,18 @@ class ClientSession:
         self.content_bytes_sent = 0
         self._has_more_content, self._stuffer = False, None
         if self._needs_reset:
-            self._unsent.append((_RSET, b"RSET\r\n"))
+            self._unsent_commands.append((_RSET, b"RSET\r\n"))
         self._needs_reset = True
         mail_command, recipients = build_envelope_commands(transaction, self.extensions)
-        self._unsent.append((_MAIL, mail_command))
-        self._unsent.extend(zip(repeat(_RCPT), recipients))
+        self._unsent_commands.append((_MAIL, mail_command))
+        self._unsent_commands.extend(zip(repeat(_RCPT), recipients))
         self._use_bdat = should_use_bdat(transaction, self.extensions)
         if not self._use_bdat:
-            self._unsent.append((_DATA, b"DATA\r\n"))
+            self._unsent_commands.append((_DATA, b"DATA\r\n"))
 
     def start_tls(self) -> None:
         """Queue STARTTLS. Check ``tls_reply``, and call ``tls_started`` after the handshake."""
-        self._unsent.append((_STARTTLS, b"STARTTLS\r\n"))
+        self._unsent_commands.append((_STARTTLS, b"STARTTLS\r\n"))
 
     def tls_started(self) -> None:
         """Restart the session over TLS, discarding the extensions advertised in plaintext (RFC 3207 §4.2)."""
@@ -206,13 +206,13 @@ class ClientSession:
             return False
         self.mechanism = commands.mechanism
         self._login_lines = deque(commands.lines)
-        self._unsent.append((_AUTH, self._login_lines.popleft()))
+        self._unsent_commands.append((_AUTH, self._login_lines.popleft()))
         return True
 
     def quit(self) -> None:
         """Queue QUIT."""
         self.closing = True
-        self._unsent.append((_QUIT, b"QUIT\r\n"))
+        self._unsent_commands.append((_QUIT, b"QUIT\r\n"))
 
     def data_to_send(self) -> bytes:
         """Return the bytes to write next; empty while waiting for the server.
@@ -232,11 +232,11 @@ class ClientSession:
                     self.sending_content = False
                     self.pending[0] = self.step = _CONTENT
             return block
-        if self.pending or not self._unsent:
+        if self.pending or not self._unsent_commands:
             return b""
         commands = []
-        for _ in range(min(len(self._unsent), MAX_PIPELINED) if self.extensions.pipelining else 1):
-            step, command = self._unsent.popleft()
+        for _ in range(min(len(self._unsent_commands), MAX_PIPELINED) if self.extensions.pipelining else 1):
+            step, command = self._unsent_commands.popleft()
             self.pending.append(step)
             commands.append(command)
         self.step = self.pending[0]
@@ -291,7 +291,7 @@ class ClientSession:
             self.rejection = HostReply(self.step.state, reply)
         self._fill_missing_replies(self.step.state, reply)
         self.pending.clear()
-        self._unsent.clear()
+        self._unsent_commands.clear()
         self.sending_content = False
         self.closing = True
 
@@ -308,7 +308,7 @@ class ClientSession:
             self.extensions = parse_extensions(reply.lines[1:])
         elif reply.is_permanent:
             # RFC 5321 §3.2: fall back to HELO.
-            self._unsent.append((_HELO, b"HELO %b\r\n" % self._ehlo_name.encode("ascii")))
+            self._unsent_commands.append((_HELO, b"HELO %b\r\n" % self._ehlo_name.encode("ascii")))
         else:
             self._set_rejection("ehlo", reply)
 
@@ -320,7 +320,7 @@ class ClientSession:
 
     def _queue_ehlo(self) -> None:
         self.extensions = PeerExtensions()
-        self._unsent.append((_EHLO, b"EHLO %b\r\n" % self._ehlo_name.encode("ascii")))
+        self._unsent_commands.append((_EHLO, b"EHLO %b\r\n" % self._ehlo_name.encode("ascii")))
 
     def _set_rejection(self, state: State, reply: Reply) -> None:
         self.rejection = HostReply(state, reply)
@@ -331,7 +331,7 @@ class ClientSession:
 
     def _on_auth(self, reply: Reply) -> None:
         if reply.code == 334 and self._login_lines:
-            self._unsent.append((_AUTH, self._login_lines.popleft()))
+            self._unsent_commands.append((_AUTH, self._login_lines.popleft()))
         elif 300 <= reply.code < 400:
             raise RemoteProtocolError(f"unexpected {reply.code} reply to AUTH")
         else:
@@ -347,7 +347,7 @@ class ClientSession:
     def _on_mail(self, reply: Reply) -> None:
         if reply.code >= 400:
             self._fill_missing_replies("mailfrom", reply)
-            self._unsent.clear()
+            self._unsent_commands.clear()
 
     def _on_rcpt(self, reply: Reply) -> None:
         index = self._recipients_answered
@@ -361,7 +361,7 @@ class ClientSession:
         if self._recipients_answered < self._recipients_queued:
             return
         if None not in self.replies:
-            self._unsent.clear()
+            self._unsent_commands.clear()
         elif self._use_bdat and self._transaction is not None:
             content = self._transaction.content
             size_bytes = len(content) + self._transaction.stored_bytes
@@ -370,10 +370,10 @@ class ClientSession:
 
     def _skip_remaining_recipients(self, reply: Reply) -> None:
         """Drop the unsent RCPT commands and continue with the accepted recipients."""
-        kept_commands = [entry for entry in self._unsent if entry[0] is not _RCPT]
-        skipped_count = len(self._unsent) - len(kept_commands)
+        kept_commands = [entry for entry in self._unsent_commands if entry[0] is not _RCPT]
+        skipped_count = len(self._unsent_commands) - len(kept_commands)
         if skipped_count:
-            self._unsent = deque(kept_commands)
+            self._unsent_commands = deque(kept_commands)
             self._recipients_queued -= skipped_count
             self.replies[-skipped_count:] = [HostReply("rcptto", reply)] * skipped_count
 

@@ -22,10 +22,10 @@ _NOTIFY_KEYWORDS = frozenset((b"SUCCESS", b"FAILURE", b"DELAY"))
 
 # Lowercase hex digits are invalid but harmless, so accept them.
 _is_xtext = re.compile(rb"(?:[!-*,-<>-~\x80-\xff]|\+[0-9A-Fa-f]{2})*").fullmatch
-_hex_octets = re.compile(rb"\+(..)")
+_HEX_ESCAPE_PATTERN = re.compile(rb"\+(..)")
 _match_orcpt = re.compile(rb"([A-Za-z0-9-]{1,40});(.+)", re.DOTALL).fullmatch
 _is_utf8_address = re.compile(r"(?:[^\\]|\\x\{[0-9A-Fa-f]{2,6}\})+", re.DOTALL).fullmatch
-_embedded_characters = re.compile(r"\\x\{([0-9A-Fa-f]+)\}")
+_UNICODE_ESCAPE_PATTERN = re.compile(r"\\x\{([0-9A-Fa-f]+)\}")
 # C0, DEL, C1, the line and paragraph separators, lone surrogates.
 _find_unprintable = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]").search
 
@@ -46,7 +46,7 @@ def decode_xtext(text: bytes) -> bytes:
     """Decode xtext, where ``+41`` means ``A`` (RFC 3461 §4). Raises ``ValueError`` if it is malformed."""
     if not _is_xtext(text):
         raise ValueError("not xtext")
-    return _hex_octets.sub(lambda match: bytes.fromhex(match[1].decode("ascii")), text)
+    return _HEX_ESCAPE_PATTERN.sub(lambda match: bytes.fromhex(match[1].decode("ascii")), text)
 
 
 def encode_xtext(text: str) -> bytes:
@@ -115,7 +115,7 @@ def _decode_utf8_address(octets: bytes, limit: int) -> str:
     text = octets.decode("utf-8")  # UnicodeDecodeError is a ValueError
     if not _is_utf8_address(text):
         raise ValueError("invalid backslash escape")
-    text = _embedded_characters.sub(lambda match: chr(int(match[1], 16)), text)  # chr() raises ValueError itself
+    text = _UNICODE_ESCAPE_PATTERN.sub(lambda match: chr(int(match[1], 16)), text)  # chr() raises ValueError itself
     if _find_unprintable(text):
         raise ValueError("not printable")
     if len(text) > limit:

@@ -133,8 +133,8 @@ def parse_mailbox(text: str, *, strict: bool, smtputf8: bool) -> Address:
         ValueError: The mailbox is invalid.
     """
     local_part, _, domain = text.rpartition("@")
-    is_short = len(text) <= MAX_MAILBOX_BYTES and len(local_part) <= MAX_LOCAL_PART_BYTES
-    if is_short and _is_dot_string(local_part) and (ascii_domain := _normalize_ascii_domain(domain)):
+    is_within_length_limits = len(text) <= MAX_MAILBOX_BYTES and len(local_part) <= MAX_LOCAL_PART_BYTES
+    if is_within_length_limits and _is_dot_string(local_part) and (ascii_domain := _normalize_ascii_domain(domain)):
         return Address(local_part, ascii_domain)
     return _parse_unusual_mailbox(text, strict, smtputf8)
 
@@ -241,14 +241,14 @@ def parse_address_literal(text: str) -> str:
     try:
         if match := _match_ipv4_literal(text):
             return f"[{ipaddress.IPv4Address(match[1])}]"
-        if (match := _match_ipv6_literal(text)) and _is_well_compressed(match[1]):
+        if (match := _match_ipv6_literal(text)) and _has_valid_ipv6_compression(match[1]):
             return f"[IPv6:{ipaddress.IPv6Address(match[1])}]"
     except ipaddress.AddressValueError as error:
         raise ValueError("the address literal is not valid") from error
     raise ValueError("the address literal is not valid")
 
 
-def _is_well_compressed(text: str) -> bool:
+def _has_valid_ipv6_compression(text: str) -> bool:
     """Return whether ``::``, if present, replaces at least two groups (RFC 5321 §4.1.3)."""
     groups = sum(2 if "." in group else 1 for group in text.split(":") if group)
     return "::" not in text or groups <= 6

@@ -58,7 +58,7 @@ MAX_REJECTED_COMMANDS: Final = 10
 State = Literal["greeting", "command", "login", "content", "tls", "finished"]
 
 #: The position in the command sequence (RFC 5321 §4.1.4).
-Step = Literal["opened", "introduced", "transaction", "chunks"]
+SessionPhase = Literal["opened", "introduced", "transaction", "chunks"]
 
 #: A translation table used to detect control characters.
 _BLANK_CONTROLS: Final = bytes.maketrans(bytes((*range(32), 127)), b" " * 33)
@@ -301,11 +301,11 @@ class ServerSession:
         if spec is None:
             # An HTTP request may be a cross-protocol attack through a browser, so disconnect.
             return self._finish(codes.NOT_HTTP) if verb in _HTTP_METHODS else self._count_error(codes.UNKNOWN_COMMAND)
-        step: Step = "introduced" if self.helo else "opened"
+        phase: SessionPhase = "introduced" if self.helo else "opened"
         if self.transaction is not None:
-            step = "chunks" if self.transaction.bdat_started else "transaction"
-        if step not in spec.steps and not (step == "opened" and spec.helo_optional and self.options.lenient):
-            answer = _OUT_OF_SEQUENCE_REPLIES[step]
+            phase = "chunks" if self.transaction.bdat_started else "transaction"
+        if phase not in spec.allowed_phases and not (phase == "opened" and spec.helo_optional and self.options.lenient):
+            answer = _OUT_OF_SEQUENCE_REPLIES[phase]
             return answer if self._ignore_pipelined_errors and spec.may_be_pipelined else self._count_error(answer)
         argument = argument.strip()
         if spec.argument is not None and spec.argument is not bool(argument):
@@ -585,7 +585,7 @@ class _CommandSpec:
 
     Attributes:
         run: The handler.
-        steps: The steps in which the command is allowed.
+        allowed_phases: The steps in which the command is allowed.
         argument: Whether an argument is required or forbidden; ``None`` if optional.
         syntax_error: The reply for a missing or unexpected argument.
         may_be_pipelined: Whether clients may send it before seeing the reply to MAIL (RFC 2920 §3.1).
@@ -593,33 +593,33 @@ class _CommandSpec:
     """
 
     run: Callable[[ServerSession, bytes], Event | Reply | None]
-    steps: tuple[Step, ...]
+    allowed_phases: tuple[SessionPhase, ...]
     argument: bool | None = None
     syntax_error: Reply = codes.BAD_ARGUMENT
     may_be_pipelined: bool = False
     helo_optional: bool = False
 
 
-_ALL_STEPS: Final[tuple[Step, ...]] = ("opened", "introduced", "transaction", "chunks")
+_ALL_PHASES: Final[tuple[SessionPhase, ...]] = ("opened", "introduced", "transaction", "chunks")
 
 #: The command sequence of RFC 5321 §4.1.4. BDAT is always dispatched, because its chunk must be read.
 _COMMANDS: Final[dict[bytes, _CommandSpec]] = {
-    b"EHLO": _CommandSpec(ServerSession._handle_ehlo, _ALL_STEPS, argument=True, syntax_error=codes.BAD_HELO),
-    b"HELO": _CommandSpec(ServerSession._handle_helo, _ALL_STEPS, argument=True, syntax_error=codes.BAD_HELO),
+    b"EHLO": _CommandSpec(ServerSession._handle_ehlo, _ALL_PHASES, argument=True, syntax_error=codes.BAD_HELO),
+    b"HELO": _CommandSpec(ServerSession._handle_helo, _ALL_PHASES, argument=True, syntax_error=codes.BAD_HELO),
     b"STARTTLS": _CommandSpec(ServerSession._handle_starttls, ("introduced", "transaction"), argument=False),
     b"AUTH": _CommandSpec(ServerSession._begin_auth, ("introduced",), argument=True),
     b"MAIL": _CommandSpec(ServerSession._handle_mail, ("introduced",), argument=True, helo_optional=True),
     b"RCPT": _CommandSpec(ServerSession._handle_rcpt, ("transaction",), argument=True, may_be_pipelined=True),
     b"DATA": _CommandSpec(ServerSession._handle_data, ("transaction",), argument=False, may_be_pipelined=True),
-    b"BDAT": _CommandSpec(ServerSession._handle_bdat, _ALL_STEPS),
-    b"RSET": _CommandSpec(ServerSession._handle_rset, _ALL_STEPS, argument=False),
-    b"NOOP": _CommandSpec(ServerSession._handle_noop, _ALL_STEPS),
-    b"QUIT": _CommandSpec(ServerSession._handle_quit, _ALL_STEPS),
-    b"HELP": _CommandSpec(ServerSession._handle_help, _ALL_STEPS),
-    b"VRFY": _CommandSpec(ServerSession._handle_vrfy, _ALL_STEPS, argument=True),
-    b"EXPN": _CommandSpec(ServerSession._handle_expn, _ALL_STEPS),
+    b"BDAT": _CommandSpec(ServerSession._handle_bdat, _ALL_PHASES),
+    b"RSET": _CommandSpec(ServerSession._handle_rset, _ALL_PHASES, argument=False),
+    b"NOOP": _CommandSpec(ServerSession._handle_noop, _ALL_PHASES),
+    b"QUIT": _CommandSpec(ServerSession._handle_quit, _ALL_PHASES),
+    b"HELP": _CommandSpec(ServerSession._handle_help, _ALL_PHASES),
+    b"VRFY": _CommandSpec(ServerSession._handle_vrfy, _ALL_PHASES, argument=True),
+    b"EXPN": _CommandSpec(ServerSession._handle_expn, _ALL_PHASES),
 }
-_OUT_OF_SEQUENCE_REPLIES: Final[dict[Step, Reply]] = {
+_OUT_OF_SEQUENCE_REPLIES: Final[dict[SessionPhase, Reply]] = {
     "opened": codes.NEED_HELO,
     "introduced": codes.NEED_MAIL,
     "transaction": codes.IN_TRANSACTION,

@@ -80,8 +80,8 @@ class PasswordFileBackend:
     def read_hashes(self) -> dict[str, str]:
         """Return the password hashes by user, parsing the file again only if it has changed."""
         with open(self._path, "rb") as file:
-            status = os.fstat(file.fileno())
-            version = _FileVersion(status.st_mtime_ns, status.st_ctime_ns, status.st_ino, status.st_size)
+            file_stat = os.fstat(file.fileno())
+            version = _FileVersion(file_stat.st_mtime_ns, file_stat.st_ctime_ns, file_stat.st_ino, file_stat.st_size)
             if version != self._version:
                 self._hashes, self._version = parse_password_file(_read(file, self._path)), version
         return self._hashes

@@ -54,7 +54,7 @@ _DECREMENT_COPIES = (
 )
 _DELETE_FINISHED = "DELETE FROM mtaq_cancellations WHERE copies <= 0 OR expires_at <= :now"
 #: ``ANY_RECIPIENT`` is used only with unique IDs, and its messages may reach the outbox at any time.
-_CLOSE = (
+_SET_SEEN_BEFORE = (
     "UPDATE mtaq_cancellations SET seen_before = :at"
     " WHERE request <= :request AND recipient <> '' AND seen_before IS NULL"
 )
@@ -152,14 +152,16 @@ class CancellationSync:
         if progress:
             with database.versioned_transaction(CANCELLATIONS) as connection:
                 _create_table(connection)
-                if counts := [_count_down(key, copies, now) for key, copies in progress.completed.items()]:
+                if counts := [
+                    _build_decrement_parameters(key, copies, now) for key, copies in progress.completed.items()
+                ]:
                     connection.execute(text(_DECREMENT_COPIES), counts)
                 connection.execute(text(_DELETE_FINISHED), {"now": format_time(now)})
                 for request, drained_at in progress.drained.items():
-                    connection.execute(text(_CLOSE), {"request": request, "at": format_time(drained_at)})
+                    connection.execute(text(_SET_SEEN_BEFORE), {"request": request, "at": format_time(drained_at)})
         with database.transaction() as connection:
-            exists = inspect(connection).has_table(_TABLE)
-            rows = connection.execute(text(_SELECT), {"now": format_time(now)}).all() if exists else []
+            table_exists = inspect(connection).has_table(_TABLE)
+            rows = connection.execute(text(_SELECT), {"now": format_time(now)}).all() if table_exists else []
         bounces, seen_before, latest_request = {}, {}, 0
         for message, recipient, bounce, request, cutoff in rows:
             bounces[message, recipient], latest_request = bool(bounce), max(latest_request, request)
@@ -181,7 +183,7 @@ class CancellationSync:
             self._rules.notify_changed([CANCELLATIONS])
 
 
-def _count_down(key: CancellationKey, copies: int, now: datetime) -> dict[str, object]:
+def _build_decrement_parameters(key: CancellationKey, copies: int, now: datetime) -> dict[str, object]:
     is_open_ended = key[1] == ANY_RECIPIENT
     return {
         "message": key[0],

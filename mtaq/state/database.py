@@ -26,7 +26,7 @@ from mtaq.model.times import utc_now
 from mtaq.state import audit_log, store, tables
 from mtaq.state.audit_log import AuditRecord, Author, RuleChange
 from mtaq.state.engine import create_sqlite_file, format_database_error, is_transient, open_engine, sqlite_path
-from mtaq.state.rule import Rule, rule_type_of
+from mtaq.state.rule import Rule, get_rule_type
 from mtaq.state.rules import RULE_TYPES
 from mtaq.state.tables import MIGRATIONS, Migration
 
@@ -160,11 +160,11 @@ class Database:
             TooManyRules: Nothing was written.
             StateUnavailable: Some rule types may have been written.
         """
-        by_type: dict[str, list[Rule]] = {}
+        rules_by_type: dict[str, list[Rule]] = {}
         for rule in rules:
-            by_type.setdefault(rule_type_of(rule).name, []).append(rule)
+            rules_by_type.setdefault(get_rule_type(rule).name, []).append(rule)
         new_rules: list[Rule] = []
-        for rule_type, group in by_type.items():
+        for rule_type, group in rules_by_type.items():
             with self.versioned_transaction(rule_type) as connection:
                 previous_rules = self._load_rules_before_change(connection, rule_type, [rule.id for rule in group], now)
                 new_rules += store.put(connection, RULE_TYPES[rule_type], group, now=now)

@@ -133,17 +133,17 @@ def _create_postgresql_engine(address: str) -> Engine:
 
 def format_database_error(error: SQLAlchemyError | OSError) -> str:
     """Return a one-line description of *error*, without the SQL statement or its parameters."""
-    original = error.orig if isinstance(error, DBAPIError) and error.orig is not None else error
-    return " ".join(str(original).split()) or type(original).__name__
+    driver_error = error.orig if isinstance(error, DBAPIError) and error.orig is not None else error
+    return " ".join(str(driver_error).split()) or type(driver_error).__name__
 
 
 def is_transient(error: SQLAlchemyError | OSError) -> bool:
     """Return whether a retry may succeed, as after a lock timeout or a connection failure."""
-    original = error.orig if isinstance(error, DBAPIError) else None
-    name = getattr(original, "sqlite_errorname", None)
+    driver_error = error.orig if isinstance(error, DBAPIError) else None
+    name = getattr(driver_error, "sqlite_errorname", None)
     if name is not None:
         return str(name).startswith(("SQLITE_BUSY", "SQLITE_LOCKED"))
-    state = getattr(original, "sqlstate", None)
+    state = getattr(driver_error, "sqlstate", None)
     if state is not None:  # connection, resource, lock, shutdown and rollback errors are transient
         return str(state)[:2] in ("08", "53", "55", "57", "40")
     return not isinstance(error, OSError)

@@ -67,9 +67,9 @@ class ReplyRules(Generic[R]):
     """An immutable index of flood patterns or response patterns."""
 
     def __init__(self, rules: Iterable[R]) -> None:
-        by_scope: dict[Scope, list[R]] = {}
+        rules_by_scope: dict[Scope, list[R]] = {}
         for rule in sorted(rules, key=lambda rule: (rule.position, rule.id)):
-            by_scope.setdefault(rule.scope, []).append(rule)
+            rules_by_scope.setdefault(rule.scope, []).append(rule)
         self._groups: ScopeTable[_Group[R]] = ScopeTable(
             _Group(
                 str(scope),
@@ -77,7 +77,7 @@ class ReplyRules(Generic[R]):
                 group,
                 PatternSet([(rule.reply.text or "", "regex") for rule in group], full_match=False),
             )
-            for scope, group in by_scope.items()
+            for scope, group in rules_by_scope.items()
         )
 
     def find(self, code: int | None, status: str | None, text: str, path: DeliveryPath) -> list[R]:

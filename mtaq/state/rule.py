@@ -349,6 +349,6 @@ RULE_TYPES: dict[str, RuleType] = {}
 """Rule types by name. Import it from ``mtaq.state.rules`` to be sure that all are registered."""
 
 
-def rule_type_of(rule: Rule) -> RuleType:
+def get_rule_type(rule: Rule) -> RuleType:
     """Return the type of *rule*."""
     return next(rule_type for rule_type in RULE_TYPES.values() if type(rule) is rule_type.rule_class)

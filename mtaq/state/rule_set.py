@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple, TypeVar
 
-from mtaq.state.rule import RULE_TYPES, Rule, rule_type_of
+from mtaq.state.rule import RULE_TYPES, Rule, get_rule_type
 from mtaq.state.scopes import DeliveryPath
 
 #: Maximum number of automatic rules waiting to be saved.
@@ -43,7 +43,7 @@ class LiveRules:
         tables: The lookup table of each rule type that has at least one rule.
         now: Returns the current wall-clock time.
         unsaved: Rules added by this process that are not in the database yet, by type and ID.
-        unremoved: The types and IDs of rules that this process removed, but that are still in the database.
+        unsaved_removals: The types and IDs of rules that this process removed, but that are still in the database.
     """
 
     def __init__(self, clock: Callable[[], datetime], on_add: Callable[[], None]) -> None:
@@ -51,7 +51,7 @@ class LiveRules:
         self.tables: dict[str, Any] = {}
         self.now = clock
         self.unsaved: dict[tuple[str, str], Rule] = {}
-        self.unremoved: set[tuple[str, str]] = set()
+        self.unsaved_removals: set[tuple[str, str]] = set()
         self._rules: dict[str, dict[str, Rule]] = {}
         self._on_add = on_add
         self._callbacks: list[Callable[[frozenset[str]], None]] = []
@@ -91,7 +91,7 @@ class LiveRules:
 
         Return ``False`` if the rule already exists with about the same expiry, or too many rules are unsaved.
         """
-        rule_type = rule_type_of(rule).name
+        rule_type = get_rule_type(rule).name
         existing_rule = self._rules.get(rule_type, {}).get(rule.id)
         if existing_rule is not None and rule.expires_at is not None:
             duration = rule.expires_at - rule.created_at
@@ -107,9 +107,9 @@ class LiveRules:
 
     def remove(self, rule: Rule) -> None:
         """Remove an automatic rule. This takes effect locally at once; the database is updated in the background."""
-        rule_type = rule_type_of(rule).name
+        rule_type = get_rule_type(rule).name
         self.unsaved.pop((rule_type, rule.id), None)
-        self.unremoved.add((rule_type, rule.id))
+        self.unsaved_removals.add((rule_type, rule.id))
         remaining_rules = [other_rule for other_rule in self.list_rules(rule_type) if other_rule.id != rule.id]
         self.replace(rule_type, build_index(rule_type, remaining_rules))
         self._on_add()

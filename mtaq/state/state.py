@@ -105,7 +105,7 @@ class State:
         table = self.rules.tables.get("local_addresses")
         return table is not None and table.find(address) is not None
 
-    def block_for(self, ip: str) -> Block | None:
+    def find_block(self, ip: str) -> Block | None:
         """Return the block that applies to the client *ip*, or ``None``."""
         table = self.rules.tables.get("blocks")
         block: Block | None = None if table is None else table.find(ip, self._clock())
@@ -204,9 +204,9 @@ class State:
 
     async def _save_pending(self) -> None:
         now = self._clock()
-        for rule_type, id in list(self.rules.unremoved):
+        for rule_type, id in list(self.rules.unsaved_removals):
             await self._call(partial(self._database.remove, rule_type, [id], now=now))
-            self.rules.unremoved.discard((rule_type, id))
+            self.rules.unsaved_removals.discard((rule_type, id))
         rules = [rule for rule in self.rules.unsaved.values() if not rule.is_expired(now)]
         if rules:
             await self._call(lambda: self._database.put(rules, now=now))
@@ -292,7 +292,7 @@ def open_state(
 ANNOUNCE_TIMEOUT_S = 5.0
 
 
-def state_for(settings: Settings, broker: Broker, events: EventLog, *, for_delivery: bool) -> State:
+def create_state(settings: Settings, broker: Broker, events: EventLog, *, for_delivery: bool) -> State:
     """Create an unstarted ``State`` that announces its changes through *broker*."""
     exchange = settings.state.cluster_exchange
     return open_state(

@@ -50,15 +50,15 @@ def put(connection: Connection, rule_type: RuleType, rules: Iterable[Rule], *, n
         TooManyRules: The limit for this type would be exceeded.
     """
     _delete_expired(connection, rule_type, now)
-    by_id = {rule.id: rule for rule in rules}
-    existing_expiries = _read_expiries(connection, rule_type, by_id)
-    for id in [id for id, expires_at in existing_expiries.items() if _is_redundant(expires_at, by_id[id])]:
-        del by_id[id]
-    _remove(connection, rule_type, by_id.keys() & existing_expiries.keys())
-    if by_id:
-        connection.execute(insert(_get_table(rule_type)), [_to_row(rule_type, rule) for rule in by_id.values()])
+    rules_by_id = {rule.id: rule for rule in rules}
+    existing_expiries = _read_expiries(connection, rule_type, rules_by_id)
+    for id in [id for id, expires_at in existing_expiries.items() if _is_redundant(expires_at, rules_by_id[id])]:
+        del rules_by_id[id]
+    _remove(connection, rule_type, rules_by_id.keys() & existing_expiries.keys())
+    if rules_by_id:
+        connection.execute(insert(_get_table(rule_type)), [_to_row(rule_type, rule) for rule in rules_by_id.values()])
     _enforce_limits(connection, rule_type)
-    return [rule for id, rule in by_id.items() if id not in existing_expiries]
+    return [rule for id, rule in rules_by_id.items() if id not in existing_expiries]
 
 
 def remove(connection: Connection, rule_type: RuleType, ids: Iterable[str], *, now: datetime) -> list[str]:

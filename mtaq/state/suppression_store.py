@@ -225,8 +225,10 @@ def _find(connection: Connection, keys: Iterable[Suppression], *conditions: Any)
     patterns = sorted({pattern for pattern, _, _ in wanted_keys})
     matches: list[Suppression] = []
     for offset in range(0, len(patterns), _QUERY_BATCH_SIZE):
-        in_batch = suppressions.c.pattern.in_(patterns[offset : offset + _QUERY_BATCH_SIZE])
-        matches += map(_from_row_with_date, connection.execute(select(suppressions).where(*conditions, in_batch)))
+        batch_condition = suppressions.c.pattern.in_(patterns[offset : offset + _QUERY_BATCH_SIZE])
+        matches += map(
+            _from_row_with_date, connection.execute(select(suppressions).where(*conditions, batch_condition))
+        )
     return [suppression for suppression in matches if tuple(_make_primary_key(suppression).values()) in wanted_keys]
 
 

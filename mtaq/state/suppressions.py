@@ -50,7 +50,7 @@ class Suppression:
     created_at: datetime | None = None
 
 
-def suppression_for(
+def find_suppression(
     rules: LiveRules, recipient: Address, *, sender_domain: str, tags: Sequence[str]
 ) -> Suppression | None:
     """Return a suppression that matches the message, or ``None``."""
@@ -209,22 +209,22 @@ class SuppressionReader:
         self.version = 0
         self._rules = rules
         self._current_index = Suppressions()
-        self._reloading: Suppressions | None = None
+        self._next_index: Suppressions | None = None
 
     @property
     def is_reloading(self) -> bool:
         """Whether a full reload is in progress."""
-        return self._reloading is not None and self.version > 0
+        return self._next_index is not None and self.version > 0
 
     def apply_page(self, page: Page) -> bool:
         """Apply the next page and return whether it was the last. Takes up to 0.1 s."""
         if page.is_full_reload:
-            self._reloading = Suppressions()
-        (self._current_index if self._reloading is None else self._reloading).update(page.added, page.removed)
+            self._next_index = Suppressions()
+        (self._current_index if self._next_index is None else self._next_index).update(page.added, page.removed)
         self.version = page.version
         if page.is_last:
-            if self._reloading is not None:
-                self._current_index, self._reloading = self._reloading, None
+            if self._next_index is not None:
+                self._current_index, self._next_index = self._next_index, None
             self._publish()
         return page.is_last
 

@@ -123,11 +123,12 @@ class MessageStore:
         try:
             return self.backend.read(name, start, size_bytes)
         except ContentLost:
-            origin = get_origin_store_id(name)
-            if origin is None or origin == (own_id := self.read_id()):
+            origin_store_id = get_origin_store_id(name)
+            if origin_store_id is None or origin_store_id == (own_store_id := self.read_id()):
                 raise
             raise StoreUnavailable(
-                f"the content is in message store {origin}, but storage-address points to store {own_id}; "
+                f"the content is in message store {origin_store_id}, "
+                f"but storage-address points to store {own_store_id}; "
                 "all processes must share one store"
             ) from None
 
@@ -142,21 +143,21 @@ class MessageStore:
         Raises:
             ContentLost: The object is missing or corrupt. This is raised before the last block is yielded.
         """
-        hasher, position, pending = hashlib.sha256(), 0, b""
+        hasher, position, pending_block = hashlib.sha256(), 0, b""
         size_bytes = self.backend.size(key.name) if key.size_bytes is None else key.size_bytes
         while position < size_bytes:
             data = self._read(key.name, position, min(self.backend.block_bytes, size_bytes - position))
             if not data:
                 break
             hasher.update(data)
-            if pending:
-                yield pending
-            pending = data[max(key.header_bytes - position, 0) :]
+            if pending_block:
+                yield pending_block
+            pending_block = data[max(key.header_bytes - position, 0) :]
             position += len(data)
         if position != size_bytes or key.sha256 not in ("", hasher.hexdigest()):
             raise ContentLost(f"{key.name} in the message store is corrupt (size or checksum mismatch)")
-        if pending:
-            yield pending
+        if pending_block:
+            yield pending_block
 
     async def stream(self, key: StoredKey) -> AsyncIterator[bytes]:
         """Like ``iter_blocks``, without blocking the event loop."""

@@ -20,7 +20,7 @@ class _Normalizer:
         return normalize_line_endings(rest)
 
 
-def with_crlf(body: StoredBody, header: bytes) -> StoredBody:
+def normalize_body_line_endings(body: StoredBody, header: bytes) -> StoredBody:
     """Return *body*, which follows *header*, with every bare CR or LF converted to CRLF.
 
     ``size_bytes`` remains the stored size. That is enough for SIZE, an estimate (RFC 1870), but not for BDAT.

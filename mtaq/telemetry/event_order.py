@@ -47,43 +47,49 @@ class MessageProgress(NamedTuple):
         return self.stage < other.stage
 
 
-def order_message_events(events: Iterable[Record], accepted: Record | None = None) -> list[Record]:
+def order_message_events(events: Iterable[Record], accepted_event: Record | None = None) -> list[Record]:
     """Return the events of one message in the order in which they happened.
 
     An event whose timestamp contradicts that order gets the timestamp of the event before it.
 
     Args:
-        accepted: The event of its inbound transaction, which is not returned.
+        accepted_event: The event of its inbound transaction, which is not returned.
     """
-    ordered: list[Record] = []
+    ordered_events: list[Record] = []
     for event in sorted(events, key=event_time):
-        ordered.insert(_find_position(ordered, event), event)
-    previous = accepted if accepted and ordered and accepted.get("node") != ordered[0].get("node") else None
-    for position, event in enumerate(ordered):
-        if previous is not None and event_time(event) < event_time(previous):
-            ordered[position] = event | {"at": previous["at"]}
-        previous = ordered[position]
-    return ordered
+        ordered_events.insert(_find_position(ordered_events, event), event)
+    previous_event = (
+        accepted_event
+        if accepted_event and ordered_events and accepted_event.get("node") != ordered_events[0].get("node")
+        else None
+    )
+    for position, event in enumerate(ordered_events):
+        if previous_event is not None and event_time(event) < event_time(previous_event):
+            ordered_events[position] = event | {"at": previous_event["at"]}
+        previous_event = ordered_events[position]
+    return ordered_events
 
 
-def _find_position(earlier: list[Record], event: Record) -> int:
+def _find_position(earlier_events: list[Record], event: Record) -> int:
     """Return where *event* belongs among the events with earlier timestamps."""
-    result, progress = len(earlier), _progress_of(event)
+    result, progress = len(earlier_events), _get_progress(event)
     if progress is None:
         return result
-    for position in reversed(range(len(earlier))):
-        other, other_progress = earlier[position], _progress_of(earlier[position])
+    for position in reversed(range(len(earlier_events))):
+        other, other_progress = earlier_events[position], _get_progress(earlier_events[position])
         if other_progress is None:
             continue
         if other.get("node") == event.get("node") or event_time(event) - event_time(other) > MAX_CLOCK_SKEW:
             break
         if progress.precedes(other_progress):
             result = position
-    is_reused_id = progress.stage == Stage.QUEUED and result < len(earlier) and any(map(_is_queued, earlier))
-    return len(earlier) if is_reused_id else result
+    is_reused_id = (
+        progress.stage == Stage.QUEUED and result < len(earlier_events) and any(map(_is_queued, earlier_events))
+    )
+    return len(earlier_events) if is_reused_id else result
 
 
-def _progress_of(event: Record) -> MessageProgress | None:
+def _get_progress(event: Record) -> MessageProgress | None:
     stage, attempt = EVENT_STAGES.get(str(event.get("event"))), event.get("attempt")
     return None if stage is None else MessageProgress(stage, attempt if isinstance(attempt, int) else None)
 
@@ -97,17 +103,17 @@ def order_events(records: Iterable[Record]) -> Iterator[Record]:
 
     The order between messages is not kept.
     """
-    held: OrderedDict[tuple[str, str], tuple[datetime, list[Record]]] = OrderedDict()
+    buffered_events: OrderedDict[tuple[str, str], tuple[datetime, list[Record]]] = OrderedDict()
     for record in records:
         at = event_time(record)
-        while held and at - next(iter(held.values()))[0] > MAX_CLOCK_SKEW:
-            yield from order_message_events(held.popitem(last=False)[1][1])
+        while buffered_events and at - next(iter(buffered_events.values()))[0] > MAX_CLOCK_SKEW:
+            yield from order_message_events(buffered_events.popitem(last=False)[1][1])
         if record.get("event") == "message.accepted":  # it precedes the held events of all its recipients
             yield record
             continue
         key = str(record.get("message_id")), str(record.get("forward_path")).lower()
-        _, events = held.pop(key, (at, []))
+        _, events = buffered_events.pop(key, (at, []))
         events.append(record)
-        held[key] = at, events
-    for _, events in held.values():
+        buffered_events[key] = at, events
+    for _, events in buffered_events.values():
         yield from order_message_events(events)

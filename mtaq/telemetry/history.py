@@ -109,8 +109,8 @@ class HistoryWriter:
         self._process = process
         self._limits = limits
         self._clock = clock
-        self._current: dict[Share, Path] = {}
-        self._clean_at = datetime.min
+        self._current_paths: dict[Share, Path] = {}
+        self._next_cleanup_at = datetime.min
         self._stopping = threading.Event()
         self._writer = threading.Thread(target=self._run, name="history", daemon=True)
 
@@ -152,8 +152,8 @@ class HistoryWriter:
             for share, buffer in lines.items():
                 if buffer.tell() and self._limits.size_bytes:
                     self._append(share, buffer.getvalue(), now)
-            if now >= self._clean_at:
-                self._clean_at = now + CLEANUP_INTERVAL
+            if now >= self._next_cleanup_at:
+                self._next_cleanup_at = now + CLEANUP_INTERVAL
                 prune_history(self._directory, self._limits, now)
         except OSError:
             pass  # for example a full disk; mail flow continues
@@ -161,14 +161,14 @@ class HistoryWriter:
             listener(entries)
 
     def _append(self, share: Share, text: bytes, now: datetime) -> None:
-        path = self._current.get(share)
+        path = self._current_paths.get(share)
         if path is None or not path.exists():
             path = max(self._directory.glob(f"{share}.*.{self._process}.jsonl"), default=None)
         if path is None or self._is_full(path, share, now):
             self._directory.mkdir(mode=0o750, exist_ok=True)
             path = self._directory / f"{share}.{now:%Y%m%dT%H%M%S}.{self._process}.jsonl"
-            self._clean_at = now
-        self._current[share] = path
+            self._next_cleanup_at = now
+        self._current_paths[share] = path
         descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
         try:
             os.write(descriptor, text)
@@ -249,6 +249,6 @@ def build_entry(record: Record, detail: EventDetail | None) -> tuple[Record, Rec
         return entry, None
     is_delivered = record.get("outcome") == "delivered"
     if not is_delivered:
-        return entry | {"dialogue": transcript_lines(detail.transcript, include_opening=True)}, None
+        return entry | {"dialogue": transcript_lines(detail.transcript, include_connection_setup=True)}, None
     names = ("at", "message_id", "attempt")
     return entry, {name: record.get(name) for name in names} | {"pieces": pack_transcript(detail.transcript)}

@@ -44,7 +44,7 @@ def is_copy(path: Path) -> bool:
     return COPY_MARK in path.name
 
 
-def process_of(path: Path) -> str:
+def get_process_name(path: Path) -> str:
     """Return the name of the process that originally wrote a history file, such as ``deliver-1``."""
     return path.name.split(".")[2].partition(COPY_MARK)[0]
 
@@ -88,11 +88,11 @@ class HistorySearch:
         if matches is not None and "" in texts:
             texts = ["event"]  # a field of every event
         # Lowercasing both sides is several times faster than a case-insensitive search.
-        escaped = [re.escape(orjson.dumps(text)[1:-1].lower()) for text in texts if text]
-        if not escaped:
+        escaped_terms = [re.escape(orjson.dumps(text)[1:-1].lower()) for text in texts if text]
+        if not escaped_terms:
             return []
-        pattern = re.compile(b"|".join(escaped))
-        non_ascii_pattern = pattern if matches is None else re.compile(b"|".join([*escaped, rb"[\x80-\xff]"]))
+        pattern = re.compile(b"|".join(escaped_terms))
+        non_ascii_pattern = pattern if matches is None else re.compile(b"|".join([*escaped_terms, rb"[\x80-\xff]"]))
         records: list[Record] = []
         for path in self._files(shares):
             if len(records) >= limit or time.monotonic() > self._deadline:
@@ -134,9 +134,9 @@ def _iter_matching_records(
             while chunk := file.read(_CHUNK_BYTES) + file.readline():
                 if read_timestamp(chunk) > until:
                     return
-                lowered, position = chunk.lower(), 0
+                lowercase_chunk, position = chunk.lower(), 0
                 pattern = ascii_pattern if chunk.isascii() else non_ascii_pattern
-                while match := pattern.search(lowered, position):
+                while match := pattern.search(lowercase_chunk, position):
                     start = chunk.rfind(b"\n", 0, match.start()) + 1
                     position = chunk.find(b"\n", match.end()) + 1 or len(chunk)
                     if (record := parse_line(chunk[start:position])) is not None:

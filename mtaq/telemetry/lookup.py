@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from mtaq.telemetry.events import Record
 from mtaq.telemetry.history_files import HistorySearch
-from mtaq.telemetry.message_trace import MessageTrace, build_traces, transaction_id_of
+from mtaq.telemetry.message_trace import MessageTrace, build_traces, get_transaction_id
 from mtaq.telemetry.query import Query
 
 #: Maximum message traces per search.
@@ -42,8 +42,10 @@ class TraceSearchResult(NamedTuple):
 def find_traces(directory: Path, query: Query, *, limit: int = MAX_MESSAGES) -> TraceSearchResult:
     """Return the traces of the newest messages that match *query* in the history *directory*."""
     search = HistorySearch(directory)
-    hits = search.find(search_strings(query), matches=lambda record: "event" in record and query.matches(record))
-    message_ids, ids = newest_messages(hits, limit)
+    hits = search.find(
+        list_prefilter_strings(query), matches=lambda record: "event" in record and query.matches(record)
+    )
+    message_ids, ids = select_newest_ids(hits, limit)
     newest_records = [record for record in hits if record.get("message_id") in message_ids]
     trace_ids = {str(record["traceparent"])[3:35] for record in newest_records if record.get("traceparent")}
     rejection_records = [record for record in hits if not record.get("message_id")][-limit:]
@@ -61,7 +63,7 @@ def find_traces(directory: Path, query: Query, *, limit: int = MAX_MESSAGES) -> 
     return TraceSearchResult(message_traces[-limit:], records, is_truncated)
 
 
-def search_strings(query: Query) -> list[str]:
+def list_prefilter_strings(query: Query) -> list[str]:
     """Return the substrings with which to prefilter the history for *query*.
 
     Every matching event either contains one of them or has non-ASCII text.
@@ -69,28 +71,28 @@ def search_strings(query: Query) -> list[str]:
     for kind in _FILTERS_BY_SELECTIVITY:
         values = [term.value for term in query.terms if term.kind == kind and not term.negated]
         if kind in ("id", "address"):
-            values = [transaction_id_of(value) for value in values]
+            values = [get_transaction_id(value) for value in values]
         values = [max(value.split("*"), key=len).strip("<>") for value in values]
         if values and all(values) and not (kind == "event" and "waiting" in values):
             return values
     return [""]
 
 
-def newest_messages(hits: Sequence[Record], limit: int) -> tuple[set[str], list[str]]:
+def select_newest_ids(hits: Sequence[Record], limit: int) -> tuple[set[str], list[str]]:
     """Return the message IDs and transaction IDs of the newest messages in *hits*."""
     message_ids = list(
         dict.fromkeys(str(record["message_id"]) for record in reversed(hits) if record.get("message_id"))
     )
-    return set(message_ids[:limit]), list(dict.fromkeys(map(transaction_id_of, message_ids[:limit])))
+    return set(message_ids[:limit]), list(dict.fromkeys(map(get_transaction_id, message_ids[:limit])))
 
 
 def _is_match(trace: MessageTrace, ids: Container[str], recipient_query: Query, header_ids: Mapping[str, str]) -> bool:
     """Return whether *trace* belongs to a matched message or transaction and satisfies *recipient_query*."""
-    if trace.message_id not in ids and transaction_id_of(trace.message_id) not in ids:
+    if trace.message_id not in ids and get_transaction_id(trace.message_id) not in ids:
         return False
     previous_recipients = [
         change.before or "" for step in trace.steps for change in step.changed if change.name == "recipient"
     ]
     envelope = {"forward_path": " ".join([trace.recipient, *previous_recipients]), "reverse_path": trace.sender}
-    header_id = header_ids.get(trace.message_id) or header_ids.get(transaction_id_of(trace.message_id))
+    header_id = header_ids.get(trace.message_id) or header_ids.get(get_transaction_id(trace.message_id))
     return recipient_query.matches({**envelope, "message_id": trace.message_id, "header_id": header_id})

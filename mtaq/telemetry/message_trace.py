@@ -24,8 +24,8 @@ from mtaq.telemetry.status_text import (
     event_time,
     format_reply,
     format_timestamp,
+    get_message_status,
     join_with_and,
-    status_of,
 )
 from mtaq.telemetry.transcript import Line, transcript_lines, unpack_transcript
 
@@ -103,41 +103,45 @@ def build_traces(records: Iterable[Record]) -> list[MessageTrace]:
     Args:
         records: All history events of these messages.
     """
-    accepted: dict[str, Record] = {}  # by transaction ID and by trace ID
+    inbound_records: dict[str, Record] = {}  # by transaction ID and by trace ID
     messages: dict[str, list[Record]] = {}
     rejection_records: list[Record] = []
-    without_id: list[Record] = []  # without a message ID, each attempt gets its own trace
+    records_without_id: list[Record] = []  # without a message ID, each attempt gets its own trace
     transcripts: dict[tuple[Any, Any], Sequence[Line]] = {}
     for record in records:
         name, message_id = record.get("event"), str(record.get("message_id") or "")
         if name is None:
             transcripts[message_id, record.get("attempt")] = transcript_lines(
-                unpack_transcript(record.get("pieces", ())), include_opening=False
+                unpack_transcript(record.get("pieces", ())), include_connection_setup=False
             )
         elif name in ("message.accepted", "message.dropped"):
-            accepted[message_id] = record
+            inbound_records[message_id] = record
             if trace := _get_trace_id(record):
-                accepted.setdefault(trace, record)
+                inbound_records.setdefault(trace, record)
         elif name in ("message.refused", "session.refused"):
             rejection_records.append(record)
         elif message_id:
             messages.setdefault(message_id, []).append(record)
         elif record.get("forward_path"):
-            without_id.append(record)
+            records_without_id.append(record)
     traces = [_build_rejection_trace(record) for record in rejection_records]
-    traces += [_build_trace("", None, [record], {}) for record in without_id]
-    untraced_recipients = {id(record): dict(enumerate(_list_recipients(record), 1)) for record in accepted.values()}
+    traces += [_build_trace("", None, [record], {}) for record in records_without_id]
+    untraced_recipients = {
+        id(record): dict(enumerate(_list_recipients(record), 1)) for record in inbound_records.values()
+    }
     for message_id, events in messages.items():
         if not any(event.get("forward_path") for event in events):
             continue  # transaction-level events, such as those of hooks
-        inbound_record = accepted.get(transaction_id_of(message_id)) or accepted.get(_get_trace_id(events[0]))
+        inbound_record = inbound_records.get(get_transaction_id(message_id)) or inbound_records.get(
+            _get_trace_id(events[0])
+        )
         if inbound_record is not None:
             _mark_traced(untraced_recipients[id(inbound_record)], message_id, str(events[-1].get("forward_path")))
         transaction_events = (
-            messages.get(transaction_id_of(message_id), []) if message_id != transaction_id_of(message_id) else []
+            messages.get(get_transaction_id(message_id), []) if message_id != get_transaction_id(message_id) else []
         )
         traces.append(_build_trace(message_id, inbound_record, [*transaction_events, *events], transcripts))
-    for message_id, inbound_record in accepted.items():
+    for message_id, inbound_record in inbound_records.items():
         if message_id == inbound_record.get("message_id"):
             for recipient_number, address in untraced_recipients[id(inbound_record)].items():
                 transaction_events = messages.get(message_id, [])
@@ -155,7 +159,10 @@ def _mark_traced(untraced_recipients: dict[int, str], message_id: str, address: 
     The recipient number is tried before the address, because a consumer script may have changed the address.
     """
     recipient_number = message_id.rpartition(".")[2]
-    if transaction_id_of(message_id) != message_id and untraced_recipients.pop(int(recipient_number), None) is not None:
+    if (
+        get_transaction_id(message_id) != message_id
+        and untraced_recipients.pop(int(recipient_number), None) is not None
+    ):
         return
     for other_number, other_address in untraced_recipients.items():
         if other_address == address:
@@ -163,7 +170,7 @@ def _mark_traced(untraced_recipients: dict[int, str], message_id: str, address: 
             return
 
 
-def transaction_id_of(message_id: str) -> str:
+def get_transaction_id(message_id: str) -> str:
     """Return *message_id* without its recipient number suffix, if it has one."""
     prefix, _, recipient_number = message_id.rpartition(".")
     return prefix if prefix and recipient_number.isdecimal() else message_id
@@ -209,7 +216,7 @@ def _build_trace(
     if inbound_record is not None and inbound_record.get("event") == "message.dropped":
         trace = trace._replace(outcome="dropped")
     return trace._replace(
-        headline=build_headline(trace, last_event), answer=build_customer_reply(status_of(trace, last_event))
+        headline=build_headline(trace, last_event), answer=build_customer_reply(get_message_status(trace, last_event))
     )
 
 

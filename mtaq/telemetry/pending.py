@@ -32,7 +32,7 @@ class PendingMessage(NamedTuple):
     Attributes:
         id: Empty or synthetic if the message has none.
         tags: Separated by commas.
-        is_with_script: Whether it has yet to pass the consumer script, which may change its recipient.
+        is_awaiting_script: Whether it has yet to pass the consumer script, which may change its recipient.
         is_consumed: Whether the script has already taken it from its queue.
         is_dead: Whether it is a dead letter.
         is_cancelled: Whether it has been cancelled, and only its result is pending.
@@ -42,7 +42,7 @@ class PendingMessage(NamedTuple):
     recipient: str
     sender: str
     tags: str
-    is_with_script: bool = False
+    is_awaiting_script: bool = False
     is_consumed: bool = False
     is_dead: bool = False
     is_cancelled: bool = False

@@ -78,10 +78,10 @@ def header_prefix(content: bytes) -> bytes:
 
 def field_names(prefix: bytes) -> list[str] | None:
     """Return the distinct lowercase header names, or ``None`` if *prefix* is incomplete."""
-    section = header_prefix(prefix)
-    if not prefix or (len(prefix) >= MAX_PREFIX_BYTES and not section.endswith((b"\r\n\r\n", b"\n\n"))):
+    header_section = header_prefix(prefix)
+    if not prefix or (len(prefix) >= MAX_PREFIX_BYTES and not header_section.endswith((b"\r\n\r\n", b"\n\n"))):
         return None
-    return list(dict.fromkeys(_FIELD_NAME.findall("\n" + section.lower().decode("latin-1"))))
+    return list(dict.fromkeys(_FIELD_NAME.findall("\n" + header_section.lower().decode("latin-1"))))
 
 
 def _summarize_value(name: str, value: object) -> object:

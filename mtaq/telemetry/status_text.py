@@ -65,7 +65,7 @@ def build_headline(trace: MessageTrace, last_event: Record | None) -> str:
     )
     if trace.steps[0].event != "message.accepted":
         elapsed_text = ""
-    if (headline := _HEADLINES.get(status_of(trace, last_event).outcome)) is not None:
+    if (headline := _HEADLINES.get(get_message_status(trace, last_event).outcome)) is not None:
         return headline
     if last_event is None and trace.steps[0].event == "message.injected":
         return "Queued, with no delivery attempt yet."
@@ -117,7 +117,7 @@ class MessageStatus(NamedTuple):
     next_at: datetime | None = None
 
 
-def status_of(trace: MessageTrace, last_event: Record | None) -> MessageStatus:
+def get_message_status(trace: MessageTrace, last_event: Record | None) -> MessageStatus:
     """Return the delivery status of a trace. *last_event* is the latest attempt or hold event."""
     initial_status = MessageStatus("waiting", trace.recipient, trace.subject, trace.steps[0].at)
     if trace.outcome == "dropped" or last_event is None:

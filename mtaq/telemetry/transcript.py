@@ -46,16 +46,16 @@ MAX_LINE_CHARS: Final = 500
 _CONTROL_CHARS: Final = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]+")
 
 
-def transcript_lines(chunks: Sequence[Chunk], *, include_opening: bool) -> list[Line]:
+def transcript_lines(chunks: Sequence[Chunk], *, include_connection_setup: bool) -> list[Line]:
     """Convert raw chunks to lines.
 
     Args:
-        include_opening: Include the connection setup even if the connection was reused.
+        include_connection_setup: Include the connection setup even if the connection was reused.
     """
     lines: list[Line] = []
     started_at: float | None = None
     is_partial_line = False
-    for at, direction, data in _flatten(chunks, include_opening=include_opening):
+    for at, direction, data in _flatten(chunks, include_connection_setup=include_connection_setup):
         started_at = at if started_at is None else started_at
         if isinstance(data, bytes):
             *complete_lines, rest = data.decode("utf-8", "replace").split("\n")
@@ -78,7 +78,7 @@ def pack_transcript(chunks: Sequence[Chunk]) -> list[tuple[float, Direction, str
     """Convert chunks to JSON values. Splitting them into lines is deferred, since most transcripts are never read."""
     return [
         (at, direction, data if isinstance(data, str) else data.decode("latin-1"))
-        for at, direction, data in _flatten(chunks, include_opening=False)
+        for at, direction, data in _flatten(chunks, include_connection_setup=False)
     ]
 
 
@@ -90,11 +90,13 @@ def unpack_transcript(stored_chunks: Sequence[Sequence[Any]]) -> list[Chunk]:
     ]
 
 
-def _flatten(chunks: Sequence[Chunk], *, include_opening: bool) -> Iterator[tuple[float, Direction, bytes | str]]:
+def _flatten(
+    chunks: Sequence[Chunk], *, include_connection_setup: bool
+) -> Iterator[tuple[float, Direction, bytes | str]]:
     for at, direction, data in chunks:
         if isinstance(data, ReusedConnection):
-            if include_opening:
-                yield from _flatten(data.opening, include_opening=False)
+            if include_connection_setup:
+                yield from _flatten(data.opening, include_connection_setup=False)
             yield at, NOTE, f"message {data.number} on this connection"
         else:
             yield at, direction, data

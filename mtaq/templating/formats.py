@@ -45,9 +45,9 @@ def format_date(context: RenderContext, value: Any, date_format: Any = "%b %e, %
 
     Text that cannot be parsed is returned unchanged, but a number that is not a valid date raises an error.
     """
-    text, clock = to_text(value).strip(), context.variables.get("smarty")
-    if text.lower() == "now" and isinstance(clock, dict):
-        value = clock.get("now")
+    text, smarty_variables = to_text(value).strip(), context.variables.get("smarty")
+    if text.lower() == "now" and isinstance(smarty_variables, dict):
+        value = smarty_variables.get("now")
         text = str(value)
     text = _GERMAN_DATE.sub(lambda match: f"{match[3]}-{match[2]:0>2}-{match[1]:0>2}", text)
     try:

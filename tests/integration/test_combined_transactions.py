@@ -233,7 +233,7 @@ async def test_no_result_or_transcript_reveals_another_recipient(extensions: tup
             if detail is not None and detail.transcript
         }
     for number, result in enumerate(results):
-        lines = transcript_lines(details[f"r{number}@example.com"].transcript, include_opening=True)
+        lines = transcript_lines(details[f"r{number}@example.com"].transcript, include_connection_setup=True)
         text = f"{result} {lines}".lower()
         assert [f"r{other}@" in text for other in range(3)] == [other == number for other in range(3)]
         assert ("zero" in text, "moved" in text) == (number == 0, number == 1)

@@ -18,17 +18,17 @@ from mtaq.state import store, suppression_store
 from mtaq.state.database import Database
 from mtaq.state.engine import create_sqlite_file, open_engine, sqlite_path
 from mtaq.state.rules import RULE_TYPES
-from mtaq.state.rules.force_error import ForcedError, forced_error_for
-from mtaq.state.rules.pause import Pause, pause_for
+from mtaq.state.rules.force_error import ForcedError, find_forced_error
+from mtaq.state.rules.pause import Pause, find_pause
 from mtaq.state.rules.pool import Pool, PoolMember
 from mtaq.state.rules.source import Source
-from mtaq.state.rules.throttle import Limits, Throttle, limits_for
+from mtaq.state.rules.throttle import Limits, Throttle, compute_limits
 from mtaq.state.rules.tls import TlsLevel, tls_level
 from mtaq.state.scopes import DeliveryPath, Scope
 from mtaq.state.state import State
 from mtaq.state.store import TooManyRules
 from mtaq.state.suppression_store import SuppressionStore
-from mtaq.state.suppressions import suppression_for
+from mtaq.state.suppressions import find_suppression
 from mtaq.state.tables import MIGRATIONS
 from mtaq.telemetry.events import EventLog, Record
 from tests.support.control import START, Clock, about, place, suppression
@@ -102,11 +102,11 @@ async def wait_until(condition: Callable[[], bool]) -> None:
 
 
 def is_paused(state: State) -> bool:
-    return pause_for(state.rules, place(), tags=(), sender_domain="") is not None
+    return find_pause(state.rules, place(), tags=(), sender_domain="") is not None
 
 
 def is_suppressed(state: State, recipient: Address = ANN) -> bool:
-    return suppression_for(state.rules, recipient, sender_domain="", tags=()) is not None
+    return find_suppression(state.rules, recipient, sender_domain="", tags=()) is not None
 
 
 def test_adding_and_removing(database):
@@ -177,10 +177,10 @@ async def test_changes_arrive(state, database):
     database.put([ForcedError(pattern="example.com", code=550, text="no", status="", **about())], now=START)
     SuppressionStore(database).put([suppression("example.com", reason="asked to")], now=START)
     await wait_until(lambda: set().union(*told) == {"throttles", "pauses", "forced_errors", "suppressions"})
-    assert limits_for(state.rules, place()).messages_per_minute.amount == 5
+    assert compute_limits(state.rules, place()).messages_per_minute.amount == 5
     assert is_paused(state)
-    assert forced_error_for(state.rules, ANN, sender_domain="", tags=()).code == 550
-    assert suppression_for(state.rules, ANN, sender_domain="", tags=()).reason == "asked to"
+    assert find_forced_error(state.rules, ANN, sender_domain="", tags=()).code == 550
+    assert find_suppression(state.rules, ANN, sender_domain="", tags=()).reason == "asked to"
     told.clear()
     database.remove("pauses", [entry.id for entry in database.list_rules("pauses")], now=START)
     await wait_until(lambda: told == [frozenset({"pauses"})])
@@ -368,10 +368,10 @@ async def test_what_an_older_program_wrote(address, build):
     state = build()
     await state.start()
     assert state.is_local(ANN)
-    assert state.block_for("192.0.2.7").reason == "größer"
+    assert state.find_block("192.0.2.7").reason == "größer"
     assert state.ehlo_name("192.0.2.1") == "a.example.com"
-    assert limits_for(state.rules, place(source="192.0.2.9")).messages_per_minute.amount == 100
-    assert limits_for(state.rules, place()).messages_per_minute.amount == 0.5
-    assert suppression_for(state.rules, ANN, sender_domain="", tags=("spring",)).reason == "asked"
+    assert compute_limits(state.rules, place(source="192.0.2.9")).messages_per_minute.amount == 100
+    assert compute_limits(state.rules, place()).messages_per_minute.amount == 0.5
+    assert find_suppression(state.rules, ANN, sender_domain="", tags=("spring",)).reason == "asked"
     assert not is_suppressed(state, Address("bob", "example.com"))
     database.close()

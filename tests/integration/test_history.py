@@ -107,7 +107,7 @@ def test_the_way_of_a_message(scene: Scene) -> None:
     delivered = wait_until(
         lambda: [it for it in scene.find("RCPT TO:<ok@example.com>") if "pieces" in it], "the other dialogue"
     )
-    assert transcript_lines(unpack_transcript(delivered[0]["pieces"]), include_opening=False)[-1][1:] == (
+    assert transcript_lines(unpack_transcript(delivered[0]["pieces"]), include_connection_setup=False)[-1][1:] == (
         "<",
         "250 2.6.0 accepted",
     )

@@ -20,7 +20,7 @@ import trustme
 import uvloop
 
 from mtaq.model.errors import ConfigError
-from mtaq.net.addresses import can_bind, host_ips, is_local_ip, is_loopback, is_private, local_networks
+from mtaq.net.addresses import can_bind, is_local_ip, is_loopback, is_private, list_host_ips, local_networks
 from mtaq.net.connect import READ_LIMIT, SourceUnusable, TcpStream, connect
 from mtaq.net.listeners import Listener, listen
 from mtaq.net.monitor import MonitorResponse, MonitorServer
@@ -483,7 +483,7 @@ def test_mail_leaves_from_no_link_local_address(tmp_path: Path) -> None:
     (tmp_path / "fib_trie").write_text(FIB_TRIE)
     link_local = "fe8000000000000000fc00fffe000001 02 40 20 80     eth0\n"
     (tmp_path / "if_inet6").write_text(f"fd000000000000000000000000000002 04 40 00 82     eth0\n{link_local}")
-    assert host_ips(tmp_path) == ["192.0.2.2", "fd00::2"]
+    assert list_host_ips(tmp_path) == ["192.0.2.2", "fd00::2"]
 
 
 def test_this_hosts_addresses() -> None:

@@ -228,7 +228,7 @@ async def test_changes_arrive(state, database):
     database.put([source("2001:db8::1", "mail.example.com")], now=START)
     await wait_until(lambda: state.ehlo_name("2001:db8::1") == "mail.example.com")
     assert state.is_local(ANN)
-    assert state.block_for("192.0.2.7").reason == "spam"
+    assert state.find_block("192.0.2.7").reason == "spam"
     assert state.ehlo_name("2001:DB8:0::1") == "mail.example.com"
     assert state.ehlo_name("192.0.2.1") is None
     database.remove("local_addresses", ["exact ann@example.com"], now=START)
@@ -249,13 +249,13 @@ async def test_an_automatic_entry(state, build, clock, lines):
     other = build()
     await other.start()
     await state.add_block("192.0.2.1", reason="5 failed logins", duration_s=600)
-    assert state.block_for("192.0.2.1").reason == "5 failed logins"
-    await wait_until(lambda: other.block_for("192.0.2.1") is not None)
+    assert state.find_block("192.0.2.1").reason == "5 failed logins"
+    await wait_until(lambda: other.find_block("192.0.2.1") is not None)
     (line,) = lines.named("block.added")
     assert (line["network"], line["reason"]) == ("192.0.2.1/32", "5 failed logins")
     clock.now += timedelta(seconds=600)
-    assert state.block_for("192.0.2.1") is None
-    assert other.block_for("192.0.2.1") is None
+    assert state.find_block("192.0.2.1") is None
+    assert other.find_block("192.0.2.1") is None
 
 
 async def test_others_are_told(build, database):
@@ -295,7 +295,7 @@ async def test_the_file_is_taken_away(state, database, lines, tmp_path, clock):
     await state.add_block("192.0.2.1", reason="x", duration_s=600)
     await asyncio.sleep(1)
     assert state.is_local(ANN)
-    assert state.block_for("192.0.2.1") is not None
+    assert state.find_block("192.0.2.1") is not None
     assert not path.exists()
     (tmp_path / "away.db").rename(path)
     await wait_until(lambda: bool(lines.named("state.restored")))
@@ -483,7 +483,7 @@ async def test_the_server_goes_and_comes(own_server, build, lines):
     await wait_until(lambda: bool(lines.named("state.lost")))
     await state.add_block("192.0.2.1", reason="x", duration_s=600)
     assert state.is_local(ANN)
-    assert state.block_for("192.0.2.1") is not None
+    assert state.find_block("192.0.2.1") is not None
     await asyncio.to_thread(own_server.start)
     await wait_until(lambda: bool(lines.named("state.restored")))
     assert len(lines.named("state.lost")) == 1
@@ -616,6 +616,6 @@ async def test_told_by_the_exchange(rabbitmq, build, database):
     await reader.start()
     await listening.wait()
     await writer.add_block("192.0.2.1", reason="x", duration_s=600)
-    await wait_until(lambda: reader.block_for("192.0.2.1") is not None)
+    await wait_until(lambda: reader.find_block("192.0.2.1") is not None)
     for broker in brokers:
         await broker.close()

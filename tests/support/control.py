@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from mtaq.state.rule import Rule, rule_type_of
+from mtaq.state.rule import Rule, get_rule_type
 from mtaq.state.rule_set import LiveRules, build_live_rules
 from mtaq.state.scopes import DeliveryPath
 from mtaq.state.suppressions import Suppression
@@ -33,7 +33,7 @@ def control(*entries: Rule, clock: Clock | None = None) -> LiveRules:
     """A process that knows *entries* and nothing else."""
     kinds: dict[str, list[Rule]] = {}
     for entry in entries:
-        kinds.setdefault(rule_type_of(entry).name, []).append(entry)
+        kinds.setdefault(get_rule_type(entry).name, []).append(entry)
     return build_live_rules(kinds, clock or Clock())
 
 

@@ -83,7 +83,7 @@ def signed(content: bytes, key: Key, tags: Mapping[str, str] | None = None) -> b
     text = "; ".join(f"{name}={value}" for name, value in wanted.items() if value or name == "b")
     field = f"DKIM-Signature: {text}".encode()
     names = tuple(name.strip().lower().encode() for name in wanted["h"].split(":"))
-    digest = SignedMessage(field + b"\r\n" + content).signed_hash(0, names, relaxed=canonical.relaxed_header)
+    digest = SignedMessage(field + b"\r\n" + content).hash_signed_headers(0, names, relaxed=canonical.relaxed_header)
     return field + (sign(key, digest) if b == "?" else b).encode() + b"\r\n" + content
 
 
@@ -98,7 +98,7 @@ def sealed(
     common = f"i={instance}; a={algorithm}; d={domain}; s=s1; "
     ams = f"ARC-Message-Signature: {common}c=relaxed/relaxed; h={names}; bh={base64.b64encode(body.full).decode()}; b="
     covered = tuple(name.encode() for name in names.split(":"))
-    digest = SignedMessage(ams.encode() + b"\r\n" + content).signed_hash(0, covered, relaxed=True)
+    digest = SignedMessage(ams.encode() + b"\r\n" + content).hash_signed_headers(0, covered, relaxed=True)
     content = ams.encode() + sign(key, digest).encode() + b"\r\n" + content
     content = f"ARC-Authentication-Results: i={instance}; {domain}; none\r\n".encode() + content
     seal = f"ARC-Seal: {common}cv={cv}; b="

@@ -204,8 +204,8 @@ class QueueStore:
                 subscription.needs_poll = True
 
     def _settle(self, connection: sqlite3.Connection, settlements: Sequence[Settle]) -> None:
-        if acked := [settlement.id for settlement in settlements if not settlement.requeue]:
-            tables.delete_owned(connection, acked, self._owner)
+        if acked_ids := [settlement.id for settlement in settlements if not settlement.requeue]:
+            tables.delete_owned(connection, acked_ids, self._owner)
         if requeued_ids := [settlement.id for settlement in settlements if settlement.requeue]:
             tables.requeue(connection, requeued_ids, self._owner)
             self._request_poll()
@@ -220,7 +220,7 @@ class QueueStore:
             return
         disk = measure_disk_space(self._directory)
         budget = DiskBudget(connection, self._directory / _DATABASE_FILE_NAME, disk, is_consuming=bool(self._unacked))
-        accepted: list[tuple[int, Publish]] = []
+        accepted_publishes: list[tuple[int, Publish]] = []
         for index, publish in publishes:
             queue = self._find_queue(connection, publish.queue, ladder=publish.delay_s > 0)
             if queue is None:
@@ -230,13 +230,13 @@ class QueueStore:
             elif (error := budget.allocate(len(publish.body) + len(publish.properties))) is not None:
                 results[index] = error
             else:
-                accepted.append((queue[0], publish))
-        if not accepted:
+                accepted_publishes.append((queue[0], publish))
+        if not accepted_publishes:
             return
-        tables.insert(connection, accepted, self._clock.now())
-        for name in {publish.queue for _, publish in accepted}:
+        tables.insert(connection, accepted_publishes, self._clock.now())
+        for name in {publish.queue for _, publish in accepted_publishes}:
             self._request_poll(name)
-        if any(publish.delay_s > 0 for _, publish in accepted):
+        if any(publish.delay_s > 0 for _, publish in accepted_publishes):
             self._next_due_at = tables.next_due_at(connection)
 
     def _find_queue(
@@ -411,8 +411,8 @@ class QueueStore:
         head_id = siblings.find_head_for_other_owner(connection, queue_id, self._owner)
         if head_id is None:
             return False
-        left_id, deadline = self._reserved_for_other_owner.get(queue_id, (0, 0.0))
-        if left_id != head_id:
+        reserved_id, deadline = self._reserved_for_other_owner.get(queue_id, (0, 0.0))
+        if reserved_id != head_id:
             deadline = time.monotonic() + _SIBLING_WAIT_S
             self._reserved_for_other_owner[queue_id] = head_id, deadline
         return time.monotonic() < deadline

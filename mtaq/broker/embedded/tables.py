@@ -155,8 +155,8 @@ def fetch(
     candidates = connection.execute(_LIST_READY, (queue, limit)).fetchall()
     if candidates and candidates[-1][2] >= URGENT_PRIORITY:
         urgent_quota = (urgent_streak + len(candidates)) // (MAX_URGENT_STREAK + 1)
-        non_urgent = connection.execute(_LIST_NOT_URGENT, (queue, URGENT_PRIORITY, urgent_quota)).fetchall()
-        candidates[len(candidates) - len(non_urgent) :] = non_urgent
+        non_urgent_rows = connection.execute(_LIST_NOT_URGENT, (queue, URGENT_PRIORITY, urgent_quota)).fetchall()
+        candidates[len(candidates) - len(non_urgent_rows) :] = non_urgent_rows
     rows: list[QueueRow] = []
     size_bytes = 0
     for id_, redelivered, priority, size in candidates:

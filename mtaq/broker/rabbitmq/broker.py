@@ -31,7 +31,7 @@ from mtaq.model.queue_message import (
     QueueDepth,
     QueueSpec,
     ScanCounts,
-    outbox_of_host_queue,
+    get_parent_outbox,
     urgent_queue,
 )
 
@@ -155,13 +155,15 @@ class RabbitMQBroker:
         """
         depths: dict[str, QueueDepth | None] = {}
         for queue in queues:
-            if outbox_of_host_queue(queue) is not None:  # polled often, and has no queues of its own to look for
+            if get_parent_outbox(queue) is not None:  # polled often, and has no queues of its own to look for
                 depths[queue] = await self._topology.depth(queue)
                 continue
             depth = depths[queue] = await self._fetch_depth(queue)
             if depth is not None and await self._topology.has_exchange(rung_name(queue, 0)):
                 host_depths = await self._topology.host_queue_depths(queue)
-                depths[queue] = replace(depth, ready=depth.ready + sum(each.ready for each in host_depths.values()))
+                depths[queue] = replace(
+                    depth, ready=depth.ready + sum(host_depth.ready for host_depth in host_depths.values())
+                )
                 depths[urgent_queue(queue)] = await self._topology.depth(urgent_queue(queue))
         return depths
 

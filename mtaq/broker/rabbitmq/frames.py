@@ -106,9 +106,9 @@ class ContentProperties(NamedTuple):
     def priority(self) -> int:
         """The publisher's original priority, which may differ from the AMQP priority."""
         if self.table.find(_PRIORITY_FIELD) >= 0:
-            original = self.headers.get(PRIORITY_HEADER)
-            if isinstance(original, int) and 0 <= original <= 255:
-                return original
+            original_priority = self.headers.get(PRIORITY_HEADER)
+            if isinstance(original_priority, int) and 0 <= original_priority <= 255:
+                return original_priority
         return self.amqp_priority
 
 
@@ -310,8 +310,8 @@ def _encode_short_string(text: str) -> bytes:
 
 #: Formats of integer and boolean table values in RabbitMQ's dialect, then the sizes of the other types.
 _NUMBER_FORMATS: Final = {
-    type_code.encode(): struct.Struct(f">{form}")
-    for type_code, form in zip("tbBsuIilL", "?bBhHiIqq", strict=True)
+    type_code.encode(): struct.Struct(f">{format_char}")
+    for type_code, format_char in zip("tbBsuIilL", "?bBhHiIqq", strict=True)
 }  # fmt: skip
 _VALUE_SIZES: Final = {type_code: number.size for type_code, number in _NUMBER_FORMATS.items()} | {
     b"V": 0, b"f": 4, b"D": 5, b"d": 8, b"T": 8,

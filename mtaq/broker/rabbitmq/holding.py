@@ -121,8 +121,8 @@ class ScanChannel:
         self._held_count += 1
         self._acks.disable_multiple()
         if schedule is not None:
-            earliest = time.time() + _REQUEUE_RETRY_S if delivery.redelivered else 0.0
-            self._held_tags.add(delivery.tag, max(schedule[0] + _EXPIRY_MARGIN_S, earliest))
+            earliest_requeue_at = time.time() + _REQUEUE_RETRY_S if delivery.redelivered else 0.0
+            self._held_tags.add(delivery.tag, max(schedule[0] + _EXPIRY_MARGIN_S, earliest_requeue_at))
 
     def ack(self, tag: int) -> None:
         """Acknowledge a message that has been safely moved."""
@@ -153,18 +153,18 @@ class _HeldTags:
 
     def __init__(self) -> None:
         self._tags = array("Q")
-        self._times = array("d")
+        self._requeue_times = array("d")
         self._first_index = 0
 
     def add(self, tag: int, requeue_at: float) -> None:
         """Add a tag. Times arrive in roughly ascending order."""
         self._tags.append(tag)
-        self._times.append(requeue_at)
+        self._requeue_times.append(requeue_at)
 
     def pop_due(self, now: float) -> list[int]:
         """Remove and return the tags that are due."""
         start = self._first_index
-        while self._first_index < len(self._times) and self._times[self._first_index] <= now:
+        while self._first_index < len(self._requeue_times) and self._requeue_times[self._first_index] <= now:
             self._first_index += 1
         return list(self._tags[start : self._first_index])
 

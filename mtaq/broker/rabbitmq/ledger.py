@@ -50,11 +50,11 @@ class AckLedger:
             self._settled_up_to += 1
             self._settled_above.remove(self._settled_up_to)
         contiguous_tags = [tag for tag in self._tags_to_ack if tag <= self._settled_up_to]
-        out_of_order = sorted(tag for tag in self._tags_to_ack if tag > self._settled_up_to)
+        out_of_order_tags = sorted(tag for tag in self._tags_to_ack if tag > self._settled_up_to)
         frames = [Settlement(tag, requeue=True) for tag in self._to_requeue]
         if contiguous_tags:
             frames.append(Settlement(max(contiguous_tags), multiple=len(contiguous_tags) > 1))
-        frames += [Settlement(tag) for tag in out_of_order]
+        frames += [Settlement(tag) for tag in out_of_order_tags]
         self._tags_to_ack.clear()
         self._to_requeue.clear()
         return frames

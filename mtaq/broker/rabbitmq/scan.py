@@ -138,8 +138,8 @@ class QueueScanner:
             raise UnconfirmedPublish(f"queue {request.queue} does not exist")
         if not await self._topology.has_exchange(rung_name(request.queue, 0)):
             return await self._scan_each(request, {request.queue: depth}, ScanCounts())
-        urgent = urgent_queue(request.queue)
-        depths = {urgent: await self._topology.depth(urgent), request.queue: depth}
+        urgent_queue_name = urgent_queue(request.queue)
+        depths = {urgent_queue_name: await self._topology.depth(urgent_queue_name), request.queue: depth}
         total = await self._scan_each(request, depths, ScanCounts())
         # Counted only now, because mail moves on to these queues during the scan.
         return await self._scan_each(request, await self._topology.host_queue_depths(request.queue), total)
@@ -150,23 +150,23 @@ class QueueScanner:
         """Scan the queues in *depths* until the limit is reached, and add their counts to *total*."""
         for queue, depth in depths.items():
             if depth is not None:
-                remaining = None if request.limit is None else request.limit - total.seen
-                total += await self._scan(request, queue, None, depth, remaining)
+                remaining_count = None if request.limit is None else request.limit - total.seen
+                total += await self._scan(request, queue, None, depth, remaining_count)
         return total
 
     async def scan_ladder(self, request: ScanRequest) -> ScanCounts:
         """Scan the delay queues, longest delay first."""
         total = ScanCounts()
         for rung_number in reversed(range(RUNGS)):
-            remaining = None if request.limit is None else request.limit - total.seen
-            if 2 ** (rung_number + 1) * request.unit_s <= MIN_SCANNED_DELAY_S or remaining == 0:
+            remaining_count = None if request.limit is None else request.limit - total.seen
+            if 2 ** (rung_number + 1) * request.unit_s <= MIN_SCANNED_DELAY_S or remaining_count == 0:
                 break
             name = rung_name(request.queue, rung_number)
             depth = await self._topology.depth(name)
             if depth is None:
                 raise UnconfirmedPublish(f"queue {request.queue} has no delay queues")
             if depth.ready:
-                total += await self._scan(request, name, rung_number, depth, remaining)
+                total += await self._scan(request, name, rung_number, depth, remaining_count)
         return total
 
     async def _scan(
@@ -280,8 +280,8 @@ class _Scan:
             await self._stop_if_renewing()
         self._renewal_count = math.inf  # too late to acknowledge the original
         if self._tasks:  # let pending moves finish and ack, or they would be duplicated
-            _, unfinished = await asyncio.wait(self._tasks, timeout=PUBLISH_TIMEOUT_S)
-            for task in unfinished:
+            _, unfinished_tasks = await asyncio.wait(self._tasks, timeout=PUBLISH_TIMEOUT_S)
+            for task in unfinished_tasks:
                 task.cancel()
         for scan_channel in self._channels:  # send all acks first, because closing is slow
             scan_channel.settle()
@@ -319,13 +319,13 @@ class _Scan:
         """Continue the scan on a new channel."""
         channel, wire = await self._link.channel_with_wire(confirms=False)
         average_bytes = self._seen_bytes // max(self._seen_count, 1)
-        within_budget = PREFETCH_BYTES // max(average_bytes, 1)
+        max_prefetch_by_size = PREFETCH_BYTES // max(average_bytes, 1)
         limit = (
             MAX_READ_ONLY_PREFETCH
             if self._channels and not (self._moved_count or self._renewed_count)
             else MAX_PREFETCH
         )
-        prefetch = min(max(within_budget, MIN_PREFETCH), limit, self._expected_count - self._seen_count)
+        prefetch = min(max(max_prefetch_by_size, MIN_PREFETCH), limit, self._expected_count - self._seen_count)
         is_last = len(self._channels) + 1 >= MAX_CHANNELS
         scan_channel = ScanChannel(channel, wire, prefetch, self._receive, self._state_changed.set, is_last=is_last)
         previous_channels = self._channels[-1:]

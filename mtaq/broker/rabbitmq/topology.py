@@ -97,11 +97,11 @@ def plan_topology(specs: Sequence[QueueSpec], options: BrokerOptions, *, unit_s:
     ]
     for spec in specs:
         if spec.ladder:
-            urgent = replace(_plan_queue(spec, options), name=urgent_queue(spec.name), optional=True)
-            queues.append(urgent)
+            urgent_plan = replace(_plan_queue(spec, options), name=urgent_queue(spec.name), optional=True)
+            queues.append(urgent_plan)
             if options.exchange:
                 bindings.append(
-                    BindingPlan(exchange=options.exchange, routing_key=urgent.name, destination=urgent.name)
+                    BindingPlan(exchange=options.exchange, routing_key=urgent_plan.name, destination=urgent_plan.name)
                 )
             bindings.append(urgent_binding(spec.name))
             ladder = build_rungs(spec.name, unit_s)
@@ -128,19 +128,21 @@ def urgent_binding(outbox: str) -> BindingPlan:
 
 
 def _plan_queue(spec: QueueSpec, options: BrokerOptions) -> QueuePlan:
-    quorum = options.type == "quorum" or bool(spec.ttl_s)  # a classic queue can lose the messages that it dead-letters
-    arguments: dict[str, str | int] = {"x-queue-type": "quorum" if quorum else "classic"}
+    is_quorum = options.type == "quorum" or bool(
+        spec.ttl_s
+    )  # a classic queue can lose the messages that it dead-letters
+    arguments: dict[str, str | int] = {"x-queue-type": "quorum" if is_quorum else "classic"}
     if spec.ttl_s:
         arguments["x-message-ttl"] = spec.ttl_s * 1000
-    if quorum:
+    if is_quorum:
         arguments["x-delivery-limit"] = DELIVERY_LIMIT
     if spec.discards_messages:
         arguments["x-max-length"] = 0
     if spec.dead_letter_to is not None:
-        arguments |= _build_dead_letter_arguments("", spec.dead_letter_to, at_least_once=quorum)
-    if options.max_priority is not None and not quorum:  # quorum queues reject this argument
+        arguments |= _build_dead_letter_arguments("", spec.dead_letter_to, at_least_once=is_quorum)
+    if options.max_priority is not None and not is_quorum:  # quorum queues reject this argument
         arguments["x-max-priority"] = options.max_priority
-    return QueuePlan(name=spec.name, durable=quorum or options.durable, arguments=arguments)
+    return QueuePlan(name=spec.name, durable=is_quorum or options.durable, arguments=arguments)
 
 
 def _plan_rung_queue(name: str, ttl_ms: int, next_exchange: str | None, target: str) -> QueuePlan:

@@ -55,7 +55,7 @@ class Wire(asyncio.Protocol):
         self._partial_frame = b""
         self._is_amqp = True
         self._forwarded_at = self._loop.time()
-        self._unsent: list[bytes | memoryview] = []
+        self._unsent_frames: list[bytes | memoryview] = []
         transport.set_protocol(self)
 
     def set_handler(self, channel: int, handler: FrameHandler) -> None:
@@ -72,13 +72,13 @@ class Wire(asyncio.Protocol):
 
         They are silently dropped if the connection is lost.
         """
-        if not self._unsent:
+        if not self._unsent_frames:
             self._loop.call_soon(self.flush)
-        self._unsent += frames
+        self._unsent_frames += frames
 
     def flush(self) -> None:
         """Send the buffered frames."""
-        unsent_frames, self._unsent = self._unsent, []
+        unsent_frames, self._unsent_frames = self._unsent_frames, []
         if unsent_frames and not self._transport.is_closing():
             self._transport.writelines(unsent_frames)
 

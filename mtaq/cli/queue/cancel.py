@@ -25,7 +25,7 @@ from mtaq.runtime.logs import history_directory
 from mtaq.telemetry.event_order import order_events
 from mtaq.telemetry.events import Record
 from mtaq.telemetry.history_files import HistorySearch
-from mtaq.telemetry.message_trace import transaction_id_of
+from mtaq.telemetry.message_trace import get_transaction_id
 from mtaq.telemetry.pending import PendingMessage, fold_pending, read_history
 from mtaq.telemetry.query import split_recipients
 
@@ -105,7 +105,7 @@ def _find_pending(settings: Settings, request: CancelRequest) -> list[PendingMes
 
     refresh_history(settings)
     if query is None:
-        needles = [transaction_id_of(id) for id in request.ids]
+        needles = [get_transaction_id(id) for id in request.ids]
         events = HistorySearch(directory).find(needles, shares=("mail",), limit=_MAX_EVENTS_BY_ID)
         ids = set(request.ids)
         for event in events:

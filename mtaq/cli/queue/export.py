@@ -138,10 +138,10 @@ def _export(args: argparse.Namespace) -> int:
 def _import(args: argparse.Namespace) -> int:
     progress = ProgressBar("imported", 0)
     content = _StoredContent(args)
-    duplicates = 0
+    duplicate_count = 0
 
     async def operation(settings: Settings, broker: Broker) -> str | None:
-        nonlocal duplicates
+        nonlocal duplicate_count
         content.open(settings)
         fingerprints: set[bytes] = set()
         origin, is_pipe = _describe_origin(broker, args.queue), stat.S_ISFIFO(os.fstat(sys.stdin.fileno()).st_mode)
@@ -178,7 +178,7 @@ def _import(args: argparse.Namespace) -> int:
                 if line.queue_message.publish_id is None or key not in fingerprints:
                     fingerprints.add(key)
                     new_messages.append(line)
-            duplicates += len(lines) - len(new_messages)
+            duplicate_count += len(lines) - len(new_messages)
             await publish_exported(broker, args.queue, new_messages)
             progress.add(len(new_messages))
             if error_message is not None:
@@ -196,10 +196,11 @@ def _import(args: argparse.Namespace) -> int:
         raise
     progress.finish()
     if args.json:
-        print(json.dumps({"imported": progress.count, "there-already": duplicates}))
+        print(json.dumps({"imported": progress.count, "there-already": duplicate_count}))
     else:
         print(
-            f"imported {progress.count} messages" + (f"; {duplicates} were already in the queue" if duplicates else "")
+            f"imported {progress.count} messages"
+            + (f"; {duplicate_count} were already in the queue" if duplicate_count else "")
         )
     if error_message is None:
         return exits.DATA if content.failures else exits.OK

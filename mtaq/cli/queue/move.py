@@ -7,7 +7,7 @@ import json
 import sys
 
 from mtaq.admin.dead_letters import NON_MAIL_TYPES
-from mtaq.admin.history import describe_envelope, record_events, script_queues
+from mtaq.admin.history import describe_envelope, get_script_queue_names, record_events
 from mtaq.broker.port import REMOVE, Broker, Removal
 from mtaq.cli.helpers import add_command, exit_with_usage_error, get_current_author
 from mtaq.cli.parser import Subparsers
@@ -104,7 +104,7 @@ def _run_purge(args: argparse.Namespace) -> int:
         progress = ProgressBar("scanned", await count_messages(broker, args.queue))
         queues = settings.queues
         # Deleting a result or an archived copy does not affect the message itself.
-        is_mail_queue = args.queue in (queues.rabbitmq_outbox, queues.rabbitmq_dead, *script_queues(settings))
+        is_mail_queue = args.queue in (queues.rabbitmq_outbox, queues.rabbitmq_dead, *get_script_queue_names(settings))
         purged_records: list[Record] = []
 
         def select(message: ScannedMessage) -> Removal | None:

@@ -30,16 +30,16 @@ def _run_forget(args: argparse.Namespace) -> int:
 
     settings, ips = load_or_exit(args), list(dict.fromkeys(args.ips))
     try:
-        forgotten = asyncio.run(_forget(settings, ips))
+        forgotten_ips = asyncio.run(_forget(settings, ips))
     except (ConfigError, DatabaseUnavailable, ValueError) as error:
         print(f"mtaq: {error}", file=sys.stderr)
         if isinstance(error, ConfigError):
             return exits.CONFIG
         return exits.UNAVAILABLE if isinstance(error, DatabaseUnavailable) else exits.FAILURE
-    if forgotten:
-        audit_operation(settings, get_current_author(), f"source forget {' '.join(forgotten)}")
-    missing = [f"known source IP {ip}" for ip in ips if ip not in forgotten]
-    return print_removed(forgotten, missing, action="removed", as_json=args.json)
+    if forgotten_ips:
+        audit_operation(settings, get_current_author(), f"source forget {' '.join(forgotten_ips)}")
+    missing = [f"known source IP {ip}" for ip in ips if ip not in forgotten_ips]
+    return print_removed(forgotten_ips, missing, action="removed", as_json=args.json)
 
 
 async def _forget(settings: Settings, ips: list[str]) -> list[str]:

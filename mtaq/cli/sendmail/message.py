@@ -73,8 +73,8 @@ def _strip_preamble(content: bytes) -> bytes:
 
 
 def _has_known_header(content: bytes, start: int) -> bool:
-    section = _LEADING_FIELDS.match(content, start)
-    return section is not None and _KNOWN_HEADER.search(section[0]) is not None
+    header_match = _LEADING_FIELDS.match(content, start)
+    return header_match is not None and _KNOWN_HEADER.search(header_match[0]) is not None
 
 
 def add_missing_headers(

@@ -155,9 +155,9 @@ class Submission:
     def _record_replies(self, session: ClientSession, batch: Sequence[Address]) -> None:
         """Record the reply for each recipient in *batch* and adjust the batch size."""
         outcome = self.outcome
-        retry: list[Address] = []
+        retry_recipients: list[Address] = []
         last_reply: HostReply | None = None  # the reply for recipients not rejected individually
-        not_rejected = limit_index = 0
+        not_rejected_count = limit_index = 0
         for index, (recipient, host_reply) in enumerate(zip(batch, session.replies, strict=True)):
             if host_reply is None and session.step.state == "message":
                 outcome.unconfirmed.append(recipient)
@@ -166,16 +166,16 @@ class Submission:
                 outcome.accepted += 1
             elif host_reply is None or host_reply.state != "rcptto" or host_reply.reply.code == 421:
                 last_reply = host_reply
-                retry.append(recipient)
-            elif not_rejected and is_recipient_limit(host_reply.reply):
+                retry_recipients.append(recipient)
+            elif not_rejected_count and is_recipient_limit(host_reply.reply):
                 limit_index = limit_index or index
-                retry.append(recipient)
+                retry_recipients.append(recipient)
                 continue
             else:
                 outcome.rejected[recipient] = host_reply.reply
                 continue
-            not_rejected += 1
-        outcome.pending = [*retry, *outcome.pending[len(batch) :]]
+            not_rejected_count += 1
+        outcome.pending = [*retry_recipients, *outcome.pending[len(batch) :]]
         if last_reply is not None and last_reply.accepted:
             outcome.replies.append(last_reply.reply)
             if limit_index:

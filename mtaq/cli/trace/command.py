@@ -35,7 +35,7 @@ from mtaq.state.suppression_store import SuppressionStore
 from mtaq.state.values import normalize_address
 from mtaq.telemetry.events import Record
 from mtaq.telemetry.history import WRITE_INTERVAL_S
-from mtaq.telemetry.lookup import find_traces, newest_messages, search_strings
+from mtaq.telemetry.lookup import find_traces, list_prefilter_strings, select_newest_ids
 from mtaq.telemetry.message_trace import MessageTrace, build_traces
 from mtaq.telemetry.query import Query
 
@@ -61,14 +61,14 @@ def _run_trace(args: argparse.Namespace) -> int:
         print("mtaq trace: expected an address or a message ID", file=sys.stderr)
         return exits.USAGE
     directory = history_directory(settings)
-    with SharedHistory(settings) as shared:
-        shared.refresh()
+    with SharedHistory(settings) as shared_history:
+        shared_history.refresh()
         history = find_traces(directory, query, limit=MAX_TRACES)
         if not history.traces:  # a very recent event may not have been written yet
             time.sleep(1.2 * WRITE_INTERVAL_S + (1.2 * SYNC_INTERVAL_S if shares_history(settings) else 0))
-            shared.refresh()
+            shared_history.refresh()
             history = find_traces(directory, query, limit=MAX_TRACES)
-        can_read_rules = not shared.is_database_down  # an outage must not hide the local history
+        can_read_rules = not shared_history.is_database_down  # an outage must not hide the local history
     traces, lines = list(history.traces), [{"file": str(directory), **record} for record in history.records]
     paths: list[Path] = []
     if args.logs or not traces:
@@ -115,8 +115,8 @@ def log_files(settings: Settings) -> list[Path]:
 
 def _search_logs(paths: Sequence[Path], query: Query) -> list[Record]:
     """Return all log records of the newest messages that match *query*."""
-    hits = search(paths, search_strings(query), query.matches)
-    _, ids = newest_messages([line.record for line in hits.lines], MAX_TRACES)
+    hits = search(paths, list_prefilter_strings(query), query.matches)
+    _, ids = select_newest_ids([line.record for line in hits.lines], MAX_TRACES)
     related_hits = search(paths, ids) if ids else hits
     for problem in dict.fromkeys([*hits.problems, *related_hits.problems]):
         print(f"mtaq: {problem}", file=sys.stderr)
@@ -128,7 +128,7 @@ async def _search_queues(settings: Settings, broker: Broker, query: Query) -> li
     """Find matching messages in the outbox, its delay queues and the dead-letter queue."""
     outbox, dead_letter_queue = settings.queues.rabbitmq_outbox, settings.queues.rabbitmq_dead
     rows: list[dict[str, Any]] = []
-    texts = [text.encode() for text in search_strings(query)]
+    texts = [text.encode() for text in list_prefilter_strings(query)]
 
     def visit(message: ScannedMessage) -> None:
         searchable_bytes = message.body.lower() + message.correlation_id.lower().encode()

@@ -42,9 +42,9 @@ class LogSearchResult(NamedTuple):
 def list_rotated_files(path: Path) -> list[Path]:
     """Return *path* and its rotated copies, newest first."""
     pattern = f"{path.name}.*"
-    copies = [file for file in path.parent.glob(pattern) if file.is_file()] if path.parent.is_dir() else []
-    copies.sort(key=lambda file: file.stat().st_mtime, reverse=True)
-    return [file for file in (path, *copies[:MAX_ROTATED_FILES]) if file.is_file()]
+    rotated_files = [file for file in path.parent.glob(pattern) if file.is_file()] if path.parent.is_dir() else []
+    rotated_files.sort(key=lambda file: file.stat().st_mtime, reverse=True)
+    return [file for file in (path, *rotated_files[:MAX_ROTATED_FILES]) if file.is_file()]
 
 
 def search(

@@ -48,15 +48,15 @@ def _run_tail(args: argparse.Namespace) -> int:
         )
         return exits.UNAVAILABLE
     print_record = _show_json if args.json else _show
-    with SharedHistory(settings) as shared:
-        shared.refresh()
+    with SharedHistory(settings) as shared_history:
+        shared_history.refresh()
         follower = HistoryFollower(history_directory(settings), include_recent=True)
         _show_matching(
             follower.read(), query, print_record, limit=MAX_LINES if query.since is not None else INITIAL_LINES
         )
         while True:
             time.sleep(POLL_INTERVAL_S)
-            shared.keep_fresh()
+            shared_history.keep_fresh()
             omitted_count = _show_matching(follower.read(), query, print_record, limit=MAX_LINES)
             if omitted_count:
                 print(

@@ -59,15 +59,15 @@ class ShareAgent:
         self._data_id = read_instance_id(data_directory)
         self._lock_path = run_directory / "delivery-shares.lock"
         self._lock: RangeLocks | None = None  # set while this worker is the agent
-        self._managed: dict[str, SharedLimit] = {}
+        self._managed_limits: dict[str, SharedLimit] = {}
         #: The permits that this instance holds for certain, whether or not its last write was committed.
-        self._held: dict[str, int] = {}
+        self._held_permits: dict[str, int] = {}
         #: The version and local allowance of daily pools that needed no move, to skip them until either changes.
-        self._unchanged: dict[str, tuple[int, int]] = {}
+        self._unchanged_pools: dict[str, tuple[int, int]] = {}
         #: Whether an earlier write may still be committed. Rewriting every record then makes it fail.
         self._must_rewrite = True
         self._reported_at = self._count_usage_at = self._kept_at = -math.inf
-        self._is_awaited = False  # whether an instance is waiting for its first permits of a pool
+        self._has_waiting_instance = False  # whether an instance is waiting for its first permits of a pool
         self._stopping = False
         self._task: asyncio.Task[None] | None = None
 
@@ -149,10 +149,10 @@ class ShareAgent:
             lock.close()
             return False
         self._lock, self._must_rewrite = lock, True
-        managed = (share.limit for share in self._shares.table.scan(self._shares.now()) if share.is_managed)
-        self._managed = {pool_key(limit): limit for limit in managed}
-        self._held.clear()
-        self._unchanged.clear()
+        managed_limits = (share.limit for share in self._shares.table.scan(self._shares.now()) if share.is_managed)
+        self._managed_limits = {pool_key(limit): limit for limit in managed_limits}
+        self._held_permits.clear()
+        self._unchanged_pools.clear()
         return True
 
     def _resign(self) -> None:
@@ -176,7 +176,7 @@ class ShareAgent:
             self._count_usage_at = now + (time.thread_time() - started_at) / USAGE_CPU_FRACTION
         await self.store.report(self._instance, usage)
         self._reported_at = now
-        self._unchanged.clear()  # time alone can call for a move
+        self._unchanged_pools.clear()  # time alone can call for a move
 
     def _count_usage(self, now: float) -> Counter[bytes]:
         usage = self._shares.slots.count_by_tag()
@@ -191,11 +191,11 @@ class ShareAgent:
             return FAST_INTERVAL_S
         started_at, table, instance = time.thread_time(), self._shares.table, self._instance
         roster = _parse_roster(snapshot)
-        owned = roster.partitions.get(instance, 0)
-        kept = 0 if self._stopping else owned & roster.assigned_to(instance)
+        owned_partitions = roster.partitions.get(instance, 0)
+        kept_partitions = 0 if self._stopping else owned_partitions & roster.assigned_to(instance)
         # Releasing partitions waits for the round after the one that stopped their use, so that it sees all usage.
-        may_release = not table.partitions & ~kept
-        table.partitions &= kept
+        may_release = not table.partitions & ~kept_partitions
+        table.partitions &= kept_partitions
         is_member = instance in roster.members
         changes: list[RecordChange] = []
         grants: dict[str, tuple[Grant, int]] = {}
@@ -205,16 +205,20 @@ class ShareAgent:
                 instance=instance,
                 data_id=self._data_id,
                 now=snapshot.now,
-                owned=owned,
-                kept=kept,
+                owned=owned_partitions,
+                kept=kept_partitions,
                 orphaned=roster.orphaned,
                 members=roster.members,
                 responsive=roster.members & snapshot.reporting | {instance},
                 is_leaving=self._stopping,
             )
             changes, grants = self._rebalance_pools(snapshot, rebalancer)
-            if (kept != owned or self._stopping) and self._pool_used_permits(snapshot, kept) and may_release:
-                roster.partitions[instance] = kept
+            if (
+                (kept_partitions != owned_partitions or self._stopping)
+                and self._pool_used_permits(snapshot, kept_partitions)
+                and may_release
+            ):
+                roster.partitions[instance] = kept_partitions
                 if self._stopping:
                     roster.remove(instance)
         if instance in roster.partitions or not self._stopping:
@@ -226,13 +230,18 @@ class ShareAgent:
             changes.append(RecordChange(ROSTER_KEY, version, roster.encode()))
         cpu_s = time.thread_time() - started_at
 
-        failed = await self._save(changes)
-        for key in grants.keys() - failed:
+        failed_keys = await self._save(changes)
+        for key in grants.keys() - failed_keys:
             self._apply(key, *grants[key])
-        if is_member and ROSTER_KEY not in failed:
-            table.partitions, table.synced_at = kept, self._shares.now()
-        is_moving = bool(failed) or kept != owned or kept != roster.partitions.get(instance) or not kept
-        interval_s = FAST_INTERVAL_S if is_moving or self._is_awaited else INTERVAL_S
+        if is_member and ROSTER_KEY not in failed_keys:
+            table.partitions, table.synced_at = kept_partitions, self._shares.now()
+        is_moving = (
+            bool(failed_keys)
+            or kept_partitions != owned_partitions
+            or kept_partitions != roster.partitions.get(instance)
+            or not kept_partitions
+        )
+        interval_s = FAST_INTERVAL_S if is_moving or self._has_waiting_instance else INTERVAL_S
         return min(max(interval_s, cpu_s / ROUND_CPU_FRACTION), MAX_INTERVAL_S)
 
     def _rebalance_pools(
@@ -243,34 +252,34 @@ class ShareAgent:
         A pool's grant and held permits apply only if saving its change does not fail.
         """
         changes: list[RecordChange] = []
-        deleted = self._managed.keys() - snapshot.records.keys()
-        grants: dict[str, tuple[Grant, int]] = dict.fromkeys(deleted, (restore_home_share, 0))
-        self._is_awaited = False
+        deleted_keys = self._managed_limits.keys() - snapshot.records.keys()
+        grants: dict[str, tuple[Grant, int]] = dict.fromkeys(deleted_keys, (restore_home_share, 0))
+        self._has_waiting_instance = False
         for key, (version, record) in snapshot.records.items():
             if key == ROSTER_KEY or self._is_unchanged(key, version):
                 continue
             pool = PermitPool.decode(record)
-            self._managed[key] = pool.limit
+            self._managed_limits[key] = pool.limit
             grant, holder = rebalancer.rebalance(pool), pool.holders.get(self._instance, Holder())
             grants[key] = (grant, holder.held)
-            self._held[key] = min(self._held.get(key, 0), holder.held)
-            self._is_awaited |= any(each.step > each.held for each in pool.holders.values())
+            self._held_permits[key] = min(self._held_permits.get(key, 0), holder.held)
+            self._has_waiting_instance |= any(each.step > each.held for each in pool.holders.values())
             new_record = None if rebalancer.is_finished(pool) else pool.encode()
             if new_record != record or self._must_rewrite:
                 changes.append(RecordChange(key, version, new_record))
             elif pool.limit.kind is Kind.DAILY and not holder.step:
-                self._unchanged[key] = (version, holder.held)
+                self._unchanged_pools[key] = (version, holder.held)
         return changes, grants
 
     def _is_unchanged(self, key: str, version: int) -> bool:
-        if key not in self._unchanged or self._must_rewrite:
+        if key not in self._unchanged_pools or self._must_rewrite:
             return False
         now = self._shares.now()
-        share = self._shares.table.read(self._managed[key], now)
-        return self._unchanged[key] == (version, share.allowed) and now >= share.wanted_until
+        share = self._shares.table.read(self._managed_limits[key], now)
+        return self._unchanged_pools[key] == (version, share.allowed) and now >= share.wanted_until
 
-    def _pool_used_permits(self, snapshot: Snapshot, kept: int) -> bool:
-        """Request a pool for each limit whose usage exceeds the *kept* partitions; return whether all are pooled.
+    def _pool_used_permits(self, snapshot: Snapshot, kept_partitions: int) -> bool:
+        """Request a pool for each limit whose usage exceeds *kept_partitions*; return whether all are pooled.
 
         The next owner of the other partitions then knows not to use those permits.
         """
@@ -278,7 +287,7 @@ class ShareAgent:
         for share in self._shares.table.scan(self._shares.now()):
             limit = share.limit
             used = connections[limit.tag] if limit.kind is Kind.CONNECTIONS else sum(share.counts)
-            if limit.kind is Kind.DAILY or max(used, share.allowed) <= limit.permits_in(kept):
+            if limit.kind is Kind.DAILY or max(used, share.allowed) <= limit.permits_in(kept_partitions):
                 continue
             row = snapshot.records.get(pool_key(limit))
             if row is None or self._instance not in PermitPool.decode(row[1]).holders:
@@ -291,16 +300,16 @@ class ShareAgent:
         if not changes:
             return set()
         self._must_rewrite = True
-        failed = {change.key for change in changes} - await self.store.swap(changes)
+        failed_keys = {change.key for change in changes} - await self.store.swap(changes)
         self._must_rewrite = False
-        return failed
+        return failed_keys
 
     def _apply(self, key: str, grant: Grant, held: int) -> None:
-        self._shares.table.update(self._managed[key], self._shares.now(), grant)
-        self._held[key] = held
+        self._shares.table.update(self._managed_limits[key], self._shares.now(), grant)
+        self._held_permits[key] = held
         if grant is restore_home_share:
-            del self._managed[key], self._held[key]
-            self._unchanged.pop(key, None)
+            del self._managed_limits[key], self._held_permits[key]
+            self._unchanged_pools.pop(key, None)
 
     def _keep_held_permits(self) -> None:
         """During an outage, resume using the permits that were about to be handed over.
@@ -310,12 +319,14 @@ class ShareAgent:
         now = self._shares.now()
         if self._lock is not None and now - self._kept_at >= REPORT_INTERVAL_S:
             self._kept_at = now
-            for key, limit in self._managed.items():
+            for key, limit in self._managed_limits.items():
                 with contextlib.suppress(TimeoutError):
-                    self._shares.table.update(limit, now, partial(_allow_held, held=self._held.get(key, 0)))
+                    self._shares.table.update(
+                        limit, now, partial(_allow_held_permits, held=self._held_permits.get(key, 0))
+                    )
 
 
-def _allow_held(share: Share, held: int) -> None:
+def _allow_held_permits(share: Share, held: int) -> None:
     if share.kind != Kind.DAILY:  # those permits are used up, not reused
         share.allowed = max(share.allowed, held)
 

@@ -21,18 +21,18 @@ def allocate(permits: int, holders: Mapping[str, Holder], *, floor: int = 0) -> 
     for instance in sorted(targets, key=lambda instance: holders[instance].turn_at):
         if holders[instance].step <= permits - sum(targets.values()):
             targets[instance] = holders[instance].step
-    single = dict.fromkeys(holders, 1)
+    one_permit_each = dict.fromkeys(holders, 1)
     steps = {instance: max(holder.step, 1) for instance, holder in holders.items()}
-    _raise_evenly(targets, dict.fromkeys(holders, floor), single, permits)
+    _raise_evenly(targets, dict.fromkeys(holders, floor), one_permit_each, permits)
     _raise_evenly(targets, {instance: holder.need for instance, holder in holders.items()}, steps, permits)
-    _raise_evenly(targets, {instance: holder.home for instance, holder in holders.items()}, single, permits)
+    _raise_evenly(targets, {instance: holder.home for instance, holder in holders.items()}, one_permit_each, permits)
     return targets
 
 
 def _raise_evenly(targets: dict[str, int], goals: Mapping[str, int], steps: Mapping[str, int], permits: int) -> None:
     """Raise the lowest *targets* towards their *goals*, in multiples of *steps*, until they add up to *permits*."""
 
-    def at_level(level: int) -> dict[str, int]:
+    def targets_at_level(level: int) -> dict[str, int]:
         return {
             instance: max(target, goals[instance] if goals[instance] <= level else level - level % steps[instance])
             for instance, target in targets.items()
@@ -41,13 +41,13 @@ def _raise_evenly(targets: dict[str, int], goals: Mapping[str, int], steps: Mapp
     if sum(targets.values()) >= permits:
         return
     low, high = 0, max(goals.values(), default=0)
-    if sum(at_level(high).values()) <= permits:
+    if sum(targets_at_level(high).values()) <= permits:
         low = high
     while low < high:
         middle = (low + high + 1) // 2
-        low, high = (middle, high) if sum(at_level(middle).values()) <= permits else (low, middle - 1)
-    targets.update(at_level(low))
+        low, high = (middle, high) if sum(targets_at_level(middle).values()) <= permits else (low, middle - 1)
+    targets.update(targets_at_level(low))
     for instance in targets:
-        missing = min(goals[instance] - targets[instance], steps[instance])
-        if 0 < missing <= permits - sum(targets.values()):
-            targets[instance] += missing
+        shortfall = min(goals[instance] - targets[instance], steps[instance])
+        if 0 < shortfall <= permits - sum(targets.values()):
+            targets[instance] += shortfall

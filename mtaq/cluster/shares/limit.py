@@ -52,8 +52,11 @@ class SharedLimit:
         """Return how many permits belong to *partitions*, a bit mask."""
         per_partition, remainder = divmod(self.permits, PARTITIONS)
         # Each limit starts dealing at another partition, so that small limits do not all go to the same instance.
-        extra = ((1 << remainder) - 1) << (int.from_bytes(self.key, "big") % PARTITIONS)
-        return per_partition * partitions.bit_count() + ((extra | extra >> PARTITIONS) & partitions).bit_count()
+        extra_permit_mask = ((1 << remainder) - 1) << (int.from_bytes(self.key, "big") % PARTITIONS)
+        return (
+            per_partition * partitions.bit_count()
+            + ((extra_permit_mask | extra_permit_mask >> PARTITIONS) & partitions).bit_count()
+        )
 
 
 @lru_cache(maxsize=4096)

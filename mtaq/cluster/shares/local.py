@@ -96,12 +96,12 @@ class LocalShares:
         """Record that a message must wait *wait_s* because this instance is sending at the limit's full rate."""
         now = self.now()
 
-        def note(share: Share) -> float:
+        def mark_saturated(share: Share) -> float:
             share.saturated_until = now + wait_s + SATURATED_S
             return 0.0
 
         if wait_s <= MAX_INTERVAL_S:
-            self._update(limit, note)
+            self._update(limit, mark_saturated)
 
     def _check_rate(self, share: Share, limit: SharedLimit, amount: int, burst: int, now: float) -> float:
         amount, used = min(amount, limit.permits), sum(share.counts)
@@ -159,12 +159,12 @@ class LocalShares:
             return 0
         excess = self.slots.count_tagged(limit.tag) - share.allowed
 
-        def ask(share: Share) -> float:
+        def request_permits(share: Share) -> float:
             share.step, share.wanted_until = 1, max(share.wanted_until, now + WANTED_S)
             return 0.0
 
         if has_backlog and excess >= 0:
-            self._update(limit, ask)
+            self._update(limit, request_permits)
         return max(excess, 0)
 
     # Daily caps.

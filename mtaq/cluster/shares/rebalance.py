@@ -87,9 +87,11 @@ class Rebalancer:
         pool.partitions |= self.owned
         if limit.kind is Kind.CONNECTIONS and is_busy:  # a dead instance has no connections
             pool.partitions |= self.orphaned
-        active = self._active_holders(pool)
-        available = pool.unheld + sum(each.held for each in active.values())
-        target = allocate(available, active, floor=int(limit.permits * FLOOR_FRACTION / len(active)))[self.instance]
+        active_holders = self._active_holders(pool)
+        available_permits = pool.unheld + sum(each.held for each in active_holders.values())
+        target = allocate(
+            available_permits, active_holders, floor=int(limit.permits * FLOOR_FRACTION / len(active_holders))
+        )[self.instance]
         if self.is_leaving or not is_busy:
             target = min(target, holder.home)
 
@@ -107,8 +109,8 @@ class Rebalancer:
             return restore_home_share
 
         allowed, retry_in_s = min(target, holder.held), self._next_free_at(pool) - self.now
-        others_saturated = sum(each.is_saturated for each in active.values() if each is not holder)
-        pace = available // (1 + others_saturated)
+        other_saturated_count = sum(each.is_saturated for each in active_holders.values() if each is not holder)
+        pace = available_permits // (1 + other_saturated_count)
 
         def grant(share: Share) -> None:
             share.is_managed, share.allowed, share.pace = True, allowed, pace
@@ -183,9 +185,13 @@ class Rebalancer:
         """Return when the next permit in the cluster becomes free, or 0 if one may be free at any moment."""
         if pool.unheld > 0 or not self.responsive <= pool.holders.keys():
             return 0.0
-        cut_off = self.members - self.responsive
-        times = [holder.free_at for instance, holder in pool.holders.items() if holder.held and instance not in cut_off]
-        return min(times, default=0.0)
+        unresponsive_members = self.members - self.responsive
+        free_times = [
+            holder.free_at
+            for instance, holder in pool.holders.items()
+            if holder.held and instance not in unresponsive_members
+        ]
+        return min(free_times, default=0.0)
 
     def _rebalance_daily(self, pool: PermitPool, share: Share) -> Grant:
         """Report the local count, and top up this instance's slice of the permits that are left."""
@@ -199,28 +205,28 @@ class Rebalancer:
         pool.partitions |= self.owned | self.orphaned
 
         def restrict(ceiling: int) -> None:
-            def lower(share: Share) -> tuple[int, int]:
+            def lower_share(share: Share) -> tuple[int, int]:
                 share.is_managed, share.allowed = True, min(share.allowed, ceiling) if share.is_managed else 0
                 return share.allowed, self.shares.daily_counts.count(limit.counter)
 
-            holder.held, count = self.shares.table.update(limit, self.shares.now(), lower)
+            holder.held, count = self.shares.table.update(limit, self.shares.now(), lower_share)
             pool.counts[self.data_id] = max(count, pool.counts.get(self.data_id, 0))
 
         restrict(holder.held)
-        active = self._active_holders(pool)
+        active_holders = self._active_holders(pool)
         has_all_counts = self.members <= pool.holders.keys()
         may_grant = has_all_counts or self.now >= pool.busy_until - BUSY_S + DAILY_COUNTS_WAIT_S
-        available = pool.unheld + sum(each.held for each in active.values()) if may_grant else 0
-        target = allocate(max(available, 0), active)[self.instance]
+        available_permits = pool.unheld + sum(each.held for each in active_holders.values()) if may_grant else 0
+        target = allocate(max(available_permits, 0), active_holders)[self.instance]
         if target < holder.held:
             restrict(target)
-        extra = max(0, min(target - holder.held, pool.unheld))
-        holder.held += extra
-        lost = sum(each.held for instance, each in pool.holders.items() if instance not in self.members)
-        spent = sum(pool.counts.values()) + lost
+        extra_permits = max(0, min(target - holder.held, pool.unheld))
+        holder.held += extra_permits
+        lost_permits = sum(each.held for instance, each in pool.holders.items() if instance not in self.members)
+        spent = sum(pool.counts.values()) + lost_permits
 
         def grant(share: Share) -> None:
-            share.allowed += extra
+            share.allowed += extra_permits
             share.spent = spent
 
         return grant

@@ -45,8 +45,8 @@ class Roster:
 
     def join(self, instance: str) -> None:
         """Add *instance* if necessary, and give it those of its assigned partitions that have no owner."""
-        unowned = self.assigned_to(instance) & ~sum(self.partitions.values())
-        self.partitions[instance] = self.partitions.get(instance, 0) | unowned
+        unowned_partitions = self.assigned_to(instance) & ~sum(self.partitions.values())
+        self.partitions[instance] = self.partitions.get(instance, 0) | unowned_partitions
         self.dead_since.pop(instance, None)
 
     def remove(self, instance: str) -> None:

@@ -114,13 +114,13 @@ class ShareStore:
 
     async def swap(self, changes: Iterable[RecordChange]) -> set[str]:
         """Apply each change whose row still has the expected version; return the keys of the applied changes."""
-        encoded = orjson.dumps([change._asdict() for change in changes]).decode()
-        return {key for (key,) in await self._database.query(_SWAP, {"changes": encoded, "version": _new_version()})}
+        json_text = orjson.dumps([change._asdict() for change in changes]).decode()
+        return {key for (key,) in await self._database.query(_SWAP, {"changes": json_text, "version": _new_version()})}
 
     async def report(self, instance: str, usage: Mapping[bytes, int] | None) -> None:
         """Record a heartbeat for *instance*, and store its *usage* by tag if given."""
-        encoded = None if usage is None else orjson.dumps({tag.hex(): count for tag, count in usage.items()}).decode()
-        await self._database.query(_REPORT, {"instance": instance, "usage": encoded})
+        json_text = None if usage is None else orjson.dumps({tag.hex(): count for tag, count in usage.items()}).decode()
+        await self._database.query(_REPORT, {"instance": instance, "usage": json_text})
 
     async def read_usage(self) -> ClusterUsage:
         """Return the usage of all limits."""

@@ -149,8 +149,8 @@ class ShareTable:
             share.permits, share.window_s = limit.permits, limit.window_s
         if not share.is_managed:
             share.allowed = share.pace = (limit or share.limit).permits_in(self.partitions)
-        if share.window_s and (elapsed := int(now * BUCKETS / share.window_s) - share.bucket) > 0:
-            expired = min(elapsed, BUCKETS + 1)
-            share.counts = array("I", bytes(4 * expired)) + share.counts[:-expired]
-            share.bucket += elapsed
+        if share.window_s and (elapsed_buckets := int(now * BUCKETS / share.window_s) - share.bucket) > 0:
+            expired_buckets = min(elapsed_buckets, BUCKETS + 1)
+            share.counts = array("I", bytes(4 * expired_buckets)) + share.counts[:-expired_buckets]
+            share.bucket += elapsed_buckets
         return share

@@ -69,33 +69,33 @@ class SecretResponses:
         payload = json.loads(response.body)
         if not isinstance(payload, dict) or not payload.get("token"):
             return response
-        redacted = json.dumps(payload | {"token": None}).encode()
-        self._bodies[request_id] = redacted, response.body
+        redacted_body = json.dumps(payload | {"token": None}).encode()
+        self._bodies[request_id] = redacted_body, response.body
         while len(self._bodies) > MAX_SECRET_RESPONSES:
             self._bodies.popitem(last=False)
-        return response._replace(body=redacted)
+        return response._replace(body=redacted_body)
 
     def restore(self, request_id: bytes, response: StoredResponse) -> StoredResponse:
         """Undo ``redact`` if this process still has the token."""
-        redacted, original = self._bodies.get(request_id, (None, b""))
-        return response._replace(body=original) if redacted == response.body else response
+        redacted_body, original_body = self._bodies.get(request_id, (None, b""))
+        return response._replace(body=original_body) if redacted_body == response.body else response
 
     def forget(self, request_id: bytes) -> None:
         """Drop the token of an expired request."""
         self._bodies.pop(request_id, None)
 
 
-def replay_response(earlier: EarlierRequest, digest: bytes) -> StoredResponse:
+def replay_response(earlier_request: EarlierRequest, digest: bytes) -> StoredResponse:
     """Return the response for a retry whose body has *digest*.
 
     Raises:
         FieldError: The key was used with another body, or the earlier request has no response.
     """
-    if earlier.digest != digest:
+    if earlier_request.digest != digest:
         raise FieldError(IDEMPOTENCY_HEADER, "This key was used for another request. Use a new key for each request.")
-    if earlier.status is not None and earlier.response is not None:
-        return StoredResponse(earlier.status, earlier.response)
-    if earlier.is_running:
+    if earlier_request.status is not None and earlier_request.response is not None:
+        return StoredResponse(earlier_request.status, earlier_request.response)
+    if earlier_request.is_running:
         raise FieldError(IDEMPOTENCY_HEADER, "The same request is still in progress. Retry to get its response.", 409)
     raise FieldError(
         IDEMPOTENCY_HEADER,
@@ -138,8 +138,8 @@ class IdempotencyStore:
         try:
             with self._lock:
                 if legacy_id is not None:
-                    rename = "UPDATE OR IGNORE requests SET name = ?, content = ? WHERE name = ?"
-                    self._connection().execute(rename, (request_id, digest, legacy_id))
+                    rename_sql = "UPDATE OR IGNORE requests SET name = ?, content = ? WHERE name = ?"
+                    self._connection().execute(rename_sql, (request_id, digest, legacy_id))
                 return self._begin(request_id, digest, int(time.time()))
         except sqlite3.Error as error:
             raise make_storage_error(error) from error
@@ -158,8 +158,8 @@ class IdempotencyStore:
         stored_digest, status, response = db.execute(
             "SELECT content, status, answer FROM requests WHERE name = ?", (request_id,)
         ).fetchone()
-        earlier = EarlierRequest(stored_digest, status, response, is_running=request_id in self._running)
-        return self._secret_responses.restore(request_id, replay_response(earlier, digest))
+        earlier_request = EarlierRequest(stored_digest, status, response, is_running=request_id in self._running)
+        return self._secret_responses.restore(request_id, replay_response(earlier_request, digest))
 
     def finish(self, request_id: bytes, response: StoredResponse) -> None:
         """Store the response to a request."""
@@ -197,12 +197,12 @@ class IdempotencyStore:
                 self._connection().execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
     def _delete_expired(self, now: int) -> int:
-        expired = (
+        expired_rows = (
             self._connection().execute("DELETE FROM requests WHERE ends_at <= ? RETURNING name", (now,)).fetchall()
         )
-        for (request_id,) in expired:
+        for (request_id,) in expired_rows:
             self._secret_responses.forget(request_id)
-        return len(expired)
+        return len(expired_rows)
 
     def _connection(self) -> sqlite3.Connection:
         if self._db is None:

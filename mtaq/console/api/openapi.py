@@ -110,13 +110,13 @@ def install_openapi(app: FastAPI) -> None:
     def openapi() -> Schema:
         document = generate()  # cached by FastAPI
         if "security" not in document:
-            _complete(document)
+            _complete_document(document)
         return document
 
     app.openapi = openapi  # type: ignore[method-assign]  # FastAPI's documented way
 
 
-def _complete(document: Schema) -> None:
+def _complete_document(document: Schema) -> None:
     components = document["components"]
     for name in ("HTTPValidationError", "ValidationError"):
         components["schemas"].pop(name, None)

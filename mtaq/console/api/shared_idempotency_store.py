@@ -36,8 +36,8 @@ class SharedRequests:
         self._ttl_s = ttl_s
         self._upload_lock = asyncio.Lock()
         self._upload_after_id: bytes | None = b""  # None once the upload is complete
-        self._running: dict[bytes, int] = {}  # attempts by request ID
-        self._unsaved: dict[tuple[bytes, int], StoredResponse | None] = {}  # None discards the attempt
+        self._running_attempts: dict[bytes, int] = {}  # attempts by request ID
+        self._unsaved_outcomes: dict[tuple[bytes, int], StoredResponse | None] = {}  # None discards the attempt
         self._secret_responses = SecretResponses()
 
     async def run(self) -> None:
@@ -54,34 +54,34 @@ class SharedRequests:
             raise make_storage_error(error) from error
         was_available = self._database.is_available
         try:
-            earlier = await self._table.begin(
+            earlier_request = await self._table.begin(
                 request_id, digest, legacy_id=legacy_id, attempt=attempt, ttl_s=self._ttl_s
             )
         except DatabaseUnavailable as error:
             if was_available:  # the row may have been stored, and would block retries
-                self._unsaved[request_id, attempt] = None
+                self._unsaved_outcomes[request_id, attempt] = None
             raise make_storage_error(error) from error
-        if earlier is not None:
-            return self._secret_responses.restore(request_id, replay_response(earlier, digest))
-        self._running[request_id] = attempt
+        if earlier_request is not None:
+            return self._secret_responses.restore(request_id, replay_response(earlier_request, digest))
+        self._running_attempts[request_id] = attempt
         return None
 
     async def finish(self, request_id: bytes, response: StoredResponse) -> None:
         """Store the response to a request."""
-        await self._end(request_id, self._secret_responses.redact(request_id, response))
+        await self._end_request(request_id, self._secret_responses.redact(request_id, response))
 
     async def discard(self, request_id: bytes) -> None:
         """Discard a failed request so that it can be retried."""
-        await self._end(request_id, None)
+        await self._end_request(request_id, None)
 
-    async def _end(self, request_id: bytes, response: StoredResponse | None) -> None:
-        attempt = self._running.pop(request_id, None)
+    async def _end_request(self, request_id: bytes, response: StoredResponse | None) -> None:
+        attempt = self._running_attempts.pop(request_id, None)
         if attempt is None:  # it outlasted its key, and a retry has taken over
             return
         try:
             await self._save_outcome(request_id, attempt, response)
         except DatabaseUnavailable:
-            self._unsaved[request_id, attempt] = response
+            self._unsaved_outcomes[request_id, attempt] = response
 
     async def _save_outcome(self, request_id: bytes, attempt: int, response: StoredResponse | None) -> None:
         if response is None:
@@ -90,9 +90,9 @@ class SharedRequests:
             await self._table.finish(request_id, attempt, *response)
 
     async def _save_outcomes(self) -> None:
-        for key, response in list(self._unsaved.items()):
+        for key, response in list(self._unsaved_outcomes.items()):
             await self._save_outcome(*key, response)
-            self._unsaved.pop(key, None)
+            self._unsaved_outcomes.pop(key, None)
 
     async def _upload_local_requests(self) -> None:
         async with self._upload_lock:
@@ -107,6 +107,6 @@ class SharedRequests:
             with contextlib.suppress(DatabaseUnavailable, sqlite3.Error):
                 await self._upload_local_requests()
                 await self._save_outcomes()
-                if self._running:
-                    await self._table.confirm_running(list(self._running))
+                if self._running_attempts:
+                    await self._table.confirm_running(list(self._running_attempts))
             await asyncio.sleep(SYNC_INTERVAL_S)

@@ -102,10 +102,10 @@ def _parse_suppressions(values: dict[str, Any]) -> tuple[list[Suppression], str]
     texts = {name: "<>" if text == "" else text for name, text in values.items()}
     entries = []
     for pattern in dict.fromkeys([patterns] if isinstance(patterns, str) else patterns):
-        parsed = parse_arguments(_ARGUMENTS, texts | {"pattern": pattern}, "pattern")
-        if parsed.errors:
-            raise FieldError(*next(iter(parsed.errors.items())))
-        entries.append(build_from_arguments(Suppression, parsed.values, created_at=utc_now()))
+        parsed_form = parse_arguments(_ARGUMENTS, texts | {"pattern": pattern}, "pattern")
+        if parsed_form.errors:
+            raise FieldError(*next(iter(parsed_form.errors.items())))
+        entries.append(build_from_arguments(Suppression, parsed_form.values, created_at=utc_now()))
     if not entries:
         raise FieldError("pattern", "Expected at least one pattern.")
     flags = [f"{_ARGUMENTS[name].flags[0]} {shlex.quote(text)}" for name, text in texts.items()]

@@ -15,7 +15,7 @@ from mtaq.console.settings import read_settings_in_force
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats.site_names import display_name
 from mtaq.diagnostics.finding import ERROR
-from mtaq.diagnostics.health.assessment import assess, errors_first
+from mtaq.diagnostics.health.assessment import assess, sort_by_severity
 from mtaq.diagnostics.health.observation import Observation, QueueStatus, observe
 from mtaq.diagnostics.health.problem import Problem
 from mtaq.telemetry.events import EventLog
@@ -75,7 +75,7 @@ class HealthMonitor:
         problems = assess(replace(self._observation, now=now, rules=state.rules, queues=self.queue_status()))
         if state.workers(int(now)):  # they report over the broker from another run-directory
             problems = [problem for problem in problems if problem.check != "stopped"]
-        self.problems = errors_first([*problems, *check_trends(state, now)])
+        self.problems = sort_by_severity([*problems, *check_trends(state, now)])
         self._first_seen_at = {
             open_problem.rule: self._first_seen_at.get(open_problem.rule, now) for open_problem in self.problems
         }

@@ -43,7 +43,7 @@ _DUE_BUCKETS = ((10, "Within 10 min"), (60, "Within an hour"), (1440, "Within a 
 def build_dashboard(state: ConsoleState, alerts: Sequence[Concern] | None, now: int, span: Span = "hour") -> Now:
     """Build the dashboard, with rates for the period *span*. *alerts* is ``None`` if the health is unknown."""
     digest = state.history.digest
-    amount = count_delayed_messages(state)
+    delayed_count = count_delayed_messages(state)
     sites = rank_sites(state, now)
     return Now(
         at=datetime.fromtimestamp(now, UTC),
@@ -51,9 +51,9 @@ def build_dashboard(state: ConsoleState, alerts: Sequence[Concern] | None, now: 
         concerns=list(alerts or ()),
         line=_build_pipeline(state, now),
         rates=build_rates(state.traffic.all, state, now, ("received", "delivered", "deferred", "failed"), span),
-        waiting=amount,
-        causes=build_cause_bars(reconcile(digest.causes, amount), digest.last_at),
-        due=_build_due_bars(digest.due, amount),
+        waiting=delayed_count,
+        causes=build_cause_bars(reconcile(digest.causes, delayed_count), digest.last_at),
+        due=_build_due_bars(digest.due, delayed_count),
         sites=build_site_rows(state, sites[:MAX_SITES], now),
         sites_total=len(sites),
     )

@@ -20,7 +20,7 @@ from mtaq.diagnostics.source_ips import PtrState
 from mtaq.model.times import utc_now
 from mtaq.state.rules.dkim import DkimKey, build_txt_record, format_zone_line
 from mtaq.state.rules.pool import Pool
-from mtaq.state.rules.warm_up import WarmUp, cap_on
+from mtaq.state.rules.warm_up import WarmUp, get_cap_for_day
 from mtaq.telemetry.events import EventLog
 
 _DAY_S = 86_400
@@ -157,9 +157,9 @@ def _describe_warm_ups(state: ConsoleState, ip: str, pools: Sequence[str]) -> li
     chips = []
     for rule in state.rules.get("warm_ups", ()):
         if isinstance(rule, WarmUp) and (rule.scope.source == ip or rule.scope.pool in pools):
-            daily_cap = cap_on(utc_now().date(), rule)
+            daily_cap = get_cap_for_day(utc_now().date(), rule)
             destination = rule.scope.site or rule.scope.domain
             suffix = f" to {destination}" if destination else ""
-            amount = "Not started" if daily_cap is None else "No cap" if not daily_cap else f"{daily_cap:,} today"
-            chips.append(Chip(text=f"{amount}{suffix}", tone="held" if daily_cap else "plain"))
+            cap_text = "Not started" if daily_cap is None else "No cap" if not daily_cap else f"{daily_cap:,} today"
+            chips.append(Chip(text=f"{cap_text}{suffix}", tone="held" if daily_cap else "plain"))
     return chips

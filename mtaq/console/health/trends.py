@@ -62,10 +62,10 @@ def _check_connection_limits(state: ConsoleState) -> Iterator[Problem]:
 
 
 def _check_disk_growth(state: ConsoleState) -> Iterator[Problem]:
-    full_s = state.resources.disk_full_s
-    if full_s is not None and full_s < DISK_WARNING_S:
+    seconds_until_full = state.resources.disk_full_s
+    if seconds_until_full is not None and seconds_until_full < DISK_WARNING_S:
         yield Problem(
-            rule="disk", severity=WARNING, title=f"The disk will be full in {format_duration(full_s)}",
+            rule="disk", severity=WARNING, title=f"The disk will be full in {format_duration(seconds_until_full)}",
             text=f"Estimated from the recent growth of {state.settings.process.data_directory}.",
             fix="Free up space or enlarge the disk.",
         )  # fmt: skip

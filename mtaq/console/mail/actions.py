@@ -97,9 +97,9 @@ class MailActions:
                 409,
             )
         sentences = [Chip(text=_describe_resent(resends, rows, dry_run=dry_run), tone="plain")]
-        duplicates = sum(rows[resend.id].outcome == "delivered" for resend in resends)
-        if duplicates:
-            text = spell_count(duplicates, "of them was", "of them were") if len(resends) > 1 else "It was"
+        already_delivered_count = sum(rows[resend.id].outcome == "delivered" for resend in resends)
+        if already_delivered_count:
+            text = spell_count(already_delivered_count, "of them was", "of them were") if len(resends) > 1 else "It was"
             sentences.append(Chip(text=f"{text} already delivered and will arrive twice.", tone="later"))
         sentences += [
             Chip(text=f"{spell_count(count, 'message')}: {note}.")

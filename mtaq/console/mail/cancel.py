@@ -72,7 +72,7 @@ async def cancel_selected(
 
 def _find_pending(index: MailIndex, selection: MessageSelection, state: ConsoleState) -> list[PendingMessage]:
     inbox, in_flight_since = state.settings.queues.rabbitmq_inbox, time.time() - IN_FLIGHT_PERIOD.total_seconds()
-    pending: list[PendingMessage] = []
+    pending_messages: list[PendingMessage] = []
     for row_state in (WAITING, CONSUMED, FAILED):
         if selection.outcome not in ("all", STATES[row_state]):
             continue
@@ -83,8 +83,8 @@ def _find_pending(index: MailIndex, selection: MessageSelection, state: ConsoleS
             is_in_flight = row_state == CONSUMED and noted_at > in_flight_since
             if row_state == WAITING or is_in_flight or cause == "dead":
                 flags = cause == "script", is_in_flight, cause == "dead", bool(is_cancelled)
-                pending.append(PendingMessage(id, recipient, sender, tags or "", *flags))
-    return pending
+                pending_messages.append(PendingMessage(id, recipient, sender, tags or "", *flags))
+    return pending_messages
 
 
 def _describe(report: CancelReport, *, bounce: bool, dry_run: bool) -> list[Chip]:
@@ -103,9 +103,9 @@ def _describe(report: CancelReport, *, bounce: bool, dry_run: bool) -> list[Chip
         sentences.append(Chip(text=count_text(deleted_count, "dead letter", "deleted")))
     if not sentences:
         sentences.append(Chip(text="No matching message is queued."))
-    elif not_queued := report.count("not_queued"):
+    elif not_queued_count := report.count("not_queued"):
         sentences.append(
-            Chip(text=f"Skipped {pluralize(not_queued, 'message')} not found in the queues.", tone="later")
+            Chip(text=f"Skipped {pluralize(not_queued_count, 'message')} not found in the queues.", tone="later")
         )
     if consumed_count:
         text = (

@@ -13,7 +13,7 @@ import sqlite3
 import time
 from collections.abc import Sequence
 
-from mtaq.admin.history import describe_envelope, record_events, script_queues
+from mtaq.admin.history import describe_envelope, get_script_queue_names, record_events
 from mtaq.console.mail.queries import MessageQueries
 from mtaq.console.queues.monitor import total_depth
 from mtaq.console.snapshot import ConsoleState
@@ -78,7 +78,7 @@ class DepartureWatcher:
             return
         lag_s = self._state.traffic.max_clock_lag_s()  # a slow clock makes a new message look old
         outbox, dead_letter_queue = settings.queues.rabbitmq_outbox, settings.queues.rabbitmq_dead
-        watched_queues = script_queues(settings)
+        watched_queues = get_script_queue_names(settings)
         depths = await monitor.broker.depths([outbox, dead_letter_queue, *watched_queues])
         has_changed = total_depth(depths[dead_letter_queue]) != self._dead_letters
         if has_changed or self._needs_rescan:

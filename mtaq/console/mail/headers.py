@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from email.parser import HeaderParser
 from typing import Any
 
-from mtaq.admin.history import read_header_section, script_queues
+from mtaq.admin.history import get_script_queue_names, read_header_section
 from mtaq.console.auth.viewer import viewer
 from mtaq.console.mail.queries import MessageQueries
 from mtaq.console.mail.selection import MessageSelection
@@ -48,7 +48,10 @@ async def find_headers(state: ConsoleState, queries: MessageQueries, id: str) ->
     if status == "dead_letter":
         queues_to_search = [(queues.rabbitmq_dead, False)]
     elif status == "awaiting_script":
-        queues_to_search = [*((name, False) for name in sorted(script_queues(state.settings))), queues_to_search[1]]
+        queues_to_search = [
+            *((name, False) for name in sorted(get_script_queue_names(state.settings))),
+            queues_to_search[1],
+        ]
     queued_messages: list[Mapping[str, Any]] = []
 
     def collect(scanned_message: ScannedMessage) -> None:
@@ -77,9 +80,10 @@ def _parse_headers(properties: Mapping[str, Any]) -> list[MessageHeader]:
     if isinstance(mime, dict):
         fields = [(name.title(), str(mime[name])) for name in _OBJECT_HEADERS if mime.get(name)]
     else:
-        section = read_header_section(properties).decode(errors="replace")
+        header_section = read_header_section(properties).decode(errors="replace")
         fields = [
-            (name, decode_words(" ".join(value.split()))) for name, value in HeaderParser().parsestr(section).items()
+            (name, decode_words(" ".join(value.split())))
+            for name, value in HeaderParser().parsestr(header_section).items()
         ]
     return [
         # x-mq-* headers can set credentials.

@@ -119,7 +119,7 @@ class HistoryReader:
 
     def _read(self, index: MailIndex) -> None:
         positions = index.positions()
-        digest_at = clean_at = baseline_at = 0.0
+        next_digest_at = next_cleanup_at = next_baseline_at = 0.0
         while not self._stopping.is_set():
             self._wake.clear()
             started_at = time.monotonic()
@@ -127,14 +127,14 @@ class HistoryReader:
             if not self.is_behind:
                 self._read_until = started_at
             now = time.time()
-            if now >= digest_at:
+            if now >= next_digest_at:
                 self.digest = build_digest(index, now)
-                digest_at = time.time() + max(DIGEST_INTERVAL_S, 10 * (time.time() - now))
-            if now >= clean_at:
-                clean_at = now + CLEANUP_INTERVAL_S
+                next_digest_at = time.time() + max(DIGEST_INTERVAL_S, 10 * (time.time() - now))
+            if now >= next_cleanup_at:
+                next_cleanup_at = now + CLEANUP_INTERVAL_S
                 index.prune(size_bytes=self._size_bytes, not_before=now - self._age_s)
-            if now >= baseline_at:
-                baseline_at = now + BASELINE_INTERVAL_S
+            if now >= next_baseline_at:
+                next_baseline_at = now + BASELINE_INTERVAL_S
                 index.compact_counts(now, self._age_s)
                 self.baseline_failure_rates = index.baseline_failure_rates(now)
             if not self.is_behind:
@@ -151,9 +151,9 @@ class HistoryReader:
             if (record := _parse_record(line)) is not None
         ]
         if chunks:
-            ends = {name: positions.get(name, 0) + len(chunk) for name, chunk in chunks.items()}
-            index.add(records, ends)
-            positions |= ends
+            end_positions = {name: positions.get(name, 0) + len(chunk) for name, chunk in chunks.items()}
+            index.add(records, end_positions)
+            positions |= end_positions
             self._publish_recent(sorted(records, key=lambda record: record["at"]))
         for name in positions.keys() - {path.name for path in paths}:
             del positions[name]

@@ -84,8 +84,11 @@ class MailIndex:
         if used_bytes > size_bytes:
             fraction = max(_MIN_EVICTION_FRACTION, 1 - size_bytes / used_bytes)
             (count,) = self._db.execute("SELECT count(*) FROM messages").fetchone()
-            last_evicted = "SELECT number FROM messages ORDER BY number LIMIT 1 OFFSET ?"
-            self._db.execute(f"DELETE FROM messages WHERE number <= ({last_evicted})", (int((count - 1) * fraction),))  # noqa: S608
+            last_evicted_sql = "SELECT number FROM messages ORDER BY number LIMIT 1 OFFSET ?"
+            self._db.execute(
+                f"DELETE FROM messages WHERE number <= ({last_evicted_sql})",
+                (int((count - 1) * fraction),),  # noqa: S608
+            )
         self._db.execute("PRAGMA incremental_vacuum")
 
     def compact_counts(self, now: float, age_s: float) -> None:

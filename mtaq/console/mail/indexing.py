@@ -242,10 +242,10 @@ class Indexer:
 
     def _correct_clock_skew(self, stage: Stage, row: Row) -> None:
         """Adjust the time of *row* if clock skew between hosts puts it out of order with the latest event."""
-        stored = self._db.execute(_FIND_PROGRESS, row).fetchone()
-        if stored is None:
+        stored_row = self._db.execute(_FIND_PROGRESS, row).fetchone()
+        if stored_row is None:
             return
-        stored_at, node, state, cause, attempts, submitter = stored
+        stored_at, node, state, cause, attempts, submitter = stored_row
         is_reused_id = stage == Stage.QUEUED and submitter is not None
         if node == row["node"] or abs(stored_at - row["last"]) > _MAX_SKEW_S or is_reused_id:
             return

@@ -79,12 +79,12 @@ class Scanner:
         """Probe the index to see whether *condition* matches few rows."""
         if not condition.may_be_selective:
             return False
-        probe = f"SELECT count(*) FROM (SELECT 1 FROM messages WHERE {condition.sql} LIMIT {MAX_COUNT})"
-        return bool(self._index.query(probe, condition.values)[0][0] < MAX_COUNT)
+        probe_sql = f"SELECT count(*) FROM (SELECT 1 FROM messages WHERE {condition.sql} LIMIT {MAX_COUNT})"
+        return bool(self._index.query(probe_sql, condition.values)[0][0] < MAX_COUNT)
 
     def _iter_batches(self, state: int | None) -> Iterator[tuple[str, list[str | float], int | None]]:
         """Yield each batch's FROM and WHERE clauses, their parameters, and the row at which the next batch begins."""
-        upper, lowest = self._highest_row, self._lowest_row
+        batch_upper, lowest_row = self._highest_row, self._lowest_row
         state_clause = "1" if state is None else build_state_sql(state)
         if self._selective_filter is not None:
             source = (
@@ -95,19 +95,25 @@ class Scanner:
             )
             yield (
                 f"FROM {source} WHERE {where_sql}",
-                [*self._selective_filter.values, upper, lowest, *self._values],
+                [*self._selective_filter.values, batch_upper, lowest_row, *self._values],
                 None,
             )
             return
         is_rare_state = state not in (None, DELIVERED)
         table = "messages INDEXED BY undelivered" if is_rare_state else "messages NOT INDEXED"
         clauses = f"FROM {table} WHERE {state_clause} AND number < ? AND number >= ?"
-        scanned = clauses if is_rare_state else f"FROM {table} WHERE number < ? AND number >= ?"
-        find_batch_end = f"SELECT number {scanned} ORDER BY number DESC LIMIT 1 OFFSET {SCAN_BATCH_SIZE - 1}"
-        while upper > lowest:
-            lower = next((row[0] for row in self._index.query(find_batch_end, (upper, lowest))), lowest)
-            yield f"{clauses} AND {self._where_sql}", [upper, lower, *self._values], lower if lower > lowest else None
-            upper = lower
+        scan_clauses = clauses if is_rare_state else f"FROM {table} WHERE number < ? AND number >= ?"
+        find_batch_end = f"SELECT number {scan_clauses} ORDER BY number DESC LIMIT 1 OFFSET {SCAN_BATCH_SIZE - 1}"
+        while batch_upper > lowest_row:
+            batch_lower = next(
+                (row[0] for row in self._index.query(find_batch_end, (batch_upper, lowest_row))), lowest_row
+            )
+            yield (
+                f"{clauses} AND {self._where_sql}",
+                [batch_upper, batch_lower, *self._values],
+                batch_lower if batch_lower > lowest_row else None,
+            )
+            batch_upper = batch_lower
 
     def scan(self, state: int | None, deadline: float, *, min_batches: int = 1) -> _ScanResult:
         """Count the matches in *state* (``None`` for any state), and fetch one page of them plus one extra row."""

@@ -98,8 +98,8 @@ def build_message_row(
     if state == WAITING and row["is_cancelled"]:
         status = "cancelling"
     is_paused = status == "held" and cause == "pause"  # its next_at is only the next check of the pause
-    has_next = status in ("scheduled", "held", "deferred") and not is_paused and row["next_at"] is not None
-    next_at = datetime.fromtimestamp(row["next_at"], UTC) if has_next else None
+    has_next_attempt = status in ("scheduled", "held", "deferred") and not is_paused and row["next_at"] is not None
+    next_at = datetime.fromtimestamp(row["next_at"], UTC) if has_next_attempt else None
     updated_at = datetime.fromtimestamp(get_last_change_time(row), UTC)
     customer_reply = build_customer_reply(
         MessageStatus(

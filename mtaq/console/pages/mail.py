@@ -45,11 +45,16 @@ async def messages(
     console = request.app.state.console
     frame, now = await console.frame(), utc_now()
     try:
-        answer = await console.messages(query, outcome=outcome, cursor=cursor or None)
+        message_list = await console.messages(query, outcome=outcome, cursor=cursor or None)
     except QueryError as error:
         return render_query_error(request, frame, "messages", query, error)
-    days = [(day, list(rows)) for day, rows in groupby(answer.rows, lambda row: formatting.format_day(row.at, now=now))]
-    selected_row = next((row for row in answer.rows if row.id == chosen), answer.rows[0] if answer.rows else None)
+    days = [
+        (day, list(rows))
+        for day, rows in groupby(message_list.rows, lambda row: formatting.format_day(row.at, now=now))
+    ]
+    selected_row = next(
+        (row for row in message_list.rows if row.id == chosen), message_list.rows[0] if message_list.rows else None
+    )
 
     def link_to(**changes: str) -> str:
         params = {"query": query, "outcome": "" if outcome == "all" else outcome, "cursor": cursor}
@@ -57,10 +62,10 @@ async def messages(
 
     return render_page(
         request, "messages.html", frame, "messages",
-        answer=answer, days=days, chosen=selected_row, outcome=outcome, outcomes=OUTCOMES, link_to=link_to,
-        is_one_recipient=len({row.recipient for row in answer.rows}) == 1,
+        answer=message_list, days=days, chosen=selected_row, outcome=outcome, outcomes=OUTCOMES, link_to=link_to,
+        is_one_recipient=len({row.recipient for row in message_list.rows}) == 1,
         query=query, tokens=build_token_links(request, query), is_first=not cursor, is_chosen=bool(chosen),
-        actions={action for row in answer.rows for action in row.actions},
+        actions={action for row in message_list.rows for action in row.actions},
     )  # fmt: skip
 
 

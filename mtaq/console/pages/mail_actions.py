@@ -33,15 +33,15 @@ async def _render_confirmation(
     texts: Mapping[str, str] | None = None, *, offers_bounce: bool = False,
 ) -> Response:  # fmt: skip
     """Show a preview of the action, or the error that prevents it."""
-    headline, rest = Headline(text=""), []
+    headline, other_sentences = Headline(text=""), []
     if effect is not None:
-        headline, rest = Headline(text=effect.sentences[0].text), effect.sentences[1:]
+        headline, other_sentences = Headline(text=effect.sentences[0].text), effect.sentences[1:]
     elif error is not None:
         headline = headline_from_error(error)
     field_error = error if texts is not None and error is not None and error.field in texts else None
     return render_page(
         request, "confirm.html", await request.app.state.console.frame(), "messages",
-        200 if error is None else error.status, headline=headline, sentences=rest, effect=effect,
+        200 if error is None else error.status, headline=headline, sentences=other_sentences, effect=effect,
         button=button, back=_build_return_url(request, selection), action=f"?{request.url.query}",
         texts=texts, errors={} if field_error is None else {field_error.field: str(field_error)},
         offers_bounce=offers_bounce,

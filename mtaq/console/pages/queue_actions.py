@@ -30,11 +30,11 @@ async def requeue(request: Request, reason: Annotated[str, Form()] = "") -> Resp
 async def show_queue(request: Request, name: str, delayed: bool = False) -> Response:
     """Show the first messages of a queue."""
     console = request.app.state.console
-    answer = await console.queue(name, delayed=delayed)
-    if answer is None:
+    queue_messages = await console.queue(name, delayed=delayed)
+    if queue_messages is None:
         error_text = f"Queue {name} is not configured."
         return render_page(request, "not_found.html", await console.frame(), "queues", 404, what=error_text)
-    return render_page(request, "queue.html", await console.frame(), "queues", answer=answer)
+    return render_page(request, "queue.html", await console.frame(), "queues", answer=queue_messages)
 
 
 @router.get("/inject", name="page:inject")

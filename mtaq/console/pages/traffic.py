@@ -35,14 +35,14 @@ STAGE_LABELS = {
 async def now(request: Request, span: Span = "hour") -> HTMLResponse:
     """Show the dashboard."""
     console = request.app.state.console
-    answer = await console.dashboard(span)
+    dashboard = await console.dashboard(span)
     return render_page(
         request,
         "now.html",
         await console.frame(),
         "now",
-        now=answer,
-        chart=charts.build_traffic_chart(answer.rates),
+        now=dashboard,
+        chart=charts.build_traffic_chart(dashboard.rates),
         stations=STAGE_LABELS,
         spans=_build_period_links(request, span, "now"),
     )
@@ -85,11 +85,11 @@ async def sites(request: Request, find: str = "", sort: SiteOrder = "queued", cu
 async def queues(request: Request) -> HTMLResponse:
     """Show queue depths, the retry schedule and dead letters."""
     console = request.app.state.console
-    answer = await console.queues()
-    names = {queue.role: queue.name for queue in answer.queues}
+    queue_list = await console.queues()
+    names = {queue.role: queue.name for queue in queue_list.queues}
     return render_page(
         request, "queues.html", await console.frame(), "queues",
-        answer=answer, due=charts.build_due_columns(answer.due),
+        answer=queue_list, due=charts.build_due_columns(queue_list.due),
         dead_queue=names.get("dead", ""), waits_for=names.get("outbox", ""),
     )  # fmt: skip
 
@@ -108,9 +108,9 @@ PAUSE_DURATIONS = (
 async def site(request: Request, site: str, span: Span = "hour") -> HTMLResponse:
     """Show delivery statistics, limits and pauses for one site."""
     console = request.app.state.console
-    answer = await console.site(site, span)
+    site_details = await console.site(site, span)
     frame = await console.frame()
-    if answer is None:
+    if site_details is None:
         return render_page(
             request, "not_found.html", frame, "sites", 404, what=f"No mail was sent to {site} in the last hour."
         )
@@ -118,7 +118,7 @@ async def site(request: Request, site: str, span: Span = "hour") -> HTMLResponse
     throttle_id = next(
         (
             site_limit.throttle
-            for site_limit in answer.limits
+            for site_limit in site_details.limits
             if site_limit.throttle and site_limit.set_for != "everything"
         ),
         None,
@@ -128,12 +128,12 @@ async def site(request: Request, site: str, span: Span = "hour") -> HTMLResponse
         "site.html",
         frame,
         "sites",
-        site=answer,
-        chart=charts.build_site_traffic_chart(answer.rates),
+        site=site_details,
+        chart=charts.build_site_traffic_chart(site_details.rates),
         spans=_build_period_links(request, span, "site", site=site),
-        hour=_format_hour_figures(answer.hour),
+        hour=_format_hour_figures(site_details.hour),
         durations=PAUSE_DURATIONS,
-        pauses=[_describe_pause(row) for row in answer.pauses],
+        pauses=[_describe_pause(row) for row in site_details.pauses],
         messages_href=link(request, "messages", {"query": f"to:{site}" if site.startswith("@") else f"site:{site}"}),
         limit_href=link(request, "limits", limit if throttle_id is None else {"edit": throttle_id}),
     )

@@ -33,8 +33,8 @@ MIN_GROWTH = 100
 QueueRole = Literal["inbox", "outbox", "waiting", "results", "dead", "other"]
 
 
-def build_queue_list(state: ConsoleState, dead: list[DeadGroup], now: int) -> QueueList:
-    """Return the status of all configured queues. *dead* holds the dead letters grouped by reason."""
+def build_queue_list(state: ConsoleState, dead_letter_groups: list[DeadGroup], now: int) -> QueueList:
+    """Return the status of all configured queues. *dead_letter_groups* holds the dead letters grouped by reason."""
     names = state.settings.queues
     rows: list[QueueAnswer] = []
     for name, depth in state.queues.depths.items() if state.queues.unavailable_since is None else ():
@@ -43,7 +43,9 @@ def build_queue_list(state: ConsoleState, dead: list[DeadGroup], now: int) -> Qu
             rows.append(_build_delayed_row(state, depth, now))
     order = ("inbox", "outbox", "waiting", "results", "other", "dead")
     rows.sort(key=lambda row: order.index(row.role))
-    return QueueList(headline=_build_headline(state, rows), queues=rows, due=_build_due_buckets(state), dead=dead)
+    return QueueList(
+        headline=_build_headline(state, rows), queues=rows, due=_build_due_buckets(state), dead=dead_letter_groups
+    )
 
 
 def _build_queue_row(state: ConsoleState, name: str, depth: QueueDepth | None, now: int) -> QueueAnswer:

@@ -30,7 +30,7 @@ from mtaq.telemetry.event_types import (
 )
 from mtaq.telemetry.events import Record
 from mtaq.telemetry.history import file_start_time
-from mtaq.telemetry.history_files import is_copy, list_history_files, parse_line, process_of, seek_to_time
+from mtaq.telemetry.history_files import get_process_name, is_copy, list_history_files, parse_line, seek_to_time
 from mtaq.telemetry.tally import ATTEMPT_EVENTS, Tally
 
 #: Processes write their history within this time.
@@ -126,8 +126,8 @@ class Backfill:
 
     def _close_chart_gaps(self, now: float) -> None:
         paths = list_history_files(self._directory, ["mail"])
-        if paths and (oldest := file_start_time(paths[-1])) is not None:
-            known_since = int(max(now - HOUR_S, oldest.replace(tzinfo=UTC).timestamp()))
+        if paths and (oldest_file_start := file_start_time(paths[-1])) is not None:
+            known_since = int(max(now - HOUR_S, oldest_file_start.replace(tzinfo=UTC).timestamp()))
             gaps = self._traffic.gaps
             self._traffic.gaps = [[since, min(until, known_since)] for since, until in gaps if since < known_since]
 
@@ -135,7 +135,7 @@ class Backfill:
         """Yield the counted events that *process*, or any process, logged in an interval."""
         name, _, node = (process or "").partition("@")
         for path in reversed(list_history_files(self._directory, ["mail"])):
-            if process is not None and (name != process_of(path) or (node and not is_copy(path))):
+            if process is not None and (name != get_process_name(path) or (node and not is_copy(path))):
                 continue
             # Copies come from all hosts, including this one if it has lost its disk.
             node_field = f'"node":"{node or self._local_node}"'.encode() if process and is_copy(path) else b""

@@ -14,7 +14,7 @@ from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.deliver.scheduler.limiter import limit_wait_s, recent_usage
 from mtaq.net.slots import SLOTS_FILE, open_slots
 from mtaq.state.rule_set import LiveRules
-from mtaq.state.rules.throttle import Limit, Throttle, limits_for
+from mtaq.state.rules.throttle import Limit, Throttle, compute_limits
 from mtaq.state.rules.warm_up import daily_cap
 from mtaq.state.scopes import DeliveryPath
 
@@ -116,7 +116,7 @@ def get_limit_usage(
     site_path = _make_site_path(site)
     for source in ("", *sources):  # "" is for connections where the kernel picks the source IP
         path = site_path._replace(source=source or None)
-        limits = limits_for(rules, path)
+        limits = compute_limits(rules, path)
         for name, label in LIMIT_LABELS.items():
             limit: Limit | None = getattr(limits, name)
             if limit is not None and limit.amount:  # 0 means unlimited

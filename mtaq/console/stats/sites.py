@@ -152,8 +152,13 @@ def build_site_details(
     is_untracked = counts is None and len(state.traffic.by_site()) >= MAX_SITES
     counts = counts or _EMPTY_COUNTS
     row = _build_row(state, site, backlog, now)
-    hour = {name: float(counts.total_until_now(name, now, HOUR_S)) for name in ("delivered", "deferred", "failed")}
-    figures: dict[str, float | None] = {**(dict.fromkeys(hour) if is_untracked else hour), "first_try": row.first_try}
+    last_hour_counts = {
+        name: float(counts.total_until_now(name, now, HOUR_S)) for name in ("delivered", "deferred", "failed")
+    }
+    figures: dict[str, float | None] = {
+        **(dict.fromkeys(last_hour_counts) if is_untracked else last_hour_counts),
+        "first_try": row.first_try,
+    }
     return SiteAnswer(
         headline=_build_headline(state, row, backlog, figures, limits, now, is_paused=bool(pauses)),
         row=row,
@@ -170,14 +175,14 @@ def _build_headline(
     state: ConsoleState,
     row: SiteRow,
     backlog: SiteBacklog | None,
-    hour: dict[str, float | None],
+    last_hour_counts: dict[str, float | None],
     limits: list[LimitUse],
     now: int,
     *,
     is_paused: bool,
 ) -> Headline:
     name = display_name(row.site)
-    attempts = sum(hour[event] or 0 for event in ("delivered", "deferred", "failed"))
+    attempts = sum(last_hour_counts[event] or 0 for event in ("delivered", "deferred", "failed"))
     detail = ""
     if backlog is not None and backlog.total:
         oldest_age_text = format_duration(now - backlog.oldest_at)
@@ -187,8 +192,8 @@ def _build_headline(
     if is_paused:
         return Headline(text=f"Delivery to {name} is paused.", more=detail, tone="held")
     held_count = 0 if backlog is None else sum(count for cause, count in backlog.causes.items() if cause in HOLD_CAUSES)
-    failure_rate = (hour["failed"] or 0) / attempts if attempts else 0.0
-    deferral_rate = (hour["deferred"] or 0) / attempts if attempts else 0.0
+    failure_rate = (last_hour_counts["failed"] or 0) / attempts if attempts else 0.0
+    deferral_rate = (last_hour_counts["deferred"] or 0) / attempts if attempts else 0.0
     if backlog is not None and held_count * 2 > backlog.total:
         cause = max(HOLD_CAUSES & backlog.causes.keys(), key=lambda cause_name: backlog.causes[cause_name])
         hold_reasons = {
@@ -197,7 +202,7 @@ def _build_headline(
             "full": "The site's ready queue is full",
             "source-ip": "The host that has the source IP is down",
         }
-        prefix = f"{name} is accepting mail. " if hour["delivered"] else ""
+        prefix = f"{name} is accepting mail. " if last_hour_counts["delivered"] else ""
         reached_limit = next((limit for limit in limits if limit.full), None)
         if reached_limit is not None:
             detail = f"{reached_limit.limit}: limited to {reached_limit.amount:,.12g}. {detail}"
@@ -208,7 +213,7 @@ def _build_headline(
         return Headline(text=f"{name} defers {format_percent(deferral_rate)} of attempts.", more=detail, tone="later")
     if failure_rate > 0.02:
         return Headline(text=f"{name} rejects {format_percent(failure_rate)} of attempts.", more=detail, tone="lost")
-    if hour["delivered"]:
+    if last_hour_counts["delivered"]:
         return Headline(text=f"{name} is accepting mail.", more=detail, tone="gone")
     if backlog is not None and backlog.total:
         return Headline(text=f"Mail is queued for {name}.", more=detail, tone="later")

@@ -24,7 +24,7 @@ from mtaq.deliver.routing.oauth2 import TokenError, TokenSource
 from mtaq.deliver.routing.router import Route, Router, Target, build_smarthost_route
 from mtaq.net.counters import uptime_s
 from mtaq.state.rule_set import LiveRules
-from mtaq.state.rules.flood import flood_pattern_for
+from mtaq.state.rules.flood import find_flood_pattern
 from mtaq.state.rules.pause import Pause
 from mtaq.state.rules.route import DEFAULT_ROUTE, RouteRule
 from mtaq.state.scopes import DeliveryPath, Scope
@@ -145,8 +145,12 @@ class SmarthostAccounts:
                 raise HostFailure(state.rejection)
 
     def _probe_interval_s(self, route: Route, result: AttemptResult) -> float:
-        is_short = result.state == "auth" and (isinstance(route.credentials, OAuth2Login) or (result.code or 0) < 500)
-        return min(SHORT_PROBE_INTERVAL_S if is_short else PROBE_INTERVAL_S, self._router.options.retry_interval[0])
+        uses_short_interval = result.state == "auth" and (
+            isinstance(route.credentials, OAuth2Login) or (result.code or 0) < 500
+        )
+        return min(
+            SHORT_PROBE_INTERVAL_S if uses_short_interval else PROBE_INTERVAL_S, self._router.options.retry_interval[0]
+        )
 
     def _log_token_status(self, route: str, error: TokenError | None) -> None:
         if error is None:
@@ -165,7 +169,7 @@ class SmarthostAccounts:
             cause = "the login was rejected"
         elif _is_quota_reply(route, result):
             cause, result = "the sending quota is exhausted", replace(result, final=False)
-            if flood_pattern_for(self._rules, path, code=result.code, status=result.status, text=result.description):
+            if find_flood_pattern(self._rules, path, code=result.code, status=result.status, text=result.description):
                 return result  # the operator chose another reaction
         else:
             return result

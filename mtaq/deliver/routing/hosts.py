@@ -40,13 +40,15 @@ _STARTING = "is starting"
 
 def read_local_ips() -> tuple[IpSet, frozenset[str]]:
     """Return this host's usable IPs and networks, and the subset that is neither loopback nor link-local."""
-    usable = {
+    usable_ips = {
         str(network) if network.num_addresses > 1 else str(network[0]): network
         for network in local_networks()
         if network.num_addresses > 1 or can_bind(str(network[0]))  # an IPv6 address may still be tentative
     }
-    shared = (entry for entry, network in usable.items() if not network.is_loopback and not network.is_link_local)
-    return IpSet(usable), frozenset(shared)
+    shared_ips = (
+        entry for entry, network in usable_ips.items() if not network.is_loopback and not network.is_link_local
+    )
+    return IpSet(usable_ips), frozenset(shared_ips)
 
 
 class ClusterHosts:
@@ -77,7 +79,7 @@ class ClusterHosts:
         self._declared_number = 0
         self._queue_problem = _STARTING
         self._logged_problem = ""
-        self._awaited: set[str] = set()
+        self._awaited_ips: set[str] = set()
         self._consumers: dict[tuple[int, bool], list[Consumer]] = {}  # by number, and whether the queue is ours
         self._task: asyncio.Task[None] | None = None
         self._stopping = False
@@ -98,27 +100,27 @@ class ClusterHosts:
     def mark_waiting(self, ip: str) -> None:
         """Report to the health assessment that mail is waiting for *ip*."""
         if (entry := self._ownership.known_ips.find(ip)) is not None:
-            self._awaited.add(entry)
+            self._awaited_ips.add(entry)
 
     async def find_owners(self, ip: str) -> set[int]:
         """Return the numbers of the other hosts that can send from *ip* now."""
-        if numbers := await self._find_running_owners(ip):
-            return numbers
+        if relay_numbers := await self._find_running_owners(ip):
+            return relay_numbers
         with contextlib.suppress(DatabaseUnavailable):
             await self._read_owners(MAX_AGE_S)
         return await self._find_running_owners(ip)
 
     async def _find_running_owners(self, ip: str) -> set[int]:
-        numbers: set[int] = set()
+        relay_numbers: set[int] = set()
         for holder in self._ownership.holders:
-            if holder.problem or holder.number == self.number or holder.number in numbers:
+            if holder.problem or holder.number == self.number or holder.number in relay_numbers:
                 continue
             if (holder.is_alive or not self._leases_are_settled) and holder.ips.find(ip) is not None:
                 # The broker notices a crash long before the lease expires, and also while the database is unavailable.
                 depth = await self._read_depth(holder.number, MAX_AGE_S)
                 if depth is not None and (depth.consumers or holder.is_new):
-                    numbers.add(holder.number)
-        return numbers
+                    relay_numbers.add(holder.number)
+        return relay_numbers
 
     async def _read_depth(self, number: int, max_age_s: float) -> QueueDepth | None:
         """Return the last known depth of a host's queue, or ``None`` if it does not exist."""
@@ -196,9 +198,9 @@ class ClusterHosts:
             await self._save()
             if not self._problem and (row is None or row.problem or self._shared_ips - row.ips.entries):
                 self.on_available()
-        if self._awaited:
-            awaited, self._awaited = self._awaited, set()
-            await self._owners.mark_waiting(awaited)
+        if self._awaited_ips:
+            awaited_ips, self._awaited_ips = self._awaited_ips, set()
+            await self._owners.mark_waiting(awaited_ips)
 
     async def _save(self) -> None:
         self.number = await self._owners.save(
@@ -232,10 +234,10 @@ class ClusterHosts:
         self._declared_number, self._declared_at = self.number, time.monotonic()
 
     async def _update_consumers(self, on_message: Callable[[QueueDelivery], None]) -> None:
-        wanted = {(number, False) for number in await self._list_abandoned_queues()}
+        wanted_queues = {(number, False) for number in await self._list_abandoned_queues()}
         if not self._queue_problem and self._declared_number == self.number:
-            wanted.add((self.number, True))
-        for number, is_ours in wanted - self._consumers.keys():
+            wanted_queues.add((self.number, True))
+        for number, is_ours in wanted_queues - self._consumers.keys():
             # The scheduler parks a slow site's mail only once half of the prefetch is in use, so ours needs more.
             prefetch = self._prefetch if is_ours else self._prefetch // 10
             queue = host_queue(self._outbox, number)
@@ -243,15 +245,15 @@ class ClusterHosts:
                 self._broker.consume(name, prefetch=max(1, share), on_message=on_message)
                 for name, share in ((urgent_queue(queue), prefetch // 4), (queue, prefetch - prefetch // 4))
             ]
-        for key in self._consumers.keys() - wanted:
+        for key in self._consumers.keys() - wanted_queues:
             await asyncio.gather(*(consumer.stop() for consumer in self._consumers[key]))
             del self._consumers[key]
 
     async def _list_abandoned_queues(self) -> list[int]:
         """Return the numbers of the host queues that do not belong to a running host."""
         holders = self._ownership.holders
-        numbers = set(range(1, max((holder.number for holder in holders), default=0) + 1))
-        numbers -= {self.number, *(holder.number for holder in holders if holder.is_alive)}
+        relay_numbers = set(range(1, max((holder.number for holder in holders), default=0) + 1))
+        relay_numbers -= {self.number, *(holder.number for holder in holders if holder.is_alive)}
         if not self._leases_are_settled:
-            return [number for number in numbers if (number, False) in self._consumers]
-        return [number for number in numbers if await self._read_depth(number, DECLARE_INTERVAL_S) is not None]
+            return [number for number in relay_numbers if (number, False) in self._consumers]
+        return [number for number in relay_numbers if await self._read_depth(number, DECLARE_INTERVAL_S) is not None]

@@ -9,7 +9,13 @@ from mtaq.config.providers import load_smarthost_providers
 from mtaq.deliver.routing.router import Route, build_smarthost_route
 from mtaq.state.rule_set import LiveRules
 from mtaq.state.rules.route import RouteRule, default_route
-from mtaq.state.rules.throttle import EffectiveLimits, PresetThrottle, build_preset, limits_with_preset, mailbox_preset
+from mtaq.state.rules.throttle import (
+    EffectiveLimits,
+    PresetThrottle,
+    build_preset,
+    compute_limits_with_preset,
+    mailbox_preset,
+)
 from mtaq.state.scopes import DeliveryPath
 
 _DEFAULT_OPTIONS = DeliverOptions()
@@ -24,7 +30,7 @@ def route_limits(rules: LiveRules, path: DeliveryPath, route: Route, options: De
             connections=options.delivery_connections_per_site != _DEFAULT_OPTIONS.delivery_connections_per_site,
             messages=options.delivery_messages_per_connection != _DEFAULT_OPTIONS.delivery_messages_per_connection,
         )
-    return limits_with_preset(rules, path, preset)
+    return compute_limits_with_preset(rules, path, preset)
 
 
 def possible_limits(rules: LiveRules, path: DeliveryPath, options: DeliverOptions) -> list[EffectiveLimits]:

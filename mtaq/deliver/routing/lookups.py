@@ -41,14 +41,14 @@ class SlowLookupLimiter:
         self._total_waiting = 0
 
     async def run(
-        self, domain: str, lookup: Callable[[], Coroutine[Any, Any, T]], parked: ParkingState | None = None
+        self, domain: str, lookup: Callable[[], Coroutine[Any, Any, T]], parking_state: ParkingState | None = None
     ) -> T:
         """Return the result of *lookup*.
 
         *lookup* may be called twice, so it should coalesce concurrent requests.
 
         Args:
-            parked: State saved when the message was last parked.
+            parking_state: State saved when the message was last parked.
 
         Raises:
             Postponed: The lookup is slow and too many messages are already waiting.
@@ -67,7 +67,7 @@ class SlowLookupLimiter:
                     raise
         waiting_count = self._waiting_by_domain.get(domain, 0)
         if waiting_count >= MAX_WAITING_PER_DOMAIN or self._total_waiting >= self._max_waiting:
-            raise self._postpone(domain, parked)
+            raise self._postpone(domain, parking_state)
         self._waiting_by_domain[domain] = waiting_count + 1
         self._total_waiting += 1
         try:

@@ -48,21 +48,21 @@ class OfflineAddresses:
         self._now = now
         self._on_offline = on_offline
         self._records: OrderedDict[_Key, _FailureRecord] = OrderedDict()
-        self._offline: OrderedDict[_Key, float] = OrderedDict()
+        self._offline_until: OrderedDict[_Key, float] = OrderedDict()
 
     def filter_online(self, targets: Sequence[Target], source: str | None) -> list[Target]:
         """Return the *targets* that are not offline."""
         now = self._now()
         self._expire_offline(now)
-        if not self._offline:
+        if not self._offline_until:
             return list(targets)
-        return [target for target in targets if (source, target.address, target.port) not in self._offline]
+        return [target for target in targets if (source, target.address, target.port) not in self._offline_until]
 
     def list_offline(self) -> list[tuple[str | None, str, float]]:
         """Return the source IP, address and remaining seconds for each offline address."""
         now = self._now()
         self._expire_offline(now)
-        return [(source, address, until - now) for (source, address, _), until in self._offline.items()]
+        return [(source, address, until - now) for (source, address, _), until in self._offline_until.items()]
 
     def record_failure(self, source: str | None, target: Target, reason: str) -> None:
         """Record a failed connection or a missing greeting."""
@@ -76,8 +76,8 @@ class OfflineAddresses:
             and now - record.first_failure_at >= MIN_FAILURE_SPAN_S
             and now - record.last_success_at >= RECENT_SUCCESS_S
         )
-        if is_dead and key not in self._offline:
-            self._offline[key] = now + OFFLINE_S
+        if is_dead and key not in self._offline_until:
+            self._offline_until[key] = now + OFFLINE_S
             OFFLINE.inc()
             self._on_offline(source, target, reason)
 
@@ -99,12 +99,12 @@ class OfflineAddresses:
         return record
 
     def _expire_offline(self, now: float) -> None:
-        while self._offline:
-            key, until = next(iter(self._offline.items()))
+        while self._offline_until:
+            key, until = next(iter(self._offline_until.items()))
             if until > now:
                 return
             self._mark_online(key)
 
     def _mark_online(self, key: _Key) -> None:
-        if self._offline.pop(key, None) is not None:
+        if self._offline_until.pop(key, None) is not None:
             OFFLINE.dec()

@@ -88,7 +88,7 @@ class SourceSearch:
     def __init__(
         self,
         hosts: ClusterHosts,
-        parked: ParkingState | None,
+        parking_state: ParkingState | None,
         *,
         site: str,
         retry_s: float,
@@ -96,16 +96,16 @@ class SourceSearch:
         rng: random.Random,
     ) -> None:
         self._hosts = hosts
-        self._visited = frozenset() if parked is None else parked.visited_hosts
-        self._was_blocked = parked is not None and parked.was_blocked
-        self._age_s = 0.0 if parked is None else (now - parked.seen_at).total_seconds()
+        self._visited_hosts = frozenset() if parking_state is None else parking_state.visited_hosts
+        self._was_blocked = parking_state is not None and parking_state.was_blocked
+        self._age_s = 0.0 if parking_state is None else (now - parking_state.seen_at).total_seconds()
         self._site = site
         self._retry_s = retry_s
         self._rng = rng
         self._has_tried_here = False
         self._next_host: tuple[str, int] | None = None
-        self._unavailable: list[str] = []
-        self._tried_elsewhere: list[str] = []
+        self._unavailable_ips: list[str] = []
+        self._ips_tried_elsewhere: list[str] = []
 
     async def should_try_here(self, source: str) -> bool:
         """Return true if *source* belongs to this host or has never belonged to any host.
@@ -115,14 +115,14 @@ class SourceSearch:
         """
         if not self._hosts.is_local(source):
             owners = await self._hosts.find_owners(source)
-            if candidates := sorted(owners - self._visited):
+            if candidates := sorted(owners - self._visited_hosts):
                 host = self._rng.choice(candidates)
-                if not self._visited and not self._has_tried_here:
-                    raise Rerouted(source, host, self._visited)
+                if not self._visited_hosts and not self._has_tried_here:
+                    raise Rerouted(source, host, self._visited_hosts)
                 self._next_host = self._next_host or (source, host)
                 return False
             if owners:
-                self._tried_elsewhere.append(source)
+                self._ips_tried_elsewhere.append(source)
                 return False
             if self.wait_if_owned(source):
                 return False
@@ -133,7 +133,7 @@ class SourceSearch:
         """Record that no host can use *source* now. Return true if it has had an owner, so mail should wait."""
         is_owned = self._hosts.has_had_owner(source)
         if is_owned:
-            self._unavailable.append(source)
+            self._unavailable_ips.append(source)
         return is_owned
 
     def finish(self, failures: list[AttemptResult], postponements: list[Postponed]) -> None:
@@ -144,18 +144,18 @@ class SourceSearch:
         """
         if self._next_host is not None:
             was_blocked = self._was_blocked or any(map(is_ip_blocked, failures))
-            raise Rerouted(*self._next_host, self._visited | {self._hosts.number}, was_blocked=was_blocked)
+            raise Rerouted(*self._next_host, self._visited_hosts | {self._hosts.number}, was_blocked=was_blocked)
         if self._was_blocked:
-            for postponed in postponements:
-                postponed.wait_s = min(postponed.wait_s, self._retry_s)
-        if self._unavailable and all(map(is_source_unusable, failures)):
-            postponements.append(self._postpone(self._unavailable[0]))
-            for source in self._unavailable:
+            for postponement in postponements:
+                postponement.wait_s = min(postponement.wait_s, self._retry_s)
+        if self._unavailable_ips and all(map(is_source_unusable, failures)):
+            postponements.append(self._postpone(self._unavailable_ips[0]))
+            for source in self._unavailable_ips:
                 self._hosts.mark_waiting(source)
-        elif self._unavailable:  # the site was contacted, which is an attempt, but another IP may yet succeed
+        elif self._unavailable_ips:  # the site was contacted, which is an attempt, but another IP may yet succeed
             failures[:] = [replace(failure, final=False) for failure in failures]
-        elif self._tried_elsewhere and not postponements and all(failure.state == "bind" for failure in failures):
-            postponements.append(self._postpone(self._tried_elsewhere[0]))  # parking clears the visited hosts
+        elif self._ips_tried_elsewhere and not postponements and all(failure.state == "bind" for failure in failures):
+            postponements.append(self._postpone(self._ips_tried_elsewhere[0]))  # parking clears the visited hosts
 
     def _postpone(self, source: str) -> Postponed:
         wait_s = min(max(self._age_s / 4, MIN_WAIT_S), MAX_WAIT_S) * self._rng.uniform(1.0, 1.2)

@@ -34,10 +34,10 @@ def replace_sender(transaction: Transaction, address: str) -> Transaction:
 def _replace_from(content: bytes, address: str) -> bytes:
     end = header_end(content)
     headers = _SENDER.sub(b"", content[:end])
-    original = _FROM.search(headers)
-    if original is None:
+    from_match = _FROM.search(headers)
+    if from_match is None:
         return b"From: %b\r\n%b%b" % (address.encode(), headers, content[end:])
-    value = original[1].rstrip()
+    value = from_match[1].rstrip()
     authors = _parse_authors(value)
     if authors == [address.lower()]:
         fields = b"From:%b\r\n" % value
@@ -46,7 +46,7 @@ def _replace_from(content: bytes, address: str) -> bytes:
         fields = b"From: %b<%b>\r\n" % (name[1].rstrip() + b" " if name else b"", address.encode())
         if any("@" in author for author in authors) and not _REPLY_TO.search(headers):
             fields += b"Reply-To:%b\r\n" % value
-    return headers[: original.start()] + fields + _FROM.sub(b"", headers[original.end() :]) + content[end:]
+    return headers[: from_match.start()] + fields + _FROM.sub(b"", headers[from_match.end() :]) + content[end:]
 
 
 def _parse_authors(value: bytes) -> list[str]:

@@ -119,8 +119,8 @@ class ConnectionBackoff:
         connections = len(queue.connections) + queue.opening
         if not _shares_group(queue):
             connections = max(connections, self._slots.count_claimed(queue.group.counter))
-        current = int(min(connections, queue.backoff_limit, RECOVERED_CONNECTIONS))
-        limit = max(1, current - 1 if overload == "concurrency" else current // 2)
+        current_connections = int(min(connections, queue.backoff_limit, RECOVERED_CONNECTIONS))
+        limit = max(1, current_connections - 1 if overload == "concurrency" else current_connections // 2)
         self._counters.rates.reserve(
             _key(queue),
             duration_s=0.0,

@@ -49,10 +49,10 @@ class ClusterPathLimiter(PathLimiter):
         """Estimate the seconds until the next message is allowed, and ask for the permits that it lacks."""
         if self.is_unlimited:
             return 0.0
-        rate, volume, now = self.limits.messages_per_minute, self.limits.bytes_per_minute, self.counters.now()
+        rate, byte_rate, now = self.limits.messages_per_minute, self.limits.bytes_per_minute, self.counters.now()
         wait_s = self._peek_daily()
-        if not wait_s and is_active(volume):
-            wait_s = self._peek_full_rate("spread", volume, 1, now)
+        if not wait_s and is_active(byte_rate):
+            wait_s = self._peek_full_rate("spread", byte_rate, 1, now)
         if not wait_s and is_active(rate):
             wait_s = self._peek("messages", rate, self.burst, now)
         return wait_s
@@ -85,12 +85,12 @@ class ClusterPathLimiter(PathLimiter):
         wait_s = self.counters.rates.peek(make_rate_key(prefix, rate), now=now) - (burst - 1) * MINUTE_S / rate.amount
         if wait_s <= 0:
             return 0.0
-        self.shares.note_backlog(_shared(rate, burst), wait_s)
+        self.shares.note_backlog(_to_shared_limit(rate, burst), wait_s)
         return wait_s
 
     def _peek(self, prefix: str, rate: Limit, burst: int, now: float) -> float:
         return self._peek_full_rate(prefix, rate, burst, now) or self.shares.peek_rate(
-            _shared(rate, burst), burst=burst
+            _to_shared_limit(rate, burst), burst=burst
         )
 
     def _try_acquire(self, prefix: str, rate: Limit | None, burst: int, now: float) -> float:
@@ -99,15 +99,17 @@ class ClusterPathLimiter(PathLimiter):
         return (
             self._peek(prefix, rate, burst, now)
             or super()._try_acquire(prefix, rate, burst, now)
-            or self.shares.acquire_rate(_shared(rate, burst), burst=burst)
+            or self.shares.acquire_rate(_to_shared_limit(rate, burst), burst=burst)
         )
 
-    def _peek_bytes(self, volume: Limit, size_bytes: int, now: float) -> float:
-        return self._peek_full_rate("spread", volume, 1, now) or self.shares.peek_rate(_shared(volume), size_bytes)
+    def _peek_bytes(self, byte_rate: Limit, size_bytes: int, now: float) -> float:
+        return self._peek_full_rate("spread", byte_rate, 1, now) or self.shares.peek_rate(
+            _to_shared_limit(byte_rate), size_bytes
+        )
 
-    def _try_acquire_bytes(self, volume: Limit, size_bytes: int, now: float) -> float:
-        return self.shares.acquire_rate(_shared(volume), size_bytes)
+    def _try_acquire_bytes(self, byte_rate: Limit, size_bytes: int, now: float) -> float:
+        return self.shares.acquire_rate(_to_shared_limit(byte_rate), size_bytes)
 
 
-def _shared(rate: Limit, burst: int = 1) -> SharedLimit:
+def _to_shared_limit(rate: Limit, burst: int = 1) -> SharedLimit:
     return rate_limit(rate.counter, rate.amount, MINUTE_S, burst)

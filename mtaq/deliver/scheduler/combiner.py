@@ -23,7 +23,7 @@ MIN_REPEAT_BYTES = 50_000
 
 
 @dataclass(slots=True)
-class _Lingering:
+class _LingerState:
     queue: ReadyQueue
     timer: asyncio.TimerHandle
     joined_at: float
@@ -41,7 +41,7 @@ class Combiner:
         self._admit = admit
         self._max_lingering = max_lingering
         self._loop = asyncio.get_running_loop()
-        self._lingering: dict[Job, _Lingering] = {}  # oldest first
+        self._lingering: dict[Job, _LingerState] = {}  # oldest first
         self._lingering_count = 0
 
     def collect(self, queue: ReadyQueue, job: Job, max_recipients: int) -> bool:
@@ -61,7 +61,7 @@ class Combiner:
         if job.urgent or (job.transaction.copies == 1 and not is_repeat):
             return False
         timer = self._loop.call_later(_gap_s(job), self._on_timer, job)
-        self._lingering[job] = _Lingering(queue, timer, job.queued_at)
+        self._lingering[job] = _LingerState(queue, timer, job.queued_at)
         queue.lingering += 1
         self._count_lingering()
         return True

@@ -189,9 +189,9 @@ class Dispatcher:
 
     def _admit(self, queue: ReadyQueue, job: Job) -> None:
         """Add *job* to *queue*, or postpone it."""
-        postponed = None if job.future.done() else queue.check_admission(job, self.options, self._rng)
-        if postponed is not None:
-            job.resolve(postponed)
+        postponement = None if job.future.done() else queue.check_admission(job, self.options, self._rng)
+        if postponement is not None:
+            job.resolve(postponement)
         if job.future.done():
             self._drop_if_empty(queue)
         else:
@@ -257,7 +257,7 @@ class Dispatcher:
                     break
                 job = self._next_job(queue)
                 if job is not None:
-                    jobs = self._take_members(queue, connection, job)
+                    jobs = self._take_batch_members(queue, connection, job)
                     self._grow_pool(queue)  # for the remaining jobs
                     await self._run_transaction(queue, connection, jobs)
                 elif self._slots.waiting or not queue.is_current or not await self._wait_for_job(queue, connection):
@@ -266,7 +266,7 @@ class Dispatcher:
         finally:
             self._release_connection(queue, resources)
 
-    def _take_members(self, queue: ReadyQueue, connection: OutboundConnection, leader: Job) -> list[Job]:
+    def _take_batch_members(self, queue: ReadyQueue, connection: OutboundConnection, leader: Job) -> list[Job]:
         """Return *leader* and as many followers as the server and the rate limits allow; put the others back."""
         jobs = leader.members
         leader.is_sealed, leader.followers = True, []
@@ -306,13 +306,13 @@ class Dispatcher:
         self, queue: ReadyQueue, connection: OutboundConnection, jobs: list[Job], results: list[AttemptResult]
     ) -> None:
         """Give each job its result, or put it back if it failed only because of the connection or the other jobs."""
-        first = results[0]
+        first_result = results[0]
         queue.completed_count += len(jobs)
-        if first.code is not None:
+        if first_result.code is not None:
             queue.reply_count += 1
             queue.last_reply_at = queue.progress_at
-        if len(jobs) == 1 and first.result == "accepted":
-            jobs[0].resolve(first)
+        if len(jobs) == 1 and first_result.result == "accepted":
+            jobs[0].resolve(first_result)
             return
         connection_count = self._backoff.react(queue, results)
         if connection_count > queue.backoff_limit:
@@ -320,23 +320,23 @@ class Dispatcher:
         elif connection_count == 1:
             queue.throttled_until = self._schedule_dispatch(queue.group, LAST_CONNECTION_PAUSE_S)
 
-        resent: list[Job] = []
+        jobs_to_resend: list[Job] = []
         batch_size = len(jobs)
-        if first.stale and jobs[0].stale_count < MAX_STALE_RETRIES:
+        if first_result.stale and jobs[0].stale_count < MAX_STALE_RETRIES:
             jobs[0].stale_count += 1
-            resent = jobs
+            jobs_to_resend = jobs
         elif len(jobs) > 1:
             resend = plan_resend(results)
-            resent, batch_size = [jobs[index] for index in resend.indexes], resend.batch_size
+            jobs_to_resend, batch_size = [jobs[index] for index in resend.indexes], resend.batch_size
             if resend.is_server_limit:
                 queue.server_max_recipients = batch_size
         for job, result in zip(jobs, results, strict=True):
-            if job not in resent:
+            if job not in jobs_to_resend:
                 job.resolve(result)
             elif self._stopping:
                 job.resolve(ShuttingDown())
-        if resent and not self._stopping:
-            queue.jobs.put_back_combined(resent, batch_size)
+        if jobs_to_resend and not self._stopping:
+            queue.jobs.put_back_combined(jobs_to_resend, batch_size)
             queue.wake_one(to_work=True)  # this connection may be about to close
 
     async def _wait_for_job(self, queue: ReadyQueue, connection: OutboundConnection) -> bool:
@@ -374,11 +374,11 @@ class Dispatcher:
 
     def _throttle(self, queue: ReadyQueue, job: Job, wait_s: float) -> None:
         """Pause the queue until the rate limit admits *job*, or postpone the job if the wait is long."""
-        postponed = queue.postpone_long_wait(job, wait_s, self.options, self._rng)
-        if postponed is None:
+        postponement = queue.postpone_long_wait(job, wait_s, self.options, self._rng)
+        if postponement is None:
             queue.throttled_until = self._schedule_dispatch(queue.group, wait_s)
         else:
-            job.resolve(postponed)
+            job.resolve(postponement)
 
     def _claim_connection(self, queue: ReadyQueue, slot: int) -> bool:
         """Claim a share of the cross-process connection cap; return false if none is needed or allowed."""

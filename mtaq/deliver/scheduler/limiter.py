@@ -53,17 +53,17 @@ class PathLimiter:
     def try_acquire_message(self, size_bytes: int) -> float:
         """Count a message and return 0, or return the seconds to wait if a limit is reached."""
         limits, counters, now = self.limits, self.counters, self.counters.now()
-        volume = limits.bytes_per_minute
-        if is_active(volume) and (wait_s := self._peek_bytes(volume, size_bytes, now)) > 0:
+        byte_rate = limits.bytes_per_minute
+        if is_active(byte_rate) and (wait_s := self._peek_bytes(byte_rate, size_bytes, now)) > 0:
             return wait_s
         wait_s = self._try_acquire("messages", limits.messages_per_minute, self.burst, now)
-        if wait_s > 0 or not is_active(volume):
+        if wait_s > 0 or not is_active(byte_rate):
             return wait_s
         # Losing a race with another process here only wastes the message token.
-        key, cost_s = make_rate_key("spread", volume), MINUTE_S * min(1.0, size_bytes / volume.amount)
+        key, cost_s = make_rate_key("spread", byte_rate), MINUTE_S * min(1.0, size_bytes / byte_rate.amount)
         if counters.rates.reserve(key, duration_s=cost_s, not_before_s=0.0, within_s=0.0, now=now) is None:
             return max(counters.rates.peek(key, now=now), 0.001)
-        return self._try_acquire_bytes(volume, size_bytes, now)
+        return self._try_acquire_bytes(byte_rate, size_bytes, now)
 
     def try_acquire_recipient(self) -> bool:
         """Count a further recipient of a transaction; return false if a limit is reached."""
@@ -109,12 +109,12 @@ class PathLimiter:
     def next_token_s(self) -> float:
         """Estimate the seconds until the next message is allowed, regardless of its size."""
         rates, now, limits, wait_s = self.counters.rates, self.counters.now(), self.limits, 0.0
-        rate, volume = limits.messages_per_minute, limits.bytes_per_minute
+        rate, byte_rate = limits.messages_per_minute, limits.bytes_per_minute
         if is_active(rate):
             burst_s = (self.burst - 1) * MINUTE_S / rate.amount
             wait_s = rates.peek(make_rate_key("messages", rate), now=now) - burst_s
-        if is_active(volume):
-            wait_s = max(wait_s, rates.peek(make_rate_key("spread", volume), now=now))
+        if is_active(byte_rate):
+            wait_s = max(wait_s, rates.peek(make_rate_key("spread", byte_rate), now=now))
         return max(wait_s, 0.0)
 
     def backlog_s(self) -> float:
@@ -131,14 +131,14 @@ class PathLimiter:
             now=self.counters.now(),
         )
 
-    def _peek_bytes(self, volume: Limit, size_bytes: int, now: float) -> float:
+    def _peek_bytes(self, byte_rate: Limit, size_bytes: int, now: float) -> float:
         return max(
-            self.counters.volumes.peek(volume.counter, limit=int(volume.amount), count=size_bytes, now=now),
-            self.counters.rates.peek(make_rate_key("spread", volume), now=now),  # spreading the bytes avoids a burst
+            self.counters.volumes.peek(byte_rate.counter, limit=int(byte_rate.amount), count=size_bytes, now=now),
+            self.counters.rates.peek(make_rate_key("spread", byte_rate), now=now),  # spreading the bytes avoids a burst
         )
 
-    def _try_acquire_bytes(self, volume: Limit, size_bytes: int, now: float) -> float:
-        return self.counters.volumes.acquire(volume.counter, limit=int(volume.amount), count=size_bytes, now=now)
+    def _try_acquire_bytes(self, byte_rate: Limit, size_bytes: int, now: float) -> float:
+        return self.counters.volumes.acquire(byte_rate.counter, limit=int(byte_rate.amount), count=size_bytes, now=now)
 
     def _try_acquire(self, prefix: str, rate: Limit | None, burst: int, now: float) -> float:
         if not is_active(rate):

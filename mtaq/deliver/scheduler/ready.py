@@ -140,28 +140,28 @@ class JobQueue:
 
     def __init__(self) -> None:
         self.recipient_count = 0
-        self._urgent: deque[Job] = deque()
-        self._normal: deque[Job] = deque()
+        self._urgent_jobs: deque[Job] = deque()
+        self._normal_jobs: deque[Job] = deque()
         self._urgent_streak = 0  # urgent jobs since the last normal one
 
     def __len__(self) -> int:
-        return len(self._urgent) + len(self._normal)
+        return len(self._urgent_jobs) + len(self._normal_jobs)
 
     def __bool__(self) -> bool:
-        return bool(self._normal or self._urgent)
+        return bool(self._normal_jobs or self._urgent_jobs)
 
     def __iter__(self) -> Iterator[Job]:
-        return chain(self._urgent, self._normal)
+        return chain(self._urgent_jobs, self._normal_jobs)
 
     @property
     def urgent_count(self) -> int:
         """The number of urgent jobs."""
-        return len(self._urgent)
+        return len(self._urgent_jobs)
 
     @property
     def oldest(self) -> Job:
         """The oldest normal job or, if there is none, the newest urgent job."""
-        return self._normal[0] if self._normal else self._urgent[-1]
+        return self._normal_jobs[0] if self._normal_jobs else self._urgent_jobs[-1]
 
     @property
     def first(self) -> Job:
@@ -170,7 +170,7 @@ class JobQueue:
 
     def add(self, job: Job) -> None:
         """Add *job* at the back of its priority level."""
-        (self._urgent if job.urgent else self._normal).append(job)
+        (self._urgent_jobs if job.urgent else self._normal_jobs).append(job)
         self.recipient_count += job.recipient_count
 
     def add_follower(self, leader: Job, job: Job) -> None:
@@ -180,7 +180,7 @@ class JobQueue:
 
     def put_back(self, job: Job) -> None:
         """Add *job* at the front of its priority level."""
-        (self._urgent if job.urgent else self._normal).appendleft(job)
+        (self._urgent_jobs if job.urgent else self._normal_jobs).appendleft(job)
         self.recipient_count += job.recipient_count
 
     def put_back_combined(self, jobs: list[Job], batch_size: int) -> None:
@@ -193,21 +193,21 @@ class JobQueue:
     def pop_first(self) -> Job:
         """Remove and return the next job to run."""
         job = self._next_level().popleft()
-        self._urgent_streak = self._urgent_streak + 1 if job.urgent and self._normal else 0
+        self._urgent_streak = self._urgent_streak + 1 if job.urgent and self._normal_jobs else 0
         self.recipient_count -= job.recipient_count
         return job
 
     def pop_last(self) -> Job:
         """Remove and return the job that would run last."""
-        job = (self._normal or self._urgent).pop()
+        job = (self._normal_jobs or self._urgent_jobs).pop()
         self.recipient_count -= job.recipient_count
         return job
 
     def _next_level(self) -> deque[Job]:
         return (
-            self._normal
-            if self._normal and (self._urgent_streak >= MAX_URGENT_STREAK or not self._urgent)
-            else self._urgent
+            self._normal_jobs
+            if self._normal_jobs and (self._urgent_streak >= MAX_URGENT_STREAK or not self._urgent_jobs)
+            else self._urgent_jobs
         )
 
 
@@ -417,16 +417,16 @@ class ReadyQueue:
         limit = min(limit, self.route.max_recipients or limit, self.server_max_recipients or limit)
         if limiter.counts_recipients:
             limit = min(limit, limiter.burst)
-        ready = limiter.limits.ready_messages
-        return min(limit, int(ready.amount)) if ready is not None and ready.amount else limit
+        ready_limit = limiter.limits.ready_messages
+        return min(limit, int(ready_limit.amount)) if ready_limit is not None and ready_limit.amount else limit
 
     @property
     def has_room_for_follower(self) -> bool:
         """Whether a job may bypass ``check_admission`` by following one that is already queued."""
-        ready, queued = self.limiter.limits.ready_messages, self.jobs.recipient_count
-        if ready is not None and 0 < ready.amount <= queued:
+        ready_limit, queued_recipients = self.limiter.limits.ready_messages, self.jobs.recipient_count
+        if ready_limit is not None and 0 < ready_limit.amount <= queued_recipients:
             return False
-        if self.limiter.counts_recipients and queued >= min(self.limiter.burst, MAX_READY):
+        if self.limiter.counts_recipients and queued_recipients >= min(self.limiter.burst, MAX_READY):
             return False
         return self.job_count < self.capacity
 
@@ -483,13 +483,13 @@ class ReadyQueue:
 
     def check_admission(self, job: Job, options: DeliverOptions, rng: random.Random) -> Postponed | None:
         """Return a postponement if *job* cannot be queued, otherwise ``None``."""
-        limits, queued = self.limiter.limits, self.jobs.recipient_count
+        limits, queued_recipients = self.limiter.limits, self.jobs.recipient_count
         if self.limiter.is_daily_cap_reached:
             return self.postpone(0.0, "warm-up")
         if job.urgent and self.jobs.urgent_count < MIN_CAPACITY:
             return None  # urgent mail bypasses the reservations of parked mail
         interval_s = self.interval_s(job, options) if self.limiter.reservation_key else 0.0
-        if limits.ready_messages is not None and 0 < limits.ready_messages.amount <= queued:
+        if limits.ready_messages is not None and 0 < limits.ready_messages.amount <= queued_recipients:
             return self.postpone_with_reservation(job, interval_s) if interval_s else self.postpone_overflow(job, rng)
         if interval_s:
             return self._check_rate_admission(job, interval_s, rng)
@@ -498,14 +498,14 @@ class ReadyQueue:
     def _check_rate_admission(self, job: Job, interval_s: float, rng: random.Random) -> Postponed | None:
         limiter = self.limiter
         max_queued = min(max(limiter.burst, math.ceil(READY_WINDOW_S / interval_s)), MAX_READY)
-        queued = self.jobs.recipient_count if limiter.counts_recipients else len(self.jobs)
+        queued_recipients = self.jobs.recipient_count if limiter.counts_recipients else len(self.jobs)
         if job.has_reservation(limiter.reservation_key):
             if job.early_s > MIN_DELAY_S:  # flushed early, but the limits are unchanged
                 return self.postpone(job.early_s, "throttle", reservation_key=limiter.reservation_key)
-            if queued < 2 * max_queued:
+            if queued_recipients < 2 * max_queued:
                 return None
             return self._postpone_on_standby(job, interval_s, 0.0) or self.postpone_overflow(job, rng)
-        if queued < max_queued and limiter.backlog_s() <= READY_WINDOW_S:
+        if queued_recipients < max_queued and limiter.backlog_s() <= READY_WINDOW_S:
             return None
         return self.postpone_with_reservation(job, interval_s)
 
@@ -522,8 +522,10 @@ class ReadyQueue:
         if job.urgent:  # skip the reservations, which bulk mail may have filled for hours
             return self.postpone(wait_s, "throttle")
         if job.has_reservation(self.limiter.reservation_key):
-            standby = self._postpone_on_standby(job, self.interval_s(job, options), wait_s)
-            return standby or self.postpone(wait_s, "throttle", reservation_key=self.limiter.reservation_key)
+            standby_postponement = self._postpone_on_standby(job, self.interval_s(job, options), wait_s)
+            return standby_postponement or self.postpone(
+                wait_s, "throttle", reservation_key=self.limiter.reservation_key
+            )
         return self.postpone_with_reservation(job, self.interval_s(job, options))
 
     def _postpone_on_standby(self, job: Job, cost_s: float, wait_s: float) -> Postponed | None:

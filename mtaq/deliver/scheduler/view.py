@@ -10,7 +10,7 @@ from mtaq.config import DeliverOptions
 from mtaq.deliver.scheduler.dispatch import Dispatcher
 from mtaq.deliver.scheduler.ready import ReadyQueue
 from mtaq.state.rule_set import LiveRules
-from mtaq.state.rules.pause import pause_for
+from mtaq.state.rules.pause import find_pause
 from mtaq.state.scopes import DeliveryPath
 
 #: Listings are truncated to this many rows.
@@ -19,14 +19,19 @@ MAX_ROWS = 5000
 Row = Mapping[str, Any]
 
 
-def site_rows(dispatcher: Dispatcher, offline: Sequence[tuple[str | None, str, float]], rules: LiveRules) -> list[Row]:
-    """Return a row for each active site and source IP, and for each item of *offline*.
+def site_rows(
+    dispatcher: Dispatcher, offline_addresses: Sequence[tuple[str | None, str, float]], rules: LiveRules
+) -> list[Row]:
+    """Return a row for each active site and source IP, and for each item of *offline_addresses*.
 
     Args:
-        offline: Tuples of source IP, skipped address or site, and remaining seconds.
+        offline_addresses: Tuples of source IP, skipped address or site, and remaining seconds.
     """
     rows = [_build_site_row(queue, rules, dispatcher.options) for queue in dispatcher.queues()]
-    rows += [{"offline": ip, "source": source, "seconds": round(remaining_s)} for source, ip, remaining_s in offline]
+    rows += [
+        {"offline": ip, "source": source, "seconds": round(remaining_s)}
+        for source, ip, remaining_s in offline_addresses
+    ]
     return rows[:MAX_ROWS]
 
 
@@ -55,7 +60,7 @@ def connection_rows(dispatcher: Dispatcher, now: float) -> list[Row]:
 def _build_site_row(queue: ReadyQueue, rules: LiveRules, options: DeliverOptions) -> Row:
     limits = queue.limiter.limits
     path = DeliveryPath("", queue.route.site, queue.source, route=queue.route.name)
-    pause = pause_for(rules, path, tags=(), sender_domain="")
+    pause = find_pause(rules, path, tags=(), sender_domain="")
     active_limits = {field.name: getattr(limits, field.name) for field in fields(limits)}
     is_backing_off = queue.backoff_limit < queue.group.configured_connections(options)
     return {

@@ -65,8 +65,8 @@ def peer_certificate_chain(session: ssl.SSLObject) -> list[bytes]:
 def _parse_tbs_fields(der: bytes) -> list[tuple[int, bytes]]:
     """Return the TBSCertificate fields, excluding the version (RFC 5280 §4.1)."""
     (_, certificate), *_ = _iter_der_elements(der)
-    (_, to_be_signed), *_ = _iter_der_elements(certificate)
-    return [item for item in _iter_der_elements(to_be_signed) if item[0] != _VERSION_TAG]
+    (_, tbs_certificate), *_ = _iter_der_elements(certificate)
+    return [item for item in _iter_der_elements(tbs_certificate) if item[0] != _VERSION_TAG]
 
 
 def _iter_der_elements(data: bytes) -> Iterator[tuple[int, bytes]]:

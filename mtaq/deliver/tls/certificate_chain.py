@@ -19,7 +19,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, ExtensionOID, NameOID
 from mtaq.deliver.tls.session import TlsProblem
 
 #: Maximum certificates examined and signatures verified per chain; legitimate hosts need far fewer.
-MAX_CHAIN = 10
+MAX_CHAIN_LENGTH = 10
 MAX_SIGNATURES = 40
 #: Larger keys would let a peer make verification expensive.
 MAX_RSA_BITS = 8_192

@@ -16,7 +16,7 @@ from cryptography import x509
 
 from mtaq.deliver.tls.certificate import public_key_info
 from mtaq.deliver.tls.certificate_chain import (
-    MAX_CHAIN,
+    MAX_CHAIN_LENGTH,
     CertificatePathBuilder,
     load_certificate,
     load_key,
@@ -98,7 +98,7 @@ def _verify_with_anchors(
     if leaf is None:
         return TlsProblem("validation-failure", "the certificate is malformed")
     first_problem: TlsProblem | None = None
-    for path in _make_path_builder(chain[1:MAX_CHAIN], anchors).build_paths(leaf):
+    for path in _make_path_builder(chain[1:MAX_CHAIN_LENGTH], anchors).build_paths(leaf):
         problem = validate_path(path, names, now)
         if problem is None:
             return None

@@ -137,8 +137,8 @@ class StsPolicyCache:
         return task
 
     def _failed_recently(self, domain: str, record_id: str) -> bool:
-        failed_id, until = self._failures.get(domain, ("", None))
-        return until is not None and failed_id == record_id and self._clock() < until
+        failed_id, retry_at = self._failures.get(domain, ("", None))
+        return retry_at is not None and failed_id == record_id and self._clock() < retry_at
 
     async def _fetch_and_store(self, domain: str, record_id: str) -> CachedPolicy | None:
         try:

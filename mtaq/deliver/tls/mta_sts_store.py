@@ -88,14 +88,14 @@ class PolicyStore:
 
     def prune(self, now: datetime) -> None:
         """Delete expired policies, partial files older than a day, and files beyond ``MAX_FILES``."""
-        by_expiry: list[tuple[datetime, Path]] = []
+        files_by_expiry: list[tuple[datetime, Path]] = []
         for path in self._list_paths():
             cached_policy = _read_policy_file(path)
             if cached_policy is not None and cached_policy.is_valid(now):
-                by_expiry.append((cached_policy.expires_at, path))
+                files_by_expiry.append((cached_policy.expires_at, path))
             elif cached_policy is not None or _is_old(path, now):
                 path.unlink(missing_ok=True)
-        for _, path in sorted(by_expiry)[: max(0, len(by_expiry) - MAX_FILES)]:
+        for _, path in sorted(files_by_expiry)[: max(0, len(files_by_expiry) - MAX_FILES)]:
             path.unlink(missing_ok=True)
 
     def _list_paths(self) -> list[Path]:

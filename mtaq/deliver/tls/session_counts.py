@@ -32,7 +32,9 @@ LOOKUP_GRACE = timedelta(minutes=10)
 #: Concurrent TLS-RPT record lookups.
 MAX_CONCURRENT_LOOKUPS = 20
 
-DROPPED = counter("mtaq_tls_reports_dropped", "TLS sessions omitted from reports because a size limit was reached.")
+DROPPED_SESSIONS = counter(
+    "mtaq_tls_reports_dropped", "TLS sessions omitted from reports because a size limit was reached."
+)
 
 SessionCounts = dict[str, dict[AppliedPolicy, PolicyCount]]
 """Session counts by domain and policy."""
@@ -82,7 +84,7 @@ class TlsSessionCounter:
         count = policies.get(applied_policy)
         if count is None:
             if self._policy_counts.get(day, 0) >= MAX_POLICIES:
-                DROPPED.inc()
+                DROPPED_SESSIONS.inc()
                 return
             self._policy_counts[day] = self._policy_counts.get(day, 0) + 1
             count = policies[applied_policy] = PolicyCount(*applied_policy)
@@ -91,7 +93,7 @@ class TlsSessionCounter:
         elif failure in count.failures or len(count.failures) < MAX_FAILURES:
             count.failures[failure] = count.failures.get(failure, 0) + 1
         else:
-            DROPPED.inc()
+            DROPPED_SESSIONS.inc()
         self._dirty_days.add(day)
 
     async def load(self) -> None:

@@ -29,15 +29,15 @@ def check_disks(observation: Observation) -> Iterator[Problem]:
 def describe_disk(disk: Disk) -> str:
     """Return the free space and the purpose of *disk*."""
     free_bytes = disk.space.free_bytes
-    free_text = f"{free_bytes / 1e9:.1f} GB" if free_bytes >= 10**9 else f"{free_bytes / 1e6:.0f} MB"
-    return f"{free_text} free for {disk.directory} ({disk.key})"
+    free_space_text = f"{free_bytes / 1e9:.1f} GB" if free_bytes >= 10**9 else f"{free_bytes / 1e6:.0f} MB"
+    return f"{free_space_text} free for {disk.directory} ({disk.key})"
 
 
 def check_expiry(observation: Observation) -> Iterator[Problem]:
     """Report certificates and DKIM keys that expire within two weeks."""
-    renew = "Renew it, for example with `certbot renew`."
+    renewal_fix = "Renew it, for example with `certbot renew`."
     expiring_items = [
-        (certificate.path, f"The certificate {certificate.path}", certificate.expires_at, renew)
+        (certificate.path, f"The certificate {certificate.path}", certificate.expires_at, renewal_fix)
         for certificate in observation.certificates
     ]
     expiring_items += [
@@ -84,9 +84,9 @@ def assess(observation: Observation) -> list[Problem]:
             for detected_problem in problems
             if not detected_problem.rule.startswith(("stuck auth", "destination auth"))
         ]
-    return errors_first(problems)
+    return sort_by_severity(problems)
 
 
-def errors_first(problems: Iterable[Problem]) -> list[Problem]:
+def sort_by_severity(problems: Iterable[Problem]) -> list[Problem]:
     """Sort *problems* by severity, keeping their order otherwise."""
     return sorted(problems, key=lambda problem: problem.severity is not ERROR)

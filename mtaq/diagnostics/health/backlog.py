@@ -115,7 +115,8 @@ def check_pauses(observation: Observation) -> Iterator[Problem]:
         )  # fmt: skip
         return
     pause = total or pauses[0]
-    text = f"Paused {'automatically' if pause.automatic else 'by an operator'}{_describe_terms(pause, observation.now)}"
+    origin = "automatically" if pause.automatic else "by an operator"
+    text = f"Paused {origin}{_describe_expiry_and_reason(pause, observation.now)}"
     queued_count = (observation.queued or 0) if total else 0
     yield Problem(
         rule="pauses", severity=ERROR if total else WARNING,
@@ -143,7 +144,8 @@ def _describe_route_pause(pause: Pause, now: float) -> Problem:
     cause = "its quota is exhausted" if is_quota else "authentication failed"
     return Problem(
         rule=f"route {pause.route}", severity=ERROR, title=f"Route {pause.route} is paused: {cause}",
-        text=f"Mail is held{_describe_terms(pause, now)}", fix=f"{fix} mtaq tests the route again when the pause ends.",
+        text=f"Mail is held{_describe_expiry_and_reason(pause, now)}",
+        fix=f"{fix} mtaq tests the route again when the pause ends.",
         since=pause.created_at.timestamp(), site=pause.scope.site or "", pause_id=pause.id,
     )  # fmt: skip
 
@@ -165,14 +167,14 @@ def _describe_scope(scope: Scope) -> list[str]:
     return [f"{label} {value}" for label, value in parts.items() if value]
 
 
-def _describe_terms(rule: Rule, now: float) -> str:
+def _describe_expiry_and_reason(rule: Rule, now: float) -> str:
     """Describe the expiry and the reason of *rule*, as the end of a sentence."""
-    until = ""
+    expiry_text = ""
     if rule.expires_at is not None:
         expires_at = rule.expires_at.astimezone(UTC)
         is_today = expires_at.date() == datetime.fromtimestamp(now, UTC).date()
-        until = f" until {expires_at:%H:%M} UTC" if is_today else f" until {expires_at:%Y-%m-%d %H:%M} UTC"
-    return f"{until}: “{rule.reason}”." if rule.reason else f"{until}."
+        expiry_text = f" until {expires_at:%H:%M} UTC" if is_today else f" until {expires_at:%Y-%m-%d %H:%M} UTC"
+    return f"{expiry_text}: “{rule.reason}”." if rule.reason else f"{expiry_text}."
 
 
 def check_backoff(observation: Observation) -> Iterator[Problem]:
@@ -198,6 +200,6 @@ def check_flood_throttles(observation: Observation) -> Iterator[Problem]:
         yield Problem(
             rule=f"flood {throttle.scope.site or throttle.id}", severity=WARNING,
             title=" ".join(["Mail", *_describe_scope(throttle.scope), "is throttled"]),
-            text=f"Throttled by a flood pattern{_describe_terms(throttle, observation.now)}",
+            text=f"Throttled by a flood pattern{_describe_expiry_and_reason(throttle, observation.now)}",
             fix="If this recurs, set a lower limit with `mtaq throttle add`.", since=throttle.created_at.timestamp(),
         )  # fmt: skip

@@ -42,19 +42,19 @@ def check_stuck_mail(observation: Observation) -> Iterator[Problem]:
         (recent_attempt.at for recent_attempt in attempts if recent_attempt.outcome == "delivered"), default=0.0
     )
     first_tried_at = {
-        _identify(recent_attempt): recent_attempt.at
+        _get_message_key(recent_attempt): recent_attempt.at
         for recent_attempt in attempts
         if recent_attempt.number == 1 and recent_attempt.outcome == "deferred"
     }
-    by_cause: dict[str, list[Attempt]] = {}
-    for attempt in _find_stuck(observation):
-        by_cause.setdefault(_CAUSES.get(attempt.state, "local"), []).append(attempt)
-    for cause, stuck_attempts in by_cause.items():
+    attempts_by_cause: dict[str, list[Attempt]] = {}
+    for attempt in _find_stuck_attempts(observation):
+        attempts_by_cause.setdefault(_CAUSES.get(attempt.state, "local"), []).append(attempt)
+    for cause, stuck_attempts in attempts_by_cause.items():
         # Mail that was already failing when other mail was delivered says nothing about the relay as a whole.
         new_attempts = [
             recent_attempt
             for recent_attempt in stuck_attempts
-            if first_tried_at.get(_identify(recent_attempt), 0.0) >= last_success_at
+            if first_tried_at.get(_get_message_key(recent_attempt), 0.0) >= last_success_at
         ]
         if cause == "reply" and len(new_attempts) < MIN_MESSAGES:
             new_attempts = [
@@ -65,20 +65,21 @@ def check_stuck_mail(observation: Observation) -> Iterator[Problem]:
         )
         if new_attempts and observation.now - last_success_at >= MIN_SILENCE_S:
             since = min(
-                first_tried_at.get(_identify(recent_attempt), recent_attempt.at) for recent_attempt in new_attempts
+                first_tried_at.get(_get_message_key(recent_attempt), recent_attempt.at)
+                for recent_attempt in new_attempts
             )
             yield _build_problem(observation, f"stuck {cause}", cause, stuck_attempts, is_error=is_outage, since=since)
             continue
-        by_site: dict[str, list[Attempt]] = {}
+        attempts_by_site: dict[str, list[Attempt]] = {}
         for attempt in stuck_attempts:
-            by_site.setdefault("" if cause in ("dns", "bind", "local") else attempt.site, []).append(attempt)
-        for site, group in sorted(by_site.items(), key=lambda item: -len(item[1]))[:MAX_SITES]:
+            attempts_by_site.setdefault("" if cause in ("dns", "bind", "local") else attempt.site, []).append(attempt)
+        for site, group in sorted(attempts_by_site.items(), key=lambda item: -len(item[1]))[:MAX_SITES]:
             if len(group) >= MIN_MESSAGES or cause == "auth":
                 rule = f"destination {cause} {site}".strip()
                 yield _build_problem(observation, rule, cause, group, is_error=cause == "auth")
 
 
-def _identify(attempt: Attempt) -> tuple[str, str]:
+def _get_message_key(attempt: Attempt) -> tuple[str, str]:
     return attempt.message_id, attempt.recipient.lower()
 
 
@@ -88,9 +89,9 @@ def _is_smarthost(observation: Observation, site: str) -> bool:
     return any(address.host in site.split(",") for route in routes if not route.direct for address in route.addresses)
 
 
-def _find_stuck(observation: Observation) -> list[Attempt]:
+def _find_stuck_attempts(observation: Observation) -> list[Attempt]:
     """Return the last attempt of each stuck message, newest first."""
-    stuck_attempts, seen = [], set()
+    stuck_attempts, seen_messages = [], set()
     furthest_stage: dict[str, int] = {}  # the furthest stage that later attempts reached, by site and by @domain
     for attempt in reversed(observation.mail.attempts):
         stage = len(_STAGE_ORDER) if attempt.outcome == "delivered" else _STAGE_ORDER.get(attempt.state, 0)
@@ -98,10 +99,10 @@ def _find_stuck(observation: Observation) -> list[Attempt]:
         if attempt.state != "auth":  # another route may serve the same domain
             destinations.append(f"@{attempt.domain}")
         is_resolved = any(furthest_stage.get(attempt_destination, 0) > stage for attempt_destination in destinations)
-        is_latest = _identify(attempt) not in seen
+        is_latest = _get_message_key(attempt) not in seen_messages
         if attempt.outcome == "deferred" and is_latest and not is_resolved and _is_queued(attempt, observation):
             stuck_attempts.append(attempt)
-        seen.add(_identify(attempt))
+        seen_messages.add(_get_message_key(attempt))
         for destination in (attempt.site, f"@{attempt.domain}"):
             furthest_stage[destination] = max(furthest_stage.get(destination, 0), stage)
     return stuck_attempts
@@ -128,11 +129,11 @@ def _build_problem(
     title, fix = _describe_cause(cause, observation, site, len(sites), affects_all_sites=since is not None)
     if cause == "auth" and "OAuth2 token" in stuck_attempts[0].reply:
         title, fix = "No OAuth2 token can be obtained", TOKEN_FIX
-    amount = f"{'At least ' if observation.mail.attempts_since else ''}{count_messages(len(stuck_attempts))}"
+    count_text = f"{'At least ' if observation.mail.attempts_since else ''}{count_messages(len(stuck_attempts))}"
     waiting_text = "waiting" if since is None else "waiting, and nothing has been delivered since"
     return Problem(
         rule=rule, severity=ERROR if is_error else WARNING, title=title,
-        text=f"{amount} {waiting_text}. Last error: “{stuck_attempts[0].reply}”.", fix=fix,
+        text=f"{count_text} {waiting_text}. Last error: “{stuck_attempts[0].reply}”.", fix=fix,
         messages=len(stuck_attempts), since=since, site=site,
     )  # fmt: skip
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from mtaq.cluster.history_directory import is_synced
 from mtaq.telemetry.events import Record
-from mtaq.telemetry.history_files import is_copy, list_history_files, parse_line, process_of
+from mtaq.telemetry.history_files import get_process_name, is_copy, list_history_files, parse_line
 
 #: How much is read for each process: a few hundred events.
 TAIL_BYTES = 256 << 10
@@ -87,10 +87,10 @@ def read_recent_mail(directory: Path) -> RecentMail:
     complete_since = {"deliver": 0.0, "receive": 0.0}
     for process, path, start, end in _list_tails(directory):
         with contextlib.suppress(OSError):
-            first_at, tail = _read_tail(path, start, end)
+            first_event_at, tail = _read_tail(path, start, end)
             events += tail
             if start and (role := process.partition("-")[0]) in complete_since:
-                complete_since[role] = max(complete_since[role], first_at)
+                complete_since[role] = max(complete_since[role], first_event_at)
     events.sort(key=lambda event: event.at)
     return RecentMail(
         [event for event in events if isinstance(event, Attempt)],
@@ -105,8 +105,8 @@ def _list_tails(directory: Path) -> Iterator[tuple[str, Path, int, int]]:
     remaining_bytes: dict[str, int] = {}
     paths = list_history_files(directory, ["mail"])
     # Other hosts' deliveries would hide a problem of this host, so use them only if it delivers nothing itself.
-    delivers = any(not is_copy(path) and process_of(path).startswith("deliver") for path in paths)
-    if delivers or not is_synced(directory, _MAX_COPY_AGE_S):
+    has_local_deliveries = any(not is_copy(path) and get_process_name(path).startswith("deliver") for path in paths)
+    if has_local_deliveries or not is_synced(directory, _MAX_COPY_AGE_S):
         paths = [path for path in paths if not is_copy(path)]
     for path in paths[:_MAX_FILES]:
         process = path.name.split(".")[2]
@@ -123,13 +123,13 @@ def _read_tail(path: Path, start: int, end: int) -> tuple[float, list[Attempt | 
     with path.open("rb") as file:
         file.seek(start)
         lines = file.read(end - start).splitlines()
-    first_at, events = 0.0, []
+    first_event_at, events = 0.0, []
     for record in filter(None, map(parse_line, lines)):
         with contextlib.suppress(KeyError, TypeError, ValueError):  # a damaged line
-            first_at = first_at or _to_unix_time(record["at"])
+            first_event_at = first_event_at or _to_unix_time(record["at"])
             if (event := _parse_event(record)) is not None:
                 events.append(event)
-    return first_at, events
+    return first_event_at, events
 
 
 def _parse_event(record: Record) -> Attempt | Arrival | None:

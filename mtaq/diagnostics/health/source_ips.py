@@ -20,24 +20,30 @@ def check_owners(observation: Observation) -> Iterator[Problem]:
 
     Only IPs that are configured or have mail waiting are reported, because containers leave many unused IPs behind.
     """
-    unavailable = IpSet(entry.ip for entry in observation.unavailable_ips)
-    configured = set(map(unavailable.find, _list_configured_ips(observation))) if unavailable.entries else set()
-    relevant = [entry for entry in observation.unavailable_ips if entry.has_waiting_mail or entry.ip in configured]
-    for owner, group in groupby(relevant, key=lambda entry: entry.owner):
+    unavailable_set = IpSet(entry.ip for entry in observation.unavailable_ips)
+    configured_ips = (
+        set(map(unavailable_set.find, _list_configured_ips(observation))) if unavailable_set.entries else set()
+    )
+    relevant_entries = [
+        entry for entry in observation.unavailable_ips if entry.has_waiting_mail or entry.ip in configured_ips
+    ]
+    for owner, group in groupby(relevant_entries, key=lambda entry: entry.owner):
         entries = sorted(group, key=lambda entry: not entry.has_waiting_mail)
-        first, ips = entries[0], ", ".join(entry.ip for entry in entries[:MAX_LISTED_IPS])
+        first_entry, ips = entries[0], ", ".join(entry.ip for entry in entries[:MAX_LISTED_IPS])
         if len(entries) > MAX_LISTED_IPS:
             ips += f" and {len(entries) - MAX_LISTED_IPS} more"
-        cause = first.problem or f"is down or no longer has {'it' if len(entries) == 1 else 'them'}"
-        effect = "Mail is waiting" if first.has_waiting_mail else "Pools use their other IPs, and other mail waits"
+        cause = first_entry.problem or f"is down or no longer has {'it' if len(entries) == 1 else 'them'}"
+        effect = (
+            "Mail is waiting" if first_entry.has_waiting_mail else "Pools use their other IPs, and other mail waits"
+        )
         fix = (
             f"See the log on {owner}."
-            if first.problem
+            if first_entry.problem
             else f"Start delivery on {owner}, or move the IP to another host. "
-            f"If it is gone for good, run `mtaq source forget {first.ip.partition('/')[0]}`."
+            f"If it is gone for good, run `mtaq source forget {first_entry.ip.partition('/')[0]}`."
         )
         yield Problem(
-            rule=f"source-ip {owner}", severity=ERROR if first.has_waiting_mail else WARNING,
+            rule=f"source-ip {owner}", severity=ERROR if first_entry.has_waiting_mail else WARNING,
             title=f"No host can send from {ips}", text=f"The host {owner} {cause}. {effect}.", fix=fix,
         )  # fmt: skip
 

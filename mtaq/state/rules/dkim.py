@@ -133,8 +133,8 @@ def build_txt_record(pem: str) -> str:
     """
     key = _load_private_key(pem)
     if isinstance(key, RSAPrivateKey):
-        public = key.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-        return f"v=DKIM1; k=rsa; p={base64.b64encode(public).decode()}"
+        public_key_der = key.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+        return f"v=DKIM1; k=rsa; p={base64.b64encode(public_key_der).decode()}"
     raw_key = key.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
     return f"v=DKIM1; k=ed25519; p={base64.b64encode(raw_key).decode()}"
 

@@ -53,7 +53,7 @@ class FloodPattern(ReplyRule):
         return hash_rule_id("flood", self.reply, self.scope)
 
 
-def flood_pattern_for(
+def find_flood_pattern(
     rules: LiveRules, path: DeliveryPath, *, code: int | None, status: str | None, text: str
 ) -> FloodPattern | None:
     """Return the first flood pattern that matches a reply or connection failure, or ``None``.

@@ -53,7 +53,7 @@ class ForcedError(Rule):
         return hash_rule_id("forced-error", self.pattern, self.sender_domain, self.tag)
 
 
-def forced_error_for(
+def find_forced_error(
     rules: LiveRules, recipient: Address, *, sender_domain: str, tags: Sequence[str]
 ) -> ForcedError | None:
     """Return the most specific forced error for a message, or ``None``."""

@@ -53,7 +53,7 @@ CONDITIONS = {
 """The arguments that select the messages to pause."""
 
 
-def pause_for(rules: LiveRules, path: DeliveryPath, *, tags: Sequence[str], sender_domain: str) -> Pause | None:
+def find_pause(rules: LiveRules, path: DeliveryPath, *, tags: Sequence[str], sender_domain: str) -> Pause | None:
     """Return the matching pause that expires last, or ``None``. *sender_domain* is empty for the null sender."""
     if "pauses" not in rules.tables:
         return None

@@ -58,7 +58,7 @@ class ResponsePattern(ReplyRule):
         return hash_rule_id("response", self.reply, self.scope, self.state, self.tag)
 
 
-def response_for(
+def find_response_pattern(
     rules: LiveRules,
     path: DeliveryPath,
     *,

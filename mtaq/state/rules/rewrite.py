@@ -126,11 +126,13 @@ def _normalize_pattern(pattern: str | None, kind: PatternKind) -> tuple[str | No
 
 def _check_template(template: str, groups: int) -> None:
     """Raise ``ValueError`` if *template* refers to a group number above *groups*."""
-    highest = max(
+    highest_reference = max(
         (int(reference[0]) for reference in re.findall(r"\\(?:([0-9])|(\\))", template) if reference[0]), default=0
     )
-    if highest > groups:
-        raise ValueError(f"{template!r} refers to \\{highest}, but the pattern has {groups} wildcards or groups")
+    if highest_reference > groups:
+        raise ValueError(
+            f"{template!r} refers to \\{highest_reference}, but the pattern has {groups} wildcards or groups"
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -164,8 +166,8 @@ class RewriteRules:
     def __init__(self, rules: Iterable[RewriteRule]) -> None:
         self._rules = sorted(rules, key=lambda rule: (rule.position, rule.id))
         self._by_recipient = _PatternIndex([rule.recipient for rule in self._rules], self._rules)
-        by_envelope = [rule.envelope if rule.recipient is None else None for rule in self._rules]
-        self._by_envelope = _PatternIndex(by_envelope, self._rules)
+        envelope_patterns = [rule.envelope if rule.recipient is None else None for rule in self._rules]
+        self._by_envelope = _PatternIndex(envelope_patterns, self._rules)
 
     def apply(self, envelope: str, recipient: str, tags: Sequence[str], now: datetime) -> RewriteResult | None:
         """Rewrite a message, or return ``None`` if no rule matches."""

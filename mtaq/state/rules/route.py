@@ -199,10 +199,10 @@ class RouteRule(Rule):
 _Rank = tuple[int, int, bool, str]
 
 
-def _find_first_match(keys: Sequence[str], accepted: Sequence[str]) -> int | None:
-    if not accepted:
+def _find_first_match(keys: Sequence[str], accepted_keys: Sequence[str]) -> int | None:
+    if not accepted_keys:
         return _WILDCARD_RANK
-    return next((index for index, key in enumerate(keys) if key in accepted), None)
+    return next((index for index, key in enumerate(keys) if key in accepted_keys), None)
 
 
 def default_route(options: DeliverOptions) -> RouteRule:

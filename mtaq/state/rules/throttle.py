@@ -174,12 +174,12 @@ def _make_provider_preset(provider: MailboxProvider) -> PresetThrottle:
     return build_preset(provider.name, provider.limits)
 
 
-def limits_for(rules: LiveRules, path: DeliveryPath) -> EffectiveLimits:
+def compute_limits(rules: LiveRules, path: DeliveryPath) -> EffectiveLimits:
     """Return the effective limits for direct delivery on *path*, each with its counter key."""
-    return limits_with_preset(rules, path, mailbox_preset(path.site))
+    return compute_limits_with_preset(rules, path, mailbox_preset(path.site))
 
 
-def limits_with_preset(rules: LiveRules, path: DeliveryPath, preset: PresetThrottle | None) -> EffectiveLimits:
+def compute_limits_with_preset(rules: LiveRules, path: DeliveryPath, preset: PresetThrottle | None) -> EffectiveLimits:
     """Return the effective limits for *path*, using *preset* for those that no throttle sets."""
     throttles: Throttles | None = rules.tables.get("throttles")
     if throttles is None and preset is None:
@@ -254,22 +254,22 @@ def _make_counter_suffix(throttle: Throttle | PresetThrottle, path: DeliveryPath
         source, destination = "" if throttle.account else path.source or "", throttle.account
     else:
         source = "" if throttle.one_for_sources else path.source or ""
-        by_domain = throttle.scope.domain is not None or path.site is None
-        destination = "" if throttle.one_for_sites else f"@{path.domain}" if by_domain else path.site or ""
+        counts_per_domain = throttle.scope.domain is not None or path.site is None
+        destination = "" if throttle.one_for_sites else f"@{path.domain}" if counts_per_domain else path.site or ""
     if not source and not destination:
         return ":"
     return ":" + hashlib.blake2b(f"{source} {destination}".encode(), digest_size=12).hexdigest()
 
 
 def _convert_arguments(values: dict[str, Any]) -> dict[str, Any]:
-    together = values.get("together")
+    sharing_mode = values.get("together")
     sharing_options = {"one_for_sources": ("sources", "both"), "one_for_sites": ("destinations", "both")}
-    return values | {name: together in choices for name, choices in sharing_options.items()}
+    return values | {name: sharing_mode in choices for name, choices in sharing_options.items()}
 
 
 def _run_test(rules: LiveRules, values: Mapping[str, Any]) -> list[Row]:
     path = path_from_arguments(values)
-    limits = limits_for(rules, path)
+    limits = compute_limits(rules, path)
     rows: list[Row] = []
     for name in EffectiveLimits.__slots__:
         limit: Limit | None = getattr(limits, name)
@@ -309,11 +309,11 @@ def _explain_limit(rules: LiveRules, path: DeliveryPath, name: str, winning_row:
 
 
 def _format_row(throttle: Throttle) -> Row:
-    together = {(True, False): "sources", (False, True): "destinations", (True, True): "both"}
+    sharing_modes = {(True, False): "sources", (False, True): "destinations", (True, True): "both"}
     return {
         **throttle.scope.row(),
         "limits": str(throttle.limits),
-        "together": together.get((throttle.one_for_sources, throttle.one_for_sites)),
+        "together": sharing_modes.get((throttle.one_for_sources, throttle.one_for_sites)),
         "automatic": throttle.automatic,
     }
 

@@ -70,14 +70,14 @@ def daily_cap(rules: LiveRules, path: DeliveryPath, *, today: date) -> DailyCap 
     if "warm_ups" not in rules.tables:
         return None
     for warm_up in rules.find_matching("warm_ups", path):
-        if messages := cap_on(today, warm_up):
+        if messages := get_cap_for_day(today, warm_up):
             return DailyCap(messages, f"warm-up:{warm_up.id}:{path.source or ''}:{today}".encode())
         if messages == 0:
             return None
     return None
 
 
-def cap_on(today: date, warm_up: WarmUp) -> int | None:
+def get_cap_for_day(today: date, warm_up: WarmUp) -> int | None:
     """Return the cap of *warm_up* for *today*: 0 if unlimited, or ``None`` before the start date."""
     day = (today - warm_up.starts_on).days
     return warm_up.steps[min(day, len(warm_up.steps) - 1)] if day >= 0 else None
@@ -114,7 +114,7 @@ def _convert_arguments(values: dict[str, Any]) -> dict[str, Any]:
 
 
 def _format_row(warm_up: WarmUp) -> Row:
-    today = cap_on(datetime.now(UTC).date(), warm_up)
+    today = get_cap_for_day(datetime.now(UTC).date(), warm_up)
     return {
         **warm_up.scope.row(),
         "starts": str(warm_up.starts_on),

@@ -21,7 +21,7 @@ from mtaq.deliver.scheduler.cluster_limiter import create_limiter
 from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.deliver.scheduler.dispatch import Dispatcher
 from mtaq.net.slots import ConnectionSlots
-from mtaq.state.rules.throttle import NO_LIMITS, EffectiveLimits, Limit, Limits, Throttle, limits_for
+from mtaq.state.rules.throttle import NO_LIMITS, EffectiveLimits, Limit, Limits, Throttle, compute_limits
 from mtaq.state.rules.warm_up import DailyCap
 from mtaq.state.scopes import DeliveryPath, Scope
 from mtaq.telemetry.events import EventLog
@@ -399,7 +399,7 @@ async def test_the_console_shows_the_usage_of_all_instances(cluster):
     everyone = await cluster.start()
     rules = live_control(lambda: datetime.now(UTC))
     set_entries(rules, "throttles", Throttle(scope=Scope(), limits=Limits(messages_per_minute=60), created_at=START))
-    await cluster.run(10, backlog(everyone, limits_for(rules, DeliveryPath("", "mx"))))
+    await cluster.run(10, backlog(everyone, compute_limits(rules, DeliveryPath("", "mx"))))
     for instance in everyone:
         assert instance.try_connect(20) == 0
     await cluster.run(20, round_s=5)  # usage is reported less often on a slow machine

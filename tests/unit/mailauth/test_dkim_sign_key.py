@@ -35,8 +35,8 @@ def test_algorithms() -> None:
     assert signing_key(rsa_pem(1024)).algorithm == "rsa-sha256"
     assert load_key(private_pem(rsa_key(1024)).decode()).algorithm == "rsa-sha256"
     assert signing_key(ed25519_pem()).algorithm == "ed25519-sha256"
-    assert signing_key(ed25519_pem()).is_quick
-    assert signing_key(rsa_pem(2048)).is_quick
+    assert signing_key(ed25519_pem()).can_sign_inline
+    assert signing_key(rsa_pem(2048)).can_sign_inline
     assert len(signing_key(rsa_pem(1024)).sign(hashlib.sha256().digest())) == 128
 
 

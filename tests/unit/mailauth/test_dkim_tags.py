@@ -12,9 +12,9 @@ from mtaq.mailauth.dkim_tags import (
     clear_b_tag,
     decode_dkim_quoted_printable,
     get_required_tag,
-    list_tag,
     normalize_domain,
     parse_base64_tag,
+    parse_list_tag,
     parse_name_tag,
     parse_number_tag,
     parse_tags,
@@ -63,8 +63,8 @@ def test_values_are_read_by_kind() -> None:
     assert parse_base64_tag(tags, "b") == b"abc"
     assert parse_number_tag(tags, "t", 12) == 12
     assert parse_number_tag(tags, "x", 12) is None
-    assert list_tag(tags, "h") == ("From", "to")
-    assert list_tag(tags, "z") == ()
+    assert parse_list_tag(tags, "h") == ("From", "to")
+    assert parse_list_tag(tags, "z") == ()
     assert parse_name_tag(tags, "d", 2) == "xn--maana-pta.example"
     with pytest.raises(TagError):
         get_required_tag(tags, "s")

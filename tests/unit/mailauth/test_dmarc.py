@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mtaq.mailauth.dmarc import DmarcResult
-from mtaq.mailauth.dmarc_walk import walk_names
+from mtaq.mailauth.dmarc_walk import list_tree_walk_names
 from mtaq.mailauth.lookup import MAX_QUERIES
 from mtaq.mailauth.verdict import Verdict
 from mtaq.model.dns import DnsQuery
@@ -90,9 +90,9 @@ def test_without_record_there_is_no_dmarc() -> None:
 
 def test_walk_names() -> None:
     """At most eight names are asked for; of long names labels are left out behind the first (RFC 9989 §4.10)."""
-    assert walk_names("test") == ["test"]
-    assert walk_names("a.b.test") == ["a.b.test", "b.test", "test"]
-    assert walk_names("a.b.c.d.e.f.g.h.i.j.mail.example.com") == [
+    assert list_tree_walk_names("test") == ["test"]
+    assert list_tree_walk_names("a.b.test") == ["a.b.test", "b.test", "test"]
+    assert list_tree_walk_names("a.b.c.d.e.f.g.h.i.j.mail.example.com") == [
         "a.b.c.d.e.f.g.h.i.j.mail.example.com",
         "g.h.i.j.mail.example.com",
         "h.i.j.mail.example.com",
@@ -103,7 +103,7 @@ def test_walk_names() -> None:
         "com",
     ]
     for labels in (7, 8, 9):
-        names = walk_names(".".join("abcdefghi"[:labels]))
+        names = list_tree_walk_names(".".join("abcdefghi"[:labels]))
         assert len(names) == min(labels, 8)
         assert names[1].count(".") == min(labels - 2, 6)
 

@@ -10,7 +10,7 @@ from mtaq.mailauth.spf_record import (
     Directive,
     SpfSyntaxError,
     expand,
-    is_record,
+    is_spf_record,
     parse_explanation,
     parse_record,
     uses_macro,
@@ -22,13 +22,13 @@ VALUES = {"s": "a.b-c@x.test", "l": "a.b-c", "d": "mail.x.test", "i": "192.0.2.1
 @pytest.mark.parametrize("text", ["v=spf1", "v=spf1 ", "V=SPF1 -all", "v=spf1  a"])
 def test_a_record_is_known_by_its_version(text: str) -> None:
     """The version is followed by a space or nothing, in any case."""
-    assert is_record(text)
+    assert is_spf_record(text)
 
 
 @pytest.mark.parametrize("text", ["", "v=spf10", "v=spf1\t-all", " v=spf1", "v=spf1\n", "v=spf2 -all", "x v=spf1 -all"])
 def test_no_record(text: str) -> None:
     """Anything else is some other text."""
-    assert not is_record(text)
+    assert not is_spf_record(text)
 
 
 def test_terms_in_order() -> None:

@@ -97,7 +97,7 @@ def test_one_address_is_found_as_one_of_many(value: str) -> None:
 @pytest.mark.parametrize("value", ["a@b.test", "<a@b.test>", "Ann B. <a@b.test>", '"B, Ann" <a@b.test>'])
 def test_usual_fields_take_the_short_way(value: str) -> None:
     """Fields with one address need not be taken apart."""
-    assert address_fields._match_one(value)
+    assert address_fields._match_single_address(value)
     assert extract_addresses(value) == ["a@b.test"]
 
 

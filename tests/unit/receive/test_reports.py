@@ -112,12 +112,12 @@ async def test_whom_the_address_was_made_for() -> None:
 
 async def test_each_report_is_told_and_counted() -> None:
     """The log names its kind and its id."""
-    before = reports.RECOGNIZED.labels("dmarc")._value.get()
+    before = reports.REPORTS_RECOGNIZED.labels("dmarc")._value.get()
     _, published, lines = await take(aggregate_mail(), OURS, envelope=GRACE)
     [line] = [line for line in lines if line["event"] == "report.recognised"]
     assert (line["report"], line["reverse_path"], line["forward_path"]) == ("dmarc", str(GRACE), str(OURS))
     assert published.parcels[0][1].correlation_id == f"{line['message_id']}.1"
-    assert reports.RECOGNIZED.labels("dmarc")._value.get() == before + 1
+    assert reports.REPORTS_RECOGNIZED.labels("dmarc")._value.get() == before + 1
 
 
 async def test_an_error_of_ours_keeps_nothing_out(monkeypatch: pytest.MonkeyPatch) -> None:

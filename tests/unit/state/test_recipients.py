@@ -9,8 +9,8 @@ import pytest
 from mtaq.model.address import Address
 from mtaq.state import suppressions
 from mtaq.state.rule_set import LiveRules
-from mtaq.state.rules.force_error import ForcedError, forced_error_for
-from mtaq.state.suppressions import Suppressions, suppression_for
+from mtaq.state.rules.force_error import ForcedError, find_forced_error
+from mtaq.state.suppressions import Suppressions, find_suppression
 from tests.support.control import START, Clock, about, control, suppression
 
 ANN = Address("Ann", "example.com")
@@ -26,7 +26,7 @@ def holding(*entries, clock: Clock | None = None) -> LiveRules:
 
 def suppressed(*entries, recipient: Address = ANN, sender: str = "shop.example", tags: tuple[str, ...] = ()) -> bool:
     live = holding(*entries)
-    return suppression_for(live, recipient, sender_domain=sender, tags=tags) is not None
+    return find_suppression(live, recipient, sender_domain=sender, tags=tags) is not None
 
 
 @pytest.mark.parametrize(
@@ -57,7 +57,7 @@ def test_who_is_suppressed(pattern, fields, expected):
 def test_what_a_suppression_says():
     """Reason and end come back with the answer."""
     live = holding(suppression("example.com", reason="asked to", for_s=60))
-    found = suppression_for(live, ANN, sender_domain="", tags=())
+    found = find_suppression(live, ANN, sender_domain="", tags=())
     assert (found.pattern, found.reason, found.expires_at) == ("example.com", "asked to", START + timedelta(seconds=60))
 
 
@@ -69,7 +69,7 @@ def test_changes(pattern):
     table = live.tables["suppressions"]
 
     def reason() -> str | None:
-        found = suppression_for(live, ANN, sender_domain="", tags=())
+        found = find_suppression(live, ANN, sender_domain="", tags=())
         return None if found is None else found.reason
 
     for text in ("one", "two"):
@@ -91,7 +91,7 @@ def test_too_many_reasons(monkeypatch):
     monkeypatch.setattr(suppressions, "MAX_REASONS", 2)
     live = holding(*(suppression(f"{n}@example.com", reason=str(n)) for n in range(4)))
     reasons = [
-        suppression_for(live, Address(str(n), "example.com"), sender_domain="", tags=()).reason for n in range(4)
+        find_suppression(live, Address(str(n), "example.com"), sender_domain="", tags=()).reason for n in range(4)
     ]
     assert reasons == ["0", "1", "", ""]
 
@@ -109,7 +109,7 @@ def test_the_most_specific_forced_error():
     ]
 
     def text(*, sender: str = "", tags: tuple[str, ...] = (), recipient: Address = ANN) -> str | None:
-        found = forced_error_for(control(*errors), recipient, sender_domain=sender, tags=tags)
+        found = find_forced_error(control(*errors), recipient, sender_domain=sender, tags=tags)
         return None if found is None else found.text
 
     assert text(tags=("spring",)) == "tag"

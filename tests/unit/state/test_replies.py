@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from mtaq.state.replies import ReplyPattern
-from mtaq.state.rules.flood import FloodPattern, flood_pattern_for
-from mtaq.state.rules.response import ResponsePattern, response_for
+from mtaq.state.rules.flood import FloodPattern, find_flood_pattern
+from mtaq.state.rules.response import ResponsePattern, find_response_pattern
 from mtaq.state.scopes import Scope
 from tests.support.control import about, control, place
 
@@ -19,7 +19,7 @@ def flood(position: int = 1, scope: Scope = EVERYWHERE, **reply: str):
 
 def matches(pattern: ReplyPattern, code: int | None, status: str | None, text: str) -> bool:
     live = control(FloodPattern(position=1, reply=pattern, scope=Scope(), pause_s=60, **about()))
-    return flood_pattern_for(live, place(), code=code, status=status, text=text) is not None
+    return find_flood_pattern(live, place(), code=code, status=status, text=text) is not None
 
 
 @pytest.mark.parametrize(
@@ -61,9 +61,9 @@ def test_the_first_by_position():
     """Of several that match the one with the lowest position is taken, whatever its scope."""
     wide, narrow = flood(1, code="421"), flood(2, Scope(domain="example.com"), code="4")
     asked = {"status": None, "text": ""}
-    assert flood_pattern_for(control(narrow, wide), place(), code=421, **asked) == wide
-    assert flood_pattern_for(control(narrow, wide), place(), code=450, **asked) == narrow
-    assert flood_pattern_for(control(narrow, wide), place(domain="example.org"), code=450, **asked) is None
+    assert find_flood_pattern(control(narrow, wide), place(), code=421, **asked) == wide
+    assert find_flood_pattern(control(narrow, wide), place(), code=450, **asked) == narrow
+    assert find_flood_pattern(control(narrow, wide), place(domain="example.org"), code=450, **asked) is None
 
 
 def test_response_patterns():
@@ -75,7 +75,7 @@ def test_response_patterns():
     good = {"code": 550, "status": None, "text": "blocked", "state": "rcptto", "tags": ("spring",)}
     there = place(pools=("bulk",))
     live = control(pattern)
-    assert response_for(live, there, **good) == pattern
-    assert response_for(live, place(), **good) is None
+    assert find_response_pattern(live, there, **good) == pattern
+    assert find_response_pattern(live, place(), **good) is None
     for other in ({"state": "data"}, {"tags": ()}, {"text": "fine"}):
-        assert response_for(live, there, **(good | other)) is None
+        assert find_response_pattern(live, there, **(good | other)) is None

@@ -9,7 +9,7 @@ import pytest
 
 from mtaq.state.replies import ReplyPattern
 from mtaq.state.rows import from_json, to_json
-from mtaq.state.rule import rule_type_of
+from mtaq.state.rule import get_rule_type
 from mtaq.state.rules import RULE_TYPES
 from mtaq.state.rules.block import Block
 from mtaq.state.rules.dkim import DkimKey
@@ -76,7 +76,7 @@ def test_back_and_forth(entry):
 
 def test_every_kind_is_here():
     """The list above has one of each kind."""
-    assert {rule_type_of(entry).name for entry in ONE_OF_EACH} == set(RULE_TYPES)
+    assert {get_rule_type(entry).name for entry in ONE_OF_EACH} == set(RULE_TYPES)
 
 
 def test_what_an_older_or_newer_program_wrote():

@@ -11,9 +11,9 @@ from mtaq.state.rule_set import LiveRules, build_index
 from mtaq.state.rules.dkim import DkimKey, dkim_keys, generate, parse_key_fields
 from mtaq.state.rules.dns_override import DnsOverride, OverrideHost, dns_override
 from mtaq.state.rules.flood import FloodPattern, react_to_flood
-from mtaq.state.rules.pause import Pause, pause_for
+from mtaq.state.rules.pause import Pause, find_pause
 from mtaq.state.rules.pool import Pool, PoolMember, find_pool
-from mtaq.state.rules.throttle import Limits, limits_for
+from mtaq.state.rules.throttle import Limits, compute_limits
 from mtaq.state.rules.tls import TlsLevel, tls_level
 from mtaq.state.rules.warm_up import WarmUp, daily_cap
 from mtaq.state.scopes import DeliveryPath, Scope
@@ -33,7 +33,7 @@ def test_the_pause_that_ends_last():
     )
 
     def reason(domain: str) -> str | None:
-        found = pause_for(live, place(domain=domain), tags=(), sender_domain="")
+        found = find_pause(live, place(domain=domain), tags=(), sender_domain="")
         return None if found is None else found.reason
 
     assert (reason("example.com"), reason("example.org"), reason("example.net")) == ("long", "for ever", "short")
@@ -151,7 +151,7 @@ class Added:
         self.live.add(Pause(scope=site, reason="421", expires_at=end, automatic=True, created_at=now))
 
     def is_paused(self, **more: object) -> bool:
-        return pause_for(self.live, place(**more), tags=(), sender_domain="") is not None
+        return find_pause(self.live, place(**more), tags=(), sender_domain="") is not None
 
 
 @pytest.mark.parametrize("one_for_sources", [True, False])
@@ -169,9 +169,9 @@ def test_a_flood(one_for_sources):
     assert not added.is_paused(site="other.example.net")
     added.clock.now += timedelta(seconds=60)
     assert not added.is_paused()
-    assert limits_for(added.live, place()).connections.amount == 1
+    assert compute_limits(added.live, place()).connections.amount == 1
     added.clock.now += timedelta(seconds=600)
-    assert limits_for(added.live, place()).connections is None
+    assert compute_limits(added.live, place()).connections is None
 
 
 def test_many_floods_are_few_entries():

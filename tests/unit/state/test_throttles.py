@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from mtaq.state.rules import RULE_TYPES
-from mtaq.state.rules.throttle import NO_LIMITS, Limits, Throttle, limits_for
+from mtaq.state.rules.throttle import NO_LIMITS, Limits, Throttle, compute_limits
 from mtaq.state.scopes import Scope
 from tests.support.control import START, Clock, about, control, place
 
@@ -21,8 +21,8 @@ def per_minute(messages: float, scope: Scope = EVERYWHERE, **more: object):
 
 def test_nothing_said():
     """Without throttles nothing is limited."""
-    assert limits_for(control(), place()) == NO_LIMITS
-    assert limits_for(control(per_minute(5, Scope(domain="example.org"))), place()) == NO_LIMITS
+    assert compute_limits(control(), place()) == NO_LIMITS
+    assert compute_limits(control(per_minute(5, Scope(domain="example.org"))), place()) == NO_LIMITS
 
 
 def test_each_limit_by_itself():
@@ -32,18 +32,18 @@ def test_each_limit_by_itself():
         Throttle(scope=Scope(domain="example.com"), limits=Limits(messages_per_minute=10), **about()),
         Throttle(scope=Scope(source="192.0.2.1", domain="example.com"), limits=Limits(connections=2), **about()),
     )
-    limits = limits_for(live, place())
+    limits = compute_limits(live, place())
     assert limits.messages_per_minute.amount == 10
     assert limits.connections.amount == 2
     assert limits.ready_messages.amount == 50
     assert limits.bytes_per_minute is None
-    assert limits_for(live, place(source="192.0.2.2")).connections.amount == 9
+    assert compute_limits(live, place(source="192.0.2.2")).connections.amount == 9
 
 
 def test_no_limit_is_something_said():
     """0 lifts a limit of a wider throttle."""
     live = control(per_minute(100), per_minute(0, Scope(domain="example.com")))
-    assert limits_for(live, place()).messages_per_minute.amount == 0
+    assert compute_limits(live, place()).messages_per_minute.amount == 0
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_no_limit_is_something_said():
 def test_what_is_counted_together(options, other, shared):
     """Each source and each destination is counted by itself, unless the throttle says otherwise."""
     live = control(per_minute(5, **options))
-    first, second = limits_for(live, place()), limits_for(live, other)
+    first, second = compute_limits(live, place()), compute_limits(live, other)
     assert (first.messages_per_minute.counter == second.messages_per_minute.counter) is shared
     assert len(first.messages_per_minute.counter) <= 100
 
@@ -73,7 +73,7 @@ def test_what_is_counted_together(options, other, shared):
 def test_limits_of_one_throttle_are_counted_apart():
     """Messages do not count as connections."""
     entry = Throttle(scope=Scope(), limits=Limits(messages_per_minute=1, connections=1), **about())
-    limits = limits_for(control(entry), place())
+    limits = compute_limits(control(entry), place())
     assert limits.messages_per_minute.counter != limits.connections.counter
 
 
@@ -81,9 +81,9 @@ def test_the_end_of_a_throttle():
     """An ended throttle gives way to the next one, although the answer was remembered."""
     clock = Clock()
     live = control(per_minute(100), per_minute(10, Scope(domain="example.com"), **about(for_s=60)), clock=clock)
-    assert limits_for(live, place()).messages_per_minute.amount == 10
+    assert compute_limits(live, place()).messages_per_minute.amount == 10
     clock.now = START + timedelta(seconds=60)
-    assert limits_for(live, place()).messages_per_minute.amount == 100
+    assert compute_limits(live, place()).messages_per_minute.amount == 100
 
 
 @pytest.mark.parametrize(("manual", "expected"), [(100, 10), (5, 5), (0, 10)])
@@ -91,7 +91,7 @@ def test_automatic_limits_only_lower(manual, expected):
     """What a flood pattern set does not raise what an operator set, however specific it is, and lowers it otherwise."""
     live = control(per_minute(manual, Scope(source="192.0.2.1", domain="example.com")))
     live.add(per_minute(10, Scope(site="mx.example.net"), **about(automatic=True, for_s=60)))
-    assert limits_for(live, place()).messages_per_minute.amount == expected
+    assert compute_limits(live, place()).messages_per_minute.amount == expected
 
 
 def test_the_tester_names_winner_and_losers():

@@ -24,7 +24,7 @@ OPENING = [(10.0, NOTE, "connected to mx1"), (10.1, RECEIVED, b"220 mx1 ready\r\
 def test_lines_have_their_times_and_speakers():
     """Pipelined commands are a line each, and a reply that came in two pieces is one."""
     pieces = [*OPENING, (10.2, RECEIVED, b"250-mx1\r\n250 SI"), (10.25, RECEIVED, b"ZE 1000\r\n")]
-    assert transcript_lines(pieces, include_opening=True) == [
+    assert transcript_lines(pieces, include_connection_setup=True) == [
         (0, "=", "connected to mx1"),
         (100, "<", "220 mx1 ready"),
         (100, ">", "EHLO relay"),
@@ -37,8 +37,8 @@ def test_a_reused_connection_is_opened_once():
     """What failed begins with the opening of its connection, what was delivered does not repeat it."""
     pieces = [(20.0, NOTE, ReusedConnection(7, OPENING)), (20.0, SENT, b"MAIL FROM:<>\r\n")]
     short = [(0, "=", "message 7 on this connection"), (0, ">", "MAIL FROM:<>")]
-    assert transcript_lines(pieces, include_opening=False) == short
-    assert [text for _, _, text in transcript_lines(pieces, include_opening=True)][:2] == [
+    assert transcript_lines(pieces, include_connection_setup=False) == short
+    assert [text for _, _, text in transcript_lines(pieces, include_connection_setup=True)][:2] == [
         "connected to mx1",
         "220 mx1 ready",
     ]
@@ -52,15 +52,15 @@ def test_what_is_put_away_is_said_again():
         (20.5, RECEIVED, b" ok\r\n"),
     ]
     kept = orjson.loads(orjson.dumps(pack_transcript(pieces)))
-    assert transcript_lines(unpack_transcript(kept), include_opening=False) == transcript_lines(
-        pieces, include_opening=False
+    assert transcript_lines(unpack_transcript(kept), include_connection_setup=False) == transcript_lines(
+        pieces, include_connection_setup=False
     )
 
 
 @given(st.lists(st.tuples(st.floats(0, 1e6), st.sampled_from("<>="), st.binary() | st.text()), max_size=50))
 def test_whatever_is_said_becomes_lines(pieces):
     """No line holds what could end it or steer a terminal, and there are never too many."""
-    lines = transcript_lines(pieces, include_opening=True)
+    lines = transcript_lines(pieces, include_connection_setup=True)
     assert len(lines) <= MAX_LINES
     for _, _, text in lines:
         assert len(text) <= MAX_LINE_CHARS
@@ -70,6 +70,6 @@ def test_whatever_is_said_becomes_lines(pieces):
 def test_a_long_dialogue_keeps_its_ends():
     """What was said first and last stays, and the gap says how much is missing."""
     said = "".join(f"250-{number}\r\n" for number in range(1000)).encode()
-    lines = [text for _, _, text in transcript_lines([(0.0, RECEIVED, said)], include_opening=True)]
+    lines = [text for _, _, text in transcript_lines([(0.0, RECEIVED, said)], include_connection_setup=True)]
     assert (lines[0], lines[-1], len(lines)) == ("250-0", "250-999", MAX_LINES)
     assert "881 lines omitted" in lines

@@ -14,7 +14,7 @@ from mtaq.deliver.rules import DeliveryRules
 from mtaq.deliver.scheduler.limiter import PathLimiter
 from mtaq.model.outbox import decode_outbox
 from mtaq.state.rules.pause import Pause
-from mtaq.state.rules.throttle import Limits, Throttle, limits_for
+from mtaq.state.rules.throttle import Limits, Throttle, compute_limits
 from mtaq.state.scopes import DeliveryPath, Scope
 from mtaq.telemetry.events import EventLog
 from tests.support.delivery import START, Clock, Lines, live_control, options, set_entries
@@ -60,7 +60,7 @@ class World:
         return self.freed.select(waits) is not None
 
     def line(self) -> str:
-        limits = limits_for(self.control, DeliveryPath("example.com", "mx.example.net"))
+        limits = compute_limits(self.control, DeliveryPath("example.com", "mx.example.net"))
         return PathLimiter(limits, None, self.meters).reservation_key.hex()
 
 

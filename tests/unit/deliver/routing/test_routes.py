@@ -20,7 +20,7 @@ from mtaq.smtp.client_commands import Transaction
 from mtaq.state.database import Database
 from mtaq.state.rule import restore_secrets
 from mtaq.state.rules import RULE_TYPES
-from mtaq.state.rules.flood import flood_pattern_for
+from mtaq.state.rules.flood import find_flood_pattern
 from mtaq.state.rules.route import RouteRule, default_route, match_route
 from mtaq.state.rules.throttle import Limits, Throttle
 from mtaq.state.scopes import DeliveryPath, Scope
@@ -136,10 +136,10 @@ def test_mailbox_provider_defaults() -> None:
     assert first.connections is not None
     assert first.connections.amount == 5
     reply: dict[str, Any] = {"code": 451, "status": "4.7.500", "text": "Server busy"}
-    assert flood_pattern_for(control(), paths[0], **reply) is not None
-    assert flood_pattern_for(control(), paths[0]._replace(is_smarthost=True), **reply) is None
+    assert find_flood_pattern(control(), paths[0], **reply) is not None
+    assert find_flood_pattern(control(), paths[0]._replace(is_smarthost=True), **reply) is None
     own = Throttle(scope=Scope(domain="example.com"), limits=Limits(connections=9), **about())
-    assert flood_pattern_for(control(own), paths[0], **reply) is None
+    assert find_flood_pattern(control(own), paths[0], **reply) is None
 
 
 @pytest.mark.parametrize(

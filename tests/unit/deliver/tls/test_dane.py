@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mtaq.deliver.tls.certificate import public_key_info
-from mtaq.deliver.tls.certificate_chain import MAX_CHAIN
+from mtaq.deliver.tls.certificate_chain import MAX_CHAIN_LENGTH
 from mtaq.deliver.tls.dane import DANE_EE, DANE_TA, Tlsa, usable_records, verify_chain
 from tests.support.chains import NOW, Issued, issue
 
@@ -197,7 +197,7 @@ def test_a_chain_in_circles_ends(host):
     """Certificates that all could have signed each other cost no more than a few dozen verifications."""
     key = issue("loop").key
     first = issue("loop", authority=True, key=key)
-    ring = [issue("loop", first, authority=True, key=key) for _ in range(2 * MAX_CHAIN)]
+    ring = [issue("loop", first, authority=True, key=key) for _ in range(2 * MAX_CHAIN_LENGTH)]
     leaf = issue(MX, first, dns=[MX])
     assert kind([leaf.der, *(each.der for each in ring)], host.tlsa(DANE_TA)) == "validation-failure"
 

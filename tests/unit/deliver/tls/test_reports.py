@@ -267,15 +267,15 @@ async def test_counts_are_bounded(instance, monkeypatch):
     """Policies and kinds of failures beyond what is kept are dropped, and counted as that."""
     monkeypatch.setattr(session_counts, "MAX_POLICIES", 2)
     monkeypatch.setattr(session_counts, "MAX_FAILURES", 2)
-    before = session_counts.DROPPED._value.get()
+    before = session_counts.DROPPED_SESSIONS._value.get()
     process = instance.process("1")
     for number in range(4):
         process.session_counter.count("a.test", session("validation-failure", reason=str(number)))
         process.session_counter.count(f"{number}.test", session())
-    assert session_counts.DROPPED._value.get() - before == 2 + 3
+    assert session_counts.DROPPED_SESSIONS._value.get() - before == 2 + 3
     await process.run_once()
     process.session_counter.count("b.test", session())
-    assert session_counts.DROPPED._value.get() - before == 2 + 3
+    assert session_counts.DROPPED_SESSIONS._value.get() - before == 2 + 3
 
 
 async def test_a_file_that_cannot_be_read_says_nothing(instance):
