@@ -65,6 +65,7 @@ T = TypeVar("T")
 #: Limits of a chunk of messages that is passed to the script's thread.
 _MAX_CHUNK_MESSAGES = 32
 _MAX_CHUNK_BYTES = 1 << 20
+_SIGNAL_CHECK_INTERVAL_S = 1.0
 
 
 class _LoopThread:
@@ -81,6 +82,10 @@ class _LoopThread:
         """Run *coroutine* on the loop and wait for the result. Interrupting the caller cancels it."""
         future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
         try:
+            # A signal that reaches another thread does not end the wait, and its handler runs only in the main thread.
+            while not future.done():
+                with contextlib.suppress(TimeoutError):
+                    future.exception(_SIGNAL_CHECK_INTERVAL_S)
             return future.result()
         except BaseException:
             future.cancel()

@@ -435,3 +435,21 @@ async def test_a_queue_that_may_not_be_consumed(rabbitmq: RabbitNode) -> None:
         async with connect(rabbitmq.address) as queues:
             with pytest.raises(BrokerError, match=r"RESOURCE_LOCKED"):
                 await anext(queues.consume(declared.queue))
+
+
+SIGNALLED_IN_ANOTHER_THREAD = """
+import signal, sys, threading
+from mtaq.client.sync import connect
+with connect(sys.argv[1]) as queues:
+    queues.stop_on_signals()
+    threading.Timer(0.5, lambda: signal.pthread_kill(threading.get_ident(), signal.SIGTERM)).start()
+    for message in queues.consume(sys.argv[2]):
+        pass
+"""
+
+
+async def test_an_idle_script_stops_when_the_signal_reaches_another_thread(tmp_path: Path, names: dict[str, str]):
+    address = f"embedded://{tmp_path / 'queues'}"
+    async with operator(address, names):
+        command = [sys.executable, "-c", SIGNALLED_IN_ANOTHER_THREAD, address, names["inbox"]]
+        await asyncio.to_thread(subprocess.run, command, timeout=PATIENCE_S, check=True)
