@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from mtaq.cli.parser import Subparsers
-from mtaq.cli.run import become_user, create_directories
+from mtaq.cli.run import become_user, create_directories, try_create_directories
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.config import Settings
 from mtaq.model.errors import BrokerError, ConfigError
@@ -149,6 +149,8 @@ def _run_or_exit(
             if settings.state.database_address is None:
                 create_directories(settings)
             become_user(settings.process.user)
+        elif settings.state.database_address is None:
+            try_create_directories(settings)
         return asyncio.run(_run_in_database(settings, operation, notify=notify, timeout_s=timeout_s, author=author))
     except ConfigError as error:
         is_permission_error = isinstance(error.__cause__, PermissionError)

@@ -204,7 +204,7 @@ def _write_if_missing(path: Path, text: str, mode: int = 0o644, owner: tuple[int
     with open(descriptor, "w", encoding="utf-8") as file:
         os.fchmod(descriptor, mode)
         if owner is not None:
-            os.fchown(descriptor, 0, owner[1])
+            os.fchown(descriptor, os.geteuid(), owner[1])
         file.write(text)
     print(f"wrote  {path}")
 

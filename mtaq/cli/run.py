@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import os
 import pwd
 import resource
@@ -157,6 +158,13 @@ def create_directories(settings: Settings) -> None:
                 os.chown(directory, owner.pw_uid, owner.pw_gid)
         except OSError as error:
             raise OSError(error.errno, f"{key}: cannot create {directory}: {error.strerror}") from error
+
+
+def try_create_directories(settings: Settings) -> None:
+    """Create the data and run directories for a command that is not run as root, where it has permission to."""
+    for name in (settings.process.data_directory, settings.process.run_directory):
+        with contextlib.suppress(OSError):  # the command reports the directory if it needs it
+            Path(name).mkdir(mode=0o750, parents=True, exist_ok=True)
 
 
 def become_user(name: str | None) -> None:

@@ -14,7 +14,7 @@ from mtaq.admin.history import has_recorded_events
 from mtaq.broker.connect import connection
 from mtaq.broker.port import Broker, ScanSelector
 from mtaq.cli.helpers import audit_operation, get_current_author
-from mtaq.cli.run import become_user, create_directories
+from mtaq.cli.run import become_user, create_directories, try_create_directories
 from mtaq.cli.settings import load_or_exit
 from mtaq.cli.shared_history import SharedHistory
 from mtaq.config import Settings
@@ -74,6 +74,8 @@ def switch_to_service_user(settings: Settings) -> None:
     if os.geteuid() == 0:
         create_directories(settings)
         become_user(settings.process.user)
+    else:
+        try_create_directories(settings)
 
 
 async def _connect_and_run(settings: Settings, operation: Callable[[Settings, Broker], Awaitable[T]]) -> T:

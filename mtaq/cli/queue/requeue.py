@@ -63,8 +63,7 @@ def add_selection_arguments(parser: argparse.ArgumentParser) -> None:
         "--match", dest="matches", metavar="NAME=VALUE", action="append", default=[],
         type=make_argument_type(parse_match),
         help="only messages in which the JSON property or AMQP header NAME has this value (or, for a list, contains "
-        "it), e.g. tags=spring; NAME=*TEXT* matches "
-             "a substring; may be repeated",
+             "it), e.g. tags=spring; NAME=*TEXT* matches a substring; may be repeated",
     )  # fmt: skip
 
 
