@@ -108,8 +108,7 @@ class DeliverOptions:
     smarthost_oauth2_token_file: str | None = option(
         optional(parse_absolute_path), "", reload=True, example="/run/mtaq-token/token",
         doc="File with an OAuth2 access token that another program refreshes, as plain text or as a JSON object with "
-        "an `access_token` field. The file is "
-            "read for each connection, and replaces the other OAuth2 keys.")
+            "an `access_token` field. The file is read for each connection, and replaces the other OAuth2 keys.")
     smarthost_allow_plaintext_auth: bool = option(
         parse_boolean, "false", reload=True,
         doc="Send the password even if the smarthost offers no TLS. Use this only for an internal host on a "
@@ -210,8 +209,7 @@ class DeliverOptions:
     delivery_attempt_timeout: int = option(
         parse_whole_seconds, "1500", unit="seconds", reload=True,
         doc="Timeout for a whole delivery attempt, including fallback MX hosts. Once the message has been sent in "
-        "full, the attempt also "
-            "gets the `dot` timeout to wait for the reply. Keep this value below RabbitMQ's "
+            "full, the attempt also gets the `dot` timeout to wait for the reply. Keep this value below RabbitMQ's "
             "`consumer_timeout` (1800 by default).")
     delivery_allow_private: bool = option(
         parse_boolean, "false", reload=True,

@@ -224,8 +224,7 @@ class ReceiveOptions:
         parse_seconds_or_zero, "0", unit="seconds", per_port=True, reload=True, rfc="RFC 5321 §4.3.1", example="2",
         doc="Delay before the greeting, to detect clients that send commands too early; they get `554 5.5.1`. Not "
             "applied on `smtp-secure-port` or behind a proxy. If 0, a client is rejected only if it has already sent "
-            "data "
-            "by the time its connection is accepted.")
+            "data by the time its connection is accepted.")
     smtp_max_hops: int = option(
         integer(1, 1000), "50", reload=True, rfc="RFC 5321 §6.3",
         doc="Maximum number of Received headers. A message with more is rejected as a mail loop with `554 5.4.6`.")
@@ -235,8 +234,7 @@ class ReceiveOptions:
     smtp_archive: Archive | None = option(
         optional(parse_archive), "", per_port=True, example="journal@archive.example.com",
         doc="Archive a copy of every accepted message. If the value is an email address, it is added as an extra "
-        "recipient, without "
-            "DSNs. A value without `@` names a queue, which receives each recipient's JSON.")
+            "recipient, without DSNs. A value without `@` names a queue, which receives each recipient's JSON.")
     smtp_extract: ExtractMode = option(
         extract_mode, "true", per_port=True, reload=True, example="trusted",
         doc="Handling of `x-mq-*` headers. `true` converts them to JSON properties and removes them. `trusted` "
@@ -263,8 +261,7 @@ class ReceiveOptions:
     smtp_auth_results: tuple[RecipientClass, ...] = option(
         auth_results, "", unit="keywords, `,`", per_port=True, reload=True, rfc="RFC 8601 §2", example="local",
         doc="Add an Authentication-Results header for `local` recipients, `nonlocal` recipients or both. Incoming "
-        "headers "
-            "that claim to be from this server are always removed.")
+            "headers that claim to be from this server are always removed.")
     smtp_received_spf: bool = option(
         parse_boolean, "false", per_port=True, reload=True, rfc="RFC 7208 §9.1",
         doc="Also add a Received-SPF header for the recipients selected by `smtp-auth-results`.")

@@ -63,8 +63,7 @@ class ProcessOptions:
     smtp_threads: int = option(
         integer(1, 4096), lambda: str(cpu_count()), default_doc="number of CPUs", example="2",
         doc="Number of worker processes for each service (SMTP server and delivery). `mtaq run` starts both, so it "
-        "defaults "
-            "to half the CPUs for each. Capped at the number of CPUs.")
+            "defaults to half the CPUs for each. Capped at the number of CPUs.")
     metrics_port: HostPort | None = option(
         optional(listen_address), "", unit="`[host:]port`", example="9100",
         doc="HTTP port for `/metrics`, `/live` and `/ready`, also used by `mtaq health`. Listens on loopback "

@@ -25,8 +25,7 @@ class SpoolOptions:
     spool_delay: int = option(
         parse_seconds_or_zero, "0", unit="seconds", example="5",
         doc="How long a file must be unmodified before it is picked up. Use this if programs write their files in "
-        "place instead of moving "
-            "complete files into the directory.")
+            "place instead of moving complete files into the directory.")
     spool_remove: bool = option(
         parse_boolean, "true",
         doc="Delete each file once its message is safely queued. `false` moves it to the `done` subdirectory.")

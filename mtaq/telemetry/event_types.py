@@ -282,8 +282,7 @@ DELIVERY_HELD = Event(
     "delivery.held",
     WARNING,
     "The broker keeps rejecting a delivery result or a requeued message; the original stays in the outbox and "
-    "publishing is "
-    "retried.",
+    "publishing is retried.",
     "reason",
 )
 DELIVERY_HOST_OFFLINE = Event(

@@ -37,6 +37,8 @@ def check(tmp_path: Path, certificate: str, monkeypatch: pytest.MonkeyPatch) -> 
     """Run the verb with a configuration, the password on standard input."""
     for name in [name for name in os.environ if name.startswith("MTAQ_")]:
         monkeypatch.delenv(name)
+    monkeypatch.setenv("MTAQ_DATA_DIRECTORY", str(tmp_path / "data"))
+    monkeypatch.setenv("MTAQ_RUN_DIRECTORY", str(tmp_path / "run"))
 
     def run(lines: str, *arguments: str, password: bytes = b"password\n") -> int:
         (tmp_path / "mtaq.conf").write_text(certificate + lines)
@@ -50,7 +52,7 @@ def test_every_form_is_told(check: Check, tmp_path: Path, capsys: pytest.Capture
     """The verdict of each form asked is printed, in order, up to the first that accepts."""
     (tmp_path / "users").write_text(f"ada:{HASH}\n")
     port = free_port()
-    lines = f"smtp-auth: hardcoded://ada:other http://127.0.0.1:{port}/ file://{tmp_path}/users users://ada\n"
+    lines = f"smtp-auth: hardcoded://ada:other http://127.0.0.1:{port}/ file://{tmp_path}/users hardcoded://ada:never-asked\n"
     assert check(lines, "ada") == exits.OK
     told = capsys.readouterr().out.splitlines()
     assert told[0] == "hardcoded://: refused"

@@ -22,7 +22,12 @@ from tests.support.fake_mx import OK, FakeMx, Script
 from tests.support.patience import PATIENCE_S
 
 #: Short enough for a test that waits for it, long enough for a slow machine that does not.
-SOON = DeliveryTimeouts(*[0.5] * 10)
+PHASES = {"banner": "banner", "EHLO": "ehlo", "MAIL": "mail", "RCPT": "rcpt", "DATA": "data", "content": "dot"}
+
+
+def short_timeout(phase: str) -> DeliveryTimeouts:
+    """Shorten only one timeout, so that a busy machine cannot trip the others."""
+    return options().delivery_timeouts._replace(**{phase: 1.0})
 
 
 class StubbornMx:
@@ -198,7 +203,8 @@ REFUSALS = {
 async def test_refusals_end_where_they_were_given(name):
     """4yz, nonsense and all that precedes MAIL are tried again, 5yz is final; the result says where it happened."""
     replies, queue, expected = REFUSALS[name]
-    result = await refused(Script(replies=replies), queue, delivery_timeouts=SOON)
+    changes = {"delivery_timeouts": short_timeout("dot")} if name == "no answer" else {}
+    result = await refused(Script(replies=replies), queue, **changes)
     assert (result["state"], result["result"], result.get("code"), result["status"]) == expected
 
 
@@ -234,14 +240,14 @@ async def test_a_lost_connection_defers(stage):
 @pytest.mark.parametrize("stage", LOSSES)
 async def test_a_silent_host_times_out(stage):
     """Each phase has its time."""
-    result = await refused(Script(stall=frozenset({stage})), delivery_timeouts=SOON)
+    result = await refused(Script(stall=frozenset({stage})), delivery_timeouts=short_timeout(PHASES[stage]))
     assert (result["state"], result["result"]) == (LOSSES[stage], "timeout")
 
 
 async def test_slow_bytes_do_not_stretch_a_phase():
     """A banner that never ends is cut off when the phase is over, however often a byte comes."""
     script = Script(replies={"banner": b"220-" + b"hello " * 100 + b"\r\n220 mx\r\n"}, byte_pause_s=0.1)
-    result = await refused(script, delivery_timeouts=SOON)
+    result = await refused(script, delivery_timeouts=short_timeout("banner"))
     assert (result["state"], result["result"]) == ("intro", "timeout")
 
 
@@ -293,7 +299,7 @@ async def test_an_early_refusal_stops_the_content():
 async def test_a_host_that_stops_reading_times_out():
     """``block`` bounds the time for each piece of content."""
     content = "Subject: big\r\n\r\n" + ("x" * 998 + "\r\n") * 20_000
-    async with relay(Script(refuse_after_bytes=10, early=b""), delivery_timeouts=SOON) as (world, _):
+    async with relay(Script(refuse_after_bytes=10, early=b""), delivery_timeouts=short_timeout("block")) as (world, _):
         await world.deliver(outbox_json(mime=content))
         result = world.result("retry")
         assert (result["state"], result["result"]) == ("data", "timeout")
@@ -348,7 +354,8 @@ async def two_hosts(
 )
 async def test_the_next_host_is_used(first):
     """Whoever does not come as far as EHLO is passed over within the attempt."""
-    async with two_hosts(first, Script(), delivery_timeouts=SOON) as (world, one, two):
+    changes = {"delivery_timeouts": short_timeout("banner")._replace(banner=3.0)} if first.stall else {}
+    async with two_hosts(first, Script(), **changes) as (world, one, two):
         await world.deliver(outbox_json())
         assert world.result("success")["to"] == "127.0.0.3"
         assert (len(one.dialogs), len(two.mail)) == (1, 1)
@@ -443,7 +450,7 @@ async def test_few_hosts_of_a_site_are_asked_by_whom_it_refuses(banner: bytes, c
 async def test_a_dead_site_defers_everything_that_waits_for_it_at_once():
     """Messages to a host that is down cost one time-out, not one each."""
     script = Script(stall=frozenset({"banner"}))
-    async with relay(script, delivery_timeouts=SOON) as (world, mx):
+    async with relay(script, delivery_timeouts=short_timeout("banner")) as (world, mx):
         consumed = [world.queues.hand_out(outbox_json(f"user{n}@example.com")) for n in range(50)]
         for message in consumed:
             assert await message.outcome() == "ack"

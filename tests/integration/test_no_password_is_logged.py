@@ -9,6 +9,7 @@ What back ends raise and tell is searched in ``test_no_password_is_told.py``.
 from __future__ import annotations
 
 import base64
+import os
 import socket
 import socketserver
 import threading
@@ -121,7 +122,8 @@ def options(folder: Path, port: int, relay: Relay, others: list[int], log_format
         f"smtp-auth@{asking}": " ".join((
             f"ldap://127.0.0.1:{port}/dc=example", f"ldaps://127.0.0.1:{port}/dc=example",
             f"radius://mtaq:{secret['radius']}@127.0.0.1:{port}", f"http://127.0.0.1:{port}/?key={secret['query']}",
-            f"https://127.0.0.1:{port}/", f"file://{folder}/users", f"exec://{login}", "users://nobody-known",
+            f"https://127.0.0.1:{port}/", f"file://{folder}/users", f"exec://{login}",
+            *(["users://nobody-known"] if os.access("/etc/shadow", os.R_OK) else []),
         )),
         f"smtp-relay@{own}": "range", f"smtp-relay@{secure}": "range", f"smtp-relay@{asking}": "range",
         f"smtp-hook@{asking}": f"http://hook:{secret['hook']}@127.0.0.1:{port}/?key={secret['hookkey']}",

@@ -175,7 +175,10 @@ def test_there_is_an_end(mtaq, monkeypatch):
     monkeypatch.setattr(store, "MAX_RULES", 1)
     assert mtaq("pause", "add", "--tag", "a")[0] == exits.OK
     status, _, err = mtaq("pause", "add", "--tag", "b")
-    assert (status, err) == (exits.CANNOT_CREATE, "mtaq: more than 1 pauses; remove some, or use wildcards\n")
+    assert (status, err) == (
+        exits.CANNOT_CREATE,
+        "mtaq: there would be more than 1 pauses; remove some, or use wildcards\n",
+    )
 
 
 def test_resuming(mtaq):

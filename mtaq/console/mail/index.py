@@ -86,8 +86,8 @@ class MailIndex:
             (count,) = self._db.execute("SELECT count(*) FROM messages").fetchone()
             last_evicted_sql = "SELECT number FROM messages ORDER BY number LIMIT 1 OFFSET ?"
             self._db.execute(
-                f"DELETE FROM messages WHERE number <= ({last_evicted_sql})",
-                (int((count - 1) * fraction),),  # noqa: S608
+                f"DELETE FROM messages WHERE number <= ({last_evicted_sql})",  # noqa: S608
+                (int((count - 1) * fraction),),
             )
         self._db.execute("PRAGMA incremental_vacuum")
 

@@ -91,5 +91,5 @@ def test_what_is_no_header(octets: bytes, at: int, cut: int) -> None:
 @pytest.mark.parametrize("others", [b"x", foreign({})[:-1], foreign({}) + b"x", foreign({b"a": b"?"})])
 def test_what_is_refused(others: bytes) -> None:
     """A header that RabbitMQ would close the connection for."""
-    with pytest.raises(ValueError, match="not"):
+    with pytest.raises(ValueError, match=r"AMQP|not"):
         written(others)

@@ -13,10 +13,12 @@ from mtaq.runtime import exits
 
 
 @pytest.fixture(autouse=True)
-def no_settings_of_the_operator(monkeypatch):
+def no_settings_of_the_operator(monkeypatch, tmp_path):
     """The environment of whoever runs the tests does not count."""
     for name in [name for name in os.environ if name.startswith("MTAQ_")]:
         monkeypatch.delenv(name)
+    monkeypatch.setenv("MTAQ_DATA_DIRECTORY", str(tmp_path))
+    monkeypatch.setenv("MTAQ_RUN_DIRECTORY", str(tmp_path / "run"))
 
 
 def test_check_of_a_right_configuration(capsys):

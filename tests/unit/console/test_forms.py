@@ -165,5 +165,5 @@ def test_an_expired_undo_is_reported(client: TestClient, monkeypatch: pytest.Mon
     url = undo_url(client.post("/pauses", data={"all": "on", "do": "save"}).text)
     monkeypatch.setattr(undo, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + undo.UNDO_TTL_S))
     for _ in ("expired", "unknown"):
-        assert "no longer be undone" in client.post(url).text
+        assert "Nothing was undone" in client.post(url).text
     assert len(client.get("/api/v1/pauses").json()["rows"]) == 1
