@@ -54,7 +54,7 @@ CancelResult = Literal["cancelled", "deleted", "consumed", "not_queued"]
 
 
 class CancelRequest(NamedTuple):
-    """The messages to cancel: those with *ids*, or else those that match *query*.
+    """A request to cancel messages, selected either by message ID or by a search query.
 
     Attributes:
         bounce: Whether to notify the senders.
@@ -97,7 +97,7 @@ class CancelReport:
     cautions: list[str] = field(default_factory=list)
 
     def count(self, result: CancelResult) -> int:
-        """Return the number of messages with *result*."""
+        """Return how many messages in the report have the given result."""
         return sum(message.result == result for message in self.messages)
 
 
@@ -138,7 +138,7 @@ async def cancel_messages(
 
 
 class _Canceller:
-    """The state of one cancel request."""
+    """Carries out one cancel request and builds its report."""
 
     def __init__(
         self, broker: Broker, settings: Settings, request: CancelRequest, author: Author, *, dry_run: bool
@@ -246,7 +246,7 @@ class _Canceller:
     def _select(
         self, scanned_message: ScannedMessage, keys: Collection[CancellationKey], fallback_id: str = ""
     ) -> Record | None:
-        """Return the history fields of a queued message if it has one of *keys* or matches the query."""
+        """Return a queued message's history fields if it matches a cancellation key or the query, else ``None``."""
         mail, query = QueuedMail(scanned_message), self._request.query
         record = describe_envelope(mail.properties)
         id = record["message_id"] = record["message_id"] or fallback_id
@@ -303,7 +303,7 @@ def _get_cancellation_key(message: PendingMessage) -> CancellationKey:
 
 
 def _list_matching_keys(record: Record) -> tuple[CancellationKey, CancellationKey]:
-    """Return the two cancellation keys for the ID of *record*: one for its recipient, and one for any recipient."""
+    """Return the two cancellation keys that match a message: its ID with its recipient, and with any recipient."""
     id = record["message_id"]
     return cancellation_key(id, record["forward_path"], "", ()), (id, ANY_RECIPIENT)
 

@@ -29,7 +29,7 @@ _QUEUE_HEADER = "queue"
 async def requeue_dead(
     broker: Broker, source: str, outbox: str, select: Callable[[ScannedMessage], bool], *, dry_run: bool = False
 ) -> ScanCounts:
-    """Requeue the messages in *source* for which *select* returns true. With *dry_run*, only call *select*.
+    """Requeue the dead letters that the *select* callback accepts. A dry run calls it but moves nothing.
 
     Raises:
         BadMessage: *source* is the outbox itself.

@@ -27,7 +27,7 @@ _write_lock = threading.Lock()
 
 
 def record_events(settings: Settings, event: Event, records: Iterable[Record], *, at: datetime) -> None:
-    """Append an *event* for each of *records* to the history. This call blocks, and never raises on a full disk."""
+    """Append one history event per record. This call blocks, and does not raise if the disk is full."""
     writer = _get_writer(Path(settings.process.data_directory) / "history", history_limits(settings))
     common_fields = {
         "at": at,
@@ -48,7 +48,7 @@ def record_events(settings: Settings, event: Event, records: Iterable[Record], *
 
 
 def record_injection(settings: Settings, body: bytes, owner: str, at: datetime) -> None:
-    """Record that *owner* published the valid outbox JSON *body*. This call blocks."""
+    """Record in the history who injected a message. The body must be valid outbox JSON. This call blocks."""
     properties = orjson.loads(body)
     record = describe_envelope(properties) | describe_content(properties)
     record |= {"queue": settings.queues.rabbitmq_outbox, "user": owner or None}

@@ -86,7 +86,7 @@ async def inject_message(broker: Broker, settings: Settings, injection: Injectio
 
 
 async def _store_large_content(queue_message: QueueMessage, settings: Settings) -> QueueMessage:
-    """If a message store is configured, move content there that may be too large for the broker."""
+    """Move content that may be too large for the broker to the message store, if one is configured."""
     is_large = len(queue_message.body) > min(OFFLOAD_THRESHOLD_BYTES, settings.queues.rabbitmq_maxsize)
     if not is_large or (store := open_message_store(settings.storage)) is None:
         return queue_message

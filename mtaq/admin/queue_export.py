@@ -87,7 +87,7 @@ def parse_export_line(text: bytes) -> ExportedMessage:
     try:
         line = json.loads(text)
         if not _MESSAGE_PROPERTIES.isdisjoint(line.keys()):
-            raise BadMessage("this line is a plain message, not output of mtaq queue export; use mtaq inject")
+            raise BadMessage("this line is a plain message, not an exported one; use 'mtaq inject' instead")
         stored_objects = {name: base64.b64decode(data, validate=True) for name, data in line.get("stored", {}).items()}
         body = base64.b64decode(line["body-base64"]) if "body-base64" in line else line["body"].encode()
         headers, priority = line.get("headers", {}), line.get("priority", 0)
@@ -95,7 +95,7 @@ def parse_export_line(text: bytes) -> ExportedMessage:
         if not all(isinstance(value, str | int) for value in headers.values()):
             raise ValueError("header values must be strings, integers or booleans")
         if not all(isinstance(value, str) for value in texts) or not 0 <= int(priority) <= 255:
-            raise ValueError("from, id, correlation-id and type must be strings, and priority must be 0 to 255")
+            raise ValueError("'from', 'id', 'correlation-id' and 'type' must be strings; 'priority' must be 0 to 255")
         due = parse_time(line["due"]) if "due" in line else None
         amqp_properties = base64.b64decode(line.get("amqp", ""), validate=True)
     except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError) as error:
@@ -117,7 +117,7 @@ def parse_export_line(text: bytes) -> ExportedMessage:
 
 
 def read_stored_content(scanned_message: ScannedMessage, store: MessageStore | None) -> dict[str, bytes]:
-    """Return the objects that a message refers to, by name. Blocks.
+    """Return the message store objects that a message refers to, keyed by name. This call blocks.
 
     Raises:
         StoreError: An object is missing or damaged, or the store is unavailable.
@@ -131,7 +131,7 @@ def read_stored_content(scanned_message: ScannedMessage, store: MessageStore | N
 
 
 def restore_stored_content(message: ExportedMessage, store: MessageStore | None) -> None:
-    """Make sure that the store has every object that *message* refers to. Blocks.
+    """Ensure that the message store has every object that the message refers to. This call blocks.
 
     Raises:
         StoreError: An object cannot be restored, so the message must not be published.
@@ -144,14 +144,17 @@ def restore_stored_content(message: ExportedMessage, store: MessageStore | None)
             store.backend.size(key.name)  # raises if the object is missing
         elif key.sha256:
             if hashlib.sha256(content).hexdigest() != key.sha256:
-                raise ContentLost(f"the exported content of {key.name} is damaged")
+                raise ContentLost(f"the exported content of {key.name} is corrupt")
             store.write(key.name, content)  # even if it exists: this restarts its retention period
         else:
             _restore_script_object(key, content, store)
 
 
 def _restore_script_object(key: StoredKey, content: bytes, store: MessageStore) -> None:
-    """Restore an object named by a script. An existing one is never overwritten, because queued mail may use it."""
+    """Restore a message store object whose name was chosen by a script.
+
+    An existing object is never overwritten, because queued mail may use it.
+    """
     try:
         existing_content = b"".join(store.iter_blocks(key))
     except ContentLost:
@@ -162,7 +165,10 @@ def _restore_script_object(key: StoredKey, content: bytes, store: MessageStore) 
 
 
 def _list_referenced_keys(body: bytes, message_type: str) -> list[StoredKey]:
-    """Return the valid store keys of a message's content and attachments, as keys for the whole objects."""
+    """Return the message store keys of a message's content and attachments.
+
+    Invalid keys are skipped, and a key for part of an object is widened to the whole object.
+    """
     try:
         properties = json.loads(body) if b'"key"' in body or b"\0" in body else None  # NUL: UTF-16
     except (ValueError, RecursionError):

@@ -108,7 +108,7 @@ async def resend_messages(
 async def _find_copies(
     broker: Broker, queue: str, reasons_by_pending_id: dict[str, str]
 ) -> tuple[dict[str, QueuedMail], int]:
-    """Return the first copy in *queue* of each pending message, and the number of messages scanned."""
+    """Scan a queue for the messages still to be resent; return the first copy of each, and the number scanned."""
     copies: dict[str, QueuedMail] = {}
     total_bytes = 0
 
@@ -159,9 +159,9 @@ async def _prepare_resend(properties: Mapping[str, Any], settings: Settings) -> 
         raise BadMessage(_CONTENT_GONE_REASON)
     smarthost = properties.get("smarthost")
     if isinstance(smarthost, dict) and smarthost.get("password") is not None:
-        raise BadMessage("the message had its own smarthost password, which is not kept in results")
+        raise BadMessage("the message had its own smarthost password, which is not saved in delivery results")
     if properties.get("dkim"):
-        raise BadMessage("the message had its own DKIM key, which is not kept in results")
+        raise BadMessage("the message had its own DKIM key, which is not saved in delivery results")
     if is_stored(properties):
         await _check_stored_content(properties["key"], settings)
     message = {name: value for name, value in properties.items() if name not in _STALE_PROPERTIES}

@@ -70,7 +70,7 @@ def parse_addresses(text: str) -> BrokerAddress:
     first_address = addresses[0]
     for position, other_address in enumerate(addresses[1:], 2):
         if _get_shared_settings(other_address) != _get_shared_settings(first_address):
-            raise _make_address_error("cluster nodes may differ only in host and port", position)
+            raise _make_address_error("cluster node URLs may differ only in host and port", position)
     return RabbitMQAddress(
         nodes=tuple(node for address in addresses for node in address.nodes),
         tls=first_address.tls,
@@ -83,7 +83,7 @@ def parse_addresses(text: str) -> BrokerAddress:
 
 def _parse_embedded(parts: list[str]) -> EmbeddedAddress:
     if len(parts) > 1:
-        raise _make_address_error("the embedded queue cannot be combined with other addresses", 2)
+        raise _make_address_error("the embedded queue cannot be combined with other broker addresses", 2)
     url = _split_url(parts[0], 1)
     if url.netloc or not url.path.startswith("/") or url.query or url.fragment:
         raise _make_address_error("expected embedded:///path/to/directory, with three slashes", 1)

@@ -63,7 +63,7 @@ class Claims:
         self._locks.unlock(offset)
 
     def mark_possible_duplicate(self, key: bytes) -> None:
-        """Record for all processes that another copy of *key* may exist."""
+        """Tell all processes on this host that the message with this key may have a duplicate."""
         bit_index = int.from_bytes(key[8:16], "big") % _DUPLICATE_BITS
         offset, bit = _COUNT_BYTES + (bit_index >> 3), 1 << (bit_index & 7)
         if self._duplicates[offset] & bit:
@@ -90,24 +90,27 @@ class Claims:
         self._sending_marks[int.from_bytes(key[16:24], "big") % _SENDING_SLOTS] = 0
 
     def was_sending(self, key: bytes) -> bool:
-        """Return whether transmission began without an outcome being journaled (error rate about one in a million)."""
+        """Return whether an earlier attempt started sending the message but never journaled an outcome.
+
+        The answer is wrong about once in a million calls.
+        """
         return bool(self._sending_marks[int.from_bytes(key[16:24], "big") % _SENDING_SLOTS])
 
     def mark_consumed(self, key: bytes) -> bool:
-        """Record that this host consumed *key*; return whether it had done so before."""
+        """Record that this host consumed a message with this key; return whether it had consumed one before."""
         offset = int.from_bytes(key[28:32], "big") % _CONSUMED_SLOTS * 4
         seen_before = self._consumed_fingerprints[offset : offset + 4] == key[24:28]
         self._consumed_fingerprints[offset : offset + 4] = key[24:28]
         return seen_before
 
     def increment_count(self, key: bytes) -> None:
-        """Count one more message under *key*."""
+        """Increment the count of identical messages without an ID that share this key."""
         _COUNTER_SLOT.pack_into(
             self._counters, _get_counter_offset(key), key[24:28], (self.get_count(key) + 1) & 0xFFFFFFFF
         )
 
     def get_count(self, key: bytes) -> int:
-        """Return the number of messages counted under *key*, or 0 if its slot was reused."""
+        """Return the count of identical messages with this key, or 0 if a colliding key has overwritten it."""
         fingerprint, count = _COUNTER_SLOT.unpack_from(self._counters, _get_counter_offset(key))
         return int(count) if fingerprint == key[24:28] else 0
 

@@ -56,7 +56,7 @@ def _try_lock(fd: int, lock_type: int, offset: int, size: int) -> bool:
 
 
 class RangeLocks:
-    """One holder's locks on a file. Not thread-safe."""
+    """The byte-range locks held through one open file descriptor. Not thread-safe."""
 
     def __init__(self, path: Path) -> None:
         self._fd = open_private(path)

@@ -23,7 +23,7 @@ PROBE_TIMEOUT_S = 5.0
 
 
 class OutageLog:
-    """Logs a broker outage once per distinct reason, and its recovery."""
+    """Logs broker outages (once for each distinct reason) and recoveries."""
 
     def __init__(self, events: EventLog) -> None:
         self._events = events
@@ -47,7 +47,10 @@ class OutageLog:
 
 
 async def connect_with_retry(broker: Broker, events: EventLog, outage: OutageLog | None = None) -> None:
-    """Start *broker*, retrying indefinitely. If *outage* is given, the caller must report the recovery."""
+    """Connect to the broker, retrying indefinitely.
+
+    A caller that passes its own ``OutageLog`` is responsible for logging the recovery.
+    """
     outage_log = outage or OutageLog(events)
     wait_s = MIN_RECONNECT_DELAY_S
     while True:

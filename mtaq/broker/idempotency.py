@@ -27,7 +27,7 @@ _PRUNE = "DELETE FROM claims WHERE key IN (SELECT key FROM claims WHERE expires_
 
 
 class KeyClaim(NamedTuple):
-    """A claim on an idempotency key, which lasts for another *ttl_s* seconds."""
+    """A claim on an idempotency key. ``ttl_s`` is its remaining lifetime in seconds."""
 
     key: bytes
     owner: str

@@ -138,7 +138,7 @@ class Journal(GroupCommit[_Operation, _Result]):
         return self.execute(_Record(key, orjson.dumps(outcome), settled), timeout_s=_TIMEOUT_S)
 
     def settle(self, key: bytes) -> None:
-        """Mark an entry's publishes as confirmed, without waiting for the write."""
+        """Record that the broker confirmed an entry's retries, bounces and results. Does not wait for the write."""
         self.post(_Settle(key))
 
     def look_up(self, key: bytes) -> Awaitable[JournalEntry | None]:

@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 
 class StoreSpec(NamedTuple):
-    """Describes a database.
+    """The definition of a ``LocalStore`` database.
 
     Attributes:
         name: Used in error messages.
@@ -64,13 +64,13 @@ class LocalStore:
         await asyncio.shield(self._start_task)
 
     async def read(self, run: Callable[[sqlite3.Connection], T]) -> T:
-        """Call *run* without taking the write lock."""
+        """Run a read-only function on the database, without taking the write lock."""
         await self.open()
         result: T = await self._committer.execute(_Operation(run, writes=False), timeout_s=self._spec.timeout_s)
         return result
 
     async def write(self, run: Callable[[sqlite3.Connection], T]) -> T:
-        """Call *run* in a transaction, and return its result once that is synced."""
+        """Run a function in a write transaction, and return its result once the commit is synced to disk."""
         await self.open()
         result: T = await self._committer.execute(_Operation(run, writes=True), timeout_s=self._spec.timeout_s)
         return result

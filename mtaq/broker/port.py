@@ -54,7 +54,7 @@ class Broker(Protocol):
 
     @property
     def node(self) -> str:
-        """The address without credentials. In a cluster, that of the failed node or else of the nodes in use."""
+        """The broker's address, without credentials. For a cluster: the failed node if any, else the nodes in use."""
 
     @property
     def failure_reason(self) -> str:
@@ -118,7 +118,7 @@ class Broker(Protocol):
         limit: int | None = None,
         republish_headers: Mapping[str, bool] = NO_HEADERS,
     ) -> ScanCounts:
-        """Pass each waiting message to *select*, and replace it with the returned message, due immediately.
+        """Call *select* on each queued message. A message that it returns replaces the original, with no delay.
 
         The replacement is confirmed before the original is removed, so a crash can duplicate a message but never lose
         it. Unselected messages keep their position and due time, though they may be a second late and marked as

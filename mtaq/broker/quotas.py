@@ -39,7 +39,7 @@ _SUBTRACT = "UPDATE usage SET recipients = max(0, recipients - ?) WHERE account 
 
 
 class Quota(NamedTuple):
-    """An account's limits in recipients; 0 means unlimited."""
+    """The maximum number of recipients an account may send to per hour and per day; 0 means unlimited."""
 
     account: str
     per_hour: int
@@ -47,13 +47,13 @@ class Quota(NamedTuple):
 
 
 class QuotaUsage(NamedTuple):
-    """An account's recipients in the last hour and the last 24 hours."""
+    """The number of recipients an account has sent to in the last hour and the last 24 hours."""
 
     hour: int = 0
     day: int = 0
 
     def plus(self, other: QuotaUsage) -> QuotaUsage:
-        """Return the sum of both usages."""
+        """Return the sum of this usage and another."""
         return QuotaUsage(self.hour + other.hour, self.day + other.day)
 
     def exceeded_limit(self, quota: Quota, recipients: int) -> str | None:
@@ -103,7 +103,7 @@ class QuotaStore:
         )
 
     def start(self) -> None:
-        """Start the background tasks. A single host has none."""
+        """Do nothing; only the cluster subclass has background tasks to start."""
 
     async def usage(self, quota: Quota) -> QuotaUsage:
         """Return the usage that counts against one account's quota."""
@@ -135,7 +135,7 @@ class QuotaStore:
         await self._store.close()
 
     async def _charge_locally(self, quota: Quota, recipients: int, *, reserved: QuotaUsage) -> QuotaCharge:
-        """Like ``charge``, but treat the *reserved* part of the quota as unavailable."""
+        """Charge the quota in this host's database, without using the part that is reserved for other hosts."""
         minute = self._get_current_minute()
 
         def add_if_allowed(connection: sqlite3.Connection) -> str | None:
@@ -168,7 +168,7 @@ class QuotaStore:
 
 
 def _read_usage(connection: sqlite3.Connection, minute: int, account: str = "") -> dict[str, QuotaUsage]:
-    """Return the usage of *account*, or of all accounts if it is empty."""
+    """Return one account's quota usage, or that of all accounts if the account name is empty."""
     query = f"{_SUM_USAGE_SQL} {'AND account = :account' if account else ''} GROUP BY account"
     rows = connection.execute(query, {"account": account, "hour": minute - HOUR_MINUTES, "day": minute - DAY_MINUTES})
     return {name: QuotaUsage(hour, day) for name, hour, day in rows}

@@ -105,7 +105,7 @@ class SqliteFile:
         version = connection.execute("PRAGMA user_version").fetchone()[0]
         if version > self._format_version:
             raise ConfigError(
-                f"the file has format {version}, written by a newer mtaq; this version supports formats up to "
+                f"the file has format version {version}, written by a newer mtaq; this version supports formats up to "
                 f"{self._format_version}: upgrade mtaq, or use another directory",
                 source=str(self._path),
             )

@@ -106,7 +106,7 @@ def update_database(
 
 
 def get_missing_config_warning(settings: Settings) -> str | None:
-    """Return a warning if there is no configuration, since a change would then go to the default database."""
+    """Return a warning if no configuration was found, since rule changes would then go to the default database."""
     if settings.raw_values:
         return None
     return f"no configuration was found, so this changes {settings.process.data_directory}; specify one with --config"
@@ -217,7 +217,7 @@ def exit_with_usage_error(command: str, problem: object) -> NoReturn:
 
 
 def print_rows(rows: Sequence[Row], *, as_json: bool, empty_text: str) -> None:
-    """Print *rows* as JSON or as a table. An empty table prints *empty_text* instead."""
+    """Print rows as JSON or as a table. If the table would be empty, print *empty_text* instead."""
     if as_json:
         print(json.dumps([{name: _to_json(value) for name, value in row.items()} for row in rows], indent=2))
     elif rows:

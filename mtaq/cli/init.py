@@ -135,7 +135,7 @@ def _init_local(directory: Path, *, script: bool) -> int:
 
 
 def _find_service_user(root: Path) -> tuple[int, int] | None:
-    """Return the UID and GID of the service user on the system at *root*, or ``None`` if there is no such user."""
+    """Return the service user's UID and GID under the given root directory; ``None`` if there is no such user."""
     if root == Path("/"):
         try:
             entry = pwd.getpwnam(SERVICE_USER)
@@ -153,7 +153,10 @@ def _scan_passwd(path: Path) -> Iterator[tuple[int, int]]:
 
 
 def _find_executable_path() -> Path:
-    """Return the path of the mtaq executable. Directory symlinks are kept, so that it doesn't pin a version."""
+    """Return the path of the mtaq executable.
+
+    Directory symlinks are not resolved, so that the path is not tied to one installed version.
+    """
     invoked_path = Path(sys.argv[0]).absolute()
     # Follow a link such as /usr/local/bin/mtaq: the units also need the environment's python.
     while invoked_path.is_symlink() and invoked_path.exists():

@@ -37,7 +37,7 @@ def read_message(file: str, command: str) -> bytes:
 
 
 def read_messages(file: str, command: str) -> list[tuple[str, bytes]]:
-    """Return the name and JSON of each message in *file*. In JSON Lines, the names are ``FILE:LINE``."""
+    """Return a label and the JSON for each message in a file. For JSON Lines, the label is ``FILE:LINE``."""
     body = read_message(file, command)
     first_line, _, remaining_lines = body.strip().partition(b"\n")
     try:

@@ -30,7 +30,7 @@ def did_you_mean(word: str, candidates: Iterable[str]) -> str:
 
 
 def move_command_first(arguments: Sequence[str]) -> list[str]:
-    """Move the command in front of any leading settings, so that its own parser receives them."""
+    """Move the command name ahead of any settings that precede it, so that the command's parser receives them."""
     count = 0
     while count < len(arguments) and arguments[count].startswith("--") and arguments[count] not in _TOP_LEVEL_OPTIONS:
         count += 2 if arguments[count] == "--config" else 1

@@ -24,7 +24,7 @@ def create_console_user(data_directory: Path) -> None:
 
 
 def import_old_volume(data_directory: Path, old_volume: Path) -> None:
-    """Merge the separate volume that ``receive`` had in older releases into the data directory.
+    """Merge the old ``receive`` volume, which was separate in earlier releases, into the data directory.
 
     The merge runs only once, because repeating it would restore rules that have since been deleted.
     """

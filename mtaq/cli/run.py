@@ -161,14 +161,14 @@ def create_directories(settings: Settings) -> None:
 
 
 def try_create_directories(settings: Settings) -> None:
-    """Create the data and run directories for a command that is not run as root, where it has permission to."""
+    """Create the data and run directories if permissions allow. For commands that are not run as root."""
     for name in (settings.process.data_directory, settings.process.run_directory):
         with contextlib.suppress(OSError):  # the command reports the directory if it needs it
             Path(name).mkdir(mode=0o750, parents=True, exist_ok=True)
 
 
 def become_user(name: str | None) -> None:
-    """Drop root privileges and switch to user *name* and that user's groups."""
+    """Drop root privileges by switching to the named user and its groups."""
     if name is None:
         return
     user = pwd.getpwnam(name)

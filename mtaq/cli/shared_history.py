@@ -55,7 +55,7 @@ class SharedHistory:
             self.refresh()
 
     def flush(self) -> None:
-        """Upload the history events that this command has written to the cluster's database."""
+        """Upload this command's history events to the cluster's database."""
         self._run(HistorySync.flush, "other hosts will see this in their history later")
 
     def _run(self, operation: Callable[[HistorySync], Coroutine[None, None, None]], consequence: str) -> None:

@@ -71,7 +71,7 @@ class BatchConsumption:
     """An async iterator over a queue's messages in batches."""
 
     def __init__(self, messages: Consumption, *, size: int, wait_s: float) -> None:
-        """Collect up to *size* messages per batch, waiting at most *wait_s* after the first one."""
+        """Set the maximum batch size, and how long to wait for a batch to fill after its first message."""
         self._messages = messages
         self._size = size
         self._wait_s = wait_s
@@ -127,7 +127,7 @@ class BatchConsumption:
         return messages
 
     async def _handle_failure(self, messages: Sequence[Message], error: Exception) -> bool:
-        """Handle *error* raised while processing *messages*; return whether the script should continue."""
+        """Handle an exception that the script raised for a batch; return whether the script should continue."""
         if len(messages) == 1:
             return await self._messages.handle_failure(messages[0], error)
         if isinstance(error, BrokerUnavailable):

@@ -178,7 +178,7 @@ class Consumption:
             self._prefetch_buffer.put(delivery)
 
     async def aclose(self) -> None:
-        """Stop consuming, requeue prefetched messages and wait for forwarded ones, for example after a ``break``."""
+        """Stop consuming (after a ``break``, say), requeue prefetched messages, and wait for pending confirms."""
         self.stop()
         await self._requeue_prefetched()
         await self._window.drain()
@@ -253,7 +253,7 @@ class Consumption:
         await self._settle(message, self._publish_dead_letter(message, reason))
 
     async def handle_failure(self, message: Message, error: Exception) -> bool:
-        """Retry or dead-letter *message* after its block raised *error*.
+        """Retry or dead-letter a message whose ``with`` block raised an exception.
 
         Returns:
             Whether the script should continue. False if a publish was rejected, which usually means a missing queue.
@@ -294,7 +294,7 @@ class Consumption:
         self.stop()
 
     async def _settle(self, message: Message, publish: Awaitable[None]) -> None:
-        """Acknowledge *message* once *publish* succeeds; otherwise leave it in its queue."""
+        """Acknowledge a message once its retry or dead-letter copy is published; requeue it if publishing fails."""
         message.cancel_forwards()
         try:
             await publish

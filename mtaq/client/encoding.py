@@ -1,4 +1,4 @@
-"""Serialize what a script publishes, including the Python types that JSON lacks."""
+"""Serialize the messages that a script publishes, including Python types with no JSON equivalent."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ class Publication(NamedTuple):
 
 
 class ForwardWindow:
-    """Publishes the forwards of one consumer in the background.
+    """Publishes one consumer's forwarded messages in the background, limiting how many are unconfirmed.
 
     Args:
         publish: Publishes a message and waits for its confirm.
@@ -49,7 +49,7 @@ class ForwardWindow:
         return len(self._sizes) >= MAX_WINDOW_MESSAGES or self._size_bytes >= MAX_WINDOW_BYTES
 
     def submit(self, original: QueueDelivery, publications: Sequence[Publication]) -> None:
-        """Start publishing, and acknowledge *original* when all *publications* are confirmed."""
+        """Start publishing the forwarded copies, and acknowledge the original message once all are confirmed."""
         task = asyncio.create_task(self._forward(original, publications))
         size_bytes = len(original.body) + sum(len(item.queue_message.body) for item in publications)
         self._sizes[task] = size_bytes

@@ -117,4 +117,4 @@ def find_sender(content: bytes) -> str:
     for name in _SENDER_FIELDS:
         for address in extract_addresses(decode_header_bytes(headers.get(name, b""))):
             return str(parse_mailbox(address, strict=False, smtputf8=True))
-    raise ValueError("no address in Sender or From: pass the envelope sender as envelope=")
+    raise ValueError("no address in the Sender or From header; pass the envelope sender in the 'envelope' argument")

@@ -200,7 +200,7 @@ class Message(MutableMapping[str, Any]):
 
     @property
     def origin(self) -> str:
-        """The AMQP message_id of the first copy; empty if the publisher set none."""
+        """The AMQP ``message_id`` that the message was first published with; empty if the publisher set none."""
         return str(self.consumed.headers.get(ORIGIN_HEADER) or self.consumed.publish_id)
 
     @property
@@ -258,7 +258,7 @@ class Message(MutableMapping[str, Any]):
             self._call_in_loop(self.consumed.requeue)
 
     def cancel_forwards(self) -> None:
-        """Undo the ``forward`` calls of this block."""
+        """Undo the ``forward`` calls made in the current ``with`` block."""
         self._forwards = []
 
     def _call_in_loop(self, function: Callable[..., None], *args: Any) -> None:
@@ -300,7 +300,7 @@ class Message(MutableMapping[str, Any]):
         return str(uuid.uuid5(_UUID_NAMESPACE, f"{self.origin}\n{queue}\n{purpose}")) if self.origin else None
 
     def enter_block(self) -> None:
-        """Allow ``forward``; called at the start of the message's or its batch's ``with`` block."""
+        """Enable ``forward``. Called on entering the ``with`` block of this message or of its batch."""
         self._in_block = True
 
     async def __aenter__(self) -> Self:

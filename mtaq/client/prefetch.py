@@ -43,7 +43,7 @@ class PrefetchBuffer:
 
     @property
     def is_empty(self) -> bool:
-        """Whether ``get`` would wait."""
+        """Whether the buffer is empty, so that ``get`` would wait."""
         return self._deliveries.empty()
 
     def start(self) -> None:

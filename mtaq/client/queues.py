@@ -122,7 +122,7 @@ class Queues:
         self._stopping = False
 
     async def declare(self, *queues: str, dead: str = "dead") -> None:
-        """Create *queues* and their dead-letter queue *dead*. Existing queues are left as they are.
+        """Create the given queues and their dead-letter queue. Existing queues are left as they are.
 
         Raises:
             BrokerError: A name is invalid, or the broker user may not declare queues.

@@ -341,7 +341,7 @@ class Queues:
 
 
 async def _fetch_chunk(consumption: Consumption, chunk: deque[async_message.Message]) -> bool:
-    """Wait for a message, then add it and any other ready messages to *chunk*; return ``False`` when stopped."""
+    """Wait for a message, then collect it and any others that are ready; return ``False`` if consuming stopped."""
     message, size_bytes = await consumption.next(), 0
     while message is not None:
         chunk.append(message)

@@ -68,7 +68,7 @@ def _build_email_properties(source: str | os.PathLike[str] | bytes, overrides: M
     )  # mbox separator
     recipient = overrides.get("recipient") or next(iter(extract_recipients(content)), None)
     if recipient is None:
-        raise ValueError("the email has no To, Cc or Bcc address: pass recipient=")
+        raise ValueError("the email has no To, Cc or Bcc address; pass the 'recipient' argument")
     envelope = ""
     with contextlib.suppress(ValueError):
         envelope = find_sender(content)
@@ -94,7 +94,7 @@ def run_script(
     queues: Iterable[str] = (),
     raise_errors: bool = True,
 ) -> dict[str, list[PublishedMessage]]:
-    """Run *function* until it has consumed *messages*, and return what it published, by queue name.
+    """Run a consumer script on the given messages, and return the messages it published, keyed by queue name.
 
     Args:
         function: A sync or async function. It either takes a ``Queues`` as its argument, or takes none and calls

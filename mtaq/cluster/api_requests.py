@@ -44,7 +44,7 @@ ORDER BY id"""
 
 
 class EarlierRequest(NamedTuple):
-    """A request that was started with the same key. *status* and *response* are ``None`` until it completes."""
+    """An earlier API request with the same key. *status* and *response* are ``None`` until it completes."""
 
     digest: bytes
     status: int | None
@@ -72,7 +72,10 @@ class ApiRequestTable:
     async def begin(
         self, request_id: bytes, digest: bytes, *, legacy_id: bytes | None, attempt: int, ttl_s: int
     ) -> EarlierRequest | None:
-        """Store a new request under *attempt*, or return the earlier request with *request_id* or *legacy_id*."""
+        """Record the start of an API request, or return the earlier request with the same current or legacy ID.
+
+        *attempt* is a number chosen by the caller, which must pass it again to finish or discard the request.
+        """
         parameters = {
             "id": request_id, "digest": digest, "legacy_id": legacy_id, "attempt": attempt, "ttl_s": ttl_s,
             "running_for_s": RUNNING_FOR_S,

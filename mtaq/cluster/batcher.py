@@ -29,7 +29,7 @@ class Batcher(Generic[Request, Result]):
         self._task: asyncio.Task[None] | None = None
 
     async def submit(self, request: Request) -> Result:
-        """Return the result of *request*.
+        """Add a request to the next batch and wait for its result.
 
         Raises:
             DatabaseUnavailable: The batch failed or timed out; it may still take effect.

@@ -89,7 +89,7 @@ class SharedDatabase:
 
     @property
     def is_available(self) -> bool:
-        """False during a known outage."""
+        """Whether the database is believed to be reachable; false during a known outage."""
         return self._outage_reason is None
 
     def add_schema(self, *statements: str) -> None:
@@ -128,7 +128,7 @@ class SharedDatabase:
 
     @contextlib.asynccontextmanager
     async def _borrow(self, timeout_s: float) -> AsyncIterator[AsyncConnection[Any]]:
-        """Lend a connection until the deadline, and translate the driver's exceptions."""
+        """Borrow a pooled connection, enforce the deadline, and convert driver errors to ``DatabaseUnavailable``."""
         async with self._capacity:
             if self._outage_reason is not None:
                 raise DatabaseUnavailable(self._outage_reason)

@@ -76,7 +76,7 @@ class HistorySync:
         self._last_sent: dict[str, tuple[str, int]] = {}
 
     def is_fresh(self, max_age_s: float) -> bool:
-        """Return whether any process has completely synchronised the directory within *max_age_s*."""
+        """Return whether any process has fully synced the history directory in the last *max_age_s* seconds."""
         return is_synced(self._directory.path, max_age_s)
 
     async def sync(self) -> None:
@@ -85,7 +85,7 @@ class HistorySync:
             await asyncio.sleep(2 * _POLL_S)
 
     async def flush(self) -> None:
-        """Send all new lines, within ``FLUSH_TIMEOUT_S``."""
+        """Upload all new history lines to the database, giving up after ``FLUSH_TIMEOUT_S``."""
         deadline = time.monotonic() + FLUSH_TIMEOUT_S
         while await self.step(fetch=False):
             if time.monotonic() > deadline:
@@ -156,7 +156,7 @@ class HistorySync:
 
 
 class HistorySharing:
-    """Sends the local history from a background thread.
+    """Uploads this host's message history to the cluster's database from a background thread.
 
     If the history is disabled, it only deletes what is left in the database.
 
@@ -206,7 +206,7 @@ class HistorySharing:
         return self.is_settled and time.monotonic() < self._watch_until
 
     async def catch_up(self, timeout_s: float) -> bool:
-        """Wait until everything now in the database is in the directory; return false if that fails or times out."""
+        """Wait until the history currently in the database has been downloaded; return false on failure or timeout."""
         started_at = self._requested_at = time.monotonic()
         self._wake_thread()
         while self._synced_at < started_at:
@@ -239,7 +239,7 @@ class HistorySharing:
         await self._database.close()
 
     async def _run_once(self) -> float:
-        """Do one round of work, and return the time until the next."""
+        """Run one round of history syncing, and return the number of seconds until the next round."""
         if not self._is_enabled:
             return SYNC_INTERVAL_S if await self._table.clear_if_abandoned() else PRUNE_INTERVAL_S
         started_at = time.monotonic()
@@ -257,7 +257,7 @@ class HistorySharing:
         return SYNC_INTERVAL_S
 
     async def _finish(self) -> None:
-        """Send the last lines. If that fails, they stay on disk until the next start."""
+        """Upload the remaining history lines at shutdown. If that fails, they stay on disk until the next start."""
         for delay_s in (0.0, 1.2 * RECONNECT_INTERVAL_S):  # the database may only just have come back
             await asyncio.sleep(delay_s)
             with contextlib.suppress(DatabaseUnavailable, OSError):

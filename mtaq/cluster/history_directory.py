@@ -137,7 +137,7 @@ class HistoryDirectory:
                 os.close(descriptor)
 
     def plan_batches(self, state: SharingState) -> bool:
-        """Add a pending batch for each of ``SHARES`` with new lines, oldest first; return whether more remain."""
+        """Plan one upload batch per file category (``SHARES``), oldest lines first; return whether lines remain."""
         sizes = self._list_originals()
         # A file is shorter than its offset if its end was lost in a power failure.
         state.offsets = {name: min(offset, sizes[name]) for name, offset in state.offsets.items() if name in sizes}
@@ -170,12 +170,12 @@ class HistoryDirectory:
         return has_more
 
     def read_batch(self, state: SharingState, batch: PendingBatch) -> list[Part]:
-        """Return the lines of *batch*, except those of files that have been deleted."""
+        """Read a pending batch's lines from the history files, skipping files that have been deleted."""
         parts = ((name, self._read(name, offset, length)) for name, offset, length in batch.ranges)
         return [Part(f"{state.directory_id}/{name}", data[: data.rfind(b"\n") + 1]) for name, data in parts if data]
 
     def append_to_copy(self, state: SharingState, sequence: int, part: Part) -> None:
-        """Write *part* of the batch *sequence* to the copy of its source file."""
+        """Append downloaded history lines to the local copy of the file that they came from."""
         match = _ORIGINAL_NAME.fullmatch(part.source.partition("/")[2])
         if match is None or (match[1] == "dialogues" and not self._limits.transcript_age):
             return
@@ -191,7 +191,7 @@ class HistoryDirectory:
         state.unpruned_bytes += len(part.lines)
 
     def forget_deleted_copies(self, state: SharingState) -> None:
-        """Remove the copies that no longer exist from *state*."""
+        """Stop tracking local copies of other hosts' files once those copies have been deleted."""
         names = {path.name for path in self.path.iterdir()}
         state.copies = {source: copy for source, copy in state.copies.items() if copy[0] in names}
 
@@ -215,7 +215,7 @@ class HistoryDirectory:
 
 
 def is_synced(directory: Path, max_age_s: float) -> bool:
-    """Return whether any process has completely synchronised a history *directory* within *max_age_s*."""
+    """Return whether any process has fully synced a history directory in the last *max_age_s* seconds."""
     try:
         return abs(time.time() - (directory / _SYNCED_FILE).stat().st_mtime) < max_age_s
     except OSError:

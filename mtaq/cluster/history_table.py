@@ -95,7 +95,7 @@ class FetchedBatch(NamedTuple):
     data: bytes | None
 
     def unpack(self) -> Iterator[Part]:
-        """Yield the parts, or nothing if the batch is the reader's own or is damaged."""
+        """Yield the batch's lines, one ``Part`` per file. Yield nothing if it is damaged or the reader uploaded it."""
         try:
             lines, sizes = zlib.decompress(self.data or b""), orjson.loads(self.parts)
         except (zlib.error, orjson.JSONDecodeError):
@@ -114,7 +114,7 @@ class HistoryTable:
         database.add_schema(*_SCHEMA)
 
     async def insert(self, sender: str, serial: int, share: Share, started_at: datetime, parts: Sequence[Part]) -> None:
-        """Add a batch, unless *sender* has already added the batch numbered *serial*.
+        """Insert a batch of history lines, unless one with the same sender and serial number was already inserted.
 
         *started_at* is the start time of the oldest file in the batch, in UTC.
         """
@@ -130,7 +130,7 @@ class HistoryTable:
         await self._database.query(_INSERT.format(share=share), values, timeout_s=_TIMEOUT_S)
 
     async def fetch(self, after: int, own_serials: Mapping[str, int]) -> tuple[list[FetchedBatch], bool]:
-        """Return the batches that follow the sequence number *after*, and whether more may remain.
+        """Return the history batches after the given sequence number, and whether more may remain.
 
         Args:
             own_serials: The serial number of the last batch that the caller already has, by sender.
@@ -158,7 +158,7 @@ class HistoryTable:
         )
 
     async def claim_watch(self, holder: str, duration_s: float) -> bool:
-        """Make *holder* the only watcher of the queues for *duration_s*; return false if there is another."""
+        """Claim the role of queue watcher for *duration_s* seconds; return false if another console holds it."""
         return bool(await self._database.query(_CLAIM_WATCH, (holder, duration_s)))
 
     async def _delete(self, condition: str, *values: object) -> bool:

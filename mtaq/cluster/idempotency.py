@@ -34,7 +34,7 @@ RETURNING key, owner"""
 
 
 class SharedIdempotencyKeys(IdempotencyKeys):
-    """Claims keys in the cluster's database, honouring the claims that this host made in its own *directory*.
+    """Claims idempotency keys in the cluster's database, honouring earlier claims in this host's local store.
 
     Args:
         is_first: Whether this process uploads the local claims and deletes expired rows. One per host is enough.
@@ -73,7 +73,7 @@ class SharedIdempotencyKeys(IdempotencyKeys):
         await super().close()
 
     async def _claim_all(self, claims: Sequence[KeyClaim]) -> list[str]:
-        """Make *claims* in one statement, and return the owner of each key."""
+        """Claim several idempotency keys in one SQL statement, and return the owner of each."""
         first_claims = {claim.key: claim for claim in reversed(claims)}.values()
         columns = [
             [claim.key for claim in first_claims],

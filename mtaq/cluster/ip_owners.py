@@ -77,7 +77,7 @@ class IpSet:
         self._networks = [ipaddress.ip_network(entry) for entry in self.entries if "/" in entry]
 
     def find(self, ip: str) -> str | None:
-        """Return the entry that covers *ip*, or ``None`` if there is none or *ip* is not an address."""
+        """Return the address or network in this set that matches an IP; ``None`` if none does or the IP is invalid."""
         if ip in self.entries and "/" not in ip:
             return ip
         if not self._networks:
@@ -152,7 +152,7 @@ def read_host_id() -> str:
 
 
 def choose_number(holders: Iterable[IpHolder], process_id: int, host_id: str) -> int:
-    """Return the queue number for a worker: that of its host, or else the lowest free one.
+    """Choose a worker's host queue number: the one its host already uses, or else the lowest free number.
 
     A host that was presumed dead may find its number reassigned. The host with the lower ID then keeps it.
     """
@@ -175,12 +175,12 @@ class IpOwners:
         self._relay = relay
 
     async def read(self) -> Ownership:
-        """Return the current owners."""
+        """Return which hosts currently own which source IPs."""
         [row] = await self._database.query(_READ, {"relay": self._relay})
         return _parse_ownership(*row)
 
     async def save(self, process_id: int, host_id: str, owner: str, ips: Collection[str], problem: str) -> int:
-        """Record a worker and the IPs of its host, which is named *owner*; return its queue number."""
+        """Record a delivery worker with its host's name (*owner*) and source IPs; return the host's queue number."""
         self._database.add_schema(*_SCHEMA)
         values: dict[str, Any] = {
             "relay": self._relay, "process_id": process_id, "host_id": host_id, "owner": owner, "ips": sorted(ips),
@@ -200,7 +200,7 @@ class IpOwners:
         return number
 
     async def mark_waiting(self, entries: Collection[str]) -> None:
-        """Record that mail is waiting for these entries of ``Ownership.known_ips``."""
+        """Record that mail is waiting to be sent from these source IPs or networks (see ``Ownership.known_ips``)."""
         await self._database.query(_MARK_WAITING, {"relay": self._relay, "ips": list(entries)})
 
     async def list_unavailable(self, *, timeout_s: float) -> list[UnavailableIp]:
@@ -210,7 +210,7 @@ class IpOwners:
         return [UnavailableIp(*row) for row in rows]
 
     async def forget(self, entry: str) -> None:
-        """Forget an entry of ``Ownership.known_ips``. A running host that has it records it again."""
+        """Remove a source IP or network from ``Ownership.known_ips``. A running host that still has it adds it back."""
         await self._database.query(_FORGET, {"relay": self._relay, "ip": entry})
 
 

@@ -53,7 +53,7 @@ class JournalCopier:
         self._events = events
 
     async def start(self) -> None:
-        """Look for entries that earlier processes left behind.
+        """Check the local journal for entries that earlier processes did not copy to the shared journal.
 
         Raises:
             BrokerUnavailable: The local journal cannot be read.
@@ -74,7 +74,9 @@ class JournalCopier:
         self.is_behind = True
 
     async def copy(self) -> None:
-        """Copy the new entries, unless another process is doing so. The newest go first, as they matter most.
+        """Copy new local entries to the shared journal, unless another process is already doing so.
+
+        The newest entries are copied first, because they matter most.
 
         Raises:
             BrokerUnavailable: The local journal cannot be read.

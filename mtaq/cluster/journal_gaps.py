@@ -52,7 +52,7 @@ _PRUNE = "DELETE FROM mtaq_journal_gaps WHERE seen_at < now() - make_interval(se
 
 
 class JournalGaps:
-    """This process's gap, and what it knows about those of other processes.
+    """Tracks journal gaps (periods of unrecorded deliveries) for this process and its peers.
 
     Args:
         process_id: The ID of this process's lease.
@@ -79,7 +79,7 @@ class JournalGaps:
 
     @property
     def is_open(self) -> bool:
-        """Whether this process has a gap."""
+        """Whether this process has an open gap, meaning that its deliveries may be missing from the shared journal."""
         return self._last_opened_gap > self._last_closed_gap
 
     def open(self) -> None:
@@ -97,7 +97,7 @@ class JournalGaps:
         return self._last_announced_gap == self._last_opened_gap
 
     def repeat_announcement(self) -> None:
-        """Announce the open gap again if the database does not have it and the interval has passed."""
+        """Broadcast the open journal gap again every ``ANNOUNCE_INTERVAL_S``, until it is stored in the database."""
         is_stored = self._database.is_available and self._reported_gaps[0] == self._last_opened_gap
         if self.is_open and not is_stored and time.monotonic() - self._announced_at >= ANNOUNCE_INTERVAL_S:
             self._start_announcement()
@@ -112,7 +112,7 @@ class JournalGaps:
         return match is not None
 
     def note_unshared_peer(self, journal_id: bytes, has_left: bool) -> None:
-        """Count an instance that does not use the shared journal as a gap, until it shuts down cleanly."""
+        """Record a journal gap for an instance that does not use the shared journal, until it shuts down cleanly."""
         self._unstored_peer_gaps[f"journal {journal_id[:64].hex()}"] = None if has_left else 1
 
     async def has_peer_gap(self) -> bool:

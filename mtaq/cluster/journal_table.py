@@ -206,7 +206,7 @@ class JournalTable:
         self._start_task()
 
     def count_copy(self, key: str) -> None:
-        """Count one more message without an ID under *key*. The count is lost if the database is unavailable."""
+        """Increment the count of identical messages without an ID. The update is lost if the database is down."""
         self._counts[key] += 1
         self._start_task()
 
@@ -229,7 +229,7 @@ class JournalTable:
         return bool(self._unwritten_changes)
 
     async def take_over(self, row: JournalRow, state: str) -> bool:
-        """Take ownership of *row* and set it to *state*; return false if it has changed since it was read.
+        """Take ownership of a journal row and set its state; return false if the row changed since it was read.
 
         Raises:
             DatabaseUnavailable: It is unknown whether the row was taken over.
@@ -326,7 +326,7 @@ class JournalTable:
     async def _upsert(
         self, sql: str, changes: Sequence[RowChange], counts: Mapping[str, int], **parameters: object
     ) -> set[str]:
-        """Run *sql* for *changes*, which are sorted by key, and return the keys that it rejected."""
+        """Run a conditional upsert on row changes sorted by key, and return the keys that were not written."""
         keys, counted_keys = [change.key for change in changes], sorted(counts)
         columns = {
             "keys": _format_array(keys),

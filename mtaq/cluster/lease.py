@@ -42,7 +42,7 @@ _RELEASE = "DELETE FROM mtaq_processes WHERE id = %s"
 
 
 def read_instance_id(run_directory: Path) -> str:
-    """Return the ID common to all processes that share *run_directory* and therefore its counters."""
+    """Return the instance ID, which is the same for all processes that share a run directory and its counters."""
     path = run_directory / "instance-id"
     if not path.exists():
         temp_path = path.with_name(f"{path.name}.{secrets.token_hex(8)}")
@@ -80,12 +80,15 @@ class Lease:
 
     @property
     def is_current(self) -> bool:
-        """Whether this process has just renewed its lease."""
+        """Whether the database is available and this process renewed its lease recently."""
         return self._database.is_available and time.monotonic() - self._renewed_at < MAX_RENEWAL_GAP_S
 
     @property
     def is_settled(self) -> bool:
-        """Whether an expired lease means a dead process. Just after an outage, live ones have expired leases too."""
+        """Whether the database has been reachable long enough to treat a peer with an expired lease as dead.
+
+        Just after an outage, the leases of live processes have expired too.
+        """
         return self.is_current and self._renewed_at - self._renewing_since >= SETTLE_S
 
     async def start(self) -> None:

@@ -52,7 +52,7 @@ class _Login(NamedTuple):
 
 
 class SharedLoginFailures:
-    """Counts the failed logins of one *service* for *window_s* seconds. During an outage, all counts are zero."""
+    """Counts one service's failed logins in the last *window_s* seconds. Counts are 0 during a database outage."""
 
     def __init__(self, database: SharedDatabase, service: str, *, window_s: float) -> None:
         self._database = database
@@ -66,7 +66,7 @@ class SharedLoginFailures:
         await keep_deleting_expired(self._database, "mtaq_login_failures")
 
     async def count(self, client: bytes, user: str = "") -> FailureCounts:
-        """Return the failures of *client*."""
+        """Return a client's recent failed login counts, across all hosts."""
         return await self._submit(client, user, None)
 
     async def add(self, client: bytes, user: str = "", password: str = "") -> FailureCounts:

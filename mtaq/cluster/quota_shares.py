@@ -27,7 +27,10 @@ class UsageSnapshot(NamedTuple):
     minute: int = 0
 
     def at(self, minute: int) -> UsageSnapshot:
-        """Return the snapshot without the usage that has certainly left its window by *minute*."""
+        """Return the snapshot as of a later minute.
+
+        Its hourly usage expires after an hour, and its daily usage after a day.
+        """
         in_hour, in_day = minute - self.minute <= HOUR_MINUTES, minute - self.minute <= DAY_MINUTES
         total, uploaded = (QuotaUsage(hour * in_hour, day * in_day) for hour, day in (self.total, self.uploaded))
         return UsageSnapshot(total, uploaded, self.minute)
@@ -41,7 +44,7 @@ class HostCounts(NamedTuple):
 
 
 def count_hosts(peer_ages_s: Iterable[float], *, connected_s: float, outage_s: float) -> HostCounts:
-    """Classify the other hosts by the age of their last report.
+    """Count the hosts that have a quota share and the silent ones, based on the age of their last reports.
 
     Args:
         connected_s: The time since this process's last outage. A host that has not reported since then may have usage
@@ -65,7 +68,7 @@ def reserve_for_silent_hosts(quota: Quota, snapshot: UsageSnapshot, hosts: HostC
 
 
 def reserve_for_other_hosts(quota: Quota, snapshot: UsageSnapshot, hosts: HostCounts) -> QuotaUsage:
-    """Return the part of *quota* that a host must not charge locally while it cannot reach the database."""
+    """Return how much of the quota a host must leave for the other hosts while it cannot reach the database."""
 
     def reserve(limit: int, used: int, uploaded: int) -> int:
         share = max(0, limit - used) // hosts.total

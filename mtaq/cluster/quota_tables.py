@@ -93,7 +93,7 @@ SELECT now(),
 
 
 class ChargeRequest(NamedTuple):
-    """A request to charge *recipients* to a quota without using its *reserved* part.
+    """A request to count recipients against a sender quota, without using the part reserved for other hosts.
 
     A request for 0 recipients only reads the usage.
     """
@@ -111,7 +111,7 @@ class AccountUsage(NamedTuple):
 
 
 class ChargeResult(NamedTuple):
-    """The charge, or a description of the limit that it would exceed, and the usage afterwards."""
+    """The outcome of a ``ChargeRequest``: either the charge or the exceeded limit, plus the resulting usage."""
 
     charge: QuotaCharge | None
     exceeded_limit: str | None
@@ -131,7 +131,10 @@ class QuotaTables:
         database.add_schema(*_SCHEMA)
 
     async def charge(self, requests: Sequence[ChargeRequest]) -> list[ChargeResult]:
-        """Handle each account's requests in order. Accounts are locked in sorted order, which prevents deadlocks."""
+        """Apply each account's charge requests in order.
+
+        Accounts are locked in sorted order, which prevents deadlocks.
+        """
         sorted_indexes = sorted(range(len(requests)), key=lambda index: requests[index].quota.account)
         rows = [
             (
@@ -155,11 +158,11 @@ class QuotaTables:
         return results
 
     async def refund(self, charge: QuotaCharge) -> None:
-        """Undo a charge that ``charge`` made."""
+        """Subtract an earlier charge from the account's usage in the database."""
         await self._database.query(_REFUND, [charge.recipients, _encode(charge.account), charge.minute])
 
     async def upload(self, charges: Sequence[QuotaCharge]) -> None:
-        """Store this host's local counts."""
+        """Copy the quota usage that this host counted locally to the database."""
         for start in range(0, len(charges), _UPLOAD_PAGE_SIZE):
             page = charges[start : start + _UPLOAD_PAGE_SIZE]
             rows = [(_encode(charge.account), charge.minute, charge.recipients) for charge in page]
@@ -175,12 +178,12 @@ class QuotaTables:
         return {account.decode("utf-8", "surrogatepass"): _parse_usage(sums) for account, *sums in rows}
 
     async def report(self) -> tuple[datetime, list[float]]:
-        """Record that this host is connected; return the database's time and the age of the other hosts' reports."""
+        """Record a heartbeat for this host; return the database's time and the ages of the other hosts' heartbeats."""
         [(now, peer_ages_s)] = await self._database.query(_REPORT, {"origin": self.origin})
         return now, peer_ages_s
 
     async def leave(self) -> None:
-        """Give up this host's share until one of its processes reports again."""
+        """Give up this host's share of the sender quotas until one of its processes reports again."""
         await self._database.query("DELETE FROM mtaq_quota_hosts WHERE origin = %s", [self.origin])
 
     async def keep_deleting_expired(self) -> None:
@@ -192,7 +195,7 @@ class QuotaTables:
 
 
 def _encode(account: str) -> bytes:
-    """Encode an account name, which may contain characters that the text type rejects."""
+    """Encode an account name for storage, since it may contain characters that PostgreSQL's ``text`` rejects."""
     return account.encode("utf-8", "surrogatepass")
 
 

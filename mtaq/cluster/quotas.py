@@ -72,11 +72,11 @@ class SharedQuotaStore(QuotaStore):
         self._snapshots_before_silence: dict[str, UsageSnapshot] = {}
 
     def start(self) -> None:
-        """Start syncing and deleting expired rows."""
+        """Start the background tasks that sync with the database and delete expired rows."""
         self._tasks = [asyncio.create_task(job) for job in (self._keep_syncing(), self._tables.keep_deleting_expired())]
 
     async def usage(self, quota: Quota) -> QuotaUsage:
-        """Return the usage that counts against one account's quota, including the shares of other hosts."""
+        """Return the usage that counts against one account's quota, plus the amount reserved for other hosts."""
         if (result := await self._try_database(ChargeRequest(quota, 0))) is not None:
             return result.usage.total.plus(self._reserve_for_silent_hosts(quota))
         return (await super().usage(quota)).plus(self._reserve_for_other_hosts(quota))
@@ -90,7 +90,10 @@ class SharedQuotaStore(QuotaStore):
         return {account: usage.total for account, usage in (await self._tables.read_usage()).items()}
 
     async def charge(self, quota: Quota, recipients: int) -> QuotaCharge:
-        """See ``QuotaStore.charge``. If the database fails during the call, the recipients may count twice."""
+        """Count recipients against a quota; see ``QuotaStore.charge``.
+
+        If the database fails during the call, the recipients may be counted twice.
+        """
         result = await self._try_database(ChargeRequest(quota, recipients))
         if result is None:
             try:
@@ -102,7 +105,7 @@ class SharedQuotaStore(QuotaStore):
         return result.charge
 
     def refund(self, charge: QuotaCharge) -> None:
-        """Undo a charge in the background. If the database fails meanwhile, the charge stays."""
+        """Refund a quota charge in the background. If the database fails first, the charge is not refunded."""
         if charge.is_shared:
             task = asyncio.create_task(self._refund_shared(charge))
             self._refunds.add(task)
@@ -122,7 +125,10 @@ class SharedQuotaStore(QuotaStore):
         await super().close()
 
     async def _try_database(self, request: ChargeRequest) -> ChargeResult | None:
-        """Return the result of *request*, or ``None`` during an outage. An outage lasts until a sync succeeds."""
+        """Send a charge request to the database and return the result, or ``None`` during an outage.
+
+        An outage lasts until a sync succeeds.
+        """
         if self._failed_at is None:
             try:
                 return await self._batcher.submit(request)

@@ -18,21 +18,21 @@ _STOP_TIMEOUT_S = 2.0
 
 
 def stats_exchange(cluster_exchange: str | None) -> str:
-    """Return the name of the exchange on which frames are broadcast."""
+    """Return the name of the exchange on which live statistics are broadcast."""
     return f"{cluster_exchange}.console"
 
 
 async def broadcast_frames(
     broker: Broker, exchange: str, frames: list[Frame], timeout_s: float = BROADCAST_TIMEOUT_S
 ) -> None:
-    """Broadcast *frames*, if there are any. Statistics are best effort, so a failure is ignored."""
+    """Broadcast frames (batches of counters), if any. Statistics are best effort, so failures are ignored."""
     if frames:
         with contextlib.suppress(BrokerError):
             await broker.broadcast(exchange, orjson.dumps(frames), timeout_s=timeout_s)
 
 
 class StatsRelay:
-    """Broadcasts the frames of a supervisor and its workers over *broker*, which it connects and closes."""
+    """Broadcasts the live statistics of a supervisor and its workers. It opens and closes the broker connection."""
 
     def __init__(self, broker: Broker, exchange: str) -> None:
         self._broker = broker
@@ -42,13 +42,16 @@ class StatsRelay:
         self._task = asyncio.create_task(self._run())
 
     def add(self, line: str) -> None:
-        """Queue a frame, given as JSON, for the next broadcast."""
+        """Queue a frame (a batch of counters, as JSON) for the next broadcast."""
         frame = orjson.loads(line)
         self._frames.append(frame)
         self._processes[frame["process"]] = {name: frame[name] for name in ("node", "process", "pid")}
 
     async def close(self, *, is_clean: bool) -> None:
-        """Stop. After a clean shutdown, tell the consoles, so that they do not report the processes as silent."""
+        """Stop broadcasting.
+
+        A clean shutdown is announced to the consoles, so that they do not report the processes as unresponsive.
+        """
         self._task.cancel()
         await asyncio.wait([self._task])
         now = time.time()

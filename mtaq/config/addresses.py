@@ -54,7 +54,7 @@ def _parse_ip(text: str) -> str:
     try:
         return str(parse_unmapped_ip(_strip_brackets(text)))
     except ValueError:
-        raise ValueError(f"{text!r} is not an IP address; expected addresses separated by ;") from None
+        raise ValueError(f"{text!r} is not an IP address; expected semicolon-separated addresses") from None
 
 
 def parse_ranges(text: str) -> IpRanges:
@@ -74,7 +74,7 @@ def _parse_network(text: str) -> Network:
         try:
             suggestion = ip_network(text, strict=False)
         except ValueError:
-            raise ValueError(f"{text!r} is not a network; expected CIDR like 192.0.2.0/24, separated by ;") from None
+            raise ValueError(f"{text!r} is not a network; expected CIDR like 192.0.2.0/24, separated by ';'") from None
         raise ValueError(f"{text!r} has host bits set; expected {suggestion}") from None
 
 
@@ -176,7 +176,7 @@ def parse_broker_addresses(text: str) -> tuple[str, ...]:
             raise ValueError(f"{prefix}{error}") from None
     if len(urls) > 1 and any(address.startswith("embedded:") for address in urls):
         raise ValueError(
-            "the embedded queue cannot be combined with other addresses; expected one embedded:/// "
+            "the embedded queue cannot be combined with other broker addresses; expected one embedded:/// "
             "URL, or only amqp URLs"
         )
     if len({_get_shared_url_parts(address) for address in urls}) > 1:

@@ -158,7 +158,7 @@ def check_extract(draft: DraftSettings, problems: ConfigProblems) -> None:
 
 
 def check_rejects(draft: DraftSettings, problems: ConfigProblems) -> None:
-    """Check that rejecting mail and adding result headers depend only on message checks that are enabled."""
+    """Check that ``smtp-check`` enables the checks that ``smtp-check-reject`` and the result headers need."""
     for port, options in draft.enabled_ports():
         for check in options.smtp_check_reject:
             if check not in options.smtp_check:

@@ -217,7 +217,7 @@ class DeliverOptions:
             "configured smarthost and test sink are always allowed.")
 
     def __post_init__(self) -> None:
-        """Default the smarthost's address to the provider's."""
+        """Fill in the smarthost's hostname and port from the provider preset if they are not set."""
         provider = load_smarthost_providers()[self.smarthost_provider] if self.smarthost_provider else None
         if provider is not None and self.smarthost is None:
             object.__setattr__(self, "smarthost", provider.host)

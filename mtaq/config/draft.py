@@ -34,7 +34,7 @@ class DraftSettings:
                 yield port, self.settings.receive(port)
 
     def report_error(self, problems: ConfigProblems, problem: str, *keys: str, port: int | None = None) -> None:
-        """Report an error against the first of *keys* that is set, preferring its ``@port`` override."""
+        """Report an error at the location of the first given key that is set, or of its ``@port`` override if any."""
         assignment = self._find_assignment(keys, port)
         if assignment is None:
             problems.error(problem, source="default", key=keys[0])
@@ -42,7 +42,7 @@ class DraftSettings:
             problems.error(problem, source=assignment.source, line=assignment.line, key=assignment.name)
 
     def report_warning(self, problems: ConfigProblems, problem: str, *keys: str, port: int | None = None) -> None:
-        """Report a warning against the first of *keys* that is set. Defaults never cause warnings."""
+        """Report a warning at the location of the first given key that is set. Defaults never cause warnings."""
         assignment = self._find_assignment(keys, port)
         if assignment is not None:
             problems.warn(problem, source=assignment.source, line=assignment.line, key=assignment.name)

@@ -78,7 +78,7 @@ _ACCESS_MODES = {"-r": os.R_OK, "-w": os.W_OK, "-x": os.X_OK}
 
 
 def _has_access(user: str | None, flag: str, path: str) -> bool:
-    """Test access as *user*, so that parent directory permissions and ACLs are taken into account."""
+    """Test file access as the given user, so that parent directory permissions and ACLs are taken into account."""
     if not user or os.geteuid() != 0:
         return os.access(path, _ACCESS_MODES[flag])
     try:
@@ -127,7 +127,7 @@ def check_auth_backends(draft: DraftSettings, problems: ConfigProblems) -> None:
 
 
 def _describe_access_problem(backend: AuthBackendConfig, user: str | None) -> str:
-    """Return the reason *user* cannot access the backend's file, or an empty string."""
+    """Return why the system user cannot access an authentication backend's file, or an empty string if it can."""
     by_user = f" by user {user}" if user else ""
     match backend:
         case FileAuthConfig(path) if not (os.path.isfile(path) and _has_access(user, "-r", path)):

@@ -80,7 +80,7 @@ class SanitizeHtml:
 
 @dataclass(frozen=True, slots=True)
 class ParseFull:
-    """The built-in step that adds bodies and attachment metadata to ``extracted``."""
+    """The built-in pipeline step that adds bodies and attachment metadata to a message's ``extracted`` property."""
 
     @property
     def label(self) -> str:
@@ -156,7 +156,7 @@ _PARSERS: dict[str, Callable[[str, str], HookTarget]] = {
 
 
 def parse_hook_timeout(text: str) -> float:
-    """Parse a hook timeout, which must not exceed the SMTP client timeout."""
+    """Parse a hook timeout, which must not be longer than SMTP clients wait for a reply."""
     timeout_s = parse_fractional_seconds(text)
     if timeout_s > MAX_TIMEOUT_S:
         raise ValueError(

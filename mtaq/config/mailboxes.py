@@ -39,7 +39,7 @@ def parse_address(text: str) -> Address:
     unbracketed_text = text[1:-1] if text.startswith("<") and text.endswith(">") else text
     match = _MAILBOX.fullmatch(unbracketed_text)
     if match is None or len(match[1]) > 64 or len(match[2]) > 253:
-        raise ValueError(f"{text!r} is not an address; expected one like journal@example.com")
+        raise ValueError(f"{text!r} is not an email address; expected one like journal@example.com")
     return Address(match[1], _to_u_labels(match[2].lower()))
 
 
@@ -66,7 +66,7 @@ def parse_tag_list(text: str) -> tuple[str, ...]:
     for item in result:
         if not item.isprintable() or len(item) > _MAX_TAG_LENGTH:
             raise ValueError(
-                f"{item[:40]!r} is not a tag; expected printable text of 1 to {_MAX_TAG_LENGTH} characters"
+                f"{item[:40]!r} is not a valid tag; expected printable text of 1 to {_MAX_TAG_LENGTH} characters"
             )
     return result
 

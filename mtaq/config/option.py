@@ -56,7 +56,7 @@ class Option:
         return self.default_doc or self.default_text or "none"
 
     def mask(self, text: str) -> str:
-        """Return the value *text* with its secrets masked."""
+        """Return a raw value of this option with its secrets masked."""
         return self.secret(text) if self.secret else text
 
 

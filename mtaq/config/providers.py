@@ -45,7 +45,7 @@ class MailboxProvider:
     Attributes:
         sites: MX host wildcards.
         limits: Throttle limits per source IP.
-        floods: The fields of flood patterns.
+        floods: The provider's flood patterns, each as a mapping of rule fields.
     """
 
     name: str

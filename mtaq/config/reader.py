@@ -199,7 +199,7 @@ def _to_option_name(variable: str) -> str:
 
 
 def _is_known(name: str) -> bool:
-    """Return whether *name* is a key itself, rather than a key with a ``-file`` suffix."""
+    """Return whether *name* is a configuration key, as opposed to an unknown name or a key plus ``-file``."""
     key, _, port = name.partition("@")
     if port.endswith("file"):
         return False
@@ -237,7 +237,10 @@ def read_command_line(overrides: Sequence[str], problems: ConfigProblems) -> lis
 def _parse_assignment(
     name: str, text: str, source: str, line: int | None, problems: ConfigProblems, *, display_name: str | None = None
 ) -> Iterator[Assignment]:
-    """Yield the assignment for *name*, or record a problem. *display_name* is the key as the operator wrote it."""
+    """Yield the ``Assignment`` for one option, or record why it is invalid.
+
+    *display_name* is the key as the operator wrote it.
+    """
     match = _NAME.fullmatch(name)
     if match is None:
         problems.error("invalid option name; expected `key: value`", source=source, line=line, key=display_name)

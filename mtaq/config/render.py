@@ -144,7 +144,7 @@ def _render_reference_row(option: Option) -> str:
 
 
 def _describe_format(unit: str) -> str:
-    """Describe the value format in *unit*, naming any list separator, as in "comma-separated list of tags"."""
+    """Turn an option's ``unit`` into a readable description, such as "comma-separated list of tags"."""
     for suffix, separator_name in (("`,`", "comma"), ("`;`", "semicolon")):
         if unit.endswith(suffix):
             item_format = unit.removesuffix(suffix).removesuffix(", ")

@@ -157,7 +157,7 @@ def changed_keys(old: Settings, new: Settings) -> ChangedKeys:
 
 
 def merge_live(running_settings: Settings, new: Settings) -> Settings:
-    """Return *new*, but keep the running values of options that require a restart."""
+    """Return the reloaded settings, but keep the current values of options that require a restart."""
     sources = (
         (name, new if _is_live(name) else running_settings) for name in _list_option_names(running_settings, new)
     )

@@ -127,14 +127,14 @@ class LoginSettings:
 
     @classmethod
     def read_from(cls, source: object, prefix: str = "") -> LoginSettings:
-        """Build the settings from *source*, whose attributes are named *prefix* plus the field name."""
+        """Copy the login settings from another object's attributes, whose names may have a common prefix."""
         return cls(**{name: getattr(source, prefix + name) for name in cls.__slots__})
 
     def resolve(self, prefix: str = "") -> OAuth2Login | None:
         """Validate the settings and return the OAuth2 login, or ``None`` if a password or no authentication is used.
 
         Args:
-            prefix: Precedes the names of settings in error messages.
+            prefix: The prefix to add to setting names in error messages.
 
         Raises:
             LoginError: The settings are invalid.
@@ -148,9 +148,9 @@ class LoginSettings:
                 raise LoginError("username" if self.password is None else "password", problem)
             return None
         if self.username is None:
-            raise LoginError(oauth2_keys[0], f"OAuth2 needs the mailbox address; expected {prefix}username as well")
+            raise LoginError(oauth2_keys[0], f"OAuth2 requires a username; set {prefix}username to the mailbox address")
         if self.password is not None:
-            raise LoginError("password", "both a password and OAuth2 are set; expected only one of them")
+            raise LoginError("password", "both a password and OAuth2 are set; remove one of them")
         if self.allow_plaintext_auth:
             raise LoginError("allow-plaintext-auth", "OAuth2 requires verified TLS; remove this setting")
         if self.oauth2_token_file is None:
@@ -162,7 +162,7 @@ class LoginSettings:
     def _resolve_grant(self, user: str, setting: str, prefix: str) -> OAuth2Login:
         provider = load_smarthost_providers().get(self.provider or "")
         if self.oauth2_client_id is None:
-            raise LoginError(setting, f"incomplete OAuth2 settings; expected {prefix}oauth2-client-id as well")
+            raise LoginError(setting, f"incomplete OAuth2 settings; set {prefix}oauth2-client-id")
         if self.oauth2_client_secret is None and self.oauth2_refresh_token is None:
             raise LoginError(
                 "oauth2-client-id", "incomplete OAuth2 settings; expected a client secret or refresh token"
@@ -170,7 +170,7 @@ class LoginSettings:
         url, scope = self.oauth2_token_url, self.oauth2_scope
         if url is None:
             if provider is None or provider.token_url is None:
-                raise LoginError(setting, f"no token endpoint is known; expected {prefix}oauth2-token-url as well")
+                raise LoginError(setting, f"the OAuth2 token endpoint is unknown; set {prefix}oauth2-token-url")
             if "{tenant}" in provider.token_url and self.oauth2_tenant is None:
                 raise LoginError(setting, f"{provider.name} requires a tenant; set {prefix}oauth2-tenant")
             url = provider.token_url.format(tenant=self.oauth2_tenant)
@@ -190,6 +190,6 @@ def validate_route_name(text: str) -> str:
     """Validate the name of a route."""
     if not re.fullmatch(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,62}[A-Za-z0-9])?", text):
         raise ValueError(
-            f"{text!r} is not a route name; expected up to 64 letters, digits, dots, dashes or underscores"
+            f"{text!r} is not a valid route name; expected up to 64 letters, digits, dots, dashes or underscores"
         )
     return text

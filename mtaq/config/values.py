@@ -86,7 +86,7 @@ def parse_seconds_list(text: str) -> tuple[int, ...]:
     """Parse one or more comma-separated durations in whole seconds."""
     durations = tuple(parse_whole_seconds(item) for item in split_list(text, ","))
     if not durations:
-        raise ValueError("no duration given; expected seconds separated by commas")
+        raise ValueError("no duration given; expected a comma-separated list of durations")
     return durations
 
 
@@ -120,7 +120,7 @@ def validate_credential(text: str) -> str:
 
 
 def mask_all(text: str) -> str:
-    """Mask a whole value. An empty value stays empty."""
+    """Mask a secret value entirely, unless it is empty."""
     return "***" if text else ""
 
 

@@ -146,7 +146,7 @@ class Console:
         self._frames = FrameServer(Path(settings.process.run_directory), self._cluster.add_local_frame)
         self._rules = RuleService(settings.database_address)
         self.change_rules = self._rules.change
-        self.test_rule_values = self._rules.test
+        self.evaluate_rules = self._rules.test
         self._versions: Versions | None = None
         self._cached_rules: dict[str, Sequence[Rule]] = {}
         self.changes = AuditLog(settings.database_address)
@@ -260,15 +260,15 @@ class Console:
         return build_page_frame(self._state, self._health.alerts(), viewer.get(), int(time.time()))
 
     async def dashboard(self, span: Span = "hour") -> Now:
-        """Return the dashboard, with rates for the period *span*."""
+        """Return the dashboard, with message rates for the last hour or day."""
         return build_dashboard(self._state, self._health.alerts(), int(time.time()), span)
 
     async def sites(self, cursor: str | None = None, find: str = "", order: SiteOrder = "queued") -> SiteList:
-        """Return a page of the sites that match *find*."""
+        """Return a page of the sites that match the search text."""
         return list_sites(self._state, int(time.time()), cursor, find, order)
 
     async def site(self, site: str, span: Span = "hour") -> SiteAnswer | None:
-        """Return details of *site* with rates for *span*, or ``None`` if it has had no mail."""
+        """Return a site's details and its rates for the last hour or day, or ``None`` if it has had no mail."""
         now, limits, warm_ups = int(time.time()), [], {}
         pauses: Sequence[EntryRow] = ()
         with contextlib.suppress(StateUnavailable, DatabaseUnavailable, TimeoutError):
@@ -329,7 +329,7 @@ class Console:
         return await cancel_selected(self._state, self.message_queries, selection, bounce=bounce, dry_run=dry_run)
 
     async def report(self, type_name: str) -> ReportAnswer:
-        """Build the report named *type_name*, a key of ``REPORTS``."""
+        """Build a report. *type_name* must be a key of ``REPORTS``."""
         now = utc_now()
         return await self.message_queries.run(lambda index: REPORTS[type_name](index, now))
 

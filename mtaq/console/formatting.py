@@ -77,7 +77,7 @@ def format_size(size_bytes: float | None) -> str:
 
 
 def format_time(timestamp: datetime | None, *, now: datetime | None = None, seconds: bool = False) -> str:
-    """Format a time of day in UTC, adding the date if it differs from that of *now*."""
+    """Format a time of day in UTC, adding the date unless it is today."""
     if timestamp is None:
         return UNKNOWN
     timestamp = timestamp.astimezone(UTC)

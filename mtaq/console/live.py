@@ -56,7 +56,7 @@ class LiveStreams:
                 update.set_result(await topic.render())
 
     async def subscribe(self, key: object, render: Renderer) -> AsyncIterator[bytes]:
-        """Yield the result of *render* once a second. Subscribers with the same *key* share it."""
+        """Yield an update once a second. *render* is called only once per update for all subscribers to a key."""
         topic = self._topics.get(key)
         if topic is None:
             topic = self._topics[key] = _Topic(render)
@@ -71,7 +71,7 @@ class LiveStreams:
                 self._topics.pop(key, None)
 
     async def tail(self, text: str, domains: Domains) -> AsyncIterator[bytes]:
-        """Yield a batch of the new events that match the query *text* once a second.
+        """Once a second, yield a batch of the new events that match a search query.
 
         Raises:
             QueryError: The query is invalid.

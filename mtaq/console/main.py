@@ -57,7 +57,7 @@ class WebConsole:
         self._events = events
 
     async def run(self, listeners: Sequence[Listener], stop: asyncio.Event) -> None:
-        """Serve on *listeners* until *stop* is set.
+        """Serve HTTP requests on the listening sockets until the *stop* event is set.
 
         Raises:
             ConfigError: The certificate is unusable.

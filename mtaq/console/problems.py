@@ -73,7 +73,7 @@ class _ProblemResponse(Response):
             return
         values = {name: str(value) for name, value in self._details.items()}
         if values["detail"] == values["title"]:  # only the default status phrase was given
-            values["detail"] = "There is no such page."
+            values["detail"] = "This page does not exist."
         page = render_standalone_page(
             request, "problem.html", self.status_code, self._extra_headers, **values, back=get_referring_path(request)
         )

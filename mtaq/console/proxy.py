@@ -67,7 +67,7 @@ def get_cookie_options(request: HTTPConnection) -> dict[str, Any]:
 
 
 class ProxyMiddleware:
-    """ASGI middleware that presents a proxied request to *app* as the client made it."""
+    """ASGI middleware that restores the original client details of a request received through a reverse proxy."""
 
     def __init__(self, app: ASGIApp, options: ConsoleOptions) -> None:
         self._app = app
@@ -105,7 +105,7 @@ class ProxyMiddleware:
 
 
 def apply_forwarded_headers(scope: Scope, options: ConsoleOptions) -> Scope:
-    """Return *scope* with the client, scheme and host that the peer reports, if it is a trusted proxy."""
+    """Return the ASGI scope with the client, scheme and host from a trusted proxy's ``X-Forwarded-*`` headers."""
     peer = scope["client"][0] if scope.get("client") else ""
     if not options.www_proxies.contains(peer):
         return scope

@@ -16,7 +16,7 @@ QUERY_TIMEOUT_S = 2.0
 
 
 async def read_settings_in_force(initial_settings: Settings) -> Settings:
-    """Return *initial_settings*, updated with the reloadable values that the relay is currently using.
+    """Return the startup settings, updated with the reloadable values that the relay is currently using.
 
     The values come from the relay, because a console that runs in its own container is not reloaded with it.
     """

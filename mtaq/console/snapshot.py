@@ -46,7 +46,7 @@ class ConsoleState:
 
     @cached_property
     def quotas(self) -> QuotaStore:
-        """The recipient counts for sender quotas."""
+        """The store that tracks sender quota usage."""
         return open_quota_store(
             Path(self.settings.process.data_directory),
             self.database,
@@ -59,7 +59,7 @@ class ConsoleState:
         return self._gauges
 
     def workers(self, now: int) -> list[ProcessStatus]:
-        """Return the mail workers that reported recently: this instance's, or the cluster's if it runs none."""
+        """Return this instance's mail workers that reported recently, or the whole cluster's if it has no workers."""
         nodes = self.traffic.nodes(now)
         cluster = [process for node in nodes.values() for process in node] if self.database else []
         processes = nodes.get(self.settings.process.server_id, cluster)

@@ -219,7 +219,7 @@ class AttemptRunner:
     async def _try_route(
         self, message: OutboxMessage, transaction: Transaction, rule: RouteRule | None, context: _AttemptContext
     ) -> AttemptResult:
-        """Send *transaction* on the route of *rule*, or through the message's own smarthost."""
+        """Try to deliver over one route; if *rule* is ``None``, use the smarthost that the message specifies."""
         rules, parking_state, domain = self._delivery_rules.rules, context.parked, transaction.forward_paths[0].domain
         context.site, context.route_name = "", None if rule is None else rule.name
         try:
@@ -262,7 +262,7 @@ class AttemptRunner:
         sources: Sequence[str | None],
         context: _AttemptContext,
     ) -> AttemptResult:
-        """Send from the first of *sources* that the rules allow and the site accepts."""
+        """Send the message from the first source IP that the rules allow and the site accepts."""
         delivery_rules, rules, domain = (
             self._delivery_rules,
             self._delivery_rules.rules,

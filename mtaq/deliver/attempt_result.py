@@ -123,7 +123,7 @@ def result_from_store_error(error: StoreError) -> AttemptResult:
 
 
 class HostFailure(MtaqError):
-    """No usable connection could be opened; ``result`` applies to every message waiting for one."""
+    """No usable connection could be opened; every message waiting for it fails with the same ``result``."""
 
     def __init__(self, result: AttemptResult, cause: Exception | None = None) -> None:
         super().__init__(result.description)

@@ -52,7 +52,7 @@ class DsnMessage(NamedTuple):
 
 
 class DsnPlanner:
-    """Decides which outcomes need a DSN.
+    """Decides which delivery outcomes need a bounce or other DSN.
 
     Attributes:
         options: May be replaced at any time.

@@ -44,7 +44,7 @@ def check_cancelled(rules: LiveRules, message: OutboxMessage, seen_at: datetime 
 
 
 def complete_cancellation(rules: LiveRules, message: OutboxMessage, seen_at: datetime | None = None) -> None:
-    """Drop any cancellation of *message*. Call this only after its final outcome is in the journal."""
+    """Remove the message's cancellation request, if any. Call this only after its final outcome is journaled."""
     table: CancellationTable | None = rules.tables.get(CANCELLATIONS)
     if table is not None and (key := _find(table, message, seen_at or rules.now())) is not None:
         table.progress.completed[key] += 1

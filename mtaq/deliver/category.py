@@ -259,7 +259,7 @@ def _categorize_status(status: str | None) -> str | None:
 
 
 def failure_scope(result: AttemptResult) -> FailureScope | None:
-    """Return the scope of a failed attempt, or ``None`` if it succeeded.
+    """Return whether a failure concerns the message, recipient, host or site; ``None`` if the attempt succeeded.
 
     Replies about the server itself (421 and x.3.2: RFC 5321 §3.8, RFC 3463 §3.4) and replies before MAIL apply to one
     host, so the attempt moves on to the next MX. Rate and reputation failures apply to the whole site.

@@ -104,6 +104,6 @@ def build_outcome(
 def id_seed(key: bytes, outcome: Outcome) -> bytes:
     """Return the value from which the IDs of retries, DSNs and results are derived.
 
-    This is the journal key *key*, unless other messages can have the same key.
+    This is the journal key or, if other messages can have the same key, the outcome's unique ``identity``.
     """
     return bytes.fromhex(outcome["identity"]) if "identity" in outcome else key

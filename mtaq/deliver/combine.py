@@ -97,7 +97,7 @@ def fingerprint(transaction: Transaction, *, across_domains: bool) -> Hashable |
 
 
 def can_combine(transaction: Transaction, others: Sequence[Transaction]) -> bool:
-    """Return whether *transaction* can join *others*, which have the same fingerprint and are combined already."""
+    """Return whether a transaction can join an already combined group that has the same fingerprint."""
     first_transaction, recipient = others[0], transaction.forward_paths[0]
     if (
         _get_envelope_parameters(transaction) != _get_envelope_parameters(first_transaction)
@@ -126,7 +126,7 @@ def _get_envelope_parameters(transaction: Transaction) -> tuple[object, ...]:
 
 
 def count_within_limits(transactions: Sequence[Transaction], peer: PeerExtensions) -> int:
-    """Return how many of the leading *transactions* fit the server's RCPTMAX and RCPTDOMAINMAX (RFC 9422)."""
+    """Return how many transactions, taken in order, fit the server's RCPTMAX and RCPTDOMAINMAX (RFC 9422)."""
     count = min(len(transactions), peer.max_recipients or len(transactions))
     if peer.max_recipient_domains is not None:
         domains = set()
@@ -138,7 +138,7 @@ def count_within_limits(transactions: Sequence[Transaction], peer: PeerExtension
 
 
 def merge_transactions(transactions: Sequence[Transaction]) -> Transaction:
-    """Return one transaction for the recipients of all *transactions*."""
+    """Merge the transactions into a single transaction with all their recipients."""
 
     def on_content() -> Awaitable[None] | None:
         results = [transaction.on_content() for transaction in transactions if transaction.on_content is not None]
@@ -154,7 +154,7 @@ def merge_transactions(transactions: Sequence[Transaction]) -> Transaction:
 
 
 async def _wait_for_all(pending: Sequence[Awaitable[None]]) -> None:
-    """Let all of *pending* finish, then raise the first exception."""
+    """Wait for all pending operations to finish, then raise the first exception, if any."""
     for result in await asyncio.gather(*pending, return_exceptions=True):
         if result is not None:
             raise result

@@ -163,7 +163,10 @@ class OutboundConnection:
         return True
 
     async def handshake(self, context: ssl.SSLContext, check: TlsCheck, deadline: float, *, now: datetime) -> None:
-        """Perform the TLS handshake, raising as ``start_tls`` does. For implicit TLS, call this before ``greet``."""
+        """Perform the TLS handshake. For implicit TLS, call this before ``greet``.
+
+        Raises the same exceptions as ``start_tls``.
+        """
         try:
             async with asyncio.timeout_at(min(deadline, self._now() + self._timeouts.tls)):
                 await self._stream.start_tls(context, check.server_name)
@@ -351,7 +354,10 @@ class OutboundConnection:
         return data
 
     async def wait_idle(self, wake: asyncio.Future[bool], idle_s: float) -> None:
-        """Wait up to *idle_s* for *wake*. Unsolicited data or EOF makes the connection unusable."""
+        """Keep the connection idle until the *wake* future completes, for at most *idle_s* seconds.
+
+        Unsolicited data or EOF from the server makes the connection unusable.
+        """
         readable = self._stream.wait_readable()
         futures: set[asyncio.Future[Any]] = {readable, wake}
         await asyncio.wait(futures, timeout=idle_s, return_when=asyncio.FIRST_COMPLETED)

@@ -200,7 +200,7 @@ class Connector:
         return connection
 
     async def _connect_with_tls(self, candidate: _Candidate, sessions: list[TlsSession]) -> OutboundConnection:
-        """Try each TLS check that the policy allows, reconnecting after a failed handshake."""
+        """Try each TLS verification level that the policy allows, reconnecting after a failed handshake."""
         failure: HostFailure | None = None
         for check in candidate.tls_plan.checks:
             connection = await self._connect(candidate)
@@ -332,7 +332,7 @@ def _make_permanent(result: AttemptResult) -> AttemptResult:
 
 
 def _attach_tls_sessions(sessions: list[TlsSession], result: AttemptResult) -> AttemptResult:
-    """Return *result* with the preceding TLS sessions attached."""
+    """Return the attempt result with the records of the preceding TLS handshakes attached."""
     if not sessions:
         return result
     peer = result.peer or PeerInfo(host=sessions[-1].mx_host)

@@ -51,7 +51,7 @@ class ContentLoader:
         self._checks: dict[StoredKey, asyncio.Future[None]] = {}
 
     async def load(self, message: OutboxMessage, fallback_id: str) -> OutboxMessage:
-        """Resolve the stored content of *message* so that it is ready to send.
+        """Prepare a message for sending when its content or template is in the message store.
 
         Args:
             fallback_id: The ID for a templated message without ``message-id``.
@@ -74,7 +74,8 @@ class ContentLoader:
             if message.content:
                 if key.size_bytes is None:
                     raise BadMessage(
-                        "mime-header: allowed only with content that mtaq stored itself; use headers instead"
+                        "mime-header: allowed only with content that mtaq stored itself; use the 'headers' property "
+                        "instead"
                     )
                 await (self._check_once(self._store, key) if key.copies > 1 else self._store.check(key))
                 return replace(message, stored=self._store.body(key))

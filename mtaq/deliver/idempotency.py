@@ -51,7 +51,7 @@ class DuplicateFilter:
     async def check(
         self, delivery: QueueDelivery, key: bytes, message: OutboxMessage, *, ttl_s: int
     ) -> AttemptResult | None:
-        """Return a failure if *message*, whose journal key is *key*, is a duplicate; otherwise ``None``.
+        """Return a failed result if the message is a duplicate, otherwise ``None``; *key* is its journal key.
 
         Raises:
             Postponed: The cluster's database is unavailable.
@@ -82,7 +82,7 @@ class DuplicateFilter:
 
 
 def owner_headers(delivery: QueueDelivery, key: bytes, message: OutboxMessage) -> dict[str, str | int | bool]:
-    """Return the headers that preserve the message's claim while it is parked."""
+    """Return the AMQP headers that preserve a parked message's claim on its idempotency key."""
     if message.idempotency_key is None or message.attempts or message.message_id:
         return {}
     owner_id = _make_owner_id(delivery, key, message)
@@ -92,7 +92,7 @@ def owner_headers(delivery: QueueDelivery, key: bytes, message: OutboxMessage) -
 
 
 def copy_owner_headers(delivery: QueueDelivery) -> dict[str, str | int | bool]:
-    """Return the headers that preserve the claim of a message that is republished unchanged."""
+    """Return the AMQP headers that preserve the idempotency claim when a message is republished unchanged."""
     return {name: delivery.headers[name] for name in (OWNER_HEADER, EXACT_OWNER_HEADER) if name in delivery.headers}
 
 

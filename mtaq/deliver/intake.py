@@ -83,7 +83,7 @@ def needs_journal_lookup(delivery: QueueDelivery, *, attempts: int, contested: b
 
 
 def is_distinct_copy(delivery: QueueDelivery, entry: Mapping[str, Any], count: int) -> bool:
-    """Return whether this message differs from the journal *entry* that shares its key.
+    """Return whether this is a separate message from the one that is journaled under the same key.
 
     Separate messages share a key when identical JSON is published *count* times without a ``message_id``. The copies
     are indistinguishable after a crash, but counting them ensures that the right number is sent.

@@ -94,7 +94,7 @@ class PeerInstances:
 
 
 class UnsharedPeers(PeerInstances):
-    """Tracks the instances that keep their own journal, for a process that uses the shared one.
+    """Tracks the instances that keep their own journal while this process uses the shared journal.
 
     To those instances, this process looks like one with yet another journal, so they flag its redeliveries too.
 

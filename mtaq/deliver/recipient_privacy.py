@@ -40,7 +40,7 @@ def separate_results(
 
 
 def _attribute_lines(chunks: Sequence[Chunk]) -> list[tuple[int | None, Chunk]]:
-    """Split *chunks* into lines, and pair each RCPT command or reply with the index of its recipient."""
+    """Split a transcript into lines, and pair each RCPT command or reply with the index of its recipient."""
     lines: list[tuple[int | None, Chunk]] = []
     unanswered_commands: deque[int | None] = deque()
     recipient_count, partial_line = 0, b""
@@ -86,7 +86,7 @@ class _Redactor:
         return pattern.sub(lambda match: match[0] if match[0].lower() == own_address else OTHER_RECIPIENT, text)
 
     def redact_chunk(self, chunk: Chunk, own_address: str) -> Chunk:
-        """Like ``redact``, for a line of a transcript."""
+        """Redact the other recipients' addresses in one line of an SMTP transcript."""
         at, direction, data = chunk
         if direction == SENT:
             return chunk

@@ -70,7 +70,7 @@ class DeliveryLogger:
     """Logs and counts delivery outcomes and parked messages."""
 
     def __init__(self, events: EventLog, *, now: Callable[[], float]) -> None:
-        """Log to *events*; *now* is a monotonic clock in seconds."""
+        """Create a logger that writes to the given event log; *now* is a monotonic clock in seconds."""
         self._events = events
         self._now = now
         self._counts = {outcome_name: BatchedCounter(ATTEMPTS.labels(outcome_name)) for outcome_name in _OUTCOME_EVENTS}
@@ -215,7 +215,7 @@ class DeliveryLogger:
 
 
 def _extract_subject(message: OutboxMessage, header_section: bytes) -> object:
-    """Return the outgoing subject, which a consumer script may have changed since it was extracted."""
+    """Return the subject as sent. It differs from ``extracted.subject`` if a consumer script changed it."""
     if not header_section:  # the headers are only in the message store
         extracted = message.properties.get("extracted")
         return extracted.get("subject") if isinstance(extracted, dict) else None
@@ -229,7 +229,7 @@ def _extract_subject(message: OutboxMessage, header_section: bytes) -> object:
 
 
 def is_in_history(claimed_message: ClaimedMessage) -> bool:
-    """Return whether the message itself was recorded when it was first consumed."""
+    """Return whether the message was already saved in the message history when it was first consumed."""
     message, headers = claimed_message.message, claimed_message.delivery.headers
     if UNRECORDED_HEADER in headers:
         return False

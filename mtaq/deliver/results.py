@@ -80,7 +80,7 @@ class ClaimedMessage:
     copy_number: int = 0
 
     def assign_identity(self, outcome: Outcome) -> None:
-        """Add the fields to *outcome* that distinguish this message from others with the same key."""
+        """Add a copy number and a unique ID to the outcome, to distinguish messages that share a journal key."""
         outcome["number"], outcome["identity"] = self.copy_number, uuid.uuid4().hex
 
     @property
@@ -124,7 +124,7 @@ class ResultPublisher:
         return await self._retry_while_unavailable(self._journal.look_up, key)
 
     async def publish_outcome(self, claimed_message: ClaimedMessage, outcome: Outcome) -> None:
-        """Publish the messages for a journaled *outcome* and settle its entry."""
+        """Publish the retry, DSN and result for a journaled outcome, then mark its journal entry as settled."""
         if outcome["outcome"] == "parked":
             await self._publish_parked(claimed_message, outcome)
             self._journal.settle(claimed_message.key)
@@ -280,7 +280,7 @@ class ResultPublisher:
         )
 
     async def _dead_letter_bounce(self, claimed_message: ClaimedMessage, outcome: Outcome) -> str | None:
-        """Keep a failed bounce in the dead queue, without its retry state so that a requeue starts afresh."""
+        """Dead-letter an undeliverable bounce, removing its retry state so that it starts over if requeued."""
         properties = dict(claimed_message.message.properties)
         for name in ("results", "seen", "nextattempt"):
             properties.pop(name, None)
@@ -350,7 +350,7 @@ class ResultPublisher:
     async def _publish(
         self, queue: str, queue_message: QueueMessage, *, until: datetime | None = None, max_rejections: float = 1
     ) -> UnconfirmedPublish | None:
-        """Publish a message that becomes due at *until*; return the error after *max_rejections* rejections.
+        """Publish a message with the due time *until*; return the error if it is rejected *max_rejections* times.
 
         Oversized messages are not retried. Broker outages are retried indefinitely.
         """
@@ -388,7 +388,7 @@ def _apply_changes(claimed_message: ClaimedMessage, outcome: Outcome) -> OutboxM
 
 
 def _without_content(message: OutboxMessage, key: str) -> OutboxMessage:
-    """Return the message with only its headers; the full content is stored under *key*."""
+    """Return the message without its body, referring to the full content by its message store *key*."""
     return replace(message, content=message.content[: body_start(message.content)], key=parse_key(key))
 
 
@@ -430,7 +430,7 @@ def _build_follow_up(
 
 
 def _get_trace_headers(delivery: QueueDelivery) -> dict[str, str | int | bool]:
-    """Return the headers propagated from receipt to result, which exclude the broker's own."""
+    """Return the trace context header to pass on, if any. The broker's own headers are not propagated."""
     traceparent = delivery.headers.get(TRACE_HEADER)
     return {} if traceparent is None else {TRACE_HEADER: traceparent}
 
@@ -453,7 +453,7 @@ def _encode_short_result_body(message: OutboxMessage, outcome: Outcome) -> bytes
 
 
 def _with_next_attempt(message: OutboxMessage, outcome: Outcome) -> OutboxMessage:
-    """Return *message* with the time of its next attempt."""
+    """Return a copy of the message with its ``nextattempt`` property set from the outcome."""
     return replace(
         message, properties={**message.properties, "nextattempt": _build_next_attempt_property(message, outcome)}
     )

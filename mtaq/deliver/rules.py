@@ -43,7 +43,7 @@ class DeliveryRules:
     """Applies the active rules to deliveries."""
 
     def __init__(self, rules: LiveRules, *, events: EventLog, rng: random.Random, on_flood: Callable[[], None]) -> None:
-        """Apply *rules*; *on_flood* is called when a flood pattern takes effect."""
+        """Use the given runtime rules; *on_flood* is called when a flood pattern takes effect."""
         self.rules = rules
         self._on_flood = on_flood
         self._events = events
@@ -96,7 +96,7 @@ class DeliveryRules:
     def check_pause(
         self, path: DeliveryPath, sender_domain: str, message: OutboxMessage, now: datetime
     ) -> Postponed | None:
-        """Return a postponement if a pause applies to *message*, otherwise ``None``."""
+        """Return a ``Postponed`` exception if delivery of the message is paused, otherwise ``None``."""
         rules = self.rules
         pause = find_pause(
             rules,

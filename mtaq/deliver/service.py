@@ -440,7 +440,7 @@ class DeliveryService:
             raise BadMessage(f"internal error ({type(error).__name__}); see the mtaq log for details") from error
 
     async def _load_content(self, claimed_message: ClaimedMessage) -> OutboxMessage:
-        """Return the message with its stored content resolved; see ``ContentLoader.load``."""
+        """Prepare any content that is in the message store for sending; see ``ContentLoader.load``."""
         if not needs_store(claimed_message.message):
             return claimed_message.message
         return await self._content_loader.load(
@@ -599,7 +599,7 @@ class DeliveryService:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def _schedule_recheck(self) -> None:
-        """Schedule a debounced recheck of waiting jobs."""
+        """Schedule a debounced check of the waiting jobs against the current limits and pauses."""
         if self._recheck_timer is None:
             self._recheck_timer = self._loop.call_later(RECHECK_DEBOUNCE_S, self._recheck_waiting)
 

@@ -70,7 +70,7 @@ FINAL_COPY_S = 3.0
 
 
 class SharedClaim:
-    """One pass of a message through ``DeliveryService.deliver``.
+    """A message's claim in the shared journal, for the duration of one ``DeliveryService.deliver`` call.
 
     Attributes:
         claimed: The message, once attached.
@@ -103,7 +103,7 @@ class SharedClaim:
         self.has_local_entry = False
 
     def attach(self, claimed: ClaimedMessage) -> None:
-        """Set the message, which this process has claimed locally."""
+        """Associate this claim with its message, for which the process already holds the local claim."""
         self.claimed, self.key = claimed, claimed.key
         self._journal.activate(self)
 
@@ -217,7 +217,7 @@ class SharedJournal:
             conflicts += 1
 
     def activate(self, claim: SharedClaim) -> None:
-        """Use *claim* for the journal operations on its key, until ``run`` releases it."""
+        """Register a claim, so that journal operations on its message use it until ``run`` releases it."""
         self._active_claims[claim.key] = claim
 
     async def mark_sending(self, claim: SharedClaim) -> None:
@@ -239,7 +239,10 @@ class SharedJournal:
         self._claims.mark_sending(claim.key)
 
     async def _may_send_unshared(self, delivery: QueueDelivery) -> bool:
-        """Wait until the peers know about the gap; return false on a timeout, or if the message is stale."""
+        """Wait until the peers know that this process cannot write to the shared journal.
+
+        Returns false on a timeout, or if the broker has taken the message back.
+        """
         give_up_at = time.monotonic() + MAX_ANNOUNCE_WAIT_S
         while not delivery.is_stale and time.monotonic() < give_up_at:
             if await self._gaps.announce():
@@ -248,7 +251,7 @@ class SharedJournal:
         return False
 
     async def _write(self, claim: SharedClaim, change: RowChange) -> bool | None:
-        """Write the row of *claim*; see ``JournalTable.write``."""
+        """Write the message's row to the shared journal; see ``JournalTable.write``."""
         if not self._database.is_available:
             if claim.row is not None:
                 claim.row = change
@@ -265,7 +268,7 @@ class SharedJournal:
         self._gaps.open()
 
     def _release(self, claim: SharedClaim, *, is_interrupted: bool) -> None:
-        """Release the row of *claim*.
+        """Release this process's claim on the message's row in the shared journal.
 
         If *is_interrupted* is false, either the outcome has been published or the message was never sent.
         """
@@ -289,7 +292,7 @@ class SharedJournal:
 
     @property
     def state(self) -> BrokerState:
-        """UP if an outcome can be recorded in either journal."""
+        """The journal's state: ``UP`` if either the shared or the local journal can record an outcome."""
         return BrokerState.UP if self._database.is_available else self._local_journal.state
 
     async def record(self, key: bytes, outcome: Outcome, *, settled: bool = False) -> None:
@@ -319,12 +322,12 @@ class SharedJournal:
             raise ClaimConflict
 
     def settle(self, key: bytes) -> None:
-        """Settle any local entry. The shared row is settled when the claim is released."""
+        """Mark the local journal entry, if any, as settled. The shared row is settled when the claim is released."""
         if self._active_claims[key].has_local_entry:
             self._local_journal.settle(key)
 
     async def look_up(self, key: bytes) -> JournalEntry | None:
-        """Return the entry for *key*, and set ``risk`` and ``copies`` of its claim.
+        """Return a message's journal entry, and set the ``risk`` and ``copies`` attributes of its claim.
 
         Raises:
             BrokerUnavailable: The local journal cannot be read.
@@ -404,7 +407,7 @@ class SharedJournal:
             await asyncio.sleep(interval_s)
 
     async def _watch(self) -> None:
-        """Keep the peers informed, and drop the waiting messages that the broker has taken back.
+        """Repeat the announcements to peers, and drop the waiting messages that the broker has taken back.
 
         Those messages are redelivered. Racing another host for each of them would abort many transactions.
         """
@@ -416,7 +419,10 @@ class SharedJournal:
         self.peers.poll()
 
     async def _catch_up(self) -> None:
-        """Bring the shared journal up to date, and close this process's gap if nothing is missing any more."""
+        """Write pending and local-only entries to the shared journal after a database outage.
+
+        Once nothing is missing, this process's journal gap is marked as closed.
+        """
         if not self._database.is_available:
             return
         if self._table.has_unwritten:

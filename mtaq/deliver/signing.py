@@ -78,7 +78,7 @@ class _SigningPlan:
     convert_8bit: bool
 
     async def __call__(self, transaction: Transaction, peer: PeerExtensions) -> Transaction:
-        """Return *transaction* converted and signed for *peer*.
+        """Return the transaction with its content signed, and re-encoded if the remote server requires it.
 
         Raises:
             HostFailure: The message cannot be signed.

@@ -24,7 +24,7 @@ class SigningKeyCache:
         self._semaphore = asyncio.Semaphore(MAX_CONCURRENT_PARSES)
 
     async def get(self, pem: str) -> SigningKey:
-        """Return the key in *pem*.
+        """Return the parsed form of a PEM private key, from the cache if possible.
 
         Raises:
             UnusableKey: The key is not valid for DKIM.

@@ -145,7 +145,7 @@ def _collect_garbage(
 
 
 async def sweep_store(store: MessageStore, broker: Broker, settings: Settings, events: EventLog) -> None:
-    """Sweep periodically until cancelled."""
+    """Periodically delete unreferenced content from the message store, until cancelled."""
     await asyncio.sleep(random.uniform(0.5, 1.0) * FIRST_SWEEP_S)  # noqa: S311 - spreads out the hosts
     while True:
         started_at = time.monotonic()

@@ -23,7 +23,7 @@ class DkimRecordCheck(NamedTuple):
 
 
 def check_dkim_record(answer: DnsAnswer, key: DkimKey | None) -> DkimRecordCheck:
-    """Compare a selector's TXT lookup with *key*. Without a key, only check that the record is usable.
+    """Check that a selector's TXT record matches the signing key or, if no key is given, that it is usable.
 
     Loading an RSA key is slow, so call this in a thread.
     """

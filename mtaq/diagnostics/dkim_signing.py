@@ -19,7 +19,7 @@ from mtaq.state.rules.dkim import DkimKey, build_txt_record
 
 
 def check_signing_key(answer: DnsAnswer, key: DkimKey, now: datetime) -> Finding:
-    """Check that receivers can verify signatures made with *key*, given its TXT lookup. Call this in a thread."""
+    """Check that receivers can verify this key's signatures against its TXT record. Call this in a thread."""
     state, finding = check_dkim_record(answer, key)
     if state == "found" and not _verify_sample(key, b"".join(answer.records[0]), now):
         record = format_txt(key.id, build_txt_record(key.pem))

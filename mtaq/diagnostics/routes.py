@@ -26,7 +26,7 @@ _MICROSOFT_OAUTH2_FIX = (
 
 
 async def check_routes(settings: Settings, rules: Mapping[str, Sequence[Rule]]) -> AsyncIterator[Finding]:
-    """Check all routes concurrently. *rules* holds the ``ROUTE_RULE_TYPES``, and may be empty."""
+    """Check all routes concurrently. *rules* has the rules of the types in ``ROUTE_RULE_TYPES``, if any."""
     now = utc_now()
     active_rules = [rule for name in ROUTE_RULE_TYPES for rule in rules.get(name, ()) if not rule.is_expired(now)]
     routes = [default_route(settings.deliver), *(rule for rule in active_rules if isinstance(rule, RouteRule))]

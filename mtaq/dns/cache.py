@@ -54,7 +54,10 @@ class TtlCache(Generic[Key, Value]):
         return entry.value
 
     def put(self, key: Key, value: Value, ttl_s: float, *, size_bytes: int, stale_s: float = 0) -> None:
-        """Cache *value* for *ttl_s*, plus *stale_s* as a stale entry. A TTL of 0 or less caches nothing."""
+        """Cache a value for *ttl_s* seconds, then keep it as a stale entry for another *stale_s* seconds.
+
+        A TTL of 0 or less caches nothing.
+        """
         self._drop(key)
         if ttl_s <= 0:
             return

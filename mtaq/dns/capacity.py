@@ -39,7 +39,7 @@ class QueryLimiter:
 
     @asynccontextmanager
     async def slot(self, attempt: int) -> AsyncIterator[None]:
-        """Acquire and hold a slot. Lower *attempt* numbers go first."""
+        """Acquire and hold a query slot. Queries with a lower attempt number are served first."""
         await self._acquire(attempt)
         try:
             yield

@@ -135,7 +135,7 @@ def _finish_connecting(sock: socket.socket) -> None:
 
 
 def _receive_tcp_message(sock: socket.socket, data: bytearray) -> bytes:
-    """Read into *data* and return the message once it is complete (RFC 1035 §4.2.2)."""
+    """Read a length-prefixed DNS message into the buffer, and return it once complete (RFC 1035 §4.2.2)."""
     while len(data) < 2 or len(data) < 2 + int.from_bytes(data[:2], "big"):
         chunk = sock.recv(65_537 - len(data))
         if not chunk:
@@ -147,7 +147,7 @@ def _receive_tcp_message(sock: socket.socket, data: bytearray) -> bytes:
 async def _retry_nonblocking(
     sock: socket.socket, step: Callable[[], T], make_timeout: TimeoutFactory, *, for_writing: bool = False
 ) -> T:
-    """Retry the non-blocking *step* until it succeeds, with one last try after the timeout."""
+    """Retry a non-blocking socket operation until it succeeds, with one last try after the timeout."""
     try:
         async with make_timeout():
             while True:

@@ -110,7 +110,7 @@ class Resolver:
         return await self._cache.lookup(query)
 
     def bounded_lookup(self, *, timeout_s: float) -> DnsLookup:
-        """Return a lookup function for one check, whose queries share a deadline *timeout_s* from now."""
+        """Return a lookup function for one mail authentication check, limited to *timeout_s* seconds in total."""
         return BoundedLookup(self._cache.lookup, timeout_s=timeout_s).lookup
 
     async def resolve_mx(self, domain: str) -> Sequence[MxHost]:

@@ -21,7 +21,10 @@ REJECTIONS = (400, 413, 422)
 
 
 async def collect(messages: Consumption, first: Message, size: int) -> list[tuple[Message, dict[str, Any]]]:
-    """Return up to *size* messages with their JSON. A message whose content cannot be read fails on its own."""
+    """Collect a batch of up to *size* messages, each with the JSON to post.
+
+    A message whose content cannot be read is handled as a failure, without affecting the rest of the batch.
+    """
     deadline = asyncio.get_running_loop().time() + BATCH_WAIT_S
     batch, message = [], first
     while True:

@@ -40,7 +40,7 @@ _may_have_thousands_dot = re.compile(r"[+-]?[1-9][0-9]{0,2}\.[0-9]{3}").fullmatc
 
 
 class Mailing:
-    """Combines a template with the rows of a list."""
+    """Combines a message template with the rows of a mailing list."""
 
     def __init__(self, template: dict[str, Any], name: str, campaign: str | None) -> None:
         self._template = template
@@ -54,7 +54,10 @@ class Mailing:
         self.skipped = Counter[str]()
 
     def personalise(self, row: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the variable part of the message for *row*. Column names match variables case-insensitively."""
+        """Return the per-recipient message properties for a CSV row.
+
+        Column names are matched to template variables case-insensitively.
+        """
         columns = {_normalize(name): cell for name, cell in row.items()}
         used_variables = {
             name: row.get(name, columns[_normalize(name)]) for name in self._variables if _normalize(name) in columns
@@ -67,7 +70,7 @@ class Mailing:
         }
 
     def check(self, people: Iterable[Person]) -> Iterator[dict[str, Any]]:
-        """Yield the variable part of each message. Raises ``TableError`` for a row that could not be delivered."""
+        """Validate each row and yield its message properties. Raises ``TableError`` for an undeliverable row."""
         addresses: set[str] = set()
         for line, row in people:
             if not row["email"] or row["email"].lower() in addresses:
@@ -121,7 +124,7 @@ def read_template(file: Path) -> dict[str, Any]:
 
 
 async def queue_all(template: dict[str, Any], parts: Iterator[dict[str, Any]], address: str, outbox: str) -> None:
-    """Queue one copy of the template for each item of *parts*. The delivery worker renders it."""
+    """Queue a copy of the template with each recipient's properties. The delivery worker renders it."""
     count, batch_size = 0, min(MAX_UNCONFIRMED, 1 + MAX_UNCONFIRMED_BYTES // len(orjson.dumps(template)))
     async with connect(address) as queues:
         while batch := list(islice(parts, batch_size)):
@@ -150,7 +153,7 @@ def encoding_name(text: str) -> str:
 
 
 def main() -> None:
-    """Check the whole list, then send to it."""
+    """Validate the whole mailing list, then queue a message for each recipient."""
     parser = argparse.ArgumentParser(description="Send a personalised message to everyone in a CSV file.")
     parser.add_argument("template", type=Path, help="an outbox message in JSON, without recipient")
     parser.add_argument("people", type=Path, help="a CSV file with a header and an email column")

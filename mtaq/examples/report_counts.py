@@ -24,7 +24,7 @@ def counts(report: dict[str, Any]) -> Iterator[tuple[str, str, int, int, int]]:
 
 
 def rows(message: Message) -> list[tuple[object, ...]]:
-    """Return a report's counts, or no rows if it is malformed."""
+    """Return a report's counts as database rows, or an empty list if the report is malformed."""
     identity = hashlib.sha256(message.consumed.body).digest()
     try:
         return [(identity, index, *count_row) for index, count_row in enumerate(counts(message["report"]))]

@@ -26,7 +26,7 @@ INSERT = f"INSERT INTO mtaq_results VALUES ({', '.join(['%s'] * 12)}) ON CONFLIC
 
 
 def build_row(message: Message) -> list[object]:
-    """Return the table row for a delivery result. A repeated result is identical byte for byte."""
+    """Return the table row for a delivery result. A duplicate result is byte-for-byte identical."""
     result, identity = DeliveryResult.from_message(message), hashlib.sha256(message.consumed.body).digest()
     domain, properties = result.recipient.rpartition("@")[2].lower(), orjson.dumps(dict(result.properties)).decode()
     result_columns = (result.recipient, domain, result.state, result.code, result.category, result.text, result.attempt)

@@ -43,7 +43,7 @@ def apply_changes(original_message: Mapping[str, Any], changes: Any) -> dict[str
         HookFailure: *changes* is not an object.
     """
     if not isinstance(changes, dict):
-        raise HookFailure("the changes property is not an object")
+        raise HookFailure("the 'changes' property is not an object")
     return {
         name: value
         for name, value in {**original_message, **changes}.items()
@@ -95,7 +95,7 @@ def _validate_sender(text: Any, original_message: Mapping[str, Any], smtputf8: b
 def _validate_recipients(texts: Any, original_message: Mapping[str, Any], smtputf8: bool) -> list[str]:
     original_recipients = original_message["recipients"]
     if not isinstance(texts, list) or not 1 <= len(texts) <= max(MAX_RECIPIENTS, len(original_recipients)):
-        raise HookFailure("recipients must be a non-empty array of addresses within the recipient limit")
+        raise HookFailure("'recipients' must be a non-empty array of addresses and must not exceed the recipient limit")
     unchanged_recipients = set(original_recipients)
     validated_properties = (
         text
@@ -115,7 +115,7 @@ def _validate_address(text: Any, name: str, smtputf8: bool) -> str:
     except ValueError as error:
         raise HookFailure(f"{name}: {error}") from error
     if not smtputf8 and not address.local_part.isascii():
-        raise HookFailure(f"{name}: a non-ASCII local part requires a message with SMTPUTF8")
+        raise HookFailure(f"{name}: a non-ASCII local part is allowed only in an SMTPUTF8 message")
     return str(address)
 
 
@@ -150,9 +150,9 @@ def _select_content_properties(
     if set(new_properties) <= set(HEADER_PROPERTIES):
         return _build_stored_content_properties(new_properties, original_message["key"])
     if not set(new_properties) <= set(CONTENT_PROPERTIES):
-        raise HookFailure("the key property is read-only: set mime to replace the content")
+        raise HookFailure("the 'key' property is read-only; set 'mime' to replace the content")
     if len(new_properties) > 1:
-        raise HookFailure("both mime and mime-base64 were changed: set only one of them")
+        raise HookFailure("both 'mime' and 'mime-base64' were changed; set only one of them")
     try:
         content = decode_content(new_properties)
     except (BadMessage, UnicodeEncodeError) as error:

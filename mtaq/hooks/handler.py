@@ -110,7 +110,7 @@ class AiosmtpdSession(HookBackend):
             self.session.authenticated, self.session.auth_data = True, client["user"]
 
     def _begin_transaction(self) -> None:
-        """Begin a transaction."""
+        """Reset the envelope and the recipient lists for a new mail transaction."""
         self.envelope = Envelope()
         self._original_recipients: list[str] = []  # accepted recipients, as sent by the client
         self._accepted_recipients: list[str] = []  # accepted recipients, after the handler's changes

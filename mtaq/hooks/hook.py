@@ -13,7 +13,7 @@ _COMMANDS: dict[bytes, HookPoint] = {point.upper().encode(): point for point in 
 
 
 class Hook:
-    """A port's hook. Its methods never raise; a failure defers the mail."""
+    """The ``smtp-hook`` of one SMTP port. Its methods never raise; if the hook fails, the mail is deferred."""
 
     def __init__(self, runner: HookRunner) -> None:
         self._runner = runner
@@ -47,7 +47,7 @@ class Hook:
         return await self._runner("sender", session)
 
     async def recipient(self, session: Mapping[str, Any]) -> Decision:
-        """Accept, reject or defer a recipient. *session* is as for ``sender``, plus the key ``recipient``."""
+        """Accept, reject or defer a recipient. *session* has the keys ``client``, ``envelope`` and ``recipient``."""
         return await self._runner("recipient", session)
 
     async def message(self, message: Mapping[str, Any]) -> Decision:

@@ -65,7 +65,7 @@ class Sender:
 
 @dataclass(frozen=True, slots=True)
 class Recipient:
-    """A RCPT command for *recipient*."""
+    """A RCPT command. The ``recipient`` attribute is the envelope recipient."""
 
     client: HookClient
     envelope: str
@@ -84,7 +84,7 @@ class HookMessage(dict[str, Any]):
 
     @classmethod
     def of(cls, properties: Mapping[str, Any]) -> HookMessage:
-        """Create a deep copy of *properties*."""
+        """Create an instance from a deep copy of the message's JSON properties."""
         return cls(copy.deepcopy(dict(properties)))
 
     @property

@@ -10,7 +10,7 @@ from mtaq.model.decision import Decision, accept
 
 
 class Pipeline:
-    """A port's pipeline. Each step receives the previous step's output."""
+    """The ``smtp-pipeline`` of one SMTP port. Each step receives the previous step's output."""
 
     def __init__(self, steps: Sequence[HookRunner]) -> None:
         self._steps = steps

@@ -50,7 +50,7 @@ class HookProcess:
     """One execution of a program, which can be killed from any thread."""
 
     def __init__(self, arguments: Sequence[str], stdin: bytes, *, max_output_bytes: int) -> None:
-        """Prepare to run *arguments* with *stdin* as its input."""
+        """Prepare to run a program, given its command line and the data for its standard input."""
         self._arguments = arguments
         self._stdin = stdin
         self._max_output_bytes = max_output_bytes

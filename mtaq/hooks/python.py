@@ -34,7 +34,7 @@ class PythonHook(HookBackend):
     def __init__(
         self, label: str, hook_object: Any, functions: Mapping[HookPoint, HookFunction], *, threads: HookThreadPool
     ) -> None:
-        """Wrap *hook_object*; *functions* maps each point to its callable."""
+        """Wrap a Python object as a hook; *functions* maps each hook point to its callable."""
         self.label = label
         self._threads = threads
         self._object = hook_object
@@ -42,7 +42,7 @@ class PythonHook(HookBackend):
         self.points = frozenset(self._functions)
 
     async def call(self, point: HookPoint, data: Mapping[str, Any]) -> HookResponse:
-        """Call the function for *point*, passing *data* as a hook object."""
+        """Call the function for this hook point, passing the JSON data as an object such as ``Sender``."""
         function = self._functions[point]
         argument = _ARGUMENT_FACTORIES[point](data)
         value = await self._invoke(partial(function, argument), is_async=_is_async(function))
@@ -75,7 +75,7 @@ def load_python_hook(target: PythonTarget, *, pipeline: bool, threads: HookThrea
         from mtaq.hooks.handler import AiosmtpdHandler  # importing aiosmtpd takes 70 ms
 
         return AiosmtpdHandler(target.label, hook_object)
-    raise ConfigError(f"{target.label} is not callable and has no sender, recipient, message or handle_… method")
+    raise ConfigError(f"{target.label} is not callable and has no sender(), recipient(), message() or handle_* method")
 
 
 def import_object(target: PythonTarget) -> Any:

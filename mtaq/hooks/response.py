@@ -25,7 +25,7 @@ _STATUS = re.compile(r"[245]\.[0-9]{1,3}\.[0-9]{1,3}", re.ASCII)
 
 
 def parse_response(response: HookResponse, point: HookPoint, data: Mapping[str, Any]) -> Decision:
-    """Convert the *response* to a hook call at *point* with *data* into a decision.
+    """Convert a hook's response into a decision; *point* and *data* are the hook point and input of the call.
 
     Raises:
         HookFailure: The response is invalid, or not allowed at this point.
@@ -33,7 +33,7 @@ def parse_response(response: HookResponse, point: HookPoint, data: Mapping[str, 
     fields = _response_to_dict(response.value, point)
     action = _resolve_action(fields, response)
     if action == "drop" and point not in CONTENT_POINTS:
-        raise HookFailure(f"only a message can be dropped, not a {point}")
+        raise HookFailure(f"the 'drop' action is not allowed at the {point} stage")
     if action == "reject" and point == "pipeline":
         raise HookFailure("a pipeline step cannot reject a message; it can only change, drop or defer it")
     if action in ("reject", "defer"):
@@ -77,7 +77,7 @@ def _resolve_action(fields: Mapping[str, Any], response: HookResponse) -> Action
     if action is None:
         action = _infer_action(fields, response)
     elif action not in _ACTIONS:
-        raise HookFailure("action must be accept, reject, defer or drop")
+        raise HookFailure("'action' must be accept, reject, defer or drop")
     allowed_actions = {"accept": _ACTIONS, "reject": ("reject", "defer"), "drop": ("drop",)}[response.verdict]
     if action not in allowed_actions:
         raise HookFailure(f"the response's status ({response.verdict}) conflicts with its action ({action})")
@@ -124,7 +124,7 @@ def _expect_code(fields: Mapping[str, Any], codes: range) -> None:
 
 def _expect_unchanged(fields: Mapping[str, Any], action: Action) -> None:
     if "message" in fields or "changes" in fields:
-        raise HookFailure(f"{action} cannot be combined with a changed message")
+        raise HookFailure(f"the {action!r} action cannot be combined with changes to the message")
 
 
 def sanitize_reply_text(text: Any) -> str:
@@ -144,7 +144,7 @@ def _extract_changed_message(
     if point not in CONTENT_POINTS:
         raise HookFailure(f"the message cannot be changed at the {point} stage")
     if message is not None and changes is not None:
-        raise HookFailure("the message and changes properties are mutually exclusive")
+        raise HookFailure("the 'message' and 'changes' properties are mutually exclusive")
     if changes is not None:
         message = apply_changes(data, changes)
     return validate_message(message, data)

@@ -104,7 +104,10 @@ class LoopThread:
         threading.Thread(target=self.loop.run_forever, name="mtaq-handler", daemon=True).start()
 
     async def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run *work* on the thread's loop. Cancelling the caller cancels it without waiting."""
+        """Run a coroutine on the thread's event loop.
+
+        If the caller is cancelled, the coroutine is cancelled too, but the caller does not wait for it to finish.
+        """
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self.loop))
 
     def stop(self) -> None:

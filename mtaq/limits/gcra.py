@@ -40,7 +40,7 @@ def check_rate(due_ns: int, *, per_minute: float, burst: int, now_ns: int) -> Ra
 
 
 def reserve_slot(due_ns: int, *, cost_ns: int, from_ns: int, until_ns: int) -> RateDecision | None:
-    """Reserve the next slot, or return ``None`` if it would start after *until_ns*.
+    """Reserve the next free time slot, or return ``None`` if it would start later than *until_ns*.
 
     Args:
         due_ns: The end of the last reserved slot; initially 0.

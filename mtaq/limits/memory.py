@@ -80,7 +80,7 @@ class MemoryLease:
         return budget._grant(self, size_bytes - self.held_bytes)
 
     async def reserve(self, size_bytes: int, *, timeout_s: float) -> bool:
-        """Wait to grow the lease to *size_bytes*; on timeout, release it and return false."""
+        """Grow the lease to the given size, waiting for memory; on timeout, release the lease and return false."""
         if self.try_reserve(size_bytes):
             return True
         budget = self._budget

@@ -32,7 +32,7 @@ class SlidingWindow(NamedTuple):
         return sum(self.counts)
 
     def advance_to(self, bucket: int) -> SlidingWindow:
-        """Return the window advanced to *bucket*. It never moves backwards."""
+        """Return a copy of the window, moved forward to the given bucket index. It never moves backwards."""
         elapsed_buckets = min(bucket - self.bucket, BUCKET_COUNT)
         if elapsed_buckets <= 0:
             return self
@@ -44,9 +44,9 @@ class SlidingWindow(NamedTuple):
         return SlidingWindow(self.bucket, (min(newest_count + count, MAX_COUNT), *older_counts))
 
     def buckets_until_allowed(self, limit: int, count: int = 1) -> int:
-        """Return how many buckets must expire before *count* more events fit under *limit* (at least 1).
+        """Return how long to wait until the limit allows *count* more events, as a number of bucket intervals.
 
-        A count larger than the limit is allowed once the window is empty.
+        *limit* must be at least 1. A count larger than the limit is allowed once the window is empty.
         """
         total = self.total + min(count, limit)
         for elapsed_buckets in range(BUCKET_COUNT):

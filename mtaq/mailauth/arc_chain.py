@@ -170,7 +170,7 @@ def _collect_complete_sets(message: SignedMessage) -> list[dict[int, _ArcHeader]
 
 
 def _index_headers_by_instance(message: SignedMessage, name: bytes) -> dict[int, _ArcHeader]:
-    """Return the *name* headers, keyed by instance."""
+    """Return the ARC headers with the given name, keyed by instance number (``i=``)."""
     indexes = message.index.get(name, ())
     if not indexes:
         raise BrokenChain("missing or incomplete ARC set")

@@ -60,7 +60,7 @@ def build_arc_set(
         signer: The key and domain. Its canonicalization is ignored; ARC always uses relaxed.
         verdict: The validation status of the chain on arrival.
         results: The Authentication-Results value, starting with the authserv-id (see ``arc_seal_results``).
-        names: The headers to sign; ``None`` for the defaults plus those of *signer*.
+        names: The names of the headers to sign; ``None`` for the defaults plus the signer's extra headers.
         stored_body: The stored body that follows *content*; see ``SignedMessage``.
 
     Raises:
@@ -91,7 +91,10 @@ def _get_effective_verdict(verdict: ChainVerdict, message: SignedMessage) -> Cha
 
 
 def _list_previous_arc_headers(message: SignedMessage, verdict: ChainVerdict) -> list[RawField]:
-    """Return the earlier headers that the seal covers; none for a failed chain (RFC 8617 §5.1.2)."""
+    """Return the existing ARC headers that the new seal must cover.
+
+    The result is empty if the chain failed validation (RFC 8617 §5.1.2).
+    """
     if verdict != "pass":
         return []
     try:

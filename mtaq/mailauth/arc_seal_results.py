@@ -109,7 +109,7 @@ def merge_results_headers(message: SignedMessage, authserv_id: str, *, arc: str 
 
 
 def _extract_results(value: bytes) -> str:
-    """Return the text after the authserv-id on one line, including comments."""
+    """Return the part of an Authentication-Results value after the authserv-id, unfolded and with comments."""
     text = decode_header_bytes(unfold(value[:MAX_FIELD_BYTES]))
     position = 0
     while (match := _STRUCTURAL_TOKEN.search(text, position)) is not None and match[0] != ";":

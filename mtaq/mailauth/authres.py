@@ -85,7 +85,7 @@ def format_authres(authserv_id: str, verdicts: Sequence[Verdict], *, utf8: bool 
 
 
 def _format_resinfo(verdict: Verdict, utf8: bool) -> list[str]:
-    """Format one result as tokens, between which the header may be folded."""
+    """Format one check result as tokens. The header may be folded between any two tokens."""
     words = [f"{_validate_keyword(verdict.method)}={_validate_keyword(verdict.result)}"]
     if verdict.reason:
         reason = f"reason={_format_value(verdict.reason, utf8, always_quoted=True)}"
@@ -232,7 +232,7 @@ class _Parser:
         return name.lower()
 
     def _parse_value(self, description: str, *, allowed_kinds: tuple[str, ...] = ("run", ".", "=")) -> str:
-        """Parse a value: a quoted-string, or adjacent tokens of the *allowed_kinds*."""
+        """Parse a value, which is a quoted-string or a run of tokens whose kinds are in *allowed_kinds*."""
         parts: list[str] = []
         if self._is_at("quoted"):
             text = unquote(self._next_token().text)

@@ -106,7 +106,7 @@ def _uses_our_id(value: bytes, our_ids: frozenset[str]) -> bool:
 
 
 def _list_id_variants(authserv_id: str) -> frozenset[str]:
-    """Return the forms of an ID to compare: normalized and, for a domain, in A-labels and U-labels."""
+    """Return the spellings of an authserv-id: its normalized form and, for a domain, its IDNA forms."""
     text = authserv_id.strip(" \t").removesuffix(".").lower()
     a_labels = to_a_label_domain(text)
     if a_labels is None:
@@ -118,7 +118,10 @@ def _list_id_variants(authserv_id: str) -> frozenset[str]:
 
 
 def _iter_lenient_interpretations(text: str) -> Iterator[str]:
-    """Yield the text as lenient parsers may see it: with and without comments and encoded-word decoding."""
+    """Yield each way that a lenient parser might read a header value.
+
+    Comments may be kept or removed, and encoded-words may or may not be decoded.
+    """
     for text_variant in (text, decode_words(text)):
         for variant in (text_variant, _PAIR_OR_COMMENT.sub(r"\1", text_variant)):
             yield _IGNORED_CHARS_PATTERN.sub("", variant).lower()

@@ -80,7 +80,10 @@ class SignatureResult:
 
 @dataclass(frozen=True, slots=True)
 class DkimResult:
-    """The signatures' results in header order. Those beyond ``MAX_SIGNATURES`` share one final result."""
+    """The results of a message's DKIM signatures, in header order.
+
+    Signatures beyond ``MAX_SIGNATURES`` are reported together in one last result.
+    """
 
     signatures: tuple[SignatureResult, ...] = ()
 
@@ -192,7 +195,7 @@ def _verify_candidate(
 
 
 def _truncate_to_unique_prefixes(values: Sequence[str]) -> list[str]:
-    """Truncate *values* to a common length that keeps them distinct (RFC 6008 §4)."""
+    """Shorten the ``b=`` values to equal-length prefixes that are still distinct (RFC 6008 §4)."""
     distinct_count = len({*values})
     size = _MIN_B_PREFIX_LENGTH
     while len({value[:size] for value in values}) < distinct_count:
@@ -201,7 +204,7 @@ def _truncate_to_unique_prefixes(values: Sequence[str]) -> list[str]:
 
 
 def _iter_properties(signature: SignatureResult) -> Iterator[tuple[str, str, str]]:
-    """Yield the JSON key, RFC 8601 name and value of each property."""
+    """Yield (JSON key, Authentication-Results property name, value) for each property of a signature."""
     signature_id = signature.signature_id
     yield "domain", "header.d", signature_id.domain
     yield "selector", "header.s", signature_id.selector

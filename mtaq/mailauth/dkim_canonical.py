@@ -91,9 +91,10 @@ def strip_signature_value(field: RawField) -> RawField:
 def select_signed_fields(
     index: Mapping[bytes, Sequence[int]], names: Iterable[bytes], signature_position: int | None = None
 ) -> Iterator[int]:
-    """Yield the positions of the fields that the ``h=`` *names* select, bottom-up per name (RFC 6376 §5.4.2).
+    """Yield the positions of the header fields listed in a signature's ``h=`` tag (RFC 6376 §5.4.2).
 
-    A name with no remaining field selects nothing. Signers use this (oversigning) to prevent additions.
+    Repeated fields are selected from the bottom up. A name listed more often than the field occurs selects
+    nothing more; signers do this (oversigning) so that nobody can add such a field later.
 
     Args:
         index: The result of ``build_field_index``.
@@ -110,7 +111,7 @@ def select_signed_fields(
 
 
 def build_field_index(fields: Iterable[RawField]) -> dict[bytes, list[int]]:
-    """Map each name to its positions in *fields*, in order."""
+    """Map each header name to the positions at which it occurs in *fields*, in order."""
     index: dict[bytes, list[int]] = {}
     for position, field in enumerate(fields):
         index.setdefault(field.name, []).append(position)
@@ -192,7 +193,7 @@ def _iter_chunks(content: bytes, start: int) -> Iterator[bytes]:
 
 
 def _rechunk(blocks: Iterable[bytes]) -> Iterator[bytes]:
-    """Like ``_iter_chunks``, for a stream of *blocks*."""
+    """Regroup a stream of blocks into chunks, never splitting a CRLF."""
     pending_cr = b""
     for block in blocks:
         data = pending_cr + block

@@ -63,7 +63,7 @@ class PublicKey:
 
 
 def parse_keys(answer: DnsAnswer, algorithm: str) -> list[PublicKey]:
-    """Return the keys for *algorithm* in a DNS answer; never empty.
+    """Return the public keys in a DNS answer that match the signing algorithm. There is at least one.
 
     Raises:
         VerificationError: There is no usable key; the result is ``temperror`` if the lookup failed.
@@ -144,7 +144,7 @@ def _check_key_size(key: RSAPublicKey) -> RSAPublicKey:
 def verify_signature(
     signature_id: SignatureId, answer: DnsAnswer, signature: bytes, digest: bytes, *, exact_domain: bool = True
 ) -> None:
-    """Check that a key in *answer* verifies *signature* over *digest*.
+    """Verify the signature of a digest against the public keys in a DNS answer.
 
     Args:
         exact_domain: Whether the domain of ``i=`` equals ``d=``.
@@ -154,7 +154,7 @@ def verify_signature(
     """
     keys = [key for key in parse_keys(answer, signature_id.algorithm) if exact_domain or not key.exact_domain]
     if not keys:
-        raise VerificationError("permerror", "the key does not allow a subdomain in i= (t=s)")
+        raise VerificationError("permerror", "i= is a subdomain of d=, which the key's t=s flag forbids")
     if not any(key.verifies(signature, digest) for key in keys):
         testing = "; the key is in test mode (t=y)" if any(key.testing for key in keys) else ""
         raise VerificationError("fail", "signature verification failed" + testing)

@@ -65,7 +65,10 @@ class SignedMessage:
         return len(self.index.get(name, ()))
 
     def hash_bodies(self, variants: Iterable[tuple[bool, int | None]]) -> None:
-        """Compute the body hashes for *variants*: pairs of the relaxed flag and the ``l=`` length, if any."""
+        """Compute and cache the body hashes that the signatures need.
+
+        Each item of *variants* is a pair: whether canonicalization is relaxed, and the ``l=`` length, if any.
+        """
         lengths: dict[bool, set[int]] = {}
         for relaxed, length in variants:
             lengths.setdefault(relaxed, set()).update(() if length is None else (length,))
@@ -88,7 +91,10 @@ class SignedMessage:
         return body.full if length is None else body.prefixes.get(length)
 
     def body_size(self, *, relaxed: bool) -> int:
-        """Return the size of the canonical body in bytes. Call ``hash_bodies`` for this mode first."""
+        """Return the size of the canonicalized body in bytes.
+
+        ``hash_bodies`` must already have been called with the same canonicalization.
+        """
         return self._body_hashes[relaxed].size_bytes
 
     def hash_signed_headers(self, position: int, names: Iterable[bytes], *, relaxed: bool) -> bytes:
@@ -98,7 +104,10 @@ class SignedMessage:
     def hash_headers(
         self, signature: RawField, names: Iterable[bytes], *, relaxed: bool, signature_position: int | None = None
     ) -> bytes:
-        """Return the header hash for *signature*. Omit *signature_position* for a signature not yet in the message."""
+        """Return the SHA-256 of the named headers and the signature header.
+
+        Omit *signature_position* if the signature header has not been added to the message yet.
+        """
         positions = select_signed_fields(self.index, names, signature_position)
         return compute_header_hash(
             [self._canonicalize(position, relaxed) for position in positions], signature, relaxed=relaxed

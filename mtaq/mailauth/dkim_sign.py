@@ -179,7 +179,10 @@ def build_signed_header(name: str, tags: Tags, sign: Callable[[RawField], bytes]
 
 
 def _fold_tags(start: str, tags: Tags) -> str:
-    """Append semicolon-terminated *tags* to *start*, folding between tags and between the names in ``h=``."""
+    """Format a signature header that begins with the text *start*, ending each tag with a semicolon.
+
+    Lines are folded between tags, and between the header names in ``h=``.
+    """
     lines = [start]
     for tag, value in tags:
         first_piece, *other_pieces = value.split(":") if tag == "h" else [value]

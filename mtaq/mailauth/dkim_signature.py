@@ -39,7 +39,7 @@ _BASE64_PATTERN = re.compile(r"[A-Za-z0-9+/=]+")
 
 
 class VerificationError(Exception):
-    """A signature cannot pass, because of the signature itself or its key.
+    """Verification failed because of a problem with the signature or its public key.
 
     Attributes:
         result: The result to report.
@@ -153,7 +153,7 @@ def parse_algorithm(tags: Mapping[str, str]) -> str:
 
 
 def parse_signature(tags: Mapping[str, str], signature_id: SignatureId) -> Signature:
-    """Parse the tags common to DKIM and ARC; *signature_id* is ``identify_signature(tags)``.
+    """Parse the tags common to DKIM and ARC signatures. Get *signature_id* from ``identify_signature``.
 
     ``v=`` and ``i=`` differ between the two, and are handled by ``parse_dkim_signature``.
 

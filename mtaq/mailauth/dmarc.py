@@ -48,7 +48,7 @@ class DmarcResult:
 
     @property
     def effective_policy(self) -> Policy | None:
-        """The policy, lowered by one level in test mode (RFC 9989 §4.7)."""
+        """The policy to apply. With ``t=y``, it is one level less strict than published (RFC 9989 §4.7)."""
         if self.policy is None or not self.test:
             return self.policy
         return POLICIES[max(0, POLICIES.index(self.policy) - 1)]
@@ -143,7 +143,7 @@ def evaluate_dmarc(
 
 
 def _rank_by_severity(result: DmarcResult) -> int:
-    """Rank results by the strictest disposition (RFC 9989 §11.5), then by the worst result."""
+    """Rank a DMARC result by how strict its disposition is (RFC 9989 §11.5), then by its result code."""
     if result.disposition != "none":
         return 10 + POLICIES.index(result.disposition)
     return ("pass", "none", "fail", "temperror").index(result.result)
@@ -197,7 +197,10 @@ def _select_policy(author: str, policy_domain: str, record: DmarcRecord, tree: D
 def _check_alignment(
     result: DmarcResult, record: DmarcRecord, identifiers: _Identifiers, tree: DmarcTree
 ) -> DnsSteps[DmarcResult]:
-    """Finalize *result*. DMARC passes if any aligned SPF or DKIM identifier passed (RFC 9989 §5.3.5)."""
+    """Check identifier alignment and return the final DMARC result.
+
+    DMARC passes if SPF or DKIM passed for an aligned domain (RFC 9989 §5.3.5).
+    """
     author = result.domain or ""
     spf = yield from tree.check_alignment(author, identifiers.spf, strict=record.strict_spf)
     dkim = yield from tree.check_alignment(author, identifiers.dkim, strict=record.strict_dkim)

@@ -47,7 +47,10 @@ class DmarcRecord:
 
 
 def parse_records(records: Iterable[Sequence[bytes]]) -> DmarcRecord | None:
-    """Parse the DMARC record among a name's TXT *records*; ``None`` unless there is exactly one (RFC 9989 §4.10)."""
+    """Find and parse the DMARC record among a domain's TXT records.
+
+    Return ``None`` if there is no DMARC record, or more than one (RFC 9989 §4.10).
+    """
     texts = [text for text in (b"".join(strings).decode("latin-1") for strings in records) if _VERSION.match(text)]
     if len(texts) != 1:
         return None
@@ -56,7 +59,7 @@ def parse_records(records: Iterable[Sequence[bytes]]) -> DmarcRecord | None:
 
 
 def parse_record(text: str) -> DmarcRecord:
-    """Parse *text*, which must start with the version tag (RFC 9989 §4.10.1)."""
+    """Parse one DMARC record, which must start with the version tag (RFC 9989 §4.10.1)."""
     tags: dict[str, str] = {}
     for tag in text.split(";")[1:]:
         name, _, value = tag.partition("=")

@@ -108,7 +108,10 @@ class DmarcTree:
         return _get_next_subdomain(name, domain) if record.psd == "y" and name != domain else name
 
     def _walk(self, domain: str) -> list[tuple[str, DmarcRecord]]:
-        """Return the records on the walk from *domain*, longest name first, stopping at a ``psd`` tag."""
+        """Return the DMARC records of *domain* and its parent domains, most specific first.
+
+        The walk ends at the first record with ``psd=y`` or ``psd=n``.
+        """
         records = []
         for name in list_tree_walk_names(domain):
             if (record := self._get_record(name)) is not None:

@@ -131,7 +131,7 @@ def _count_lenient_from(header_section: bytes) -> int:
 
 
 def parse_from_header(value: bytes) -> AuthorDomains:
-    """Return the Author Domains in the *value* of one From header."""
+    """Parse the value of one From header and return its Author Domains."""
     if len(value) > MAX_FIELD_BYTES:
         return AuthorDomains((), "the From header is too long")
     try:
@@ -188,7 +188,7 @@ def _skip_comment(value: bytes, position: int) -> int:
 
 
 def _reject_disguised_address(tokens: list[_Token]) -> None:
-    """Reject a quoted or encoded address, unless it is clearly the display name of another address.
+    """Reject an address inside quotes or an encoded-word, unless it is clearly just a display name.
 
     Encoded-words are not valid inside quotes (RFC 2047 §5), but many mail clients decode them there.
     """

@@ -26,7 +26,7 @@ class DnsQueryLimitExceeded(Exception):
 
 
 async def run_dns_steps(steps: DnsSteps[T], lookup: DnsLookup, *, max_queries: int = MAX_QUERIES) -> T:
-    """Run *steps* to completion and return its result, resolving each batch concurrently with *lookup*.
+    """Run a check's generator and return its result, resolving each batch of DNS queries concurrently.
 
     Raises:
         DnsQueryLimitExceeded: The check made more than *max_queries* queries in total.
@@ -37,7 +37,7 @@ async def run_dns_steps(steps: DnsSteps[T], lookup: DnsLookup, *, max_queries: i
         while True:
             query_count += len(queries)
             if query_count > max_queries:
-                raise DnsQueryLimitExceeded(f"the checks need more than {max_queries} DNS queries")
+                raise DnsQueryLimitExceeded(f"the checks exceeded the limit of {max_queries} DNS queries")
             answers = [await lookup(queries[0])] if len(queries) == 1 else await asyncio.gather(*map(lookup, queries))
             queries = steps.send(answers)
     except StopIteration as stop:

@@ -56,7 +56,7 @@ class SpfResult:
 
     @property
     def identity(self) -> IdentityResult:
-        """The identity that determines the overall result."""
+        """The SPF identity that determines the overall result: MAIL FROM, or HELO for the null sender."""
         return self.helo_identity if self.mail_from is None else self.mail_from
 
     @property
@@ -95,7 +95,10 @@ class SpfResult:
         ]
 
     def verdicts(self) -> Sequence[Verdict]:
-        """Return the Authentication-Results entries, including HELO if it has a record (RFC 8601 §2.7.2)."""
+        """Return the Authentication-Results entries (RFC 8601 §2.7.2).
+
+        An entry for the HELO identity is included if the HELO name has an SPF record.
+        """
         helo = Verdict(
             "spf", self.helo_identity.result, self._format_reason(self.helo_identity), (("smtp.helo", self.helo),)
         )
@@ -144,7 +147,10 @@ def _parse_ip(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
 
 
 def _normalize_hostname(text: str) -> str:
-    """Lowercase *text* and strip the trailing dot; empty unless it is a multi-label domain (RFC 7208 §4.3)."""
+    """Return a hostname in lowercase, without its trailing dot.
+
+    Return an empty string if it is not a domain with at least two labels (RFC 7208 §4.3).
+    """
     name = text[: MAX_HELO_LENGTH + 1].removesuffix(".").lower()
     return name if _is_host_name(name) and is_valid_dns_name(name) else ""
 

@@ -89,7 +89,7 @@ class _Temperror(Exception):
 
 
 class _Match(NamedTuple):
-    """A record's result, with its domain, matching directive and ``exp=``."""
+    """The result of evaluating one SPF record, with its domain, matching directive and ``exp=`` modifier."""
 
     result: AuthResult
     domain: str
@@ -324,7 +324,10 @@ class SpfEvaluator:
         return _require_answer(answer, name)
 
     def _query_all(self, queries: Sequence[DnsQuery]) -> DnsSteps[list[DnsAnswer]]:
-        """Return the answers, including failures. Invalid names are not queried (RFC 7208 §4.8)."""
+        """Resolve several DNS queries and return all answers, including failed ones.
+
+        Invalid names are not looked up (RFC 7208 §4.8).
+        """
         dns_cache = self._dns_cache
         missing_queries = [query for query in queries if query not in dns_cache and is_valid_dns_name(query.name)]
         if missing_queries:

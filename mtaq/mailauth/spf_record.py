@@ -102,7 +102,7 @@ def is_spf_record(text: str) -> bool:
 
 
 def parse_record(text: str) -> SpfRecord:
-    """Parse *text*, for which ``is_spf_record`` must be true.
+    """Parse an SPF record. The caller must first check the text with ``is_spf_record``.
 
     Raises:
         SpfSyntaxError: The record is invalid.
@@ -234,7 +234,7 @@ def parse_explanation(text: str) -> MacroString:
         SpfSyntaxError: The text is invalid.
     """
     if not _is_printable(text):
-        raise SpfSyntaxError("the explanation is not printable ASCII")
+        raise SpfSyntaxError("the exp= explanation is not printable ASCII")
     return _parse_macro_string(text, is_explanation=True)[0]
 
 
@@ -271,7 +271,7 @@ def _parse_macro(match: re.Match[str], is_explanation: bool) -> str | Macro:
 
 
 def expand(pieces: MacroString, get_macro_value: Callable[[str], str]) -> str:
-    """Return *pieces* with all macros expanded. *get_macro_value* maps a macro letter to its value."""
+    """Expand the macros in a parsed macro string. *get_macro_value* maps a macro letter to its value."""
     return "".join(
         piece if isinstance(piece, str) else _expand_macro(piece, get_macro_value(piece.letter)) for piece in pieces
     )
@@ -289,7 +289,7 @@ def _expand_macro(macro: Macro, value: str) -> str:
 
 
 def uses_macro(pieces: MacroString, letters: str) -> bool:
-    """Return whether *pieces* contains a macro with one of *letters*."""
+    """Return whether a parsed macro string uses any of the given macro letters."""
     return any(piece.letter in letters for piece in pieces if not isinstance(piece, str))
 
 

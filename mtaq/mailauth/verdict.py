@@ -34,7 +34,7 @@ class CheckResult(Protocol):
     """The interface of every check's result."""
 
     def to_json(self) -> Sequence[dict[str, Any]]:
-        """Return the ``checks[]`` entries: one, or one per signature."""
+        """Return this check's entries in ``checks[]``. DKIM has one per signature; other checks have one."""
 
     def verdicts(self) -> Sequence[Verdict]:
-        """Return the Authentication-Results entries, in the same order."""
+        """Return this check's Authentication-Results entries, in the same order as ``to_json``."""

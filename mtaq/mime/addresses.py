@@ -26,7 +26,10 @@ _match_single_address: Final = re.compile(
 
 
 def extract_addresses(value: str) -> list[str]:
-    """Return the addresses in a field such as ``To`` (RFC 5322 §3.4): no display names, comments or group names."""
+    """Return the addresses in a header such as ``To`` (RFC 5322 §3.4).
+
+    Display names, comments and group names are omitted.
+    """
     match = _match_single_address(value)
     return [match[1] or match[2]] if match is not None else _extract_address_list(value)
 

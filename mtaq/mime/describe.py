@@ -28,7 +28,7 @@ BODY_PROPERTIES = ("text", "html", "attachments", "truncated")
 
 
 def parse_full(content: bytes) -> dict[str, Any]:
-    """Return the body properties for ``extracted``.
+    """Parse the message body and return the fields to add to the ``extracted`` JSON property.
 
     ``text`` and ``html``, if present, are the decoded and concatenated parts that are not attachments. ``attachments``
     lists all other parts with ``type``, ``size`` and ``sha256``, and optionally ``filename``, ``disposition`` and

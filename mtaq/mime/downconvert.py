@@ -40,7 +40,7 @@ class ConversionError(Exception):
 
 
 def downconvert(content: bytes, *, seven_bit: bool = False) -> bytes:
-    """Convert possibly binary *content* so that it can be sent with DATA.
+    """Re-encode any binary parts of a message so that it can be sent with the DATA command.
 
     Args:
         seven_bit: Also encode 8-bit parts (text as quoted-printable). Headers are left alone, as are parts

@@ -56,7 +56,7 @@ class _HeaderSection:
         self.fields = [field for field in self.fields if field[0] != name]
 
     def replace(self, name: bytes, raw: bytes) -> bool:
-        """Replace the first *name* header with *raw* and remove the rest; return ``False`` if there is none."""
+        """Replace the first header with this name and remove any others; return ``False`` if none exists."""
         index = next((index for index, field in enumerate(self.fields) if field[0] == name), None)
         if index is None:
             return False
@@ -110,7 +110,7 @@ def _iter_new_fields(
         return
     location = f"headers.{operation}"
     if not isinstance(headers, Mapping):
-        raise BadMessage(f"{location}: expected an object of names and values")
+        raise BadMessage(f"{location}: expected an object that maps header names to values")
     for name, values in headers.items():
         _validate_name(name, location)
         for value in values if isinstance(values, list) and not single_value else [values]:
@@ -166,7 +166,7 @@ def _encode_value(name: str, value: str, location: str) -> str:
         return _encode_runs(_WHITESPACE_OR_WORD.findall(value))
     encoded_phrase = _encode_runs([_unquote(token) for token in _PHRASE_PIECE.findall(value)])
     if not encoded_phrase.isascii() or _find_encoded_address(encoded_phrase):
-        raise BadMessage(f"{location}: a non-ASCII address needs smtputf8")
+        raise BadMessage(f"{location}: a non-ASCII address requires the 'smtputf8' property")
     return encoded_phrase
 
 
@@ -178,7 +178,10 @@ def _unquote(token: str) -> str:
 
 
 def _encode_runs(tokens: list[str]) -> str:
-    """Encode non-ASCII tokens, merging adjacent ones because whitespace between encoded-words is dropped."""
+    """Convert non-ASCII tokens to encoded-words.
+
+    Adjacent tokens are encoded together, because decoders drop the whitespace between encoded-words.
+    """
     output_pieces: list[str] = []
     run = whitespace = ""
     for token in [*tokens, ""]:

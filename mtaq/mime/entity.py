@@ -151,14 +151,14 @@ def find_delimiters(content: bytes | bytearray, boundary: bytes, start: int, end
 
 
 def iter_part_spans(content: bytes | bytearray, boundaries: Delimiters, end: int) -> Iterator[tuple[int, int]]:
-    """Yield ``(start, end)`` of the part after each non-closing delimiter."""
+    """Yield the start and end offsets of each part in a multipart body."""
     for start, stop, is_closing in _iter_spans_after_delimiters(content, boundaries, end):
         if not is_closing:
             yield start, stop
 
 
 def iter_child_spans(content: bytes | bytearray, entity: Entity) -> Iterator[tuple[int, int]]:
-    """Yield ``(start, end)`` of each child of a multipart entity; nothing if it has no boundary."""
+    """Yield the start and end offsets of a multipart entity's children, or nothing if it has no boundary."""
     boundary = parse_parameters(entity.text(b"content-type")).get("boundary", "").rstrip()
     if boundary:
         boundaries = find_delimiters(content, boundary.encode("utf-8", "replace"), entity.body_start, entity.end)
@@ -168,7 +168,7 @@ def iter_child_spans(content: bytes | bytearray, entity: Entity) -> Iterator[tup
 def iter_preamble_and_epilogue_spans(
     content: bytes | bytearray, boundaries: Delimiters, entity: Entity
 ) -> Iterator[tuple[int, int]]:
-    """Yield ``(start, end)`` of the preamble and any epilogues."""
+    """Yield the start and end offsets of a multipart body's preamble and any epilogues."""
     if boundaries.lines:
         yield entity.body_start, _trim_line_end(content, entity.body_start, boundaries.lines[0][0])
     else:
@@ -193,7 +193,10 @@ def _trim_line_end(content: bytes | bytearray, start: int, end: int) -> int:
 
 
 def parse_parameters(value: str) -> dict[str, str]:
-    """Return a header's parameters by lowercase name, decoding RFC 2231 and the common RFC 2047 form."""
+    """Return a header's parameters, keyed by lowercase name.
+
+    RFC 2231 values are decoded, and so are RFC 2047 encoded-words, which are common in practice.
+    """
     plain_parameters: dict[str, str] = {}
     continuations: dict[str, list[tuple[str, str]]] = {}
     for index, match in enumerate(_PARAMETER_PATTERN.finditer(value)):

@@ -24,7 +24,7 @@ _has_protected_part = re.compile(rb"multipart/(?:signed|encrypted)", re.IGNORECA
 
 
 def shorten_long_lines(content: bytes) -> bytes:
-    """Shorten the long lines of CRLF *content*, except in a signed or encrypted body."""
+    """Shorten the overlong lines of a message with CRLF line endings, except in a signed or encrypted body."""
     end = header_end(content)
     header, body = content[:end], content[end:]
     is_protected = _has_signature(header) is not None or _has_protected_part(content) is not None

@@ -72,7 +72,7 @@ def strip_mq_fields(content: bytes) -> bytes:
 
 
 def parse_mq_field(lines: bytes) -> MqField:
-    """Parse the raw *lines* of one header."""
+    """Parse one raw ``x-mq-*`` header, including its continuation lines."""
     match = _split_field(lines)
     if match is None:
         return MqField(None, b"")

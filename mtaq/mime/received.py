@@ -82,7 +82,7 @@ def build_return_path_header(envelope: str) -> bytes:
 
 
 def format_header_date(now: datetime) -> str:
-    """Format the timezone-aware *now* for a header (RFC 5322 §3.3)."""
+    """Format a timezone-aware datetime for use in a header (RFC 5322 §3.3)."""
     return _format_timestamp(floor(now.timestamp()), now.tzinfo)
 
 

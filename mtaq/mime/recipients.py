@@ -71,10 +71,10 @@ def parse_mailboxes(value: str) -> list[str]:
             mailboxes += angle_addresses or [text.strip()]
             text, angle_addresses = "", []
         elif kind == "quoted" and not _is_closed_quote(match[0]):
-            raise ValueError(f"a quote is not closed: {match[0][:80]!r}")
+            raise ValueError(f"a quoted string is not closed: {match[0][:80]!r}")
         else:
             text += match[0]
     if depth:
-        raise ValueError(f"a comment is not closed: {value[:80]!r}")
+        raise ValueError(f"a parenthesized comment is not closed: {value[:80]!r}")
     mailboxes += angle_addresses or [text.strip()]
     return [mailbox for mailbox in mailboxes if mailbox]

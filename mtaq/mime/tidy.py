@@ -16,6 +16,6 @@ _HIDDEN_FIELDS = re.compile(
 
 
 def remove_hidden_headers(content: bytes) -> bytes:
-    """Return *content* without the ``HIDDEN_HEADERS``."""
+    """Return the message without the headers that must not be relayed (``HIDDEN_HEADERS``)."""
     end = header_end(content)
     return b"".join((_HIDDEN_FIELDS.sub(b"", content[:end]), memoryview(content)[end:]))

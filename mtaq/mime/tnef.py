@@ -73,7 +73,7 @@ def unpack(data: bytes, depth: int = 0) -> tuple[list[TnefAttachment], bool]:
 
 
 class _GuardedBytes(bytes):
-    """Bytes that raise an error when read past the end or too often, to stop runaway parser loops."""
+    """A byte string that stops runaway parser loops by raising on out-of-range or excessive reads."""
 
     reads = 0
 

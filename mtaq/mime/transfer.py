@@ -43,7 +43,10 @@ def to_base64(data: bytes, newline: bytes) -> bytes:
 
 
 def to_quoted_printable(data: bytes, newline: bytes) -> bytes:
-    """Encode *data*, whose lines end in *newline*, as quoted-printable. No output line starts with ``--``."""
+    """Encode *data* as quoted-printable, ensuring that no output line starts with ``--``.
+
+    *newline* is the line ending that the input uses.
+    """
     encoded_data = binascii.b2a_qp(data, istext=True)
     if not encoded_data.startswith(b"--") and b"\n--" not in encoded_data:
         return encoded_data

@@ -15,7 +15,7 @@ _SHIFTED_KANA = re.compile(rb"\x0e([\x21-\x5f]*+)\x0f")
 
 
 def _decode_windows_jis(row: int, cell: int) -> str:
-    """Decode a JIS X 0208 position with the NEC and IBM additions, by converting it to code page 932."""
+    """Decode a JIS X 0208 character via code page 932, which includes the NEC and IBM extensions."""
     lead_byte = (row + 1) // 2 + (0x70 if row <= 0x5E else 0xB0)
     trail_byte = cell + (0x7E if row % 2 == 0 else 0x1F if cell < 0x60 else 0x20)
     return _decode_pair(bytes((lead_byte, trail_byte)), "cp932")

@@ -36,7 +36,7 @@ def encode_content(content: bytes) -> tuple[Literal["mime", "mime-base64"], str]
 
 
 def stored_properties(header: bytes, key: str) -> dict[str, str]:
-    """Return the properties for a message with inline *header* and a body stored under *key*."""
+    """Return the JSON properties that hold a stored message's inline headers and its message store key."""
     name, text = encode_content(header)
     return {name.replace("mime", "mime-header", 1): text, "key": key}
 
@@ -90,7 +90,7 @@ def decode_content(properties: Mapping[str, Any]) -> bytes:
         return text.encode()
     base64_content = properties.get("mime-base64")
     if base64_content is None:
-        raise BadMessage("no content: set mime or mime-base64")
+        raise BadMessage("no content: set the 'mime' or 'mime-base64' property")
     if not isinstance(base64_content, str):
         raise BadMessage(f"mime-base64: expected a string, not {describe_json_type(base64_content)}")
     try:
@@ -104,6 +104,6 @@ def decode_content(properties: Mapping[str, Any]) -> bytes:
 
 
 def describe_json_type(value: object) -> str:
-    """Return the JSON type of *value* with its article, for error messages."""
+    """Name the JSON type of *value* for an error message, such as ``an array``."""
     names = {dict: "an object", list: "an array", str: "a string", bool: "a boolean", type(None): "null"}
     return names.get(type(value), "a number")

@@ -42,7 +42,7 @@ def coerce_properties(properties: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _make_object_coercer(coercers: Mapping[str, _Coercer]) -> _Coercer:
-    """Return a coercer that applies *coercers* to an object's known keys and maps blank objects to ``None``."""
+    """Return a function that coerces each known key of a JSON object, and turns a blank object into ``None``."""
 
     def read(value: Any) -> Any:
         if not isinstance(value, Mapping):
@@ -211,7 +211,7 @@ def _coerce_header_values(value: Any) -> Any:
 
 
 def _make_headers_coercer(coerce_value: _Coercer) -> _Coercer:
-    """Return a coercer for an object of headers that drops null values."""
+    """Return a function that coerces a JSON object of headers, dropping headers whose value is null."""
 
     def read(value: Any) -> Any:
         if not isinstance(value, Mapping):

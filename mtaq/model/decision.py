@@ -46,7 +46,7 @@ class Decision:
 
 
 def accept(message: dict[str, Any] | None = None) -> Decision:
-    """Accept, optionally replacing the JSON with *message*."""
+    """Return a decision to accept. If *message* is given, it replaces the message's JSON."""
     return Decision("accept", message=message)
 
 

@@ -77,7 +77,7 @@ def decode_dkim(value: object) -> tuple[DkimRequest, ...]:
 
 
 def without_keys(value: Any) -> Any:
-    """Return the property with its private keys removed."""
+    """Return the ``dkim`` property with its private keys removed."""
     if isinstance(value, dict):
         return {name: part for name, part in value.items() if name != "key"}
     return [without_keys(item) for item in value] if isinstance(value, list) else value
@@ -154,5 +154,5 @@ def _parse_protocols(value: Any, json_path: str) -> tuple[SigningProtocol, ...]:
     if value is None:
         return ("dkim",)
     if not isinstance(value, list) or not value or not all(protocol in PROTOCOLS for protocol in value):
-        raise BadMessage(f"{json_path}: expected an array of {' and '.join(PROTOCOLS)}")
+        raise BadMessage(f"{json_path}: expected an array with one or more of: {', '.join(PROTOCOLS)}")
     return tuple(dict.fromkeys(value))

@@ -50,7 +50,7 @@ class DnsAnswer:
     out_of_sockets: bool = False
 
     def to_error(self, subject: str) -> ResolverTimeout:
-        """Return the exception for a failed lookup of *subject*."""
+        """Return the exception for this failed lookup. *subject* describes what was looked up."""
         return (OutOfFiles if self.out_of_sockets else ResolverTimeout)(f"{subject}: {self.reason}")
 
 

@@ -128,7 +128,7 @@ class ResolverTimeout(ResolverError):
 
 
 class SourceUnusable(OSError):
-    """A source IP cannot be bound on this host."""
+    """An outbound connection cannot be bound to the requested source IP on this host."""
 
 
 class OutOfFiles(ResolverTimeout):

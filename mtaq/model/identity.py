@@ -37,7 +37,7 @@ def transaction_id(server_id: str, *, now: datetime, random_bytes: bytes) -> str
 
 
 def recipient_id(transaction: str, recipient_number: int) -> str:
-    """Return the message-id of the *recipient_number*-th recipient (from 1) of *transaction*."""
+    """Return the message ID for one recipient of a transaction. Recipients are numbered from 1."""
     return f"{transaction}.{recipient_number}"
 
 
@@ -50,7 +50,7 @@ def make_traceparent(random_bytes: bytes, *, sample_threshold: int = 0) -> str:
 
     Args:
         random_bytes: ``TRACE_RANDOM_BYTES`` random bytes.
-        sample_threshold: How many of every 256 traces are sampled.
+        sample_threshold: The sampling rate, as a number of traces out of 256.
     """
     flags = "01" if random_bytes[15] < sample_threshold else "00"
     return f"00-{random_bytes[:16].hex()}-{random_bytes[16:].hex()}-{flags}"

@@ -36,7 +36,7 @@ def mask_invalid_json(text: str) -> str:
 
 
 def unmask_properties(properties: Mapping[str, Any], stored_properties: Mapping[str, Any]) -> dict[str, Any]:
-    """Replace the masked values in edited *properties* with the originals from *stored_properties*.
+    """Restore the masked credentials in an edited message, taking the originals from *stored_properties*.
 
     Raises:
         ValueError: A property is new or was edited, but still contains the mask. Restoring the secret could then send

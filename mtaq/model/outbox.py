@@ -115,7 +115,9 @@ def apply_outbox_changes(
     envelope: str | None = None,
     recipient: str | None = None,
 ) -> OutboxMessage:
-    """Return *message* with *changes* and any new addresses applied; a ``None`` value removes a property.
+    """Return a copy of the message with updated properties and, if given, a new sender or recipient.
+
+    A ``None`` value in *changes* removes that property.
 
     Raises:
         BadMessage: A resulting property is malformed.
@@ -193,7 +195,10 @@ def _get_original_content_properties(message: OutboxMessage) -> dict[str, Any]:
 def encode_result(
     message: OutboxMessage, results: Sequence[Mapping[str, Any]], extracted: Mapping[str, Any] | None
 ) -> bytes:
-    """Return the result JSON: the original object without its content (unless ``keepmime``), with ``results[]``."""
+    """Encode a delivery result, which is the original message JSON plus ``results[]``.
+
+    The content is omitted unless the ``keepmime`` property is set.
+    """
     properties = {**message.properties, "results": list(results)}
     if message.smarthost is not None and message.smarthost.password is not None:
         properties["smarthost"] = {**properties["smarthost"], "password": _MASK}
@@ -246,7 +251,7 @@ def _parse_due_time(properties: Mapping[str, Any]) -> datetime | None:
 
 def _parse_retries(name: str, values: list[Any]) -> tuple[int, ...]:
     if not values or any(isinstance(value, bool) or not isinstance(value, int) or value < 0 for value in values):
-        raise BadMessage(f"{name}: expected an array of seconds")
+        raise BadMessage(f"{name}: expected an array of delays in seconds")
     return tuple(values)
 
 
@@ -268,7 +273,7 @@ def _parse_header_edits(_: str, edits: Mapping[str, Any]) -> Mapping[str, Any]:
         if operation == "remove" or headers is None:
             continue
         if not isinstance(headers, dict):
-            raise BadMessage(f"headers.{operation}: expected an object of names and values")
+            raise BadMessage(f"headers.{operation}: expected an object that maps header names to values")
         for name, value in headers.items():
             if not isinstance(value, str) and (operation in ("replace", "update") or not _is_string_list(value)):
                 raise BadMessage(f"headers.{operation}.{name}: expected a string")

@@ -20,7 +20,7 @@ class Outcome(TypedDict):
     Attributes:
         outcome: ``parked`` means that the message was delayed without an attempt.
         result: The new ``results[]`` item (docs/schema/result.json).
-        seen: When delivery first saw the message.
+        seen: When a delivery worker first consumed the message.
         next: When a deferred or parked message is next due.
         site: The site that a deferred message was routed to, if any.
         changes: Permanent changes to the message's properties; a ``None`` value removes a property.

@@ -40,12 +40,15 @@ def urgent_queue(outbox: str) -> str:
 
 
 def host_queue(outbox: str, number: int) -> str:
-    """Return the name of the queue for mail that needs an IP of host *number*. Hosts are numbered from 1."""
+    """Return the name of the queue for mail that must be sent from one cluster host's source IPs.
+
+    *number* identifies the host, counting from 1.
+    """
     return f"{outbox}.host.{number}"
 
 
 def get_parent_outbox(name: str) -> str | None:
-    """Return the outbox that *name* belongs to if it is a host queue or its urgent queue, otherwise ``None``."""
+    """Return the outbox that a host queue (or a host's urgent queue) belongs to; ``None`` for other queues."""
     match = re.fullmatch(r"(.+)\.host\.[0-9]+(?:\.urgent)?", name)
     return None if match is None else match[1]
 
@@ -84,7 +87,7 @@ class QueueDelivery(Protocol):
 
     @property
     def queue(self) -> str:
-        """Name of the queue it came from."""
+        """The name of the queue that the message was consumed from."""
 
     @property
     def body(self) -> bytes:
@@ -92,11 +95,11 @@ class QueueDelivery(Protocol):
 
     @property
     def redelivered(self) -> bool:
-        """Whether the broker has delivered it before, in which case it may have been processed."""
+        """Whether the broker has delivered this message before, so that it may already have been processed."""
 
     @property
     def is_stale(self) -> bool:
-        """Whether its connection was lost, so that it cannot be acknowledged and will be redelivered."""
+        """Whether the broker connection was lost, so the message cannot be acknowledged and will be redelivered."""
 
     @property
     def type(self) -> str:
@@ -161,7 +164,7 @@ class ScannedMessage(Protocol):
 
     @property
     def queue(self) -> str:
-        """The queue that holds it, which may be a delay queue."""
+        """The name of the queue that holds the message, which may be a delay queue."""
 
     @property
     def body(self) -> bytes:
@@ -199,7 +202,10 @@ class ScannedMessage(Protocol):
 def copy_for_republish(
     scanned_message: ScannedMessage, headers: Mapping[str, str | int | bool], *, type: str = ""
 ) -> QueueMessage:
-    """Copy a scanned message for republishing with new *headers*. *type* is used if the message has no type."""
+    """Copy a scanned message for republishing, replacing its AMQP headers.
+
+    *type* is the AMQP type to use if the original has none.
+    """
     return QueueMessage(
         body=scanned_message.body,
         type=scanned_message.type or type,

@@ -51,7 +51,10 @@ class StoredKey(NamedTuple):
 
 
 def new_object_name(store_id: str, digest: str | None = None) -> str:
-    """Return the name for a new object: random, or derived from a hexadecimal *digest*."""
+    """Return a name for a new object in the message store.
+
+    The name is derived from the hexadecimal *digest* if one is given, and is random otherwise.
+    """
     return f"{(digest or secrets.token_hex())[:18]}{_NAME_TAG}{store_id}"
 
 

@@ -62,7 +62,7 @@ def decode(content: bytes) -> str:
 
 
 def _decode_line(line: bytes) -> tuple[str, bool]:
-    """Return the text, and whether its encoding was guessed."""
+    """Decode one line; return its text and whether the encoding had to be guessed."""
     try:
         return line.decode(), False
     except UnicodeDecodeError:
@@ -134,7 +134,7 @@ class Table:
         encoding: str | None = None,
         all_columns: bool = False,
     ) -> None:
-        """Read up to the first data row.
+        """Detect the table's format by reading the file as far as its first data row.
 
         Args:
             is_key: Returns whether a cell is definitely a key value rather than a heading.
@@ -322,7 +322,7 @@ class Table:
         return _split_cells(text, self._separator)
 
     def _find_key(self, text: str) -> _KeyPosition | None:
-        """Find the leftmost key cell in a line, trying each possible delimiter."""
+        """Find the leftmost cell that holds a value for the key column, trying each possible delimiter."""
         if self._is_key(text):
             return _KeyPosition(None, 0)
         positions = []
@@ -358,13 +358,13 @@ class Table:
         text = line.text
         while _has_unclosed_quote(text) and (next_line := next(self._lines, None)) is not None:
             if self._has_key(next_line.text) or text.count("\n") == _MAX_LINES_PER_CELL:
-                raise TableError(line.number, "a quote is not closed")
+                raise TableError(line.number, "a closing quote is missing")
             text += f"\n{next_line.text}"
         return line._replace(text=text)
 
     def _check_header(self) -> None:
         if not self._header:
-            raise TableError(1, f"expected a header with a column named {self._key_name}")
+            raise TableError(1, f"expected a header row with a column named {self._key_name}")
         names = [name.casefold() for name in self._header if name]
         if duplicate_names := [name for name in names if names.count(name) > 1]:
             raise TableError(1, f"there are several columns named {duplicate_names[0]!r}")
@@ -386,7 +386,7 @@ class Table:
         self._pending_lines.append(first_line)
 
     def _try_parse_header(self, line: _Line) -> bool:
-        """Map the columns if *line* is the header; return whether it is."""
+        """Return whether *line* is the header row, and if so, record the position of each column."""
         headers = [(separator, _try_split_cells(line.text, separator)) for separator in self._separator or _SEPARATORS]
         separator, header = max(
             headers,

@@ -33,7 +33,7 @@ def parse_time(text: str) -> datetime:
     try:
         return timestamp.replace(tzinfo=UTC) if timestamp.tzinfo is None else timestamp.astimezone(UTC)
     except OverflowError as error:
-        raise ValueError(f"{text} is outside the years 1 to 9999 in UTC") from error
+        raise ValueError(f"{text} is out of range: the year in UTC must be 1 to 9999") from error
 
 
 def humanize_duration(seconds: float) -> str:

@@ -23,7 +23,7 @@ _LAN_NETWORKS = tuple(map(ipaddress.ip_network, ("10.0.0.0/8", "172.16.0.0/12", 
 
 
 def local_networks(proc_net: Path = Path("/proc/net")) -> tuple[Network, ...]:
-    """Return this host's addresses (as /32 or /128) and fully local networks.
+    """Return this host's IP addresses (as /32 or /128), plus any networks routed entirely to this host.
 
     They are read from the LOCAL routes in ``fib_trie`` and from ``if_inet6``; the result is empty if those files are
     missing.

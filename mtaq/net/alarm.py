@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 
 class DeadlineTimer:
-    """Calls *callback* once, with the loop time, at the earliest deadline set."""
+    """A timer that fires once, at the earliest of its deadlines, passing the loop time to *callback*."""
 
     def __init__(self, callback: Callable[[float], None]) -> None:
         self._callback = callback
@@ -21,7 +21,7 @@ class DeadlineTimer:
         self._timer: asyncio.TimerHandle | None = None
 
     def set(self, deadline: float) -> None:
-        """Fire no later than *deadline*, in event loop time."""
+        """Make sure that the timer fires no later than *deadline*, which is in event loop time."""
         if self._timer is None or deadline < self._deadline:
             self.cancel()
             self._deadline = deadline

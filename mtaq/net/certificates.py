@@ -66,7 +66,7 @@ class TlsOptions:
         )  # fmt: skip
 
     def file_signature(self) -> FileSignature:
-        """Return the files' current metadata, following symlinks."""
+        """Return the metadata used to detect changes to the TLS files, following symlinks."""
         return tuple(
             _stat_signature(path) for path in (self.certificate, self.key, self.client_ca_file) if path is not None
         )

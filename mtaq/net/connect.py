@@ -236,7 +236,7 @@ class TcpStream(asyncio.Protocol):
 
 
 async def connect(address: str, port: int, *, source: str | None = None) -> TcpStream:
-    """Connect to the IP *address*, from *source* if given. The caller sets the timeout.
+    """Open a TCP connection to an IP address, optionally from a given source IP. The caller sets the timeout.
 
     Raises:
         SourceUnusable: *source* cannot be bound.
@@ -275,7 +275,7 @@ async def connect_by_name(host: str, port: int) -> TcpStream:
 def _create_socket(address: str, source: str | None) -> socket.socket:
     family = _get_address_family(address)
     if source is not None and _get_address_family(source) != family:
-        raise OSError(errno.EAFNOSUPPORT, f"cannot connect from {source} to {address}: the address family differs")
+        raise OSError(errno.EAFNOSUPPORT, f"cannot connect from {source} to {address}: address family mismatch")
     sock = socket.socket(family, socket.SOCK_STREAM)
     try:
         sock.setblocking(False)

@@ -113,7 +113,7 @@ async def send_control_request(path: Path, **request: Any) -> dict[str, Any]:
                 with contextlib.suppress(OSError):
                     await writer.wait_closed()
     except TimeoutError:
-        raise OSError(f"{path}: no answer within {TIMEOUT_S:g} s") from None
+        raise OSError(f"{path}: no response within {TIMEOUT_S:g} s") from None
     try:
         response = json.loads(line)
     except ValueError:

@@ -92,7 +92,7 @@ class SharedTable:
                 self._file.unlock(_HEADER_BYTES + set_index)
 
     def look_up(self, key: bytes) -> bytes:
-        """Return the payload of *key*."""
+        """Return the payload stored for *key*, or all zeros if the key is not in the table."""
         set_index, tag = _hash_key(key)
         set_index %= self._sets
         start = _HEADER_BYTES + set_index * self._set_bytes
@@ -103,7 +103,10 @@ class SharedTable:
         )
 
     def payloads(self, used_since: float) -> Iterator[bytes]:
-        """Yield the payloads that were last updated after *used_since*. Their size must be a multiple of 8."""
+        """Yield the payload of every entry updated after the time *used_since*.
+
+        This works only if the table's payload size is a multiple of 8 bytes.
+        """
         memory, entry_bytes = self._file.memory, self._entry_bytes
         entries = slice(_HEADER_BYTES + _TAG_BYTES, _HEADER_BYTES + self._set_bytes * self._sets)
         used_at = memoryview(memory)[entries].cast("d")[:: entry_bytes // _LAST_USED.size].tolist()
@@ -113,11 +116,11 @@ class SharedTable:
                 yield memory[start + _PAYLOAD_OFFSET : start + entry_bytes]
 
     def read_header(self, offset: int, size: int) -> bytes:
-        """Read from the spare space in the header, which is reset with the table."""
+        """Read caller-defined data from the file header. This data is cleared whenever the table is reset."""
         return self._file.memory[_SPARE_OFFSET + offset : _SPARE_OFFSET + offset + size]
 
     def write_header(self, offset: int, data: bytes) -> None:
-        """Write to the spare space in the header."""
+        """Write caller-defined data to the unused part of the file header."""
         self._file.memory[_SPARE_OFFSET + offset : _SPARE_OFFSET + offset + len(data)] = data
 
     def close(self) -> None:
@@ -184,7 +187,10 @@ class RateTable:
         return self._table.update(key, now, transform) / 1e9
 
     def peek(self, key: bytes, *, now: float) -> float:
-        """Return the seconds until *key*'s backlog clears. With a burst of 1, this is the wait for the next slot."""
+        """Return the number of seconds until all time slots reserved for *key* have passed.
+
+        With a burst size of 1, this is how long the next event has to wait.
+        """
         due_ns: int = self._DUE.unpack(self._table.look_up(key))[0]
         return max(0.0, due_ns / 1e9 - now)
 
@@ -240,7 +246,9 @@ class CountTable:
         self._table = SharedTable(path, magic, self._WINDOW.size, boot or boot_id())
 
     def acquire(self, key: bytes, *, limit: int, now: float, count: int = 1) -> float:
-        """Add *count* for *key* if the total stays within *limit* or the window is empty.
+        """Increase the count for *key*, unless that would exceed the limit.
+
+        The limit does not apply if nothing has been counted in the current window.
 
         Returns:
             0 if it was added; otherwise the seconds to wait.
@@ -254,7 +262,7 @@ class CountTable:
         return self._wait_seconds(self._table.update(key, now, transform), now)
 
     def peek(self, key: bytes, *, limit: int, now: float, count: int = 1) -> float:
-        """Like ``acquire``, but without counting."""
+        """Return the wait in seconds that ``acquire`` would return, without changing the count."""
         return self._wait_seconds(
             self._unpack_window(self._table.look_up(key), now).buckets_until_allowed(limit, count), now
         )

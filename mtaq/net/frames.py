@@ -28,7 +28,8 @@ MAX_FRAME_BYTES = 4 << 20
 Frame = dict[str, Any]
 """``node``, ``process``, ``pid``, ``at`` (whole seconds), the exact interval ``from`` and ``until``, ``Tally.drain``
 and the process's status fields. ``relayed`` means that the supervisor broadcasts the frame to other hosts, and
-``stopped`` that the process has shut down cleanly."""
+``stopped`` that the process has shut down cleanly.
+"""
 
 
 async def stream_stats(
@@ -91,7 +92,7 @@ class FrameServer:
     """Receives frames from all processes of an instance. Only one can run at a time."""
 
     def __init__(self, directory: Path, on_frame: Callable[[Frame], None]) -> None:
-        """Pass each frame to *on_frame*. *directory* is the ``run-directory``."""
+        """Create a server in the run directory that calls *on_frame* for each statistics frame it receives."""
         self._path = directory / SOCKET_NAME
         self._on_frame = on_frame
         self._server: asyncio.Server | None = None

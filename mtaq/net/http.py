@@ -139,7 +139,7 @@ async def read_response(reader: asyncio.StreamReader, http: h11.Connection, *, m
         elif isinstance(event, h11.Data):
             body += event.data
             if len(body) > max_bytes:
-                raise BadResponse(f"the response has more than {max_bytes} bytes")
+                raise BadResponse(f"the response is larger than {max_bytes} bytes")
         elif isinstance(event, h11.EndOfMessage) and response_head is not None:
             return HttpResponse(response_head.status_code, _merge_headers(response_head), bytes(body))
         elif interim_count == _MAX_INTERIM_RESPONSES or not isinstance(event, h11.InformationalResponse):

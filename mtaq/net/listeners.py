@@ -87,7 +87,7 @@ def listen(ips: Sequence[str], ports: Sequence[int], *, implicit_tls: bool = Fal
 
 
 def bind(ips: Sequence[str], ports: Sequence[int], *, implicit_tls: bool = False) -> list[Listener]:
-    """Bind each of *ports* on each of *ips*, or on all interfaces if *ips* is empty.
+    """Bind a socket for each combination of port and IP address. If *ips* is empty, use all interfaces.
 
     IPv4 and IPv6 get separate sockets, so IPv4 clients never appear with mapped addresses. The IPv6 wildcard is skipped
     on hosts without IPv6.

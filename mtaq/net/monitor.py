@@ -25,7 +25,7 @@ class MonitorResponse(NamedTuple):
 
 
 class MonitorServer:
-    """Serves *pages* on *host*:*port* until closed.
+    """An HTTP server that serves the given monitoring pages until it is closed.
 
     Raises:
         OSError: The port cannot be bound. The message names the address.

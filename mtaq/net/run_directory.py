@@ -116,14 +116,17 @@ class WorkerNumbers:
         self._file = SharedFile(run_directory / f"workers-{role}", MAX_WORKERS, used_ranges=[(0, MAX_WORKERS)])
 
     def reserve(self, count: int) -> list[int]:
-        """Reserve the lowest *count* free numbers until ``close``. Call this once per process."""
+        """Reserve *count* worker numbers, choosing the lowest free ones.
+
+        They stay reserved until ``close`` is called. Call this method once per process.
+        """
         offsets = list(itertools.islice(filter(self._file.try_lock, range(MAX_WORKERS)), count))
         for offset in offsets:
             self._file.memory[offset] = 1  # tells count_reserved how far to look
         return [offset + 1 for offset in offsets]
 
     def count_reserved(self) -> int:
-        """Return how many numbers other live processes hold."""
+        """Return how many worker numbers are reserved by other running processes."""
         return sum(map(self._file.is_locked, range(self._file.memory.rfind(b"\1") + 1)))
 
     def close(self) -> None:

@@ -56,7 +56,7 @@ _OVERFLOW_OWNER = 255
 
 
 class ConnectionSlots:
-    """The connection slots, as used by one direction.
+    """Access to the instance's shared connection slots, for either inbound or outbound connections.
 
     Args:
         path: A dedicated file in the run directory, created if missing.
@@ -110,7 +110,7 @@ class ConnectionSlots:
             self._direction_pool.release(self._direction_slots.pop(slot))
 
     def claim(self, slot: int, client_ip: str, limit: int) -> bool:
-        """Assign a held *slot* to a client, unless that exceeds the client's limit.
+        """Assign an acquired slot to a client, unless that would exceed the client's connection limit.
 
         Args:
             client_ip: An IPv6 /64 is one client; IPv4-mapped IPv6 counts as IPv4.
@@ -122,7 +122,7 @@ class ConnectionSlots:
         return self._claim(slot, make_tag(client_key(client_ip)), limit)
 
     def claim_for(self, slot: int, counter: bytes, limit: int) -> bool:
-        """Like ``claim``, for an arbitrary *counter* key.
+        """Like ``claim``, but count the slot against an arbitrary key instead of a client IP.
 
         The key must not be 8 bytes long, because that length is reserved for client keys.
         """
@@ -139,7 +139,10 @@ class ConnectionSlots:
         return self._read_tags().count(tag) <= limit or self._claim_under_lock(slot, tag, limit)
 
     def _claim_under_lock(self, slot: int, tag: bytes, limit: int) -> bool:
-        """Recheck a claim that seems to exceed the limit. The lock keeps concurrent claims from all being rejected."""
+        """Recheck, under a lock, a slot claim that appears to exceed the limit.
+
+        Without the lock, concurrent claims could count each other and all be rejected.
+        """
         lock = _CLAIM_LOCKS_OFFSET + int.from_bytes(tag, "big") % _CLAIM_LOCK_COUNT
         # Fails only if the holder is stalled. Concurrent claims may then both be rejected, but never both admitted.
         locked = self._file.lock(lock)
@@ -157,7 +160,7 @@ class ConnectionSlots:
         return self.count_tagged(make_tag(counter))
 
     def count_by_tag(self) -> Counter[bytes]:
-        """Return ``count_tagged`` for every tag in use."""
+        """Return the number of slots that live processes hold for each tag."""
         tags, owner_marks = self._read_tags(), self._total_pool.read_owner_marks()
         slots = [
             slot
@@ -168,7 +171,10 @@ class ConnectionSlots:
         return Counter(tags[slot * _TAG_BYTES : (slot + 1) * _TAG_BYTES] for slot in slots)
 
     def in_use(self, direction: SlotDirection | None = None) -> int:
-        """Count the slots in use across all processes. A *direction* is tracked only if it has its own limit."""
+        """Count the slots in use across all processes.
+
+        Separate inbound or outbound counts are available only if that direction has its own limit.
+        """
         base = _TOTAL_OFFSET if direction is None else _DIRECTION_OFFSETS[direction]
         pool = _SlotPool(self._file, self._owners, base, (self._tags_end - _TAGS_OFFSET) // _TAG_BYTES)
         owner_marks = pool.read_owner_marks()
@@ -191,7 +197,10 @@ class ConnectionSlots:
         self._file.memory[offset : offset + _TAG_BYTES] = tag
 
     def count_tagged(self, tag: bytes) -> int:
-        """Count the slots with *tag* exactly, ignoring dead processes and matches that span two tags."""
+        """Return the exact number of slots that live processes hold with this tag.
+
+        Unlike a plain byte search, this ignores matches that straddle two adjacent tags.
+        """
         tags, owner_marks = self._read_tags(), self._total_pool.read_owner_marks()
         live_owners = self._owners.find_live_owners(owner_marks)
         count, offset = 0, tags.find(tag)
@@ -248,7 +257,7 @@ class _Owners:
         )
 
     def _clear_stale_marks(self) -> None:
-        """Clear the marks left by the previous holder of this owner ID."""
+        """Clear the slots that are still marked with our owner ID by an earlier process that used it."""
         memory, owner_marks = self._file.memory, os.pread(self._file.fd, _MARKS_END, 0)
         offset = owner_marks.find(self.own_id)
         while offset >= 0:
@@ -321,7 +330,7 @@ class _SlotPool:
 
 @lru_cache(maxsize=1024)
 def make_tag(name: bytes) -> bytes:
-    """Return the eight bytes that mark the slots of the client or counter *name*."""
+    """Hash a client or counter key into the 8-byte tag that identifies its connection slots."""
     digest = hashlib.blake2b(name, digest_size=_TAG_BYTES).digest()
     return (int.from_bytes(digest, "big") | _NONZERO_MASK).to_bytes(_TAG_BYTES, "big")
 
@@ -334,7 +343,7 @@ def _find_all(owner_marks: bytes, mark: int, start: int, end: int) -> Iterator[i
 
 
 def open_slots(settings: Settings, direction: SlotDirection) -> ConnectionSlots:
-    """Open the instance's connection slots for one direction. Call once per process."""
+    """Open the instance's connection slots for inbound or outbound use. Call this once per process."""
     listen = settings.listen
     limit = listen.smtp_connections_in if direction == "in" else listen.smtp_connections_out
     return ConnectionSlots(

@@ -94,7 +94,7 @@ def server_context(
         try:
             context.load_verify_locations(client_ca_file)
         except OSError as error:
-            raise ConfigError(f"no certificate authority in {client_ca_file}: {_describe_error(error)}") from error
+            raise ConfigError(f"no usable CA certificate in {client_ca_file}: {_describe_error(error)}") from error
         context.verify_mode = ssl.CERT_OPTIONAL
     return context
 

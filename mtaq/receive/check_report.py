@@ -36,11 +36,11 @@ class CheckReport:
 
     @cached_property
     def items(self) -> Mapping[Check, list[dict[str, Any]]]:
-        """The items of ``checks[]``, by check."""
+        """The entries of the ``checks[]`` JSON property, grouped by check."""
         return {check: list(result.to_json()) for check, result in self.results.items()}
 
     def to_json(self) -> list[dict[str, Any]]:
-        """Return ``checks[]``."""
+        """Return the value of the message's ``checks[]`` JSON property."""
         return [item for check_items in self.items.values() for item in check_items]
 
     def verdicts(self) -> list[Verdict]:
@@ -48,7 +48,10 @@ class CheckReport:
         return [verdict for result in self.results.values() for verdict in result.verdicts()]
 
     def result_codes(self, check: Check) -> list[str]:
-        """Return the results of *check*, such as ``pass``: one per signature for DKIM, none if it did not run."""
+        """Return a check's result codes, such as ``pass``.
+
+        DKIM has one code per signature. The result is empty if the check did not run.
+        """
         return [str(item[check]) for item in self.items.get(check, ())]
 
     def log_fields(self) -> Fields:

@@ -135,7 +135,10 @@ class CheckRunner:
             _duration_histogram(check).observe(loop.time() - started_at)
 
     async def run_in_thread(self, function: Callable[[], T]) -> T:
-        """Run *function* in a thread, holding its slot until it finishes even if the caller is cancelled."""
+        """Run *function* in a thread.
+
+        It counts against the thread limit until it finishes, even if the caller is cancelled.
+        """
         await self._thread_slots.acquire()
         future = asyncio.ensure_future(asyncio.to_thread(function))
         future.add_done_callback(lambda _: self._thread_slots.release())

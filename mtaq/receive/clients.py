@@ -100,7 +100,7 @@ class AbuseTracker:
 
 
 def is_abuse(final_reply: Reply, client: ConnectionInfo) -> bool:
-    """Return whether a session that ended with *final_reply* counts towards blocking its client.
+    """Return whether a session's final reply indicates abuse that counts towards blocking the client.
 
     Sending data before the greeting or speaking HTTP does not count if the client is on this host or its LAN. Health
     probes do both, and their IP address (a Docker gateway, a Kubernetes node) is shared with real senders.

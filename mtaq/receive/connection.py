@@ -344,14 +344,17 @@ class SmtpConnection(asyncio.Protocol):
     # is not available in time, the message gets a transient rejection.
 
     def _needs_reservation(self) -> bool:
-        """Return whether content is about to start with no memory reserved."""
+        """Return whether the client may send message content next and no memory has been reserved for it yet."""
         session, transaction = self.session, self.session.transaction
         if transaction is None or not transaction.forward_paths or transaction.rejection is not None:
             return False
         return session.state != "content" and not self._lease.held_bytes
 
     def _reserve_memory(self) -> None:
-        """Match the memory reservation to the buffered content, spilling to the store above the threshold."""
+        """Adjust the memory reservation to the size of the buffered content.
+
+        Content above the size threshold is moved to the message store.
+        """
         session, lease = self.session, self._lease
         if self._incoming_message is not None and self._incoming_message.transaction is not session.transaction:
             self._abort_incoming()  # the transaction was rejected or reset
@@ -416,7 +419,7 @@ class SmtpConnection(asyncio.Protocol):
         return self._task is not None or self.session.state == "content"
 
     def finish(self, reply: Reply) -> None:
-        """Send *reply* (a 421) and close, after answering any message being processed."""
+        """Send the given 421 reply and close the connection. A message being processed gets its reply first."""
         if self._task is not None:
             self._final_reply = reply
         else:

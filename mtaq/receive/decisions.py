@@ -18,7 +18,10 @@ from mtaq.smtp.server_events import Command, Mail, MailTransaction, Rcpt
 
 
 async def call_command_hook(command: Command, context: SessionContext) -> Reply:
-    """Return the hook's reply to a non-envelope command, or ``codes.OK`` to use the default reply."""
+    """Call the hook for a command other than MAIL or RCPT, and return its reply.
+
+    ``codes.OK`` means that the session should send its default reply.
+    """
     assert context.hook is not None  # the session emits this event only if there is a hook
     verb, argument = command.verb.decode(), command.argument.decode("utf-8", "replace")
     decision = await context.hook.command(command.verb, _build_hook_input(context, verb.lower(), argument=argument))
@@ -101,7 +104,7 @@ def _format_rcpt_parameters(rcpt: Rcpt) -> list[str]:
 def _build_hook_input(
     context: SessionContext, point: str, parameters: Sequence[str] = (), **values: str
 ) -> dict[str, Any]:
-    """Build the JSON for a hook call without a message, omitting empty *parameters*."""
+    """Build the JSON input for a hook that runs on an SMTP command. An empty parameter list is omitted."""
     connection = context.connection
     client: dict[str, Any] = {
         "ip": connection.remote_ip,

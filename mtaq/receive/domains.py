@@ -29,7 +29,7 @@ class DomainCheck:
     """Validates envelope domains for all sessions of a process."""
 
     def __init__(self, resolver: Resolver, *, timeout_s: float = TIMEOUT_S) -> None:
-        """Use *resolver*, with a timeout of *timeout_s* per address."""
+        """Create the domain check. *timeout_s* limits the DNS lookups for each address."""
         self._resolver = resolver
         self._timeout_s = timeout_s
 

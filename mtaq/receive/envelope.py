@@ -46,7 +46,7 @@ class EnvelopeHandler:
         events: EventLog,
         now: Callable[[], float],
     ) -> None:
-        """Create a handler; *now* is the clock for *rates*, in seconds."""
+        """Create a handler. *now* returns the current time in seconds, for rate limiting."""
         self._state = state
         self._rates = rates
         self._domains = domains

@@ -91,7 +91,7 @@ class IntakeOptions:
         server_id: Prefix of message IDs.
         broker_max_bytes: The broker's message size limit, if any.
         store_threshold: Content larger than this many bytes goes to the message store.
-        trace_share: How many of every 256 messages are sampled for tracing.
+        trace_share: The trace sampling rate, as a number of messages out of 256.
     """
 
     inbox: str | None
@@ -222,7 +222,7 @@ class Intake:
         message.properties["size"] = key.size_bytes
 
     async def _store_content(self, message: ReceivedMessage, destinations: Sequence[QueueRoute]) -> None:
-        """Store the content before publishing, and record the number of copies in its key."""
+        """Write the content to the message store, and record in its key how many queue messages will refer to it."""
         copies = sum(len(destination.recipients) for destination in destinations)
         if not copies:  # no queue is configured for this message
             await self._discard_stored(message.key)

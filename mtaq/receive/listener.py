@@ -80,7 +80,7 @@ def discard_early_input(client: socket.socket) -> bool:
 
 
 def connection_age_s(client: socket.socket) -> float:
-    """Return how long a client that has not been greeted has been connected, including time in the backlog."""
+    """Return how long a client has been waiting for the greeting, including time in the listen backlog."""
     tcp_info = client.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_SENT.size)
     milliseconds: int = _LAST_DATA_SENT.unpack(tcp_info)[0]
     return milliseconds / 1000

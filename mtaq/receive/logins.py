@@ -43,7 +43,10 @@ class AuthHandler:
         authenticator: Authenticator,
         context: SessionContext,
     ) -> Reply | ScramKeys | None:
-        """Return the reply to *event*, or the requested SCRAM keys (``None`` for an unknown user)."""
+        """Handle an SMTP AUTH event and return the reply.
+
+        For a SCRAM key request, return the user's keys instead, or ``None`` if the user is unknown.
+        """
         if isinstance(event, PasswordLogin):
             return await self.check_password(event, authenticator, context)
         if isinstance(event, ScramFinished):

@@ -60,7 +60,7 @@ class ReceiveWorker:
     def __init__(
         self, settings: Settings, listeners: Sequence[Listener], events: EventLog, *, number: int, secret: bytes
     ) -> None:
-        """Set up worker *number*.
+        """Set up the inbound worker with the given worker number.
 
         All workers share *secret*, from which the SCRAM salts of unknown users are derived. If the salts differed
         between workers, a client could tell that a user does not exist.

@@ -195,7 +195,7 @@ class ReceivedMessage:
         return envelope
 
     def recipients_with_bcc(self, address: Address | None) -> list[InboxRecipient]:
-        """Return the recipients plus a blind copy to *address*, unless it is already a recipient.
+        """Return the recipients with *address* added as a Bcc recipient, unless it is already among them.
 
         The copy never generates a DSN.
         """
@@ -226,7 +226,7 @@ class ReceivedMessage:
         return properties | {name: text}
 
     def apply_changes(self, message: Mapping[str, Any], recipients: Sequence[Address]) -> None:
-        """Apply a hook's changes to the output of ``to_json``. Session properties cannot be changed.
+        """Update this message from the JSON that a hook returned. Session properties cannot be changed.
 
         Args:
             message: The modified JSON object.

@@ -102,10 +102,12 @@ class PortPolicy:
     def check_connection(
         self, remote_ip: str, broker: BrokerState, *, block: Block | None = None, skip_range_check: bool = False
     ) -> Reply | None:
-        """Return a rejection if the client may not connect, or ``None``. *skip_range_check* skips ``smtp-range``.
+        """Return a rejection if the client may not connect, otherwise ``None``.
 
-        An automatic *block* gives a transient rejection, because legitimate clients may share the IP address and a
-        permanent rejection would bounce their mail.
+        If *skip_range_check* is true, the client's IP is not checked against ``smtp-range``.
+
+        An automatically created block gives a transient rejection, because legitimate clients may share the IP address
+        and a permanent rejection would bounce their mail.
         """
         block = block if self.options.smtp_protection else None
         if block is not None and not block.automatic:
@@ -145,7 +147,7 @@ class PortPolicy:
         return authenticated or self._range_is_trusted or (self._relay_policy == "range" and is_internal(remote_ip))
 
     def hostname(self, local_ip: str) -> str:
-        """Return our hostname on *local_ip*.
+        """Return the hostname that the server uses for connections to the given local IP.
 
         The name configured for the IP takes precedence, then the port's ``smtp-hostname``, then the detected hostname.
         """
@@ -199,7 +201,10 @@ class PortPolicy:
         return ("PLAIN", "LOGIN", "SCRAM-SHA-256") if self.authenticator.supports_scram else ("PLAIN", "LOGIN")
 
     def mapped_ips(self, local_ip: str) -> tuple[str, ...]:
-        """Return the source IPs for delivery: *local_ip* if ``smtp-mappable-ips`` allows it, otherwise none."""
+        """Return the source IPs from which to deliver mail that was received on *local_ip*.
+
+        The result is that same IP if ``smtp-mappable-ips`` allows it, and empty otherwise.
+        """
         options = self.options
         if options.smtp_mappable_ips.contains(local_ip) and not options.smtp_unmappable_ips.contains(local_ip):
             return (local_ip,)

@@ -128,7 +128,7 @@ def extract_properties(content: bytes, *, now: datetime, strict: bool = True) ->
 def merge_properties(
     shared_properties: Mapping[str, Any], recipients: Iterable[InboxRecipient], properties: Mapping[str, Any]
 ) -> tuple[dict[str, Any], list[InboxRecipient]]:
-    """Merge *properties* from headers into the shared and per-recipient properties.
+    """Merge the properties set by ``x-mq-*`` headers into the shared and per-recipient properties.
 
     Tags are appended. ``ips`` or ``pool`` replaces the mapped IP. Each ``dsn`` item overrides the MAIL or RCPT
     parameter and is stored per recipient.

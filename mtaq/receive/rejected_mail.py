@@ -43,7 +43,7 @@ class RejectedMailSaver:
         server_id: str,
         clock: Callable[[], datetime],
     ) -> None:
-        """Publish to *queue*.
+        """Create a saver that publishes rejected mail to the given queue.
 
         Args:
             track_task: Keeps a reference to each background task.

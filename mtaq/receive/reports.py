@@ -35,7 +35,7 @@ class ReportReader:
     """Parses incoming reports for one process."""
 
     def __init__(self, *, events: EventLog, broker_max_bytes: int | None) -> None:
-        """Create a reader; the parsed report and the content together must fit in *broker_max_bytes*."""
+        """Create a reader. *broker_max_bytes* limits the combined size of a message and its parsed report."""
         self._events = events
         self._broker_max_bytes = broker_max_bytes
         self._parser_slots = asyncio.Semaphore(MAX_CONCURRENT_PARSES)

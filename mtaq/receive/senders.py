@@ -48,7 +48,7 @@ class SenderGuard:
     async def check_recipient(
         self, quota: Quota, accepted_recipients: Sequence[Address], recipient: Address
     ) -> MessageRejected | None:
-        """Return a rejection if *recipient* would exceed *quota* together with the transaction's other recipients."""
+        """Return a rejection if adding this recipient to the transaction would exceed the user's quota."""
         try:
             usage = await self._quotas.usage(quota)
         except (BrokerError, ConfigError) as error:
@@ -98,12 +98,12 @@ class SenderGuard:
             raise MessageRejected(codes.TRY_LATER, stage="content", reason=str(error)) from error
 
     def refund(self, charge: QuotaCharge) -> None:
-        """Undo the charge for a message that was not accepted."""
+        """Give back the quota that was used by a message that was not accepted."""
         self._quotas.refund(charge)
 
 
 def _has_unread_headers(message: ReceivedMessage) -> bool:
-    """Return whether the header section continues in the part of the content that went to the message store."""
+    """Return whether some of the message's headers are only in the message store, not in memory."""
     is_streamed = message.key is not None and message.key.body_bytes > 0
     return is_streamed and header_end(message.content) == len(message.content)
 

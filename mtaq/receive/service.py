@@ -247,7 +247,7 @@ class SmtpServer:
         self._update_metrics()
 
     def show(self, topic: str) -> list[dict[str, Any]]:
-        """Return this process's rows for ``connections``; other topics have none."""
+        """Return this process's rows for ``mtaq show connections``, or an empty list for any other topic."""
         if topic != "connections":
             return []
         now = self.loop.time()

@@ -119,7 +119,7 @@ class SpoolWatcher:
         self._events.write(SPOOL_REFUSED, file=path, reason=reason)
 
     async def _scan(self) -> bool:
-        """Process the files that are due; return whether there were any."""
+        """Process the spool files that are ready; return whether there were any."""
         if not self._is_ready() or not await asyncio.to_thread(self._spool_directory.acquire):
             return False
         now = self._clock().timestamp()

@@ -84,7 +84,10 @@ class SpoolDirectory:
         strict: bool,
         report: Callable[[str, str], None],
     ) -> None:
-        """Accept files of up to *max_bytes*; *report* is called with the path and reason of each rejected file."""
+        """Set up access to the spool directory. *max_bytes* is the maximum file size.
+
+        The *report* callback receives the path of each rejected file and the reason.
+        """
         self._options = options
         self._directory = Path(directory)
         self._claimed_directory = self._directory / CLAIMED_DIRECTORY
@@ -118,7 +121,10 @@ class SpoolDirectory:
             self._lock_fd = None
 
     def list_pending(self, now: float, limit: int) -> list[SpoolFile]:
-        """Return up to *limit* files: previously claimed ones, then those ready at *now*, oldest first."""
+        """Return up to *limit* files to process.
+
+        Files that were already claimed come first, followed by new files that are ready, oldest first.
+        """
         claimed_files = [
             SpoolFile(Path(entry.path), entry.name.partition(".")[2], entry.stat(follow_symlinks=False).st_size, True)
             for entry in islice(_iter_visible_entries(self._claimed_directory), limit)
@@ -263,7 +269,7 @@ def _lookup_username(uid: int) -> str:
 
 
 def _move(source: Path, directory: Path, name: str) -> Path:
-    """Move *source* into *directory* as *name*, adding a numeric suffix to avoid overwriting."""
+    """Move a file into a directory under the given name, adding a numeric suffix if that name is taken."""
     target = _reserve_name(directory, name)
     try:
         source.rename(target)

@@ -36,7 +36,7 @@ class SpoolIntake:
     """
 
     def __init__(self, intake: Intake, policy: PortPolicy) -> None:
-        """Submit messages to *intake* under *policy*."""
+        """Create an adapter that submits spooled messages to ``Intake``, using the given port policy."""
         self.policy = policy
         self._intake = intake
 

@@ -36,7 +36,7 @@ _RESERVED_NAMES = frozenset(
 
 
 def parse_arf(feedback: ReportPart, parts: Sequence[ReportPart]) -> Report:
-    """Parse the *feedback* part of a message made of *parts*.
+    """Parse an ARF report. *feedback* is its machine-readable part, and *parts* lists all its MIME parts.
 
     Raises:
         NotAReport: It has none of the identifying fields.

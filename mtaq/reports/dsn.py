@@ -47,10 +47,11 @@ _RECIPIENT_MARKERS = ("final-recipient", "original-recipient", "action")
 
 
 def parse_dsn(status: ReportPart, parts: Sequence[ReportPart], *, allow_no_recipients: bool = False) -> Report:
-    """Parse the *status* part of a message made of *parts*.
+    """Parse a DSN. *status* is its delivery-status part, and *parts* lists all its MIME parts.
 
     Raises:
-        NotAReport: It names no recipient or, with *allow_no_recipients*, has no known fields.
+        NotAReport: The DSN names no recipient. If *allow_no_recipients* is true, this is raised only if it has no known
+            fields.
     """
     data = status.decode_body()
     field_groups = parse_groups(data)

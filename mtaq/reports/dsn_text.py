@@ -71,7 +71,7 @@ def format_dsn_subject(dsn_type: DsnType, recipients: Sequence[RecipientStatus])
 
 
 def sanitize_text(text: str, limit: int = _MAX_QUOTED_CHARS) -> str:
-    """Flatten *text* to one line, remove invisible characters, and truncate it to *limit*."""
+    """Flatten *text* to one line, remove invisible characters, and truncate it to *limit* characters."""
     line = _UNPRINTABLE_CHARS.sub(" ", text).strip()
     return line if len(line) <= limit else line[: limit - 1] + "…"
 

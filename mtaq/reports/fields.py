@@ -42,7 +42,7 @@ def _collapse_whitespace(value: str) -> str:
 
 
 def parse_group(data: bytes) -> FieldGroup:
-    """Return the fields of a header section, or of one group."""
+    """Parse one block of fields, such as a header section or a DSN's per-recipient fields."""
     group: FieldGroup = {}
     for field in iter_fields(data):
         value = decode_header_bytes(field.value)[:MAX_VALUE_CHARS].strip()
@@ -63,7 +63,7 @@ def parse_keyword(value: str | None) -> str | None:
 
 
 def strip_type(value: str | None) -> str | None:
-    """Return *value* without the type before its semicolon (RFC 3464 §2.1.2)."""
+    """Remove the type prefix, such as ``rfc822;``, from a field value (RFC 3464 §2.1.2)."""
     if value is None:
         return None
     match = _TYPED_VALUE.fullmatch(value)

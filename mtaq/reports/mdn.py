@@ -26,7 +26,7 @@ _ERROR_FIELDS = ("failure", "error", "warning")
 
 
 def parse_mdn(disposition: ReportPart, parts: Sequence[ReportPart]) -> Report:
-    """Parse the *disposition* part of a message made of *parts*.
+    """Parse an MDN. *disposition* is its machine-readable part, and *parts* lists all its MIME parts.
 
     Raises:
         NotAReport: It has neither a disposition nor a recipient.

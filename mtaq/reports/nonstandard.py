@@ -56,12 +56,12 @@ def lowercase_header(content: bytes) -> bytes:
 
 
 def may_be_bounce(header: bytes, envelope: str) -> bool:
-    """Return whether the message has the null sender or its lowercase *header* names a mailer daemon."""
+    """Return whether the message has the null sender or is from a mailer daemon. *header* must be lowercase."""
     return not envelope or (any(word in header for word in _DAEMON_NAMES) and _is_from_daemon(header) is not None)
 
 
 def parse_nonstandard_bounce(content: bytes, parts: Iterable[ReportPart], recipient: Address | None) -> Report:
-    """Parse a message for which ``may_be_bounce`` is true.
+    """Parse a non-standard bounce. The caller must first check the message with ``may_be_bounce``.
 
     Raises:
         NotAReport: The format is not recognized.

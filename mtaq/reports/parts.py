@@ -26,7 +26,7 @@ class ReportPart(NamedTuple):
     Attributes:
         content: The whole message.
         entity: The part's position in the message.
-        media_type: Lowercase.
+        media_type: The part's media type, in lowercase.
     """
 
     content: bytes

@@ -49,7 +49,7 @@ _XML_PREFIXES = (b"<", b"\xff\xfe<\0", b"\xfe\xff\0<", b"<\0", b"\0<")
 
 
 def may_be_report(content: bytes, envelope: str) -> bool:
-    """Return whether *content* is worth passing to ``parse_report``; *envelope* is the envelope sender."""
+    """Return whether a message might be a report, using only quick checks. *envelope* is the envelope sender."""
     header = lowercase_header(content)
     if may_be_bounce(header, envelope):
         return True
@@ -146,7 +146,7 @@ def _is_candidate(part: ReportPart) -> bool:
 
 def _parse_attachment(part: ReportPart, budget: UnpackBudget) -> Report:
     if part.media_type in _MACHINE_READABLE_TYPES:
-        raise NotAReport("this MIME part has already failed to parse")
+        raise NotAReport("an earlier attempt to parse this MIME part failed")
     chunks: Any = decompress(part.decode_body(), budget)
     head = next(chunks, b"")
     return (parse_tlsrpt if head.lstrip(_WHITESPACE_AND_BOM).startswith(b"{") else parse_aggregate)(

@@ -39,7 +39,7 @@ class FailureDetail(NamedTuple):
     reason: str = ""
 
     def to_json(self, count: int) -> dict[str, Any]:
-        """Return an item of ``failure-details``."""
+        """Return this failure as an entry in the report's ``failure-details`` array."""
         item = {
             "result-type": self.result_type,
             "sending-mta-ip": self.sending_ip,
@@ -71,7 +71,7 @@ class PolicyCount:
     failures: dict[FailureDetail, int] = field(default_factory=dict)
 
     def to_json(self, domain: str) -> dict[str, Any]:
-        """Return an item of ``policies``."""
+        """Return these counts as an entry in the report's ``policies`` array."""
         policy: dict[str, Any] = {"policy-type": self.type, "policy-domain": domain}
         if self.strings:
             policy["policy-string"] = list(self.strings)
@@ -124,7 +124,7 @@ def _parse_destination(uri: str) -> str:
 def compose_report(
     domain: str, day: datetime, policies: Iterable[PolicyCount], *, submitter: Submitter, report_id: str
 ) -> dict[str, Any]:
-    """Return the report for *domain* (RFC 8460 §4.4); *day* is midnight UTC."""
+    """Build one day's TLS report for a domain (RFC 8460 §4.4). *day* is the start of that day in UTC."""
     start, end = _get_date_range(day)
     return {
         "organization-name": submitter.name,

@@ -34,13 +34,13 @@ _ZIP_ENCRYPTED_FLAGS = 0x0001 | 0x0040
 
 
 class UnpackBudget:
-    """The remaining decompression allowance of a message."""
+    """Tracks how many more bytes may be decompressed for one message."""
 
     def __init__(self, limit_bytes: int = MAX_UNPACKED_BYTES) -> None:
         self._remaining_bytes = limit_bytes
 
     def consume(self, chunk: bytes) -> bytes:
-        """Charge *chunk* to the budget and return it.
+        """Subtract the chunk's size from the remaining budget, and return the chunk unchanged.
 
         Raises:
             NotAReport: The budget is exhausted.
@@ -83,7 +83,7 @@ def _gunzip(data: bytes) -> Iterator[bytes]:
 
 
 def _inflate(stream: zlib._Decompress, data: bytes, start: int) -> Generator[bytes, None, int]:
-    """Yield the decompressed stream at *start*, and return its end offset."""
+    """Decompress the stream that begins at offset *start*, yielding chunks; return the offset of its end."""
     try:
         while not stream.eof:
             pending_input = data[start : start + _CHUNK_BYTES]
@@ -129,7 +129,7 @@ def _unzip(archive: bytes) -> Iterator[bytes]:
 
 
 def _select_entry(entries: list[_ZipEntry]) -> _ZipEntry:
-    """Return the first XML or JSON file, or else the only file."""
+    """Choose the report in a zip archive: the first XML or JSON file, or else the archive's only file."""
     files = [entry for entry in entries if not entry.name.endswith(b"/")]
     documents = [entry for entry in files if entry.name.endswith((b".xml", b".json"))]
     if not documents and len(files) != 1:

@@ -36,7 +36,7 @@ def history_directory(settings: Settings) -> Path:
 def start_history(
     events: EventLog, settings: Settings, process: str, *, clock: Callable[[], datetime]
 ) -> HistoryWriter:
-    """Start recording message events in the history under the name *process*. The caller must close it."""
+    """Start writing this process's events to the message history. The caller must close the returned writer."""
     options = settings.log
     history = HistoryWriter(history_directory(settings), process, history_limits(settings), clock)
     if options.traces_endpoint is not None:

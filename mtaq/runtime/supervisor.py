@@ -278,7 +278,7 @@ class Supervisor:
                 worker.control.send(settings=settings.to_raw(), reload=self._reload_count)
 
     def _roll_back_reload(self, reload: int) -> None:
-        """Restore the previous settings for all workers after one of them rejected reload number *reload*."""
+        """Restore the previous settings in all workers after one rejects a reload, unless a newer reload began."""
         if reload == self._reload_count and self._previous_settings is not None:
             previous_settings, self._previous_settings = self._previous_settings, None
             self._apply_settings(previous_settings)
@@ -435,7 +435,7 @@ async def supervise(
     console: Sequence[Listener] = (),
 ) -> int:
     """
-    Run the supervisor that is registered as *name* in the foreground; return its exit status.
+    Run the supervisor in the foreground and return its exit status. *name* is its registered name.
 
     Raises:
         OSError: A log or ``metrics-port`` cannot be opened.

@@ -112,7 +112,7 @@ async def run_worker(role: str, fd: int) -> None:
 
 
 def tune_garbage_collector() -> None:
-    """Freeze the objects created at startup and raise the collection threshold from 700 to 10,000."""
+    """Exclude startup objects from garbage collection, and raise the GC threshold from 700 to 10,000."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(10_000, 10, 10)
@@ -171,7 +171,7 @@ async def handle_control_messages(
 
 
 def log_task_failure(task: asyncio.Task[None], events: EventLog) -> bool:
-    """Log the exception of *task*, if any, and return whether it failed."""
+    """Log the task's exception, if it raised one, and return whether the task failed."""
     error = None if task.cancelled() else task.exception()
     if isinstance(error, OSError):  # e.g. another program has taken the port
         print(f"mtaq: {exits.format_os_error(error)}", file=sys.stderr)
@@ -183,7 +183,7 @@ def log_task_failure(task: asyncio.Task[None], events: EventLog) -> bool:
 async def watch_broker(
     control_channel: ControlChannel, service: ReceiveWorker | DeliveryWorker, events: EventLog
 ) -> None:
-    """Report the broker's state and the open incidents to the supervisor, and log changes of the state."""
+    """Report the broker's state and any open incidents to the supervisor, and log broker state changes."""
     from mtaq.broker.health import OutageLog
 
     last_state: BrokerState | None = None

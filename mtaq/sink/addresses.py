@@ -72,7 +72,7 @@ class SinkAddressRange(NamedTuple):
 def _parse_ip_range(
     text: str,
 ) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, ipaddress.IPv4Address | ipaddress.IPv6Address]:
-    """Return the first and last address. The last octet of an IPv4 address may be a range, as in ``127.0.0.2-9``."""
+    """Parse a single IP address, or an IPv4 range such as ``127.0.0.2-9``, into its first and last address."""
     start, dash, end = text.partition("-")
     first = ipaddress.ip_address(start.removeprefix("[").removesuffix("]"))
     if not dash:

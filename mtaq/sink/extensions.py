@@ -32,7 +32,7 @@ _find_auth = re.compile(rb"(?i: AUTH)=(\S+)").search
 
 
 def filter_ehlo_reply(ehlo_reply: bytes, disabled_extensions: frozenset[str]) -> bytes:
-    """Remove the *disabled_extensions* extensions from a positive EHLO reply."""
+    """Remove the disabled extensions from a positive EHLO reply."""
     if not disabled_extensions:
         return ehlo_reply
     unavailable_extensions = _add_dependent_extensions(disabled_extensions)
@@ -48,7 +48,7 @@ def filter_ehlo_reply(ehlo_reply: bytes, disabled_extensions: frozenset[str]) ->
 
 
 def check_disabled_extensions(line: bytes, disabled_extensions: frozenset[str]) -> Reply | None:
-    """Return the error reply if the command *line* uses a *disabled_extensions* extension, otherwise ``None``."""
+    """Return an error reply if the SMTP command uses a disabled extension, otherwise ``None``."""
     if not disabled_extensions:
         return None
     verb = line[:8].split(b" ", 1)[0].strip().upper()
@@ -74,7 +74,7 @@ def _split_parameters(line: bytes) -> list[bytes]:
 
 
 def _find_extension(parameter: bytes) -> str:
-    """Return the extension that *parameter* belongs to."""
+    """Return the SMTP extension that defines a MAIL or RCPT parameter."""
     name, _, value = parameter.upper().partition(b"=")
     if (name, value) == (b"BODY", b"BINARYMIME"):
         return "BINARYMIME"

@@ -118,7 +118,7 @@ class FaultRule:
 
 
 class FaultInjector:
-    """Selects faults. The first matching rule that triggers, given its percentage, is applied.
+    """Selects the fault to inject. Each rule fires on a percentage of its matches; the first to fire wins.
 
     Args:
         percent: The default percentage for rules that have none. Each rule is counted separately.
@@ -139,7 +139,7 @@ class FaultInjector:
         return any(stage in self._rules for stage in stages)
 
     def next_fault(self, stage: str, context: FaultContext) -> Fault | None:
-        """Return the fault for this occurrence of *stage*, or ``None``."""
+        """Return the fault to inject at this stage of the SMTP session, or ``None`` to respond normally."""
         for counted_rule in self._rules.get(stage, ()):
             if all(condition(context) for condition in counted_rule.rule.conditions) and counted_rule.is_due(self._rng):
                 return counted_rule.rule.fault
@@ -166,7 +166,10 @@ class _RuleCounter:
 
 
 def make_address_matcher(pattern: str) -> Callable[[str], bool]:
-    """Return a case-insensitive predicate for a shell-style *pattern*. Without ``@`` it matches the domain."""
+    """Return a function that matches email addresses against a shell-style pattern, ignoring case.
+
+    A pattern without ``@`` is matched against the domain only.
+    """
     match = re.compile(fnmatch.translate(pattern.lower())).match
     if "@" in pattern or pattern == "<>":
         return lambda address: match(address.lower() or "<>") is not None

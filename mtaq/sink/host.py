@@ -26,7 +26,7 @@ RATE_LIMITED = reply(451, "4.7.1", "too many messages in a minute from your addr
 
 
 class ClientLimits:
-    """Enforces the limits of one address.
+    """Enforces the connection and message limits of one listening address.
 
     ``accepted`` is the total number of connections so far. ``open`` counts each client's open connections.
     """
@@ -38,7 +38,10 @@ class ClientLimits:
         self._start_times: defaultdict[str, deque[float]] = defaultdict(deque)
 
     def on_connect(self, client_ip: str) -> Reply | None:
-        """Count a new connection and return a rejection if it exceeds the limit. Always call ``on_disconnect`` too."""
+        """Count a new connection, and return a rejection reply if the client has too many open.
+
+        The caller must call ``on_disconnect`` later, even if the connection was rejected.
+        """
         self.accepted += 1
         self.open[client_ip] += 1
         limit = self._profile.connections
@@ -72,7 +75,7 @@ class ClientLimits:
 
 
 class SinkHost:
-    """The simulated server at one address.
+    """The simulated mail server at one listening address.
 
     Attributes:
         connections: The shutdown callback of each open connection.
@@ -87,7 +90,10 @@ class SinkHost:
         *,
         implicit_tls: bool,
     ) -> None:
-        """Offer TLS if *context* is given: from the first byte with *implicit_tls*, otherwise through STARTTLS."""
+        """Set up the simulated server.
+
+        TLS is offered only if *context* is given. It uses STARTTLS unless *implicit_tls* is true.
+        """
         self.record = record
         self.profile = profile
         self.faults = faults

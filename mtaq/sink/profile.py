@@ -28,7 +28,7 @@ _parse_count = integer(1, 1_000_000)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Profile:
-    """The settings of one address.
+    """The settings of one of the sink's listening addresses.
 
     Attributes:
         hostname: The name in the greeting, the EHLO reply and generated certificates.
@@ -80,7 +80,7 @@ class Setting(NamedTuple):
 
 
 def resolve_profile(address: SinkAddress, profile: Profile, settings: Iterable[Setting]) -> Profile:
-    """Apply the *settings* that match *address* to *profile*. Later settings override earlier ones."""
+    """Return the profile for a listening address, with its settings applied. Later settings take precedence."""
     for setting in settings:
         if not setting.addresses or any(address in address_range for address_range in setting.addresses):
             profile = setting.apply(profile)

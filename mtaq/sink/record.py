@@ -78,7 +78,7 @@ class SinkRecorder:
 
     Attributes:
         count: The number of accepted messages.
-        log_all: Like the argument, but false if there is no log file.
+        log_all: Whether session events are logged; always false if there is no log file.
     """
 
     def __init__(self, *, maildir: Path | None, log: Path | None, verbose: bool, log_all: bool = False) -> None:
@@ -92,7 +92,7 @@ class SinkRecorder:
         self.count = 0
 
     def next_connection_id(self) -> str:
-        """Return the id of a new connection."""
+        """Allocate an ID for a new connection."""
         self._connections += 1
         return f"{self._run_id}.{self._connections}"
 

@@ -96,7 +96,7 @@ def parse_line(line: str) -> Script:
 
 
 def get_provider_rule(name: str) -> FaultRule:
-    """Return the rule for a provider reply such as ``gmail:rate``.
+    """Return the rule that imitates a mailbox provider's reply, given a name such as ``gmail:rate``.
 
     Raises:
         ValueError: *name* is unknown.
@@ -140,7 +140,7 @@ def _parse_setting_addresses(tokens: Iterable[str]) -> Iterable[SinkAddressRange
     for token in tokens:
         key, equals, value = token.partition("=")
         if not equals or key != "at":
-            raise ValueError(f"{token!r}: the only condition for a setting is at=IP[:PORT]")
+            raise ValueError(f"{token!r}: the only condition allowed for a setting is at=IP[:PORT]")
         yield SinkAddressRange.parse(value)
 
 
@@ -197,13 +197,13 @@ def _parse_from_condition(text: str) -> Condition:
 
 
 def _to_condition(text: str) -> Condition:
-    """Build a condition that matches any recipient of the transaction."""
+    """Build a condition that is true if any recipient of the transaction matches the address pattern."""
     match = make_address_matcher(text)
     return lambda context: any(match(recipient) for recipient in context.recipients)
 
 
 def _parse_current_recipient_condition(text: str) -> Condition:
-    """Match only the recipient of the current RCPT command."""
+    """Build a condition that tests only the recipient of the current RCPT command."""
     match = make_address_matcher(text)
     return lambda context: match(context.recipients[-1])
 

@@ -43,7 +43,7 @@ _match_chunk = re.compile(rb"(?i:BDAT) +([0-9]{1,20})").match
 
 
 def measure_content_size(buffer: bytes | bytearray, *, at_start: bool) -> int:
-    """Return how many leading bytes of *buffer* are certainly DATA content, including the terminator.
+    """Return how many bytes at the start of the buffer are known to be message data or its terminator.
 
     Args:
         at_start: Whether *buffer* starts at the first byte of the content.

@@ -38,7 +38,7 @@ class SinkBuilder:
         self._faults = FaultInjector(script.rules, percent, seed)
 
     def build(self, address: SinkAddress, *, implicit_tls: bool = False) -> SinkHost:
-        """Build the host for *address*.
+        """Build the simulated server for one listening address.
 
         Raises:
             ConfigError: Its certificate cannot be loaded.
@@ -51,7 +51,7 @@ class SinkBuilder:
 
 
 async def start(sink: SinkHost, sock: socket.socket) -> asyncio.Server:
-    """Serve *sink* at the listening socket *sock*."""
+    """Start accepting connections for a simulated server on its listening socket."""
     loop = asyncio.get_running_loop()
     if sink.is_plain:
         return await loop.create_server(lambda: SinkConnection(sink), sock=sock, backlog=1024)

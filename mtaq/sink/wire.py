@@ -60,7 +60,7 @@ class SinkWire:
         return data
 
     async def read(self) -> bytes:
-        """Read the next data; empty at end of file."""
+        """Read more data from the client. The result is empty at EOF."""
         return await self.reader.read(READ_BYTES)
 
     async def read_slowly(self, bytes_per_s: int) -> bytes:
@@ -74,7 +74,7 @@ class SinkWire:
         self._outgoing_chunks.append(data)
 
     async def flush(self, *, pause_s: float = 0.0) -> None:
-        """Send the buffered output in one write (RFC 2920 §3.2), or with a pause of *pause_s* after each byte."""
+        """Send the buffered output in one write (RFC 2920 §3.2), or byte by byte if *pause_s* sets a delay."""
         data = b"".join(self._outgoing_chunks)
         self._outgoing_chunks.clear()
         if pause_s:
@@ -105,7 +105,7 @@ class SinkWire:
         return tls_info(ssl_object) if ssl_object is not None else None
 
     async def perform(self, action: str, stage: str) -> None:
-        """Perform *action* (see ``Fault.act``) at *stage*.
+        """Simulate a network fault, such as a dropped connection or a stall (see ``Fault.act``).
 
         Raises:
             SessionEnded: Always, unless the connection fails first.
@@ -134,7 +134,7 @@ class SinkWire:
         raise SessionEnded("stall", abort=True)
 
     async def close(self, *, abort: bool) -> None:
-        """Close the connection: immediately with *abort*, otherwise after sending pending output or a timeout."""
+        """Close the connection. Unless *abort* is true, first wait a limited time for pending output to be sent."""
         if not abort:
             self.writer.close()
             with contextlib.suppress(OSError):
@@ -170,7 +170,7 @@ class SinkWire:
         raise SessionEnded("stall", abort=True)
 
     def _reset_on_close(self) -> None:
-        """Make closing the connection send a TCP RST."""
+        """Configure the socket to send a TCP RST when it is closed."""
         with self._dup_socket() as sock:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 

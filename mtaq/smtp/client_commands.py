@@ -155,9 +155,10 @@ class AuthCommands(NamedTuple):
 
 
 def build_auth_commands(user: str, password: str, peer: PeerExtensions, is_token: bool = False) -> AuthCommands | None:
-    """Build the commands for PLAIN (RFC 4616) or else LOGIN; ``None`` if the server offers no suitable mechanism.
+    """Build the AUTH commands, or return ``None`` if the server offers no suitable mechanism.
 
-    With *is_token*, the password is an OAuth2 access token and the mechanism is XOAUTH2.
+    PLAIN (RFC 4616) is preferred to LOGIN.
+    If *is_token* is true, the password is an OAuth2 access token and the mechanism is XOAUTH2.
     """
     if is_token:
         # Tokens exceed the command line limit. A rejection can start with another challenge, which takes an empty line.
@@ -180,7 +181,7 @@ def encode_xoauth2(user: str, token: str) -> bytes:
 
 
 def find_incompatibility(transaction: Transaction, peer: PeerExtensions) -> Reply | None:
-    """Return a synthetic rejection if *peer* cannot accept *transaction*, otherwise ``None``."""
+    """Return a locally generated rejection if the server cannot accept this transaction, otherwise ``None``."""
     if transaction.requiretls and not peer.requiretls:
         return NO_REQUIRETLS
     if transaction.body == "binarymime" and not (peer.chunking and peer.binarymime):

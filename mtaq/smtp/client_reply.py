@@ -44,7 +44,7 @@ class ReplyParser:
         return bool(self._lines or self._buffer)
 
     def feed(self, data: bytes) -> Iterator[Reply]:
-        """Yield the replies completed by *data*. The caller must exhaust the iterator.
+        """Parse incoming bytes and yield each complete reply. The caller must exhaust the iterator.
 
         Raises:
             RemoteProtocolError: A reply is malformed or too long.

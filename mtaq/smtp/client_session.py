@@ -61,14 +61,14 @@ class HostReply(NamedTuple):
 
 
 def is_too_many_recipients(reply: Reply) -> bool:
-    """Return whether *reply*, at any stage of a transaction, reports too many recipients."""
+    """Return whether an SMTP reply says that there are too many recipients. It may answer any command."""
     if reply.status is not None and reply.status.endswith(".5.3"):  # RFC 3463 §3.6
         return True
     return reply.code in (452, 552) and "too many recipients" in reply.text.lower()
 
 
 def is_recipient_limit(reply: Reply) -> bool:
-    """Return whether a RCPT reply that follows an accepted recipient signals the recipient limit.
+    """Return whether a RCPT reply means the recipient limit is reached, after an earlier RCPT succeeded.
 
     RFC 5321 §4.5.3.1.10 specifies 452, or 552 from old servers. Servers use the same codes for a full mailbox. If the
     reply is ambiguous, the recipient is retried as the first one of the next transaction, where the limit cannot be the
@@ -200,7 +200,10 @@ class ClientSession:
         self._queue_ehlo()
 
     def log_in(self, user: str, password: str, is_token: bool = False) -> bool:
-        """Queue AUTH, or return ``False`` if no mechanism is supported. The result is ``login_reply``."""
+        """Queue the AUTH command, or return ``False`` if the server offers no supported mechanism.
+
+        The server's final reply is stored in ``login_reply``.
+        """
         commands = build_auth_commands(user, password, self.extensions, is_token)
         if commands is None:
             return False

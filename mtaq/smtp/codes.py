@@ -97,13 +97,13 @@ MAIL_LOOP: Final = reply(554, "5.4.6", "mail loop detected: too many Received he
 
 @cache
 def greeting(hostname: str) -> Reply:
-    """Return the 220 that opens a session (RFC 5321 §4.2); no enhanced status code (RFC 2034 §4)."""
+    """Return the 220 greeting (RFC 5321 §4.2), which has no enhanced status code (RFC 2034 §4)."""
     return reply(220, None, f"{hostname} ESMTP mtaq")
 
 
 @cache
 def helo_reply(hostname: str) -> Reply:
-    """Return the reply to HELO (RFC 5321 §4.1.1.1); no enhanced status code (RFC 2034 §4)."""
+    """Return the reply to HELO (RFC 5321 §4.1.1.1), which has no enhanced status code (RFC 2034 §4)."""
     return reply(250, None, hostname)
 
 
@@ -139,5 +139,5 @@ def chunk_received(size_bytes: int) -> Reply:
 
 
 def challenge(octets: bytes) -> Reply:
-    """Return the 334 that asks for the client's next response (RFC 4954 §4)."""
+    """Return a 334 AUTH challenge, which asks for the client's next response (RFC 4954 §4)."""
     return reply(334, None, b2a_base64(octets, newline=False).decode("ascii"))

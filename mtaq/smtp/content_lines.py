@@ -22,7 +22,7 @@ class ContentDecoder:
 
     Attributes:
         rejection: The reply to reject the message with, or ``None``.
-        repaired: The ``smtp-repair`` repairs applied.
+        repaired: The repairs that were made to the content (see ``smtp-repair``).
     """
 
     def __init__(self, repairs: Collection[str], *, dot_stuffed: bool, binary: bool) -> None:

@@ -106,7 +106,7 @@ class DotStuffer:
         self._tail = b"\r\n"  # end of the previous block; content starts on a new line
 
     def feed(self, block: bytes) -> bytes:
-        """Return *block*, dot-stuffed."""
+        """Dot-stuff the next block of content and return it."""
         tail_bytes = len(self._tail)
         window = self._tail + block
         self._tail = window[-2:]
@@ -139,7 +139,7 @@ class IncomingContent:
         self._buffer = BytesIO()
 
     def feed(self, data: bytes, start: int = 0) -> int:
-        """Consume *data* from *start* up to the end of the content; return the first unconsumed offset."""
+        """Consume input from offset *start* until the content ends; return the offset of the first unread byte."""
         raise NotImplementedError
 
     def drop(self) -> None:
@@ -220,7 +220,7 @@ class DataContent(IncomingContent):
         return end if end < 0 else end + len(_END_OF_DATA)
 
     def take(self) -> bytes | None:
-        """See ``IncomingContent``; to be called once it is finished."""
+        """Return the content, as in ``IncomingContent.take``. Call this only after all of it has arrived."""
         if self.dropped:
             return None
         content = self._single_block
@@ -260,7 +260,7 @@ def validate_content(
     """Validate and repair the lines of *content* (RFC 5321 §2.3.8, §4.5.3.1.6).
 
     Args:
-        repairs: The allowed ``smtp-repair`` repairs.
+        repairs: The repairs that ``smtp-repair`` allows.
         dot_stuffed: Whether the content arrived through DATA.
 
     Returns:

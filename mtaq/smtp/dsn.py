@@ -50,7 +50,7 @@ def decode_xtext(text: bytes) -> bytes:
 
 
 def encode_xtext(text: str) -> bytes:
-    """Return printable ASCII as xtext."""
+    """Encode a printable ASCII string as xtext (RFC 3461 §4)."""
     return _NOT_XCHAR.sub(lambda match: f"+{ord(match[0]):02X}", text).encode("ascii")
 
 

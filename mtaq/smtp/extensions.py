@@ -59,7 +59,7 @@ _NO_DSN_PARAMETERS: Final = RecipientDsn()
 
 @cache
 def ehlo_reply(options: SessionOptions, *, secure: bool) -> Reply:
-    """Return the reply to EHLO (RFC 5321 §4.1.1.1); no enhanced status code (RFC 2034 §4)."""
+    """Return the reply to EHLO (RFC 5321 §4.1.1.1), which has no enhanced status code (RFC 2034 §4)."""
     keywords = [
         "PIPELINING",  # RFC 2920 §3
         f"SIZE {options.max_size_bytes}",  # RFC 1870 §3
@@ -113,7 +113,7 @@ def _parse(text: bytes, definitions: dict[bytes, _Parameter], options: SessionOp
             raise _make_syntax_error() from error
     values.pop("auth", None)  # RFC 4954 §5: no client is trusted to assert the original submitter
     if values.get("requiretls") and not secure:
-        raise BadParameter("REQUIRETLS without TLS", codes.NEED_TLS)  # RFC 8689 §2
+        raise BadParameter("REQUIRETLS requires a TLS connection", codes.NEED_TLS)  # RFC 8689 §2
     return values
 
 

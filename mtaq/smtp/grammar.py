@@ -154,7 +154,7 @@ def _parse_unusual_mailbox(text: str, strict: bool, smtputf8: bool) -> Address:
     if _find_forbidden(text):
         raise ValueError("the address contains a control character or an angle bracket")
     if not smtputf8 and not text.isascii():
-        raise NeedsSmtputf8("the address is not ASCII, which requires SMTPUTF8")
+        raise NeedsSmtputf8("a non-ASCII address requires SMTPUTF8")
     local_part, at_sign, domain = text.rpartition("@")
     if not at_sign or not local_part:
         raise ValueError("the address must have the form local-part@domain")

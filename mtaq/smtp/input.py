@@ -35,7 +35,7 @@ class InputBuffer:
         self._long_line_start = None
 
     def skip_to(self, position: int) -> None:
-        """Consume the input up to *position*, releasing an exhausted buffer so that idle sessions stay small."""
+        """Advance to *position*. A fully consumed buffer is freed, so that idle sessions use little memory."""
         if position == len(self.data):
             self.data, position = b"", 0
         self.position = position
@@ -59,7 +59,7 @@ class InputBuffer:
         return line
 
     def _truncate_long_line(self) -> None:
-        """Discard the excess of an overlong line, keeping a final CR that may start its CRLF."""
+        """Truncate an overlong line in the buffer. A trailing CR is kept, because an LF may follow."""
         if self._long_line_start is None:
             if len(self.data) - self.position < self.max_line_bytes:
                 self.data = self.data[self.position :]

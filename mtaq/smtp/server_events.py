@@ -28,7 +28,7 @@ class MailTransaction:
         rejection: A reply set in advance by the caller to reject the content.
         rcpt_seen: Whether any RCPT was received, accepted or not.
         bdat_started: Whether a BDAT chunk has been accepted.
-        repaired: The ``smtp-repair`` repairs applied.
+        repaired: The repairs that were made to the content (see ``smtp-repair``).
     """
 
     reverse_path: Address | None
@@ -62,7 +62,7 @@ class Mail:
     requiretls: bool = False
 
     def begin(self) -> MailTransaction:
-        """Create the transaction for this command."""
+        """Create the mail transaction that this MAIL command starts."""
         return MailTransaction(
             self.reverse_path, self.size, self.body, self.smtputf8, self.ret, self.envid, self.requiretls
         )
@@ -79,7 +79,9 @@ class Rcpt:
 
 @dataclass(slots=True)
 class Command:
-    """An intercepted command. Answer ``codes.OK`` to execute it; any other reply is sent instead.
+    """An SMTP command that the caller asked to inspect before it runs.
+
+    Answer with ``codes.OK`` to run the command. Any other reply is sent to the client instead.
 
     Attributes:
         verb: The command name, in upper case.
@@ -145,7 +147,7 @@ class MessageComplete:
     content: bytes
 
     def take_content(self) -> bytes:
-        """Return the content and drop this reference, so that it can be freed during publishing."""
+        """Return the content and remove it from this event, so that its memory can be freed during publishing."""
         content, self.content = self.content, b""
         return content
 

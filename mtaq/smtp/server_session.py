@@ -223,7 +223,7 @@ class ServerSession:
         self.pending_event = None
 
     def reject(self, answer: Reply) -> None:
-        """Queue *answer* (421, 554) and end the session. Can be called instead of ``greet``, or at any later time.
+        """End the session with a 421 or 554 reply. Can be called instead of ``greet``, or at any later time.
 
         A pending event is discarded and must not be answered.
         """
@@ -231,7 +231,7 @@ class ServerSession:
             self._queue_reply(self._finish(answer))
 
     def abandon_content(self, answer: Reply) -> None:
-        """Discard the transaction's content and reject it with *answer*."""
+        """Discard the message content and reject the message with the given reply."""
         if self.transaction is not None:
             self.transaction.rejection = answer
         if self.content is not None:
@@ -272,12 +272,12 @@ class ServerSession:
         self._replies.append(answer.wire)
 
     def _count_error(self, answer: Reply) -> Reply:
-        """Count a bad command and return *answer*, or end the session if the error limit is exceeded."""
+        """Count a bad command and return the given reply, or end the session if the error limit is exceeded."""
         self._errors += 1
         return answer if self._errors <= self.options.max_errors else self._finish(codes.TOO_MANY_ERRORS)
 
     def _finish(self, answer: Reply) -> Reply:
-        """End the session with *answer* as its final reply."""
+        """End the session with the given final reply."""
         self.final_reply = answer
         self.state = "finished"
         self.pending_event = self._auth_exchange = self._chunk = None
@@ -373,7 +373,7 @@ class ServerSession:
     def _end_auth(self, event: PasswordLogin | ScramKeysRequest | ScramFinished, answer: Reply) -> None:
         may_log_in = isinstance(event, PasswordLogin) or (isinstance(event, ScramFinished) and event.ok)
         if answer.is_positive and not may_log_in:
-            raise LocalProtocolError("cannot accept an unverified login")
+            raise LocalProtocolError("cannot accept AUTH before the credentials are verified")
         self.pending_event = None
         self._reset_auth()
         if answer.is_positive:
@@ -572,7 +572,7 @@ def _sanitize_helo(name: bytes) -> str:
 
 
 class _Chunk(NamedTuple):
-    """A BDAT chunk being received. Any *rejection* is sent after the chunk has been read."""
+    """A BDAT chunk being received. If it is rejected, the reply is sent only after it has been read."""
 
     size_bytes: int
     is_last: bool
@@ -585,7 +585,7 @@ class _CommandSpec:
 
     Attributes:
         run: The handler.
-        allowed_phases: The steps in which the command is allowed.
+        allowed_phases: The session phases in which the command is allowed.
         argument: Whether an argument is required or forbidden; ``None`` if optional.
         syntax_error: The reply for a missing or unexpected argument.
         may_be_pipelined: Whether clients may send it before seeing the reply to MAIL (RFC 2920 §3.1).

@@ -50,7 +50,10 @@ class LimitedBackend:
         self._timeout_s = timeout_s
 
     async def check(self, user: str, password: str, client_ip: str) -> BackendResult:
-        """Check a well-formed login. The timeout includes waiting for a slot. Never raises."""
+        """Verify well-formed credentials with this backend. Never raises.
+
+        Time spent waiting because of the concurrency limit counts toward the timeout.
+        """
         try:
             async with asyncio.timeout(self._timeout_s) as timeout, self._slots:
                 return BackendResult(await self.backend.check(user, password, client_ip))
@@ -62,7 +65,7 @@ class LimitedBackend:
 
 
 class Authenticator:
-    """Authenticates the users of one port."""
+    """Verifies SMTP AUTH credentials for one listening port."""
 
     def __init__(
         self,

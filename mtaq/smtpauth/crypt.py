@@ -92,4 +92,4 @@ def _load_crypt_r() -> Callable[[bytes, bytes, ctypes.Array[ctypes.c_char]], byt
         function.argtypes = (ctypes.c_char_p, ctypes.c_char_p, ctypes.c_void_p)
         function.restype = ctypes.c_char_p
         return function
-    raise OSError("this system has no libcrypt")
+    raise OSError("libcrypt is not installed")

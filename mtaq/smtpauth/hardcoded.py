@@ -48,7 +48,7 @@ class HardcodedBackend:
         return AuthVerdict.ACCEPTED if matches else AuthVerdict.REFUSED
 
     async def scram_keys(self, user: str) -> ScramKeys | None:
-        """Return the keys of *user* (prepared by SASLprep), or ``None``."""
+        """Return the SCRAM keys for a username normalized with SASLprep, or ``None`` if the user has none."""
         if self._derive_task is None:
             self._derive_task = asyncio.create_task(asyncio.to_thread(self._derive_scram_keys))
         keys = await asyncio.shield(self._derive_task)  # keep deriving if this client disconnects
@@ -58,7 +58,7 @@ class HardcodedBackend:
         """Do nothing; there are no resources to release."""
 
     def _derive_scram_keys(self) -> dict[str, ScramKeys]:
-        """Derive keys for every user whose password passes SASLprep. Each takes a few milliseconds."""
+        """Derive SCRAM keys for every user whose password passes SASLprep. Takes a few milliseconds per user."""
         keys = {}
         for user, password in self._scram_passwords.items():
             with contextlib.suppress(ValueError):

@@ -1,7 +1,7 @@
 """The ``http(s)://`` backend: HTTP Basic authentication (RFC 7617).
 
-Any 2xx accepts, and 401 or 403 rejects. Anything else is a temporary failure, including redirects, which could leak the
-password to another server.
+A 2xx response accepts the login, and 401 or 403 rejects it. Anything else is a temporary failure, including redirects,
+which could leak the password to another server.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _MAX_RESPONSE_BYTES = 1024 * 1024
 
 
 class HttpBasicBackend:
-    """Authenticates against a URL."""
+    """Verifies credentials by sending them to an HTTP server with Basic authentication."""
 
     max_concurrency = 32
 

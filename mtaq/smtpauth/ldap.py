@@ -128,7 +128,7 @@ async def _read_message(reader: asyncio.StreamReader) -> bytes:
 
 
 def _split_element(data: bytes, tag: int) -> tuple[bytes, bytes]:
-    """Split off the first element, which must have *tag*; return its content and what follows."""
+    """Return the content of the first BER element, which must have the given tag, and the remaining bytes."""
     if len(data) < 2 or data[0] != tag:
         raise _make_protocol_error()
     length, start = data[1], 2
@@ -143,7 +143,7 @@ def _split_element(data: bytes, tag: int) -> tuple[bytes, bytes]:
 
 
 def _expect_only(data: bytes, *tags: int) -> None:
-    """Check that all remaining elements have one of *tags*."""
+    """Check that every remaining BER element has one of the allowed tags."""
     while data:
         if data[0] not in tags:
             raise _make_protocol_error()

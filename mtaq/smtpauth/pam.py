@@ -67,7 +67,7 @@ class PamBackend:
         return "users://" + ",".join(self._patterns)
 
     async def check(self, user: str, password: str, client_ip: str) -> AuthVerdict:
-        """Call PAM in a thread. A hanging call keeps its thread; if all hang, the backend is unavailable."""
+        """Verify credentials with PAM in a thread. If all threads are stuck, the backend is unavailable."""
         if not any(fnmatchcase(user, pattern) for pattern in self._patterns):
             return AuthVerdict.REFUSED
         loop = asyncio.get_running_loop()
@@ -108,7 +108,7 @@ def authenticate(user: str, password: str, client_ip: str) -> int:
 
 
 def _make_conversation(password: bytes) -> Any:
-    """Return a PAM conversation function that answers password prompts (echo off), and no others, with *password*."""
+    """Return a PAM conversation function that supplies the password, but only to prompts with echo off."""
 
     def converse(count: int, messages: Any, responses: Any, _data: Any) -> int:
         if not 0 < count <= _MAX_MESSAGES:
@@ -132,7 +132,7 @@ def _load_libpam() -> ctypes.CDLL:
     try:
         pam = ctypes.CDLL("libpam.so.0")
     except OSError as error:
-        raise OSError(errno.ENOENT, "this system has no libpam") from error
+        raise OSError(errno.ENOENT, "libpam is not installed") from error
     handle = ctypes.c_void_p
     pam.pam_start.argtypes = (ctypes.c_char_p, ctypes.c_char_p, ctypes.c_void_p, ctypes.c_void_p)
     pam.pam_set_item.argtypes = (handle, ctypes.c_int, ctypes.c_void_p)

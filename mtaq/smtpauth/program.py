@@ -81,7 +81,7 @@ async def _wait_for_exit(process: subprocess.Popen[bytes]) -> None:
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:
-    """Kill the process group before reaping, while the PID cannot yet be reused."""
+    """Kill the program's process group. This must precede reaping, after which the PID could be reused."""
     with contextlib.suppress(ProcessLookupError, PermissionError):  # already exited, or setuid
         os.killpg(process.pid, signal.SIGKILL)
     process.wait()

@@ -75,7 +75,7 @@ class RadiusBackend:
 
 
 class AccessRequest:
-    """An Access-Request and the validation of its reply.
+    """A RADIUS Access-Request packet, with methods to validate the server's reply.
 
     Attributes:
         packet: The encoded request.

@@ -27,7 +27,7 @@ class LoginCache:
         return hmac.digest(self._secret, message, "sha256")
 
     def contains(self, key: bytes, *, now_s: float) -> bool:
-        """Return whether *key* is cached and unexpired at *now_s*."""
+        """Return whether the login is in the cache and has not expired."""
         expires_at_s = self._expiry.get(key)
         if expires_at_s is None:
             return False

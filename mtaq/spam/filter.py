@@ -30,7 +30,7 @@ class SpamEngine(Protocol):
 
     @property
     def name(self) -> str:
-        """The value of ``engine`` in the JSON."""
+        """The spam filter's name, as reported in the ``engine`` property of the JSON scan result."""
 
     @property
     def max_bytes(self) -> int:
@@ -46,7 +46,7 @@ class SpamFilter:
     def __init__(
         self, engine: SpamEngine, *, on_unavailable: Callable[[str, str], None], timeout_s: float = TIMEOUT_S
     ) -> None:
-        """Wrap *engine*.
+        """Apply time and concurrency limits to a spam filter client.
 
         Args:
             on_unavailable: Called with the engine name and reason whenever a scan fails.
@@ -70,7 +70,7 @@ class SpamFilter:
         return await self.scan(content, origin)
 
     async def scan(self, content: bytes, origin: Origin) -> SpamResult:
-        """Scan *content*. Never raises."""
+        """Scan a message for spam. A filter failure gives the result ``temperror`` instead of raising."""
         name = self._engine.name
         if len(content) > self._engine.max_bytes:
             return SpamResult("none", name, reason=f"larger than {self._engine.max_bytes} bytes")

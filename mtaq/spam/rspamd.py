@@ -93,7 +93,7 @@ def parse_response(body: bytes) -> SpamResult:
 def _result_from_json(response: Mapping[str, Any]) -> SpamResult:
     action, symbols = response["action"], response.get("symbols") or {}
     if len(action) > 40 or not _ACTION_PATTERN.fullmatch(action) or not isinstance(symbols, Mapping):
-        raise ValueError("the response from Rspamd has an invalid action or symbols")
+        raise ValueError("the response from Rspamd has an invalid 'action' or 'symbols' field")
     if response.get("is_skipped") is True and action != "reject":
         return SpamResult("none", "rspamd", action=action, reason="skipped by Rspamd's settings")
     return SpamResult.from_score(

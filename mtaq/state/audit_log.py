@@ -76,7 +76,7 @@ class RuleChange(NamedTuple):
 def record_changes(
     connection: Connection, author: Author, rule_type: str, changes: Sequence[RuleChange], now: datetime
 ) -> None:
-    """Record *author*'s changes within the current transaction of *connection*."""
+    """Write rule changes and their author to the audit log, within the current database transaction."""
     if not changes:
         return
     if len(changes) > MAX_INDIVIDUAL_CHANGES:

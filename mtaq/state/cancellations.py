@@ -65,14 +65,14 @@ CancellationKey = tuple[str, str]
 
 
 def cancellation_key(message_id: str, recipient: str, sender: str, tags: Iterable[str]) -> CancellationKey:
-    """Return the key of a message. One without an ID is identified by its envelope and tags."""
+    """Return a message's cancellation key. A message without an ID is identified by its envelope and tags."""
     identity = message_id or f"<{sender.lower()}> {','.join(tags)}"
     return identity.replace("\0", ""), recipient.lower().replace("\0", "")  # PostgreSQL cannot store NUL
 
 
 @dataclass
 class Progress:
-    """One process's progress on cancellations since it last synced with the database.
+    """The cancellation work that this process has done since it last synced with the database.
 
     Attributes:
         completed: The cancellations whose messages have a final outcome.
@@ -93,7 +93,7 @@ class CancellationTable(NamedTuple):
         bounces: Whether to send a bounce, for each cancelled message.
         seen_before: The formatted cutoff time of each cancellation that no longer applies to new mail.
         latest_request: Increases whenever cancellations are added.
-        progress: Saved at the next sync.
+        progress: The work done on these cancellations, to be saved at the next sync.
     """
 
     bounces: Mapping[CancellationKey, bool]
@@ -102,7 +102,10 @@ class CancellationTable(NamedTuple):
     progress: Progress
 
     def find(self, key: CancellationKey, seen_at: datetime) -> CancellationKey | None:
-        """Return the key of the cancellation for a message that delivery first saw at *seen_at*, or ``None``."""
+        """Return the key of the cancellation that applies to a message, or ``None``.
+
+        *seen_at* is the time at which a delivery worker first saw the message.
+        """
         if key in self.bounces and (key not in self.seen_before or format_time(seen_at) < self.seen_before[key]):
             return key
         return (key[0], ANY_RECIPIENT) if (key[0], ANY_RECIPIENT) in self.bounces else None
@@ -140,7 +143,7 @@ class CancellationSync:
         self._latest_request = 0
 
     def unsaved(self) -> Progress:
-        """Return a copy of the progress that is not in the database yet."""
+        """Return a copy of the cancellation progress that has not been saved to the database yet."""
         return Progress(self._progress.completed.copy(), self._progress.drained.copy())
 
     def exchange(self, database: Database, progress: Progress, now: datetime) -> CancellationTable:
@@ -170,7 +173,10 @@ class CancellationSync:
         return CancellationTable(bounces, seen_before, latest_request, self._progress)
 
     def install(self, table: CancellationTable, progress: Progress) -> None:
-        """Apply the result of ``exchange``, which was called with *progress*, and announce any new cancellations."""
+        """Start using the cancellations that ``exchange`` loaded, and announce any new ones.
+
+        *progress* must be the value that was passed to ``exchange``.
+        """
         self._progress.completed -= progress.completed
         for request in progress.drained:
             del self._progress.drained[request]

@@ -131,7 +131,7 @@ class Database:
     ) -> tuple[Versions, dict[str, list[Any]]]:
         """Return the version counters and all rules of *rule_types*, including expired ones.
 
-        Types whose version equals that in *known_versions* are skipped.
+        Rule types that have not changed since *known_versions* are skipped.
 
         Raises:
             StateUnavailable: The database is unreachable.
@@ -197,7 +197,7 @@ class Database:
     def _load_rules_before_change(
         self, connection: Connection, rule_type: str, ids: Iterable[str], now: datetime
     ) -> dict[str, Rule]:
-        """Return the active rules with these *ids*, or nothing if changes are not audited."""
+        """Load the active rules that are about to change, for the audit log; empty if changes are not audited."""
         if self.author is None:
             return {}
         wanted_ids = set(ids)
@@ -231,7 +231,7 @@ class Database:
 
     @contextlib.contextmanager
     def versioned_transaction(self, name: str) -> Iterator[Connection]:
-        """Open a write transaction that first increments the version counter *name*, which serializes writers.
+        """Open a write transaction and increment the named version counter, whose row lock serializes writers.
 
         Raises:
             StateUnavailable: Nothing was written.

@@ -68,7 +68,7 @@ def _to_regex(pattern: str, kind: PatternKind) -> str:
 
 
 def covering_domains(domain: str) -> tuple[str, ...]:
-    """Return *domain* followed by the ``*.`` wildcards of its parent domains, most specific first."""
+    """Return the domain and every wildcard that covers it, such as ``*.example.com``, most specific first."""
     domains = [domain]
     dot_position = domain.find(".")
     while dot_position >= 0:
@@ -78,7 +78,7 @@ def covering_domains(domain: str) -> tuple[str, ...]:
 
 
 def recipient_pattern_kind(pattern: str) -> PatternKind:
-    """Return whether a recipient pattern is a wildcard or exact."""
+    """Classify a recipient pattern as a wildcard or an exact match."""
     return "wildcard" if "*" in pattern or "?" in pattern else "exact"
 
 

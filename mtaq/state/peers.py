@@ -54,7 +54,7 @@ class Peer(NamedTuple):
 
     @property
     def is_complete(self) -> bool:
-        """Whether both IDs are known."""
+        """Whether the IDs of both the rule database and the message store are known."""
         return bool(self.database and self.store)
 
     def shares_queues(self, other: Peer) -> bool:
@@ -122,7 +122,7 @@ async def find_peers(settings: Settings) -> set[Peer]:
 
 
 class PeerWatch:
-    """Announces the database and store IDs for one role of a supervisor, and logs each mismatched peer once."""
+    """Announces which rule database and message store a role uses, and logs each mismatched peer once."""
 
     def __init__(self, settings: Settings, broker: Broker, events: EventLog, role: str) -> None:
         self._settings = settings
@@ -135,7 +135,10 @@ class PeerWatch:
         self._wake = asyncio.Event()
 
     async def run(self) -> None:
-        """Announce and compare until cancelled. The broker must be connected."""
+        """Announce our database and store IDs and compare them with those of peers, until cancelled.
+
+        The broker must already be connected.
+        """
         if (directory := _find_announcement_directory(self._settings)) is not None:
             await self._announce_in_directory(directory)
         elif self._settings.state.cluster_exchange is not None:

@@ -55,7 +55,7 @@ R = TypeVar("R", bound=ReplyRule)
 
 
 class _Group(NamedTuple, Generic[R]):
-    """The rules of one scope, ordered by position."""
+    """The flood or response patterns that share a scope, in evaluation order."""
 
     id: str
     scope: Scope
@@ -105,7 +105,10 @@ def _status_matches(prefix: str | None, actual_value: str | None) -> bool:
 def find_reply_rules(
     rules: LiveRules, rule_type: str, *, code: int | None, status: str | None, text: str, path: DeliveryPath
 ) -> Iterator[Any]:
-    """Return the active rules that match a reply or connection failure, in order. *rule_type* must have a table."""
+    """Return the active rules that match a reply or connection failure, in order.
+
+    At least one rule of this type must be loaded.
+    """
     return rules.filter_active(rules.tables[rule_type].find(code, status, text, rules.with_pools(path)))
 
 

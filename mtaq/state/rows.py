@@ -38,10 +38,10 @@ def to_json(value: Any, *, complete: bool = False) -> Any:
 
 
 def from_json(cls: type[T], value: Mapping[str, Any]) -> T:
-    """Build a *cls* from JSON, ignoring unknown properties.
+    """Build an instance of *cls* from JSON, ignoring unknown properties.
 
     Raises:
-        ValueError: *value* is not a valid *cls*.
+        ValueError: The JSON value is not valid for this class.
     """
     try:
         types = _get_field_types(cls)  # type: ignore[arg-type]  # a class is hashable

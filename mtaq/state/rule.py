@@ -40,7 +40,7 @@ class Argument(NamedTuple):
 
     @property
     def is_required(self) -> bool:
-        """Whether a value must be given."""
+        """Whether the command-line argument is required."""
         return bool(self.options.get("required", not self.flags and self.options.get("nargs") != "*"))
 
     @property
@@ -169,7 +169,7 @@ def declared_arguments(cls: type) -> dict[str, Argument]:
 
 
 def build_from_arguments(cls: type[T], values: Mapping[str, Any], **kwargs: Any) -> T:
-    """Build a *cls* from parsed arguments. *values* contains only the arguments that were given.
+    """Instantiate *cls* from parsed arguments. *values* contains only the arguments that were given.
 
     Raises:
         ValueError: The combination of values is invalid.
@@ -233,10 +233,10 @@ class Rule:
 
 
 def restore_secrets(rule: Any, previous_rule: Rule | None) -> Any:
-    """Return *rule* with its masked credentials taken from the rule that it replaces.
+    """Replace a rule's masked credentials with the real ones from the previous version of the rule.
 
     Raises:
-        ValueError: That rule has no matching credentials.
+        ValueError: The previous version has no matching credentials.
     """
     for name in secret_fields(type(rule)):
         if getattr(rule, name) == MASK:

@@ -3,8 +3,8 @@
 Each rule type defines its own lookup functions, such as ``pause_for`` in ``rules/pause.py``. Indexes are built at load
 time, so lookup cost does not depend on the number of rules. Expiry is checked at lookup time.
 
-Automatic rules apply locally at once and stay in ``unsaved`` until they reach the database. A flood of replies may add
-the same rule many times, so its expiry is extended only occasionally rather than on every addition.
+Automatic rules take effect in this process immediately and stay in ``unsaved`` until they reach the database. A flood
+of replies may add the same rule many times, so its expiry is extended only occasionally rather than on every addition.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class RuleIndex(NamedTuple):
 
 
 def build_index(rule_type: str, rules: Sequence[Rule]) -> RuleIndex:
-    """Index the complete set of *rules* of one type. This can be slow."""
+    """Build the lookup index for all rules of one type. This can be slow."""
     return RuleIndex({rule.id: rule for rule in rules}, RULE_TYPES[rule_type].table(rules) if rules else None)
 
 
@@ -63,7 +63,7 @@ class LiveRules:
         return self.filter_active(self.tables[rule_type].find(self.with_pools(path), tags, sender_domain))
 
     def with_pools(self, path: DeliveryPath) -> DeliveryPath:
-        """Return *path* extended with the pools that contain its source IP."""
+        """Return the delivery path with the pools that contain its source IP added to its ``pools`` field."""
         pools = self.tables.get("pools")
         pool_names = pools.by_source.get(path.source) if pools is not None else None
         return path._replace(pools=(*path.pools, *pool_names)) if pool_names else path
@@ -87,7 +87,7 @@ class LiveRules:
                 self._insert(rule_type, rule)
 
     def add(self, rule: Rule) -> bool:
-        """Add an automatic rule. It applies locally at once and is saved in the background.
+        """Add an automatic rule. It takes effect in this process immediately and is saved in the background.
 
         Return ``False`` if the rule already exists with about the same expiry, or too many rules are unsaved.
         """
@@ -106,7 +106,7 @@ class LiveRules:
         return True
 
     def remove(self, rule: Rule) -> None:
-        """Remove an automatic rule. This takes effect locally at once; the database is updated in the background."""
+        """Remove an automatic rule. It stops applying in this process immediately; the database is updated later."""
         rule_type = get_rule_type(rule).name
         self.unsaved.pop((rule_type, rule.id), None)
         self.unsaved_removals.add((rule_type, rule.id))
@@ -122,7 +122,7 @@ class LiveRules:
             self.tables[rule_type] = RULE_TYPES[rule_type].table([rule])
 
     def mark_saved(self, saved_rules: Iterable[Rule]) -> None:
-        """Remove *saved_rules* and any expired rules from ``unsaved``."""
+        """Remove rules from ``unsaved`` once they have been written to the database or have expired."""
         ids = {id(rule) for rule in saved_rules}
         self.unsaved = {
             key: rule for key, rule in self.unsaved.items() if id(rule) not in ids and not rule.is_expired(self.now())

@@ -36,7 +36,7 @@ _Key = tuple[str, str | None, str | None]
 
 
 class DeliveryPath(NamedTuple):
-    """The source and destination of a delivery. Rules that filter on a field do not match if it is ``None``.
+    """The source and destination of a delivery. If a field is ``None``, rules that filter on it do not match.
 
     Attributes:
         domain: The recipient domain.

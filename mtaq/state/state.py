@@ -121,7 +121,7 @@ class State:
         return name
 
     async def add_block(self, network: str, *, reason: str, duration_s: float, automatic: bool = True) -> None:
-        """Block *network* for *duration_s* seconds. The block applies locally at once and is saved in the background.
+        """Block a network temporarily. The block applies to this process at once and is saved in the background.
 
         A single IPv6 address is widened to its /64.
 
@@ -275,7 +275,7 @@ def open_state(
     announce: Callable[[bytes], Awaitable[None]] | None = None,
     for_delivery: bool = True,
 ) -> State:
-    """Create an unstarted ``State`` for the database at *address*."""
+    """Create a ``State`` for the given rule database. No rules are loaded until ``start`` is called."""
     poll_s = SQLITE_POLL_S if sqlite_path(address) else POSTGRESQL_POLL_S
     return State(
         Database(address),
@@ -293,7 +293,7 @@ ANNOUNCE_TIMEOUT_S = 5.0
 
 
 def create_state(settings: Settings, broker: Broker, events: EventLog, *, for_delivery: bool) -> State:
-    """Create an unstarted ``State`` that announces its changes through *broker*."""
+    """Create a ``State`` that announces rule changes through the broker. The caller must ``start`` it."""
     exchange = settings.state.cluster_exchange
     return open_state(
         settings.database_address,
@@ -306,6 +306,6 @@ def create_state(settings: Settings, broker: Broker, events: EventLog, *, for_de
 
 
 def subscribe_to_changes(settings: Settings, broker: Broker, state: State) -> None:
-    """Make *state* sync immediately when another process announces a change."""
+    """Subscribe to rule change notifications from other processes, so that the rules are synced immediately."""
     if settings.state.cluster_exchange:
         broker.subscribe(settings.state.cluster_exchange, state.on_change_notification)

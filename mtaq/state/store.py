@@ -102,7 +102,7 @@ def _to_row(rule_type: RuleType, rule: Rule) -> dict[str, object]:
 
 
 def _read_expiries(connection: Connection, rule_type: RuleType, ids: Iterable[str]) -> dict[str, str | None]:
-    """Return the expiry of each existing rule among *ids*."""
+    """Return the expiry times of the rules with the given IDs, skipping any that do not exist."""
     table, id_list = _get_table(rule_type), list(ids)
     expires_at = table.c.expires_at if "expires_at" in table.c else null()
     keys = list(table.primary_key) if rule_type.name in DEDICATED_TABLES else [table.c.id]
@@ -117,7 +117,10 @@ def _read_expiries(connection: Connection, rule_type: RuleType, ids: Iterable[st
 
 
 def _is_redundant(expires_at: str | None, rule: Rule) -> bool:
-    """Return whether *rule* is automatic and would not outlast the stored rule, which expires at *expires_at*."""
+    """Return whether an automatic rule can be skipped because the stored rule lasts at least as long.
+
+    *expires_at* is the expiry of the stored rule. Manual rules are never redundant.
+    """
     return rule.automatic and (
         expires_at is None or (rule.expires_at is not None and expires_at >= format_time(rule.expires_at))
     )

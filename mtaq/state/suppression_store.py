@@ -101,7 +101,7 @@ class SuppressionStore:
         return [*exact_matches, *(wildcards[index] for index in patterns.matching(address))]
 
     def find(self, key: Suppression, now: datetime) -> Suppression | None:
-        """Return the entry with the pattern, sender and tag of *key*, or ``None``."""
+        """Return the stored suppression that has the same pattern, sender and tag as the given one, or ``None``."""
         with self._database.transaction() as connection:
             return next(iter(_find(connection, [key], *_build_active_conditions(now))), None)
 
@@ -111,7 +111,7 @@ class SuppressionStore:
             return int(connection.execute(select(changes.c.version).where(changes.c.name == _COUNTER)).scalar_one())
 
     def find_unchanged(self, keys: Iterable[Suppression], now: datetime, version: int) -> list[Suppression]:
-        """Return the suppressions identified by *keys* that have not changed since *version*.
+        """Look up suppressions by key, and return those that have not changed since the given table version.
 
         Pass at most a few thousand keys.
         """
@@ -119,7 +119,7 @@ class SuppressionStore:
             return _find(connection, keys, *_build_active_conditions(now), suppressions.c.version <= version)
 
     def all(self, now: datetime, after: Suppression | None = None) -> Iterator[Suppression]:
-        """Yield all suppressions in pattern order, optionally starting after *after*. Rows are fetched in pages."""
+        """Yield all suppressions sorted by pattern, optionally resuming after a given one. Reads rows in pages."""
         columns, last_key = suppressions.c, None if after is None else _Key(**_make_primary_key(after))
         query = (
             select(suppressions)
@@ -220,7 +220,7 @@ class SuppressionStore:
 
 
 def _find(connection: Connection, keys: Iterable[Suppression], *conditions: Any) -> list[Suppression]:
-    """Return the suppressions identified by *keys* that satisfy *conditions*."""
+    """Look up suppressions by primary key, keeping only those that satisfy the given SQL conditions."""
     wanted_keys = {tuple(_make_primary_key(key).values()) for key in keys}
     patterns = sorted({pattern for pattern, _, _ in wanted_keys})
     matches: list[Suppression] = []

@@ -87,7 +87,7 @@ def _validate_text(text: str, label: str) -> str:
 
 
 def parse_secret(text: str) -> str:
-    """Validate a password or token, without echoing it."""
+    """Validate a password or token. Error messages never include the value."""
     if not text.isprintable() or not 0 < len(text) <= MAX_SECRET_LENGTH:
         raise ValueError(f"the secret is not valid; expected one line of 1 to {MAX_SECRET_LENGTH} characters")
     return text
@@ -133,7 +133,7 @@ def parse_day(text: str) -> date:
 
 
 def parse_address(text: str) -> Address:
-    """Parse a recipient address as RCPT does."""
+    """Parse a recipient address, using the same syntax as the SMTP RCPT command."""
     return parse_forward_path(text.encode(errors="surrogateescape"), strict=False, smtputf8=True)
 
 
@@ -265,7 +265,7 @@ def parse_site(text: str) -> str:
     """Parse a site name, an MX hostname, or an MX wildcard such as ``*.example.com``."""
     name = text.lower()
     if not re.fullmatch(r"(?:\*\.)?[a-z0-9_.:,-]{1,4000}", name, re.ASCII):
-        raise ValueError(f"{text!r} is not a site; expected an MX hostname or a wildcard like *.example.com")
+        raise ValueError(f"{text!r} is not a valid site; expected an MX hostname or a wildcard like *.example.com")
     return name
 
 
@@ -331,7 +331,7 @@ def parse_property(text: str) -> tuple[str, Any]:
     """Parse ``name=value``. The value is decoded as JSON if possible; an empty value becomes ``None`` (remove)."""
     name, equals, value = text.partition("=")
     if not equals or not _PROPERTY.fullmatch(name):
-        raise ValueError(f"{text!r} is not a property; expected name=value")
+        raise ValueError(f"{text!r} is not a valid property; expected name=value")
     if name in RESERVED_PROPERTIES:
         raise ValueError(f"{name} cannot be set by a rule")
     if len(value) > MAX_VALUE_LENGTH:

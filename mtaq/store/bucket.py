@@ -108,7 +108,7 @@ class BucketBackend:
                 self._store.delete(batch)
 
     def list_objects(self) -> Iterator[StoredObject]:
-        """Yield mtaq's objects, sorted by name."""
+        """Yield the objects that mtaq wrote to the bucket, sorted by name."""
         return iter(sorted(self._iter_objects()))  # servers do not guarantee an order
 
     def _iter_objects(self) -> Iterator[StoredObject]:
@@ -147,7 +147,7 @@ def _to_object_path(name: str) -> str:
 
 
 def _request(name: str, send: Callable[[str], T]) -> T:
-    """Call *send* with the path of the object *name*, in mtaq's layout.
+    """Send a request for an object, trying the path at which mtaq would have stored it first.
 
     If the object is not there, the plain name is tried, since a script may have written it.
     """

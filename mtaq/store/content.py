@@ -69,7 +69,7 @@ class MessageStore:
             async with asyncio.timeout(self._timeout_s):
                 return await loop.run_in_executor(self._executor, partial(function, *args, **kwargs))
         except TimeoutError:
-            raise StoreUnavailable(f"the message store did not answer within {self._timeout_s:g} s") from None
+            raise StoreUnavailable(f"the message store did not respond within {self._timeout_s:g} s") from None
 
     def read_id(self) -> str:
         """Return the store ID: 8 hex digits, equal for all processes that share the store. Blocks.
@@ -86,7 +86,7 @@ class MessageStore:
     # Writing.
 
     def open_writer(self, name: str | None = None) -> ContentWriter:
-        """Start writing content, replacing the object called *name* if that is given."""
+        """Return a writer that streams content into the store. If *name* is given, that object is replaced."""
         return ContentWriter(self, name or "")
 
     async def put(
@@ -119,7 +119,7 @@ class MessageStore:
     # Reading.
 
     def _read(self, name: str, start: int, size_bytes: int) -> bytes:
-        """Read a byte range. If the object was written to a different store, report it as unavailable, not lost."""
+        """Read part of an object. One that was written to a different store is reported as unavailable, not lost."""
         try:
             return self.backend.read(name, start, size_bytes)
         except ContentLost:
@@ -133,12 +133,12 @@ class MessageStore:
             ) from None
 
     def body(self, key: StoredKey) -> StoredBody:
-        """Return a handle for streaming the body of *key*, whose size must be known."""
+        """Return a handle for streaming a stored message body. The key must include the object's size."""
         assert key.size_bytes is not None
         return StoredBody(key.body_bytes, partial(self.iter_blocks, key), partial(self.stream, key), key)
 
     def iter_blocks(self, key: StoredKey) -> Iterator[bytes]:
-        """Yield the content after ``header_bytes`` in blocks, using blocking I/O.
+        """Yield the stored content in chunks, skipping its first ``key.header_bytes`` bytes. Uses blocking I/O.
 
         Raises:
             ContentLost: The object is missing or corrupt. This is raised before the last block is yielded.

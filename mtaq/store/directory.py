@@ -51,7 +51,7 @@ class DirectoryBackend:
     block_bytes = 1 << 20
 
     def __init__(self, directory: str, depth: int) -> None:
-        """Store objects in *directory*, sharded *depth* levels deep."""
+        """Store objects under a directory. *depth* is the number of subdirectory levels used for sharding."""
         self._directory = directory
         self._depth = depth
 
@@ -140,7 +140,7 @@ class DirectoryBackend:
         return self._depth > 0 or "~" in name or get_origin_store_id(name) is not None
 
     def _locate(self, name: str) -> Path:
-        """Return the path of the object *name*: in mtaq's subdirectories, or its plain path if a script wrote it."""
+        """Return an object's file path: in a shard subdirectory, or under its own name if a script wrote it."""
         path = self._get_path(name)
         return path if path.exists() else Path(self._directory, name)
 
@@ -149,7 +149,7 @@ class DirectoryBackend:
         return Path(self._directory, *shards, name)
 
     def _make_directories(self, directory: Path) -> None:
-        """Create *directory* and its parents durably."""
+        """Create a directory and any missing parents, and sync them to disk."""
         if directory.is_dir():
             return
         self._make_directories(directory.parent)

@@ -23,7 +23,7 @@ _find_names = re.compile(rb'"([0-9a-f]{32})').findall
 
 
 class StoreEntry(NamedTuple):
-    """A content object and its markers.
+    """Stored message content, together with the marker objects that flag it as unreferenced.
 
     Attributes:
         markers: Object names, including the delivery notes that earlier releases wrote.
@@ -38,7 +38,7 @@ class StoreEntry(NamedTuple):
 
 
 class Retention(NamedTuple):
-    """The retention rule.
+    """The policy that decides when unreferenced content is deleted from the message store.
 
     Attributes:
         min_age: Younger content is always kept.
@@ -62,12 +62,12 @@ class Retention(NamedTuple):
 
 
 def make_marker_name(name: str, now: datetime) -> str:
-    """Return the name of the marker object recording that *name* has been unreferenced since *now*."""
+    """Return the name of a marker object, which records when stored content was first found unreferenced."""
     return f"{name}~unused~{int(now.timestamp())}"
 
 
 def group_entries(objects: Iterable[StoredObject]) -> Iterator[StoreEntry]:
-    """Group a sorted listing by content object."""
+    """Group a sorted listing of the message store into entries, each a content object and its markers."""
     for name, group in groupby(objects, key=lambda item: item.name[:32]):
         members = list(group)
         content = members[0]  # or a marker, if a sweep was interrupted

@@ -1,4 +1,4 @@
-"""CRLF normalisation for content that is streamed from the message store."""
+"""CRLF normalization for content that is streamed from the message store."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from mtaq.smtp.data import normalize_line_endings
 
 
 class _Normalizer:
-    """Normalises consecutive blocks, between which a CRLF may be split."""
+    """Converts line endings to CRLF block by block, allowing for a CRLF that is split across two blocks."""
 
     def __init__(self, preceding_bytes: bytes) -> None:
         self._after_cr = preceding_bytes.endswith(b"\r")
@@ -21,7 +21,7 @@ class _Normalizer:
 
 
 def normalize_body_line_endings(body: StoredBody, header: bytes) -> StoredBody:
-    """Return *body*, which follows *header*, with every bare CR or LF converted to CRLF.
+    """Return the stored body with every bare CR or LF converted to CRLF. *header* is the content before it.
 
     ``size_bytes`` remains the stored size. That is enough for SIZE, an estimate (RFC 1870), but not for BDAT.
     """

@@ -21,7 +21,9 @@ _MAX_TEMPLATE_BYTES = 50_000_000
 
 
 async def offload_content(properties: Mapping[str, Any], store: MessageStore) -> dict[str, Any]:
-    """Return *properties* with the content, or the attachments of a ``mime`` object, replaced by keys.
+    """Move a message's content to the store, and return its properties with store keys in place of it.
+
+    If ``mime`` is a structured object, its attachments are moved instead.
 
     Invalid content is left in place for delivery to report.
 

@@ -9,7 +9,7 @@ from prometheus_client import Counter
 
 
 class BatchedCounter:
-    """Accumulates increments and adds them to *counter* once per event loop iteration."""
+    """Accumulates increments and adds them to a Prometheus counter once per event loop iteration."""
 
     def __init__(self, counter: Counter) -> None:
         self._counter = counter

@@ -20,7 +20,7 @@ MAX_CLOCK_SKEW = timedelta(seconds=60)
 
 
 class Stage(IntEnum):
-    """The stages of a message, in order."""
+    """The stages in a message's life cycle, in chronological order."""
 
     QUEUED = 0
     UNFINISHED = 1
@@ -35,7 +35,7 @@ EVENT_STAGES = {
 
 
 class MessageProgress(NamedTuple):
-    """How far a message had come at an event. *attempt* is ``None`` unless the event has an attempt number."""
+    """The stage and delivery attempt that an event belongs to. *attempt* is ``None`` if it has no number."""
 
     stage: Stage
     attempt: int | None
@@ -53,7 +53,7 @@ def order_message_events(events: Iterable[Record], accepted_event: Record | None
     An event whose timestamp contradicts that order gets the timestamp of the event before it.
 
     Args:
-        accepted_event: The event of its inbound transaction, which is not returned.
+        accepted_event: The event logged when the message was accepted. It is not included in the result.
     """
     ordered_events: list[Record] = []
     for event in sorted(events, key=event_time):
@@ -71,7 +71,7 @@ def order_message_events(events: Iterable[Record], accepted_event: Record | None
 
 
 def _find_position(earlier_events: list[Record], event: Record) -> int:
-    """Return where *event* belongs among the events with earlier timestamps."""
+    """Return the index at which to insert an event into the ordered list of events with earlier timestamps."""
     result, progress = len(earlier_events), _get_progress(event)
     if progress is None:
         return result

@@ -47,7 +47,7 @@ class EventLog:
     """
 
     def __init__(self, sink: Sink, *, node: str, clock: Callable[[], datetime], level: str = "info") -> None:
-        """Write to *sink* as *node* (the ``server-id``), with times from *clock* (timezone-aware)."""
+        """Create the event log. *node* is the ``server-id``, and *clock* must return timezone-aware times."""
         self.node = node
         self.incidents = IncidentLog()
         self.tally: Tally | None = None
@@ -192,7 +192,7 @@ def _open(target: str, log_format: str, monotonic: Callable[[], float]) -> Sink:
 
 
 def choose_format(log_format: str, descriptor: int) -> Formatter:
-    """Return the formatter for *descriptor*; ``auto`` depends on whether it is a terminal."""
+    """Return the log formatter for a file descriptor. ``auto`` is human-readable on a terminal, else JSON."""
     is_human_readable = log_format == "console" or (log_format == "auto" and os.isatty(descriptor))
     return format_console_line if is_human_readable else format_json_line
 
@@ -204,7 +204,7 @@ class Tee:
         self._sinks = tuple(sinks)
 
     def write(self, level: int, record: Record) -> None:
-        """Hand the record to every sink."""
+        """Write the record to every log destination."""
         for sink in self._sinks:
             sink.write(level, record)
 
@@ -273,7 +273,7 @@ def _open_for_append(path: str) -> int:
 
 
 class SyslogSink:
-    """Writes to the system's log, facility ``mail``.
+    """Writes to syslog with the ``mail`` facility.
 
     Attributes:
         dropped: Lines that could not be written.

@@ -183,7 +183,7 @@ class HistoryWriter:
 
 
 def retention(limits: HistoryLimits, share: Share) -> timedelta:
-    """Return the retention period of *share*."""
+    """Return the retention period for one share of the history, such as rejections or transcripts."""
     return limits.transcript_age if share == "dialogues" else limits.age
 
 

@@ -40,7 +40,7 @@ def list_history_files(directory: Path, shares: Iterable[Share] = tuple(SHARES))
 
 
 def is_copy(path: Path) -> bool:
-    """Return whether a history file is a copy of another host's."""
+    """Return whether a history file was copied from another host."""
     return COPY_MARK in path.name
 
 
@@ -63,7 +63,7 @@ class HistorySearch:
         timeout_s: float = SEARCH_TIMEOUT_S,
         time_range: tuple[datetime, datetime] | None = None,
     ) -> None:
-        """Create a search. A UTC *time_range* restricts it to the parts of files that may cover that range."""
+        """Create a search. If *time_range* (UTC) is given, parts of files that lie outside it are skipped."""
         self.is_truncated = False
         self._directory = directory
         if time_range is not None and any(map(is_copy, list_history_files(directory))):
@@ -105,7 +105,7 @@ class HistorySearch:
         return records[-limit:]
 
     def _files(self, shares: Iterable[Share]) -> Iterator[Path]:
-        """Yield the files to search, newest first. A file's time range ends where its process's next file starts."""
+        """Yield the files to search, newest first. Each is assumed to end when the same process began its next."""
         next_start: dict[tuple[str, str], datetime] = {}
         for path in list_history_files(self._directory, shares):
             started_at = file_start_time(path)
@@ -160,7 +160,7 @@ _FIND_TIME = re.compile(rb'"at":"([\dT:-]{19})').search
 
 
 def seek_to_time(file: BinaryIO, timestamp: bytes) -> None:
-    """Seek to a line shortly before the first one at *timestamp*."""
+    """Seek to a line in the history file shortly before the first event at the given time."""
     low, high = 0, file.seek(0, SEEK_END)
     while high - low > _SEEK_PRECISION_BYTES:
         middle = (low + high) // 2

@@ -74,7 +74,7 @@ class IncidentLog:
         self._open_incidents: dict[tuple[str, str], Incident] = {}
 
     def add(self, event: str, fields: Mapping[str, Any]) -> None:
-        """Record one of ``INCIDENT_EVENTS``."""
+        """Open, update or close an incident in response to a log event listed in ``INCIDENT_EVENTS``."""
         name = _INCIDENT_BY_END_EVENT.get(event, event)
         subject = str(fields.get(_TRACKED_EVENTS[name].subject_field) or "")
         previous_incident = self._open_incidents.pop((name, subject), None)

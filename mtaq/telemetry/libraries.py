@@ -22,7 +22,7 @@ class LibraryHandler(logging.Handler):
         self._events = events
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Turn one record into one event."""
+        """Write a ``logging`` record to the event log as a ``library`` event."""
         try:
             fields: Fields = {"logger": record.name, "reason": _mask_passwords(record.getMessage())}
             if record.exc_info and record.exc_info[1] is not None:
@@ -39,5 +39,5 @@ def _mask_passwords(text: str) -> str:
 
 
 def capture_library_logs(events: EventLog) -> None:
-    """Redirect library logging from standard error to *events*."""
+    """Redirect library logging from standard error to the event log."""
     logging.basicConfig(handlers=[LibraryHandler(events)], level=logging.WARNING, force=True)

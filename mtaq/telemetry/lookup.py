@@ -40,7 +40,7 @@ class TraceSearchResult(NamedTuple):
 
 
 def find_traces(directory: Path, query: Query, *, limit: int = MAX_MESSAGES) -> TraceSearchResult:
-    """Return the traces of the newest messages that match *query* in the history *directory*."""
+    """Search the history files and return the traces of the newest messages that match the query."""
     search = HistorySearch(directory)
     hits = search.find(
         list_prefilter_strings(query), matches=lambda record: "event" in record and query.matches(record)
@@ -64,7 +64,7 @@ def find_traces(directory: Path, query: Query, *, limit: int = MAX_MESSAGES) -> 
 
 
 def list_prefilter_strings(query: Query) -> list[str]:
-    """Return the substrings with which to prefilter the history for *query*.
+    """Return substrings for a fast text search that narrows down the history before the query is applied.
 
     Every matching event either contains one of them or has non-ASCII text.
     """
@@ -87,7 +87,7 @@ def select_newest_ids(hits: Sequence[Record], limit: int) -> tuple[set[str], lis
 
 
 def _is_match(trace: MessageTrace, ids: Container[str], recipient_query: Query, header_ids: Mapping[str, str]) -> bool:
-    """Return whether *trace* belongs to a matched message or transaction and satisfies *recipient_query*."""
+    """Return whether a trace has one of the given message or transaction IDs and matches the recipient query."""
     if trace.message_id not in ids and get_transaction_id(trace.message_id) not in ids:
         return False
     previous_recipients = [

@@ -154,7 +154,7 @@ def build_traces(records: Iterable[Record]) -> list[MessageTrace]:
 
 
 def _mark_traced(untraced_recipients: dict[int, str], message_id: str, address: str) -> None:
-    """Remove a message's recipient from *untraced_recipients*.
+    """Remove a message's recipient from the recipients that do not have a trace yet.
 
     The recipient number is tried before the address, because a consumer script may have changed the address.
     """

@@ -103,7 +103,10 @@ class _ProcessTotals:
 
 
 def render(directories: Sequence[str] | None = None, gauges: Iterable[ComputedGauge] = ()) -> bytes:
-    """Return Prometheus text output: summed over the processes in *directories*, or for this one."""
+    """Return the metrics in Prometheus text format.
+
+    Values are summed over all processes that write to *directories*; ``None`` reports only this process.
+    """
     if directories is None:
         return generate_latest(REGISTRY)
     registry = CollectorRegistry()

@@ -121,7 +121,10 @@ def fold_pending(records: Iterable[Record], now: datetime, inbox: str | None, ou
 
 
 def is_recovered_result(record: Mapping[str, Any]) -> bool:
-    """Return whether *record* repeats a final result from the journal, which a killed host may not have recorded."""
+    """Return whether an event reports a final delivery result that was recovered from the journal.
+
+    The original event may be missing from the history if the delivering host was killed.
+    """
     is_final = record.get("outcome") in ("delivered", "failed")
     return is_final and record.get("event") == "delivery.duplicate" and bool(record.get("message_id"))
 

@@ -189,7 +189,7 @@ def parse_query(text: str, *, now: datetime) -> Query:
             raise QueryError(match[0], f"{match[0]} is not a reply code. Try code:451, code:4xx or code:5.7.1")
         elif kind == "event" and value not in _EVENTS:
             suggestion = next(iter(get_close_matches(value, sorted(_EVENTS), n=1)), "deferred")
-            raise QueryError(match[0], f"{match[0]} is not an event. Try {minus_sign}event:{suggestion}")
+            raise QueryError(match[0], f"{match[0]} is not a known event. Try {minus_sign}event:{suggestion}")
         elif kind in TIME_FILTERS:
             if minus_sign:
                 opposite_kind = "until" if kind == "since" else "since"

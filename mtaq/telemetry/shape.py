@@ -56,7 +56,7 @@ class Difference(NamedTuple):
 
 
 def build_shape(properties: Mapping[str, Any], size_bytes: int, fields: list[str] | None) -> Shape:
-    """Return the shape of a message. *fields* is ``None`` if the header names are unknown."""
+    """Return a compact summary (shape) of a message. *fields* is ``None`` if the header names are unknown."""
     summary = {
         name: _summarize_value(name, value)
         for name, value in properties.items()
@@ -69,7 +69,7 @@ def build_shape(properties: Mapping[str, Any], size_bytes: int, fields: list[str
 
 
 def header_prefix(content: bytes) -> bytes:
-    """Return the headers of *content* with the blank line, up to ``MAX_PREFIX_BYTES``."""
+    """Return a message's headers, including the blank line after them, truncated to ``MAX_PREFIX_BYTES``."""
     end = content.find(b"\r\n\r\n", 0, MAX_PREFIX_BYTES)
     prefix = content[: MAX_PREFIX_BYTES if end < 0 else end + 4]
     end = prefix.find(b"\n\n")
@@ -96,7 +96,7 @@ def _summarize_value(name: str, value: object) -> object:
 
 
 def diff_shapes(before: Shape, after: Shape) -> list[Difference]:
-    """Return the differences between two shapes, properties first."""
+    """Compare two summaries of a message and return the differences, with property changes first."""
     old_properties, new_properties = before["properties"], after["properties"]
     changes = []
     for name in [*new_properties, *(name for name in old_properties if name not in new_properties)]:

@@ -92,7 +92,7 @@ def build_headline(trace: MessageTrace, last_event: Record | None) -> str:
 
 
 class MessageStatus(NamedTuple):
-    """The delivery status details needed for the non-technical explanation for customers.
+    """A message's delivery status, with the details needed to explain it to a customer.
 
     Attributes:
         outcome: ``delivered``, ``deferred``, ``failed``, ``refused`` (rejected by the SMTP server), ``dropped`` (by

@@ -62,7 +62,7 @@ class Tally:
         self._seen_count = 0
 
     def add(self, event: Event, fields: Mapping[str, Any]) -> None:
-        """Count a mail event. An event about the instance itself is kept in ``notes`` instead."""
+        """Count an event that concerns mail. Events about mtaq itself are stored in ``notes`` instead."""
         self._seen_count += 1
         name = event.name
         if name in ATTEMPT_EVENTS:

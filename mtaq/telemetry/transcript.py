@@ -20,7 +20,7 @@ Direction = Literal[">", "<", "="]
 
 
 class ReusedConnection(NamedTuple):
-    """The first chunk for a message sent on a reused connection.
+    """A marker at the start of a transcript, showing that the message was sent on a reused connection.
 
     Attributes:
         number: The message's position on the connection, starting at 1.
@@ -47,7 +47,7 @@ _CONTROL_CHARS: Final = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-
 
 
 def transcript_lines(chunks: Sequence[Chunk], *, include_connection_setup: bool) -> list[Line]:
-    """Convert raw chunks to lines.
+    """Convert the raw chunks of an SMTP transcript to lines of text.
 
     Args:
         include_connection_setup: Include the connection setup even if the connection was reused.
@@ -83,7 +83,7 @@ def pack_transcript(chunks: Sequence[Chunk]) -> list[tuple[float, Direction, str
 
 
 def unpack_transcript(stored_chunks: Sequence[Sequence[Any]]) -> list[Chunk]:
-    """Reverse ``pack_transcript``."""
+    """Restore the transcript chunks from the JSON values that ``pack_transcript`` returned."""
     return [
         (at, direction, data if direction == NOTE else data.encode("latin-1", "replace"))
         for at, direction, data in stored_chunks

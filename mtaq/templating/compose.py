@@ -93,7 +93,7 @@ def compose_mime(
         raise BadMessage("mime.dkim: not supported; set dkim at the top level of the message")
     files = tuple(_parse_attachments(properties.get("attachments"), renderer, fetch))
     if html is None and text is None and not files:
-        raise BadMessage("mime: text or html is required")
+        raise BadMessage("mime: the 'text' or 'html' property is required")
     fields = list(_render_headers(properties, renderer, sender=sender, recipient=recipient))
     domain = fields[0][1].rpartition("@")[2].rstrip("> ")
     fields += [("Date", format_header_date(now)), ("Message-ID", f"<{id_left}@{domain}>")]
@@ -140,7 +140,7 @@ def _render_headers(
     yield "Subject", renderer.render_field("Subject", subject, "mime.subject")
     headers = merged_properties.get("headers") or {}
     if not isinstance(headers, Mapping):
-        raise BadMessage("mime.headers: expected an object of names and values")
+        raise BadMessage("mime.headers: expected an object that maps header names to values")
     for name, values in headers.items():
         lowercase_name = name.lower()
         if _is_field_name(name) is None or lowercase_name in _RESERVED_HEADERS or lowercase_name.startswith("content-"):
@@ -159,7 +159,7 @@ def _format_unsubscribe_uris(value: Any, renderer: TextRenderer) -> Iterator[str
     """Format addresses and URLs for ``List-Unsubscribe`` (RFC 2369)."""
     for target in value if isinstance(value, list) else [value]:
         if not isinstance(target, str):
-            raise BadMessage("mime.unsubscribe: expected an address or a link")
+            raise BadMessage("mime.unsubscribe: expected an email address or a URL")
         uri = quote_url(renderer.render_header(target, "mime.unsubscribe").strip("<> "))
         yield f"<{uri}>" if ":" in uri else f"<mailto:{uri}>"
 
@@ -171,7 +171,7 @@ def _render_mailboxes(value: Any, renderer: TextRenderer, location: str) -> list
     if isinstance(value, Mapping):
         name, address = value.get("name") or "", value.get("address") or value.get("email")
         if not isinstance(name, str) or not isinstance(address, str):
-            raise BadMessage(f"{location}: expected strings for the name and address properties")
+            raise BadMessage(f"{location}: 'name' and 'address' must be strings")
         name = renderer.render_header(decode_words(name), location)
         return [format_mailbox(name, renderer.render_header(address, location), location)]
     if value is None or value == "":
@@ -239,11 +239,14 @@ def _load_attachment_data(item: Mapping[str, Any], location: str, fetch: Fetch |
     try:
         return base64.b64decode("".join(data.split()), validate=True)
     except (binascii.Error, ValueError) as error:
-        raise BadMessage(f"{location}.data: expected base64; use text for plain text") from error
+        raise BadMessage(f"{location}.data: expected base64; use the 'text' property for plain text") from error
 
 
 def _build_body(text: str | None, html: str | None, files: tuple[MimeAttachment, ...]) -> bytes:
-    """Return the MIME headers and body. The texts are inserted into a skeleton shared by the whole mailing."""
+    """Return the MIME headers and body.
+
+    The text and HTML bodies are inserted into a MIME skeleton that is shared by the whole mailing.
+    """
     text = "" if text is None and html is None else text
     texts = {
         placeholder: encode_body_text(part)

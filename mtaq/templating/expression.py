@@ -101,7 +101,7 @@ class ExpressionParser:
         return evaluate
 
     def parse_expression(self, level: int = 0) -> Evaluator:
-        """Parse an expression of precedence *level* or higher."""
+        """Parse an expression whose operators have at least the given precedence level."""
         if level == len(_PRECEDENCE):
             return self._parse_modifiers()
         operators = _PRECEDENCE[level]

@@ -34,7 +34,7 @@ _MATCH_COST = 200
 
 
 def apply_modifier(context: RenderContext, name: str, value: Any, arguments: list[Any]) -> Any:
-    """Apply modifier *name* to *value*. Unknown modifiers are ignored.
+    """Apply the named template modifier to a value. Unknown modifiers are ignored.
 
     Raises:
         BadMessage: The arguments are invalid, or the output would be too large.
@@ -79,7 +79,7 @@ def _escape_arguments(name: str, arguments: list[Any]) -> list[Any]:
 
 
 def _preserve_html(value: Any, result: Any) -> Any:
-    """Mark *result* as HTML if *value* was."""
+    """Mark a modifier's result as HTML if its input was HTML, so that it is not escaped again."""
     return Html(result) if isinstance(value, Html) and isinstance(result, str) else result
 
 

@@ -142,7 +142,7 @@ def _walk_text_parts(
     content: bytes, start: int, end: int, depth: int, part_numbers: Iterator[int]
 ) -> Iterator[_TextPart]:
     if depth > MAX_DEPTH or next(part_numbers) > MAX_PARTS:  # the rest would be sent unrendered
-        raise BadMessage(f"mime: a template can have at most {MAX_PARTS} parts and {MAX_DEPTH} levels")
+        raise BadMessage(f"mime: a template can have at most {MAX_PARTS} parts and {MAX_DEPTH} nesting levels")
     part = parse_entity(content, start, end)
     if part.media_type.startswith("multipart/"):
         for span in iter_child_spans(content, part):

@@ -146,7 +146,10 @@ class Template:
             raise BadMessage(f"{{{source.strip()[:80]}}}: {error}") from error
 
     def _compile_block(self, tokens: Iterator[tuple[str, str]], *end_tags: str) -> tuple[Writer, str, str]:
-        """Compile until one of *end_tags* (``""`` means the end of input); return the writer and the tag found."""
+        """Compile the template up to the next end tag, and return the block's render function and that tag.
+
+        An empty string in *end_tags* stands for the end of the input.
+        """
         writers: list[Writer] = []
         self._depth += 1
         if self._depth > _MAX_DEPTH:

@@ -1,4 +1,4 @@
-"""Render a message's texts: substitute variables, inline CSS and apply a transfer encoding."""
+"""Render message headers and bodies: substitute variables, inline CSS and apply a transfer encoding."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _CSS_DECLARATION_PATTERN = re.compile(r"(?>(?:&#?\w+;|'(?:[^'\\]|\\.)*+'|\([^()]
 
 
 class TextRenderer:
-    """Renders the texts of one message.
+    """Renders the header, plain-text and HTML templates of one message.
 
     Attributes:
         variables: The template variables; ``None`` disables templating.
@@ -47,7 +47,7 @@ class TextRenderer:
     """
 
     def __init__(self, variables: Mapping[str, Any] | None, inline_css: bool = False, max_work: int = MAX_WORK) -> None:
-        """*max_work* is the budget for all texts together, in characters processed."""
+        """Create a renderer. *max_work* limits the total number of characters processed across all templates."""
         self.variables = variables
         self.inline_css = inline_css
         self._budget = WorkBudget(max_work)

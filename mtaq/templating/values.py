@@ -41,7 +41,7 @@ class Undefined:
 
 
 class Html(str):
-    """Text that is HTML already, and not escaped again."""
+    """A string that already contains HTML and must not be escaped again."""
 
     __slots__ = ()
 
@@ -65,10 +65,10 @@ class WorkBudget:
         self.remaining = max_work
 
     def spend(self, characters: int) -> None:
-        """Charge for processing *characters*. Raises ``WorkLimitExceeded`` if the budget runs out."""
+        """Deduct the number of characters processed from the budget. Raises ``WorkLimitExceeded`` if it runs out."""
         self.remaining -= max(characters, 0) + STEP_COST
         if self.remaining < 0:
-            raise WorkLimitExceeded("the template produces too much text or takes too many steps")
+            raise WorkLimitExceeded("the template exceeds the limit on output size or rendering steps")
 
 
 class RenderContext:
@@ -94,7 +94,7 @@ def to_text(value: Any) -> str:
     if isinstance(value, float):  # no exponent or rounding noise: 3 * 19.99 is 59.97
         return f"{value:.10f}".rstrip("0").rstrip(".")
     if isinstance(value, Undefined):
-        raise BadMessage(f"the template data has no {value.name}")
+        raise BadMessage(f"the template data has no {value.name} variable")
     raise BadMessage("cannot print an array or object: select a member, or use {foreach}")
 
 
@@ -111,7 +111,7 @@ def to_number(value: Any) -> int | float | None:
 
 
 def to_decimal_text(text: str) -> str | None:
-    """Return the number in *text* with a decimal point and no grouping, or ``None`` if it is not a number."""
+    """Normalize a numeric string to use a decimal point and no thousands separators; ``None`` if not numeric."""
     if _is_number(text) is not None:
         return text.strip()
     if _is_price(text) is None:

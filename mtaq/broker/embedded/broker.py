@@ -95,12 +95,12 @@ class EmbeddedBroker:
 
     @property
     def last_confirm_at(self) -> float:
-        """Always infinity, because ``state`` already reflects write failures."""
+        """The time of the last publisher confirm: always infinity, since ``state`` already shows write failures."""
         return math.inf
 
     @property
     def node(self) -> str:
-        """The directory, in ``rabbitmq-address`` form."""
+        """The queue directory, written as a ``rabbitmq-address`` value."""
         return f"embedded://{self._path}"
 
     @property
@@ -283,7 +283,7 @@ class EmbeddedMessage:
         self.publish_id, self.correlation_id, self.type, self.headers, *_ = orjson.loads(row.properties)
 
     def ack(self) -> None:
-        """Delete the message with the next write batch."""
+        """Acknowledge the message. It is deleted in the next write batch."""
         if not self._is_settled:
             self._is_settled = True
             self._committer.post(Settle(self._id, requeue=False))

@@ -99,7 +99,7 @@ class ScannedRow(NamedTuple):
 
 
 class ListMessages(NamedTuple):
-    """List a queue's delayed or ready messages with IDs above ``after``."""
+    """List a queue's delayed or ready messages, starting after the given row ID."""
 
     queue: str
     delayed: bool
@@ -108,21 +108,21 @@ class ListMessages(NamedTuple):
 
 
 class ReadBodies(NamedTuple):
-    """Read the messages with an id above ``after``, in any queue and state; the result is a ``BodyPage``."""
+    """Read the next ``BodyPage`` of messages from all queues, in any state, starting after the given row ID."""
 
     after: int
     limit: int
 
 
 class BodyPage(NamedTuple):
-    """Message bodies. ``next_after`` continues the listing, and is ``None`` on the last page."""
+    """One page of message bodies. ``next_after`` is the cursor for the next page, or ``None`` on the last one."""
 
     bodies: list[bytes]
     next_after: int | None
 
 
 class MessageUpdate(NamedTuple):
-    """New values for a moved message; a ``body`` of ``None`` is left unchanged."""
+    """New values for a message that is being moved. If ``body`` is ``None``, the body is left unchanged."""
 
     id: int
     priority: int

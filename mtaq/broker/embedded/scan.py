@@ -1,7 +1,7 @@
 """Scan an embedded queue page by page, moving or deleting selected messages.
 
-Scanning locks nothing: a message that is consumed or becomes due first is skipped. A move updates the row in one
-transaction, so a crash can neither duplicate nor lose it.
+Scanning locks nothing: a message is skipped if it is consumed or becomes due before the scan can change it. A move
+updates the row in one transaction, so a crash can neither duplicate nor lose it.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ _FIND_PREVIOUS = """
 
 
 def count_following_siblings(connection: sqlite3.Connection, queue: int, fair_share: int, limit: int) -> int:
-    """Return how many extra messages to fetch so that a batch of *fair_share* messages does not split a submission.
+    """Return how many extra messages to fetch to keep all messages of one submission in the same batch.
 
     These are the ready siblings that directly follow the last message of the batch, up to *limit*.
     """

@@ -99,7 +99,7 @@ class QueueStore:
 
     @property
     def idle_timeout_s(self) -> float:
-        """The polling interval, which is short while a consumer has prefetch capacity."""
+        """The polling interval, which is shorter while any consumer can accept more messages."""
         if any(subscription.needs_poll and subscription.credit for subscription in self._subscriptions):
             return 0.0
         if any(subscription.credit for subscription in self._subscriptions):
@@ -313,7 +313,7 @@ class QueueStore:
         return tables.move(connection, move.changes, queue[0], delayed=move.delayed)
 
     def _run_maintenance(self, connection: sqlite3.Connection) -> None:
-        """Make due messages ready, requeue the messages held by dead processes, and vacuum the database."""
+        """Release delayed messages that are due, requeue those held by dead processes, and vacuum the database."""
         if self._next_due_at is not None and (now := self._clock.now()) >= self._next_due_at:
             tables.release_due(connection, now)
             self._next_due_at = tables.next_due_at(connection)

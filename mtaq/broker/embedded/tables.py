@@ -144,7 +144,7 @@ def count_ready(connection: sqlite3.Connection, queue: int, limit: int) -> int:
 def fetch(
     connection: sqlite3.Connection, queue: int, owner: int, *, limit: int, max_bytes: int, urgent_streak: int = 0
 ) -> tuple[list[QueueRow], bool]:
-    """Assign up to *limit* messages and *max_bytes* to *owner*. The first message may exceed *max_bytes*.
+    """Assign ready messages to a process, up to a count and a size limit. The first may exceed the size limit.
 
     Args:
         urgent_streak: Urgent messages fetched since the last normal one, used to prevent starvation.
@@ -182,7 +182,7 @@ def _read_content(connection: sqlite3.Connection, id_: int, size_bytes: int) -> 
 def list_unconsumed(
     connection: sqlite3.Connection, queue: int, now: float, *, delayed: bool, after: int, limit: int, max_bytes: int
 ) -> list[ScannedRow]:
-    """List unconsumed messages in ID order, up to *limit* and roughly *max_bytes*."""
+    """List unconsumed messages in ID order, up to a count limit and an approximate size limit."""
     statement = _LIST_DELAYED if delayed else _LIST_READY_BY_ID
     rows: list[ScannedRow] = []
     for id_, priority, size, due_at in connection.execute(statement, (queue, after, limit)).fetchall():
@@ -272,7 +272,7 @@ def next_due_at(connection: sqlite3.Connection) -> float | None:
 
 
 def register_consumer(connection: sqlite3.Connection, owner: int, queues: Iterable[str]) -> None:
-    """Record the queues that *owner* consumes."""
+    """Record which queues a process is consuming from."""
     connection.execute("DELETE FROM consumers WHERE owner = ?", (owner,))
     rows = [(owner, None), *((owner, queue) for queue in queues)]  # the NULL row outlives the subscriptions
     connection.executemany("INSERT INTO consumers VALUES (?, ?)", rows)
@@ -289,7 +289,7 @@ def list_owners(connection: sqlite3.Connection) -> list[int]:
 
 
 def release_owner(connection: sqlite3.Connection, owner: int) -> None:
-    """Requeue all of *owner*'s messages and unregister it."""
+    """Requeue all messages held by a process, and unregister it as a consumer."""
     connection.execute("UPDATE messages SET owner = NULL, redelivered = 1 WHERE owner = ?", (owner,))
     connection.execute("DELETE FROM consumers WHERE owner = ?", (owner,))
 
@@ -309,7 +309,7 @@ def used_bytes(connection: sqlite3.Connection) -> int:
 
 
 def vacuum(connection: sqlite3.Connection, *, max_bytes: int = 8 << 20) -> None:
-    """Free up to *max_bytes*; the file shrinks at the next checkpoint."""
+    """Release at most *max_bytes* of unused pages. The file shrinks at the next checkpoint."""
     connection.execute(f"PRAGMA incremental_vacuum({max(1, max_bytes // 4096)})").fetchall()
 
 

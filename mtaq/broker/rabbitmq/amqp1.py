@@ -27,7 +27,7 @@ class UnsignedByte(int):
 
 
 class Described(bytes):
-    """An encoded described type (§1.2)."""
+    """An encoded AMQP 1.0 described type, which is a value tagged with a descriptor (§1.2)."""
 
 
 def encode_described(descriptor: int, value: object) -> Described:
@@ -49,7 +49,7 @@ def body_size(header: bytes, *, max_bytes: int) -> int:
 
 
 def decode(body: bytes) -> dict[int, Any]:
-    """Return the values in a frame's *body* by their descriptors."""
+    """Decode a frame body and return its values, keyed by AMQP descriptor."""
     values: dict[int, Any] = {}
     offset = 0
     try:

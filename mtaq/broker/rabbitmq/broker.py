@@ -74,7 +74,7 @@ class RabbitMQBroker:
 
     @property
     def node(self) -> str:
-        """The address of the failed node, or else of the nodes in use."""
+        """The address of the node that failed, if any; otherwise the addresses of the nodes in use."""
         links = self._list_down_links() or [link for link in (self._publish_link, self._consume_link) if link.is_up]
         nodes = dict.fromkeys(node for link in links for node in link.nodes)
         return str(replace(self._address, nodes=tuple(nodes) or self._address.nodes))
@@ -98,7 +98,7 @@ class RabbitMQBroker:
         ]
 
     async def start(self) -> None:
-        """Connect. After a failure it may be called again."""
+        """Connect to RabbitMQ. This may be called again after a failure."""
         await self._publish_link.open()
 
     async def declare(self, queues: Sequence[QueueSpec]) -> bool:

@@ -96,7 +96,10 @@ class ConfirmChannel:
         return True
 
     def _handle_content_frame(self, frame_type: int, payload: bytes) -> bool:
-        """Handle a returned message. Its future is resolved now, or the ack that follows would mark it as stored."""
+        """Handle a message that the broker returned as unroutable.
+
+        Its future must be resolved now; otherwise the ack that follows would mark the message as stored.
+        """
         if not self._is_reading_return:
             return False
         if frame_type == HEADER:

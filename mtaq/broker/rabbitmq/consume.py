@@ -80,7 +80,7 @@ class RabbitMQMessage:
 
     @property
     def is_stale(self) -> bool:
-        """Whether its channel has closed."""
+        """Whether the message's channel has closed, so that it can no longer be acknowledged."""
         return self._acks.is_closed
 
     def ack(self) -> None:
@@ -295,7 +295,7 @@ class RabbitMQConsumer:
             await acks.close()
 
     async def _wait(self, timeout_s: float | None = None) -> None:
-        """Wait until consumption ends or, if *timeout_s* is given, until the timeout or a stop."""
+        """Wait until consumption ends. With a timeout, sleep for that long instead, unless the consumer is stopped."""
         if timeout_s is not None:
             self._wakeup = asyncio.Event()
         if not self._stopping:

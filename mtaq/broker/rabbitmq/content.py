@@ -45,7 +45,7 @@ def generate_message_ids() -> Iterator[str]:
 
 
 def application_headers(table: Mapping[str, object]) -> Mapping[str, _HeaderValue]:
-    """Return the scalar headers in *table*, excluding the broker's and the priority header."""
+    """Return the scalar headers in an AMQP table, except the priority header and those added by the broker."""
     return {
         name: value
         for name, value in table.items()

@@ -71,7 +71,7 @@ class ScanChannel:
 
     @property
     def held_count(self) -> int:
-        """The number of messages held."""
+        """The number of unacknowledged messages that this channel holds."""
         return self._held_count
 
     @property
@@ -149,7 +149,7 @@ class ScanChannel:
 
 
 class _HeldTags:
-    """The delivery tags of held messages and the times to requeue them. Uses 16 bytes per message."""
+    """The delivery tags of held messages, each with the time to requeue it. Uses 16 bytes per message."""
 
     def __init__(self) -> None:
         self._tags = array("Q")
@@ -157,12 +157,12 @@ class _HeldTags:
         self._first_index = 0
 
     def add(self, tag: int, requeue_at: float) -> None:
-        """Add a tag. Times arrive in roughly ascending order."""
+        """Add a delivery tag and its requeue time. Tags must be added in roughly ascending order of time."""
         self._tags.append(tag)
         self._requeue_times.append(requeue_at)
 
     def pop_due(self, now: float) -> list[int]:
-        """Remove and return the tags that are due."""
+        """Remove and return the delivery tags of the messages that are due to be requeued."""
         start = self._first_index
         while self._first_index < len(self._requeue_times) and self._requeue_times[self._first_index] <= now:
             self._first_index += 1

@@ -45,7 +45,7 @@ class Rung:
 
 
 def build_rungs(queue: str, unit_s: float = 1.0) -> list[Rung]:
-    """Return the ladder that leads to *queue*, lowest rung first; *unit_s* is the wait on rung 0."""
+    """Return the rungs of a queue's delay ladder, shortest delay first. *unit_s* is the shortest delay."""
     return [
         Rung(
             name=rung_name(queue, rung_number),
@@ -59,7 +59,7 @@ def build_rungs(queue: str, unit_s: float = 1.0) -> list[Rung]:
 
 
 def rung_name(queue: str, rung_number: int) -> str:
-    """Return the name shared by the queue and the exchange of rung *rung_number*."""
+    """Return the name of one rung of the delay ladder, which its queue and its exchange both use."""
     return f"{queue}.delay.{rung_number}"
 
 
@@ -84,7 +84,7 @@ def urgent_binding_key() -> str:
 
 
 def delay_schedule(rung: int, routing_key: str, sent_at_s: float, unit_s: float = 1.0) -> tuple[float, float] | None:
-    """Compute the schedule of a message found on a rung.
+    """Compute when a delayed message leaves its current delay queue, and when its whole delay ends.
 
     Args:
         rung: The rung number.

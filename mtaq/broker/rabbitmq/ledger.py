@@ -25,7 +25,7 @@ class Settlement(NamedTuple):
 
 
 class AckLedger:
-    """The settlement state of one channel, whose delivery tags are consecutive from 1."""
+    """Tracks which deliveries on a channel were acked or requeued. Delivery tags count up from 1."""
 
     def __init__(self) -> None:
         self._settled_up_to = 0

@@ -102,7 +102,7 @@ class AmqpLink:
 
     @property
     def nodes(self) -> tuple[tuple[str, int], ...]:
-        """The current or most recent node, or all nodes before the first connection."""
+        """The node of the current or most recent connection; all configured nodes if there has been none yet."""
         return self._address.nodes if self._nodes.current is None else (self._nodes.current,)
 
     @property

@@ -37,7 +37,7 @@ class ManagementError(OSError):
 
 @dataclass(frozen=True, slots=True)
 class ManagementApi:
-    """A client that uses the AMQP credentials, unless the URL contains its own."""
+    """A management API client. It logs in with the AMQP credentials, unless the URL contains others."""
 
     url: str = field(repr=False)
     address: RabbitMQAddress

@@ -56,7 +56,7 @@ async def queue_members(
 
 
 class _ManagementSession:
-    """A connection with one session and one pair of links."""
+    """An AMQP 1.0 connection for management requests, with one session and one pair of links."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -118,7 +118,7 @@ class _ManagementSession:
         self._writer.write(encode_frame(encode_described(performative, list(fields)) + payload))
 
     async def _read_until(self, performative: int) -> dict[int, Any]:
-        """Read frames until *performative* arrives; return its fields and sections by descriptor."""
+        """Read frames until the given AMQP performative arrives; return that frame's values, keyed by descriptor."""
         while True:
             size = body_size(await self._reader.readexactly(HEADER_BYTES), max_bytes=_MAX_FRAME_BYTES)
             parts = decode(await self._reader.readexactly(size))

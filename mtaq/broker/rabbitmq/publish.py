@@ -223,7 +223,7 @@ async def _compress(body: bytes, max_bytes: int, deadline: float) -> bytes:
 
 
 class _WindowedChannel:
-    """A confirm channel with a publish window, opened and reopened on demand."""
+    """A confirm channel that limits the number of unconfirmed publishes. It is opened and reopened on demand."""
 
     def __init__(self, link: AmqpLink, window: int) -> None:
         self._link = link
@@ -234,7 +234,7 @@ class _WindowedChannel:
         self._waiters: deque[asyncio.Future[None]] = deque()
 
     def full_windows(self) -> int:
-        """Return the channel's load: 0 if its window has room, otherwise the load in whole windows.
+        """Return how many full windows of publishes are unconfirmed or waiting; 0 if the channel has room.
 
         All channels with spare capacity return 0, so one fills before the next is used. This is more efficient, because
         a busy channel gets more confirms per frame.
@@ -284,7 +284,7 @@ _TOO_LARGE_PATTERN: Final = re.compile(r"message size \d+ is larger than configu
 
 
 def _raise_if_too_large(size_bytes: int, error: ChannelPreconditionFailed) -> None:
-    """Raise ``TooLarge`` if it was this message, not another on the same channel, that exceeded the limit."""
+    """Raise ``TooLarge`` if this message, rather than another on its channel, exceeded the broker's size limit."""
     match = _TOO_LARGE_PATTERN.search(str(error))
     if match and size_bytes > int(match[1]):
         raise TooLarge(f"message of {size_bytes} bytes exceeds the broker's limit of {match[1]}") from error

@@ -106,7 +106,7 @@ class RabbitMQScannedMessage(NamedTuple):
 
     @property
     def priority(self) -> int:
-        """The published priority, raised to urgent for messages in the urgent queue."""
+        """The priority set by the publisher; at least ``URGENT_PRIORITY`` for messages in the urgent queue."""
         return max(self.properties.priority, self.min_priority)
 
     @property
@@ -147,7 +147,7 @@ class QueueScanner:
     async def _scan_each(
         self, request: ScanRequest, depths: Mapping[str, QueueDepth | None], total: ScanCounts
     ) -> ScanCounts:
-        """Scan the queues in *depths* until the limit is reached, and add their counts to *total*."""
+        """Scan several queues in turn until the request's message limit is reached; return the updated totals."""
         for queue, depth in depths.items():
             if depth is not None:
                 remaining_count = None if request.limit is None else request.limit - total.seen
@@ -198,7 +198,7 @@ class QueueScanner:
         return scan.counts()
 
     async def _wait_until_requeued(self, queue: str, consumers: int, held_count: int) -> None:
-        """Wait briefly for the held messages to be ready again, unless the queue has *consumers* to take them."""
+        """Wait briefly for the scanned messages to reappear in the queue, unless other consumers may take them."""
         for _ in range(_MAX_REQUEUE_POLLS):
             depth = await self._topology.depth(queue)
             if depth is None or (depth.consumers <= consumers and (consumers or depth.ready >= held_count)):
@@ -251,7 +251,7 @@ class _Scan:
 
     @property
     def held_count(self) -> int:
-        """The number of messages held."""
+        """The number of unacknowledged messages that this scan holds."""
         return sum(scan_channel.held_count for scan_channel in self._channels)
 
     async def run(self, is_empty: Callable[[], Awaitable[bool]]) -> None:
@@ -419,7 +419,7 @@ class _Scan:
         scanned_message: RabbitMQScannedMessage,
         schedule: DelaySchedule | None,
     ) -> None:
-        """Republish a message that cannot be held, with its remaining delay."""
+        """Republish a message with its remaining delay, when the scan cannot keep it unacknowledged."""
         message = copy_for_republish(
             scanned_message, {**scanned_message.headers, **self._request.republish_headers}, type=OUTBOX_TYPE
         )

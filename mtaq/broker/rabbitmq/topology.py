@@ -87,7 +87,7 @@ class TopologyPlan:
 
 
 def plan_topology(specs: Sequence[QueueSpec], options: BrokerOptions, *, unit_s: float = 1.0) -> TopologyPlan:
-    """Return the topology needed for *specs*; *unit_s* is the ladder's shortest delay."""
+    """Return the queues, exchanges and bindings to declare. *unit_s* is the delay ladder's shortest delay."""
     queues = [_plan_queue(spec, options) for spec in specs]
     exchanges = [ExchangePlan(name=options.exchange, type="direct")] if options.exchange else []
     bindings = [

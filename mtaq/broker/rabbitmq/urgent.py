@@ -67,7 +67,7 @@ class ConsumerFactory(Protocol):
 
 
 class UrgentFirstConsumer:
-    """Consumes a queue and, once it exists, its urgent queue."""
+    """Consumes a queue, and also its urgent queue as soon as that exists."""
 
     def __init__(
         self,

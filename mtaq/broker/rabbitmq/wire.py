@@ -59,7 +59,7 @@ class Wire(asyncio.Protocol):
         transport.set_protocol(self)
 
     def set_handler(self, channel: int, handler: FrameHandler) -> None:
-        """Offer the frames of *channel* to *handler* until the channel closes."""
+        """Register a handler that sees a channel's incoming frames before aiormq does, until the channel closes."""
         self._handlers[channel] = handler
 
     def for_channel(self, channel: Channel) -> ChannelWire:
@@ -116,7 +116,7 @@ class Wire(asyncio.Protocol):
             self._aiormq_protocol.data_received(b"".join(unhandled_frames))
 
     def _handle_connection_frame(self, frame_type: int, payload: bytes) -> bool:
-        """Track the blocked state; the frame is still forwarded to aiormq."""
+        """Track whether RabbitMQ has blocked the connection. The frame is still forwarded to aiormq."""
         if frame_type == METHOD and payload[:4] in (BLOCKED, UNBLOCKED):
             self.is_blocked = payload[:4] == BLOCKED
             self.blocked_reason = payload[5 : 5 + payload[4]].decode(errors="replace") if self.is_blocked else ""
@@ -158,7 +158,7 @@ class Wire(asyncio.Protocol):
 
 
 def _discard_until_reopened(frame_type: int, payload: bytes) -> bool:
-    """Discard a closed channel's frames until its number is reopened."""
+    """Discard a closed channel's frames until a new channel is opened with the same number."""
     return frame_type != METHOD or payload[:4] != CHANNEL_OPEN_OK
 
 

@@ -89,7 +89,7 @@ async def run_checks(settings: Settings) -> dict[str, list[Finding]]:
 
 
 def _add_assessment(findings: dict[str, list[Finding]], observation: Observation) -> dict[str, list[Finding]]:
-    """Add each health problem to the findings of its topic, without reporting anything twice."""
+    """Merge the problems from the health assessment into the findings, by topic and without duplicates."""
     problems = assess(observation)
     rules = {problem.rule for problem in problems}
     findings["disk"] = [

@@ -11,7 +11,7 @@ _WIDTH = 110
 
 
 def print_finding(label: str, finding: Finding, *, indent: int = 17) -> None:
-    """Print *finding* and its fix, starting at column *indent*."""
+    """Print a finding and its suggested fix, with the given indentation."""
     prefix = f"{finding.severity.symbol} {label}".ljust(indent)
     print(
         textwrap.fill(

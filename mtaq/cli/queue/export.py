@@ -77,7 +77,7 @@ class _StoredContent:
             return {}
 
     def restore(self, lines: dict[int, ExportedMessage]) -> list[ExportedMessage]:
-        """Restore the stored content of the messages in *lines*, and return those that are ready to publish."""
+        """Write the exported content back to the message store, and return the messages that are ready to publish."""
         restored_lines = []
         for line_number, line in lines.items():
             try:

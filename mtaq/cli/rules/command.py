@@ -168,7 +168,7 @@ def _list(args: argparse.Namespace, rule_type: RuleType) -> int:
 
 
 def _print_rules(items: Sequence[Any], rule_type: RuleType, empty_text: str, *, as_json: bool) -> None:
-    """Print rules or rows as JSON or as a table."""
+    """Print a list of rules (or ready-made table rows) in JSON or table format."""
     if as_json and items and isinstance(items[0], Rule) and not rule_type.repeated_field:
         print(json.dumps([rule_to_json(rule) for rule in items], indent=2))
     else:
@@ -189,7 +189,7 @@ def _show(args: argparse.Namespace, rule_type: RuleType) -> int:
 
 
 def find_rule(args: argparse.Namespace, rule_type: RuleType) -> Any:
-    """Return the rule with the ID in *args*, or print an error and return ``None``."""
+    """Return the rule whose ID was given on the command line, or print an error and return ``None``."""
     [id] = _resolve_ids(args, rule_type, [args.id])
     rule = next((rule for rule in list_rules(args, rule_type) if rule.id == id), None)
     if rule is None:
@@ -198,7 +198,7 @@ def find_rule(args: argparse.Namespace, rule_type: RuleType) -> Any:
 
 
 def _resolve_ids(args: argparse.Namespace, rule_type: RuleType, texts: Sequence[str]) -> list[str]:
-    """Replace the rule names among *texts* with IDs. An existing ID takes precedence over a name."""
+    """Convert arguments that are rule names to rule IDs. An argument that matches an existing ID is left as is."""
     rules = list_rules(args, rule_type) if rule_type.name_field else []
     ids = {getattr(rule, rule_type.name_field): rule.id for rule in rules} | {rule.id: rule.id for rule in rules}
     return [ids.get(text, text) for text in texts]

@@ -43,7 +43,7 @@ def _run_forget(args: argparse.Namespace) -> int:
 
 
 async def _forget(settings: Settings, ips: list[str]) -> list[str]:
-    """Forget *ips*, and return those that were known.
+    """Delete the ownership records of the given source IPs, and return the IPs that had one.
 
     Raises:
         ValueError: One of the IPs still belongs to a running host. Nothing was changed.
@@ -52,7 +52,7 @@ async def _forget(settings: Settings, ips: list[str]) -> list[str]:
     from mtaq.cluster.ip_owners import IpOwners, relay_name
 
     if (relay := relay_name(settings)) is None:
-        raise ConfigError("source IPs are tracked only in a PostgreSQL and RabbitMQ cluster", key="database-address")
+        raise ConfigError("source IPs are tracked only in a cluster (PostgreSQL and RabbitMQ)", key="database-address")
     database = SharedDatabase(settings.database_address)
     try:
         owners = IpOwners(database, relay)

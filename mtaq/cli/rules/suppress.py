@@ -80,7 +80,7 @@ def _parse_encoding(text: str) -> str:
         codecs.getincrementaldecoder(text)
         return text if "a".encode(text) else ""
     except LookupError:
-        raise ValueError(f"{text!r} is not an encoding; expected one like cp1252 or iso-8859-2") from None
+        raise ValueError(f"{text!r} is not a known encoding; expected a name such as cp1252 or iso-8859-2") from None
 
 
 def _build_suppressions(args: argparse.Namespace) -> list[Suppression]:
@@ -216,7 +216,7 @@ class _ErrorReporter:
         self._printed_count = 0
 
     def report(self, line: int, error_message: str) -> None:
-        """Print an error, unless the limit has been reached."""
+        """Print an import error, unless the maximum number of errors has already been printed."""
         if self._printed_count < _MAX_ERRORS_SHOWN:
             self._printed_count += 1
             print(f"{self._name}:{line}: {error_message}", file=sys.stderr)

@@ -46,7 +46,7 @@ def normalize_arguments(arguments: Sequence[str]) -> list[str]:
 
 
 def _split_short_options(letters: str, remaining_arguments: Iterator[str]) -> Iterator[str]:
-    """Yield the options in *letters*; the value of the last one may be the next argument."""
+    """Split combined short options such as ``-ti``. The last option may take the next argument as its value."""
     while letters:
         letter, letters = letters[0], letters[1:]
         if letter in _OPTIONS_WITH_VALUE or letter in _OPTIONS_WITH_OPTIONAL_VALUE:

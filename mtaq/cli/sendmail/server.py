@@ -50,7 +50,7 @@ def resolve_server(args: argparse.Namespace) -> Server:
         print(errors, file=sys.stderr)
         sys.exit(exits.CONFIG)
     if not listen.smtp_port:
-        raise ValueError("the configuration has no smtp-port; use --server")
+        raise ValueError("smtp-port is not configured; use --server")
     host = listen.smtp_ip[0] if listen.smtp_ip and listen.smtp_ip[0] not in _WILDCARD_IPS else "127.0.0.1"
     return Server(host, listen.smtp_port[0], hint)
 

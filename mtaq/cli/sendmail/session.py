@@ -64,7 +64,7 @@ class SendOutcome:
 
     @property
     def is_rejected(self) -> bool:
-        """Whether reconnecting is pointless. A 421 reply only ends the current connection."""
+        """Whether the server rejected all pending recipients. A 421 does not count, since reconnecting may help."""
         return self.rejection is not None and self.rejection.code != 421
 
     @property
@@ -96,7 +96,7 @@ class Submission:
         self._batch_size = len(message.forward_paths)  # recipients per transaction
 
     async def run(self, host: str, port: int, hostname: str, *, startup_wait_s: float = 0) -> None:
-        """Submit the message with *hostname* as the EHLO name, retrying refused connections for *startup_wait_s*."""
+        """Submit the message, using *hostname* in EHLO. Retry refused connections for *startup_wait_s* seconds."""
         retry_until = time.monotonic() + startup_wait_s
         outcome = self.outcome
         while outcome.pending:
@@ -259,7 +259,7 @@ class _Connection:
             self.rejection = session.rejection.reply
 
     async def exchange(self) -> None:
-        """Send pending data and read replies until none is outstanding."""
+        """Send buffered data, then read until all expected replies have arrived."""
         session, stream = self.session, self._stream
         assert stream is not None
         while True:

@@ -50,9 +50,9 @@ def list_rotated_files(path: Path) -> list[Path]:
 def search(
     paths: Sequence[Path], texts: Sequence[str], predicate: Callable[[dict[str, Any]], bool] | None = None
 ) -> LogSearchResult:
-    """Find the lines that contain one of *texts*, ignoring case, and satisfy *predicate*.
+    """Find the log lines that contain any of the search strings (ignoring case) and satisfy the predicate.
 
-    Without a predicate, *texts* are message or transaction IDs, and a line must belong to one of them.
+    Without a predicate, the strings are message or transaction IDs, and a line must belong to one of them.
     """
     needles = [_to_transaction_id(text).lower().encode() for text in texts]
     lines: list[Line] = []
@@ -79,7 +79,7 @@ def search(
 
 
 def belongs_to(record: dict[str, Any], ids: Sequence[str]) -> bool:
-    """Return whether *record* belongs to one of *ids*. Inbound events carry only the transaction ID."""
+    """Return whether a log record is about one of the given messages. Inbound events have only a transaction ID."""
     message_id = record.get("message_id")
     if not isinstance(message_id, str) or not message_id:
         return False
@@ -89,7 +89,7 @@ def belongs_to(record: dict[str, Any], ids: Sequence[str]) -> bool:
 
 
 def _to_transaction_id(id: str) -> str:
-    """Return *id* without its recipient number suffix, if it has one."""
+    """Convert a message ID to its transaction ID by removing the recipient number suffix, if any."""
     prefix, _, recipient_number = id.rpartition(".")
     return prefix if prefix and recipient_number.isdecimal() else id
 

@@ -20,7 +20,7 @@ _INDENT_WIDTH = 14
 
 
 def print_traces(traces: Sequence[MessageTrace], notes: Sequence[str]) -> None:
-    """Print a summary of *traces*, then the newest trace in full, with *notes* about the current state."""
+    """Print a summary of each message trace, then the newest one in full with notes on its current state."""
     for line in format_traces(traces, notes):
         print(sanitize_text(line))
 

@@ -1,4 +1,4 @@
-"""Keeps an instance's shares in step with the database.
+"""Synchronize an instance's shares of the cluster-wide delivery limits with the database.
 
 Every delivery worker sends its own permit requests to the database. The worker that holds a file lock is the instance's
 *agent*: several times a second it reads all pools in one query, and saves its changes in another.
@@ -39,7 +39,7 @@ USAGE_WINDOW_S = 61.0
 
 
 class ShareAgent:
-    """One delivery worker's background task for shares."""
+    """A delivery worker's background task that syncs the instance's shares of delivery limits with the database."""
 
     def __init__(
         self,
@@ -72,7 +72,10 @@ class ShareAgent:
         self._task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Start the task, and wait briefly for the instance to get its partitions. The lease must have started."""
+        """Start syncing, and wait briefly for the instance to be assigned its partitions of the delivery limits.
+
+        Start the worker's lease before calling this.
+        """
         shares, started_at = self._shares, self._shares.now()
         self._task = asyncio.create_task(self._run())
         while shares.now() - started_at < HANDOVER_TIMEOUT_S:
@@ -81,7 +84,10 @@ class ShareAgent:
             await asyncio.sleep(0.02)
 
     async def stop(self) -> None:
-        """Stop the task. The instance's last worker hands its shares over; the lease must have stopped for that."""
+        """Stop syncing. If this is the instance's last worker, hand its shares over to the other instances.
+
+        Stop the worker's lease before calling this, or the shares are not handed over.
+        """
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
@@ -92,7 +98,7 @@ class ShareAgent:
         self._resign()
 
     async def sync(self) -> float:
-        """Run one round, and return the seconds until the next.
+        """Sync with the database once, and return the number of seconds until the next round.
 
         Raises:
             DatabaseUnavailable: The instance goes on with the permits that it holds.
@@ -185,7 +191,7 @@ class ShareAgent:
         return usage
 
     async def _rebalance(self, snapshot: Snapshot) -> float:
-        """Update this instance's part of the roster and of all pools; return the seconds until the next round."""
+        """Update this instance's partitions and pooled permits; return the seconds until the next round."""
         if ROSTER_KEY not in snapshot.records:
             await self.store.create({ROSTER_KEY: Roster().encode()})
             return FAST_INTERVAL_S
@@ -247,9 +253,10 @@ class ShareAgent:
     def _rebalance_pools(
         self, snapshot: Snapshot, rebalancer: Rebalancer
     ) -> tuple[list[RecordChange], dict[str, tuple[Grant, int]]]:
-        """Return the changes to save, and each pool's grant and number of held permits.
+        """Rebalance every permit pool; return the database changes, and each pool's grant and held permit count.
 
-        A pool's grant and held permits apply only if saving its change does not fail.
+        A grant is a function that updates the local share. If a pool's change cannot be saved, its grant and
+        permit count must not be applied.
         """
         changes: list[RecordChange] = []
         deleted_keys = self._managed_limits.keys() - snapshot.records.keys()
@@ -279,9 +286,10 @@ class ShareAgent:
         return self._unchanged_pools[key] == (version, share.allowed) and now >= share.wanted_until
 
     def _pool_used_permits(self, snapshot: Snapshot, kept_partitions: int) -> bool:
-        """Request a pool for each limit whose usage exceeds *kept_partitions*; return whether all are pooled.
+        """Request a pool for each limit that is using permits from the partitions being handed over.
 
-        The next owner of the other partitions then knows not to use those permits.
+        The pool tells the next owner of those partitions that the permits are still in use. Return whether all
+        such limits are already pooled.
         """
         connections, is_complete = self._shares.slots.count_by_tag(), True
         for share in self._shares.table.scan(self._shares.now()):

@@ -8,7 +8,7 @@ from mtaq.cluster.shares.records import Holder
 
 
 def allocate(permits: int, holders: Mapping[str, Holder], *, floor: int = 0) -> dict[str, int]:
-    """Return how many of *permits* each holder should have.
+    """Divide a pool's permits among the instances that hold a share, and return the number for each.
 
     Permits are handed out in four rounds, until none are left:
 
@@ -30,7 +30,11 @@ def allocate(permits: int, holders: Mapping[str, Holder], *, floor: int = 0) -> 
 
 
 def _raise_evenly(targets: dict[str, int], goals: Mapping[str, int], steps: Mapping[str, int], permits: int) -> None:
-    """Raise the lowest *targets* towards their *goals*, in multiples of *steps*, until they add up to *permits*."""
+    """Distribute the remaining permits, raising the smallest allocations first.
+
+    *targets* holds each instance's allocation and is updated in place. An allocation grows in multiples of the
+    instance's step, up to its goal. *permits* is the maximum total.
+    """
 
     def targets_at_level(level: int) -> dict[str, int]:
         return {

@@ -49,7 +49,7 @@ class SharedLimit:
     counter: bytes = b""
 
     def permits_in(self, partitions: int) -> int:
-        """Return how many permits belong to *partitions*, a bit mask."""
+        """Return how many of this limit's permits belong to the partitions in the given bit mask."""
         per_partition, remainder = divmod(self.permits, PARTITIONS)
         # Each limit starts dealing at another partition, so that small limits do not all go to the same instance.
         extra_permit_mask = ((1 << remainder) - 1) << (int.from_bytes(self.key, "big") % PARTITIONS)
@@ -61,14 +61,14 @@ class SharedLimit:
 
 @lru_cache(maxsize=4096)
 def connection_limit(counter: bytes, connections: int) -> SharedLimit:
-    """Return the limit on the connections that are tagged with *counter*."""
+    """Return a cluster-wide limit on open connections. *counter* identifies the connections that it applies to."""
     key = _make_key(b"connections %d %b" % (connections, counter))
     return SharedLimit(key, make_tag(counter), Kind.CONNECTIONS, min(connections, _MAX_PERMITS))
 
 
 @lru_cache(maxsize=4096)
 def rate_limit(counter: bytes, amount: float, period_s: float, burst: int = 1) -> SharedLimit:
-    """Return the limit of *amount* per *period_s*.
+    """Return a cluster-wide rate limit that allows *amount* units every *period_s* seconds.
 
     A fractional amount or a burst lengthens the window, so that the average rate stays the same.
     """
@@ -79,7 +79,7 @@ def rate_limit(counter: bytes, amount: float, period_s: float, burst: int = 1) -
 
 @lru_cache(maxsize=4096)
 def daily_limit(counter: bytes, messages: int) -> SharedLimit:
-    """Return a warm-up cap. Changing the cap keeps the day's count."""
+    """Return a cluster-wide daily warm-up cap. Changing its value does not reset the day's message count."""
     key = _make_key(b"daily " + counter)
     return SharedLimit(key, make_tag(counter), Kind.DAILY, min(messages, _MAX_PERMITS), counter=counter)
 

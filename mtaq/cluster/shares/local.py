@@ -1,4 +1,4 @@
-"""Enforces an instance's shares, without waiting for the database.
+"""Enforce an instance's shares of the cluster-wide delivery limits, without waiting for the database.
 
 Several methods return a wait in seconds. 0 means proceed, and a positive number says when to ask again. ``math.inf``
 means that no permit is expected soon, so the mail should go back to the queue for another instance to pick up.
@@ -37,10 +37,10 @@ STALE_S = 4.0
 
 
 class LocalShares:
-    """One worker's access to the instance's shares.
+    """A worker's interface for acquiring permits from the instance's shares of the delivery limits.
 
     Attributes:
-        requests: Limits for which this instance needs more than its own permits, until the database knows of them.
+        requests: Limits for which this instance needs more than its own permits; cleared when sent to the database.
         has_requests: Set when ``requests`` gains an item.
     """
 
@@ -54,7 +54,7 @@ class LocalShares:
 
     @property
     def is_synced(self) -> bool:
-        """Whether permits can be borrowed, because the agent is in touch with the database."""
+        """Whether the agent has reached the database recently, which is required for borrowing permits."""
         synced_at = self.table.synced_at
         return synced_at > 0 and self.now() - synced_at < STALE_S
 
@@ -70,7 +70,10 @@ class LocalShares:
     # Rates.
 
     def peek_rate(self, limit: SharedLimit, amount: int = 1, *, burst: int = 1) -> float:
-        """Return the wait for *amount* permits, asking for more if the share is running out."""
+        """Return the seconds to wait until a rate limit has *amount* permits available, without taking them.
+
+        If the instance's share is running out, request more permits from the other instances.
+        """
         now = self.now()
         share = self.table.read(limit, now)
         if sum(share.counts) + 2 * amount <= share.allowed and self._pace_wait_s(share, burst, now) <= 0:
@@ -93,7 +96,7 @@ class LocalShares:
         return self._update(limit, acquire)
 
     def note_backlog(self, limit: SharedLimit, wait_s: float) -> None:
-        """Record that a message must wait *wait_s* because this instance is sending at the limit's full rate."""
+        """Record that a message is delayed because this instance is sending at the limit's full rate."""
         now = self.now()
 
         def mark_saturated(share: Share) -> float:
@@ -132,7 +135,7 @@ class LocalShares:
     # Connections.
 
     def acquire_connection(self, limit: SharedLimit, slot: int, counter: bytes, backoff_limit: int) -> float:
-        """Assign a held *slot* to *counter* and return 0, or return the wait."""
+        """Count an already acquired connection slot against the limit and return 0, or return the seconds to wait."""
         now = self.now()
 
         def acquire(share: Share) -> float:
@@ -152,7 +155,10 @@ class LocalShares:
         return self.table.read(limit, self.now()).allowed
 
     def excess_connections(self, limit: SharedLimit, *, has_backlog: bool) -> int:
-        """Return how many connections the instance must close. With a backlog, also request its share again."""
+        """Return how many connections the instance must close to stay within its share of the limit.
+
+        If mail is waiting and the share is used up, also request more permits.
+        """
         now = self.now()
         share = self.table.read(limit, now)
         if not share.is_managed:
@@ -170,7 +176,7 @@ class LocalShares:
     # Daily caps.
 
     def daily_count(self, limit: SharedLimit) -> int:
-        """Return how many permits the cluster is known to have used."""
+        """Return how much of a daily warm-up cap the whole cluster is known to have used today."""
         return max(self.table.read(limit, self.now()).spent, self.daily_counts.count(limit.counter))
 
     def peek_daily(self, limit: SharedLimit) -> float:
@@ -183,7 +189,7 @@ class LocalShares:
         return self._update(limit, lambda share: self._check_daily(share, limit))
 
     def try_acquire_daily(self, limit: SharedLimit) -> bool:
-        """Take a permit if one is available."""
+        """Take a permit for one message under a daily warm-up cap; return whether one was available."""
 
         def acquire(share: Share) -> float:
             if self._check_daily(share, limit) or not self.daily_counts.try_increment(
@@ -213,7 +219,7 @@ class LocalShares:
         return (share.is_managed or share.allowed < share.permits) and self.is_synced
 
     def _wait_for_permits(self, share: Share, limit: SharedLimit, step: int, now: float, *, is_starved: bool) -> float:
-        """Ask for *step* more permits, and return the wait."""
+        """Request the permits that the next message needs from the other instances; return the seconds to wait."""
         if not share.is_managed:
             self.request(limit)
         if not share.blocked_at or now > share.wanted_until:

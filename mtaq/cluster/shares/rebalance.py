@@ -43,10 +43,10 @@ class Rebalancer:
         data_id: Identifies the data directory, which has the daily counts.
         now: The database's time.
         owned: The partitions that this instance owns.
-        kept: Those that it is not handing over.
+        kept: The owned partitions that it is not handing over to another instance.
         orphaned: The partitions of dead instances.
         members: The instances that have neither left nor died.
-        responsive: The members that are in touch with the database. The others keep what they hold.
+        responsive: The members that have reported to the database recently. Unresponsive members keep their permits.
     """
 
     shares: LocalShares
@@ -61,7 +61,9 @@ class Rebalancer:
     is_leaving: bool
 
     def rebalance(self, pool: PermitPool) -> Grant:
-        """Update *pool*, and lower the local share to match.
+        """Recalculate this instance's permits in the pool, and immediately stop using any that it gives up.
+
+        Return a function that grants the new permits once the pool has been saved.
 
         Raises:
             TimeoutError: The local share is locked.
@@ -167,7 +169,7 @@ class Rebalancer:
         return self.shares.now() - share.paced_at < self.now - holder.turn_at
 
     def _update_turn(self, pool: PermitPool, holder: Holder, target: int, *, is_served: bool) -> None:
-        """Move to the back of the line once this instance has had its turn."""
+        """Move this instance to the back of the line for scarce permits once its turn is over."""
         if not (holder.step and target):
             holder.served_at = 0.0
         elif not holder.served_at:
@@ -194,7 +196,7 @@ class Rebalancer:
         return min(free_times, default=0.0)
 
     def _rebalance_daily(self, pool: PermitPool, share: Share) -> Grant:
-        """Report the local count, and top up this instance's slice of the permits that are left."""
+        """Rebalance a daily cap: report this instance's message count, and top up its share of permits."""
         holder = pool.holders.setdefault(self.instance, Holder())
         holder.step = self._waiting_step(share)
         if holder.step:  # the waiting message knows the current cap
@@ -233,5 +235,5 @@ class Rebalancer:
 
 
 def restore_home_share(share: Share) -> None:
-    """Let the instance use the permits of its own partitions again."""
+    """Reset a share to its default: the permits of the instance's own partitions, with none lent or borrowed."""
     share.is_managed, share.retry_at, share.spent = False, 0.0, 0

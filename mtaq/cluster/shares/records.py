@@ -1,4 +1,7 @@
-"""The database records through which instances lend each other permits. Times are the database's, in seconds."""
+"""The database records through which instances lend each other permits.
+
+Times are in seconds, according to the database's clock.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ TAKEOVER_DELAY_S = 62.0
 
 @dataclass(slots=True)
 class Roster:
-    """The instances, and the partitions that each one owns.
+    """The cluster's instances, and the partitions (fixed slices of every delivery limit) that each one owns.
 
     Attributes:
         partitions: A bit mask for each instance.
@@ -39,12 +42,15 @@ class Roster:
         return sum(self.partitions[instance] for instance in self.dead_since)
 
     def assigned_to(self, instance: str) -> int:
-        """Return the partitions that *instance* should own. They are assigned round-robin, to spread small limits."""
+        """Return the bit mask of the partitions that an instance should own.
+
+        Partitions are assigned round-robin, so that even a limit with few permits is spread across the instances.
+        """
         instances = sorted({instance, *self.partitions})
         return sum(1 << number for number in range(instances.index(instance), PARTITIONS, len(instances)))
 
     def join(self, instance: str) -> None:
-        """Add *instance* if necessary, and give it those of its assigned partitions that have no owner."""
+        """Add an instance if it is new, and let it claim any of its assigned partitions that are free."""
         unowned_partitions = self.assigned_to(instance) & ~sum(self.partitions.values())
         self.partitions[instance] = self.partitions.get(instance, 0) | unowned_partitions
         self.dead_since.pop(instance, None)
@@ -55,7 +61,7 @@ class Roster:
         self.dead_since.pop(instance, None)
 
     def remove_dead(self, alive: Collection[str], now: float) -> None:
-        """Mark the instances that are not *alive* as dead, and remove them after ``TAKEOVER_DELAY_S``."""
+        """Mark instances as dead unless they are listed in *alive*, and remove them after ``TAKEOVER_DELAY_S``."""
         for instance in self.partitions.keys() - set(alive):
             if now - self.dead_since.setdefault(instance, now) >= TAKEOVER_DELAY_S:
                 self.remove(instance)
@@ -74,7 +80,7 @@ class Roster:
 
 @dataclass(slots=True)
 class Holder:
-    """One instance's part in a pool.
+    """One instance's entry in a permit pool: the permits that it holds and the permits that it needs.
 
     Attributes:
         held: The permits that the instance holds. It never uses more.
@@ -117,7 +123,7 @@ class PermitPool:
 
     @property
     def unheld(self) -> int:
-        """The permits that any instance may take; negative after a daily cap was lowered."""
+        """The number of free permits in the pool. It can be negative after a daily cap is lowered."""
         held = sum(holder.held for holder in self.holders.values())
         return self.limit.permits_in(self.partitions) - held - sum(self.counts.values())
 

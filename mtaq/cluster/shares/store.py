@@ -1,4 +1,7 @@
-"""The PostgreSQL tables for shares. Records change by compare-and-swap, so a cut-off host never holds a lock."""
+"""The PostgreSQL tables through which instances share delivery limits.
+
+Records are updated by compare-and-swap, so a host that loses its connection never holds a lock.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +64,10 @@ SELECT ARRAY(SELECT usage FROM mtaq_limit_usage WHERE {_IS_RECENT}),
 
 
 class RecordChange(NamedTuple):
-    """A new serialized *record* for the row that has *version*; ``None`` deletes the row."""
+    """A compare-and-swap update of one row, applied only if its version matches.
+
+    A ``None`` record deletes the row.
+    """
 
     key: str
     version: int
@@ -69,7 +75,7 @@ class RecordChange(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """The cluster at one instant.
+    """A consistent view of the cluster's instances and share records, read in one query.
 
     Attributes:
         now: The database's time.
@@ -91,12 +97,16 @@ class ClusterUsage:
         self._by_tag = by_tag
 
     def count(self, counter: bytes) -> int:
-        """Return the open connections, the last minute's total, or today's total for *counter*."""
+        """Return the cluster-wide usage of one limit's counter.
+
+        Depending on the type of limit, this is the number of open connections, the last minute's total or today's
+        total.
+        """
         return self._by_tag.get(make_tag(counter).hex(), 0)
 
 
 class ShareStore:
-    """Reads and writes the tables. Every method raises ``DatabaseUnavailable`` if it fails."""
+    """Reads and writes the share tables. Every method raises ``DatabaseUnavailable`` if it fails."""
 
     def __init__(self, database: SharedDatabase) -> None:
         self._database = database
@@ -118,7 +128,7 @@ class ShareStore:
         return {key for (key,) in await self._database.query(_SWAP, {"changes": json_text, "version": _new_version()})}
 
     async def report(self, instance: str, usage: Mapping[bytes, int] | None) -> None:
-        """Record a heartbeat for *instance*, and store its *usage* by tag if given."""
+        """Record an instance's heartbeat and, if given, its usage of each limit (keyed by the limit's tag)."""
         json_text = None if usage is None else orjson.dumps({tag.hex(): count for tag, count in usage.items()}).decode()
         await self._database.query(_REPORT, {"instance": instance, "usage": json_text})
 
@@ -134,5 +144,5 @@ class ShareStore:
 
 
 def _new_version() -> int:
-    """Return a random version, which unlike a counter is not reused after a row was deleted."""
+    """Return a random row version. A counter would repeat old versions after a row is deleted and recreated."""
     return secrets.randbits(63)

@@ -75,7 +75,7 @@ class Share:
         self.counts[0] = min(self.counts[0] + amount, _MAX_COUNT)
 
     def free_in_s(self, amount: int, now: float) -> float:
-        """Return the seconds until *amount* of the permits in use have become free."""
+        """Return the seconds until the given number of used permits leave the rate window and become free again."""
         buckets = 0
         while amount > 0 and buckets <= BUCKETS:
             amount -= self.counts[BUCKETS - buckets]
@@ -119,7 +119,7 @@ class ShareTable:
         return self._unpack(self._table.look_up(limit.key), now, limit)
 
     def update(self, limit: SharedLimit, now: float, change: Callable[[Share], T]) -> T:
-        """Apply *change* to the share of *limit* under its lock, and return the result.
+        """Lock a limit's share, call the function *change* to modify it, and return that function's result.
 
         Raises:
             TimeoutError: A stalled process holds the lock. Bypassing it could bring back permits that were lent.

@@ -39,7 +39,7 @@ class DeadLetters(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
     reason: str = Field("", description="Select only the dead letters with this reason.")
-    limit: int | None = Field(None, ge=1, le=2**31, description="The maximum number of messages.")
+    limit: int | None = Field(None, ge=1, le=2**31, description="The maximum number of messages to requeue.")
 
 
 @router.post("/queues/dead/requeue")

@@ -74,7 +74,7 @@ class IdempotentRoute(APIRoute):
 
 
 class SharedKeyRoute(IdempotentRoute):
-    """A route whose idempotency keys apply per recipient, so that a newsletter can use one key for everyone."""
+    """A route with per-recipient idempotency keys, so that all copies of a newsletter can share a key."""
 
     shares_keys = True
 

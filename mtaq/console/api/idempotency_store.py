@@ -59,13 +59,13 @@ class RequestStore(Protocol):
 
 
 class SecretResponses:
-    """Keeps the responses that contain a new token in memory, so that the token is never stored."""
+    """An in-memory store for responses that contain a new API token, so that the token is never written to disk."""
 
     def __init__(self) -> None:
         self._bodies: OrderedDict[bytes, tuple[bytes, bytes]] = OrderedDict()  # (redacted, original)
 
     def redact(self, request_id: bytes, response: StoredResponse) -> StoredResponse:
-        """Return *response* without its token."""
+        """Return the response with its API token removed, so that it is safe to store."""
         payload = json.loads(response.body)
         if not isinstance(payload, dict) or not payload.get("token"):
             return response
@@ -76,7 +76,7 @@ class SecretResponses:
         return response._replace(body=redacted_body)
 
     def restore(self, request_id: bytes, response: StoredResponse) -> StoredResponse:
-        """Undo ``redact`` if this process still has the token."""
+        """Put the API token back into a redacted response, if this process still has it in memory."""
         redacted_body, original_body = self._bodies.get(request_id, (None, b""))
         return response._replace(body=original_body) if redacted_body == response.body else response
 
@@ -86,20 +86,20 @@ class SecretResponses:
 
 
 def replay_response(earlier_request: EarlierRequest, digest: bytes) -> StoredResponse:
-    """Return the response for a retry whose body has *digest*.
+    """Return the stored response for a retried request. *digest* is the hash of the retry's body.
 
     Raises:
         FieldError: The key was used with another body, or the earlier request has no response.
     """
     if earlier_request.digest != digest:
-        raise FieldError(IDEMPOTENCY_HEADER, "This key was used for another request. Use a new key for each request.")
+        raise FieldError(IDEMPOTENCY_HEADER, "This key was already used for a different request. Use a new key.")
     if earlier_request.status is not None and earlier_request.response is not None:
         return StoredResponse(earlier_request.status, earlier_request.response)
     if earlier_request.is_running:
         raise FieldError(IDEMPOTENCY_HEADER, "The same request is still in progress. Retry to get its response.", 409)
     raise FieldError(
         IDEMPOTENCY_HEADER,
-        "The console was restarted during this request, so it may have completed. Check before retrying "
+        "The console was restarted during this request, so the request may have completed. Check before retrying "
         "with a new key.",
         409,
     )
@@ -115,7 +115,7 @@ class IdempotencyStore:
     """A thread-safe store of this host's started and completed requests. Calls block briefly."""
 
     def __init__(self, path: Path, *, ttl_s: int) -> None:
-        """Initialize. The file at *path* is created on first use, and keys expire after *ttl_s*."""
+        """Set up the store. Its file is created on first use, and idempotency keys expire after *ttl_s* seconds."""
         self._path = path
         self._ttl_s = ttl_s
         self._db: sqlite3.Connection | None = None

@@ -77,7 +77,7 @@ class ChosenRecipients(ChosenMessages):
     """A selection of messages whose recipients will be suppressed."""
 
     reason: str = Field("", max_length=500, description="The reason for the suppression.")
-    expires_at: str = Field("", max_length=100, description="The expiry, such as `30d`; default: never.")
+    expires_at: str = Field("", max_length=100, description="When it expires, such as `30d`. Default: never.")
 
 
 class CancelMessages(ChosenMessages):

@@ -1,4 +1,4 @@
-"""Complete FastAPI's OpenAPI document with authentication, error responses and the body of ``inject``."""
+"""Add authentication, error responses and the ``inject`` request body to FastAPI's OpenAPI document."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ _ERROR_DESCRIPTIONS = {
 
 
 def install_openapi(app: FastAPI) -> None:
-    """Make *app* serve the completed document."""
+    """Make the application serve the extended OpenAPI document instead of FastAPI's default one."""
     generate = app.openapi
 
     def openapi() -> Schema:

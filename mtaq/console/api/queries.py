@@ -97,7 +97,7 @@ async def replies(console: ConsoleDep, site: str) -> list[ReplyGroup]:
 async def site(console: ConsoleDep, site: str, span: Span = "hour") -> SiteAnswer:
     """Get a site's limits, pauses and rates: per minute for an hour, or per ten minutes for a day."""
     if (result := await console.site(site, span)) is None:
-        raise HTTPException(404, f"no recent mail for {site}")
+        raise HTTPException(404, f"No mail was sent to {site} recently.")
     return result
 
 
@@ -107,7 +107,7 @@ async def queues(console: ConsoleDep) -> QueueList:
     return await console.queues()
 
 
-Limit = Annotated[int, Query(ge=1, le=100, description="The maximum number of messages.")]
+Limit = Annotated[int, Query(ge=1, le=100, description="The maximum number of messages to return.")]
 Delayed = Annotated[bool, Query(description="Show delayed messages instead of ready ones.")]
 
 

@@ -27,7 +27,7 @@ UPLOAD_PAGE_SIZE = 500
 
 
 class SharedRequests:
-    """A ``RequestStore`` in the cluster's database. Requests in the *local* store are uploaded to it."""
+    """A ``RequestStore`` in the cluster's database. Requests in this host's local store are copied to it."""
 
     def __init__(self, database: SharedDatabase, local: IdempotencyStore, *, ttl_s: int) -> None:
         self._database = database

@@ -97,7 +97,7 @@ async def unsuppress(
 
 
 def _parse_suppressions(values: dict[str, Any]) -> tuple[list[Suppression], str]:
-    """Return the suppressions described by *values* and the equivalent command-line arguments."""
+    """Parse the request's values into suppressions; also return the equivalent command-line arguments."""
     patterns = values.pop("pattern")
     texts = {name: "<>" if text == "" else text for name, text in values.items()}
     entries = []

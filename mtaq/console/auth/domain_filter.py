@@ -11,7 +11,7 @@ Record = Mapping[str, Any]
 
 
 def filter_event(record: Record, domains: Sequence[str] | None) -> Record | None:
-    """Return the event without the recipients outside *domains*, or ``None`` if it does not involve *domains*.
+    """Remove the recipients that a domain-restricted user may not see; return ``None`` to hide the whole event.
 
     If the sender is in *domains*, all recipients are kept. *domains* is ``None`` for an unrestricted user.
     """
@@ -25,7 +25,7 @@ def filter_event(record: Record, domains: Sequence[str] | None) -> Record | None
 
 
 def filter_trace(records: Iterable[Record], domains: Sequence[str], sender: str) -> list[dict[str, Any]]:
-    """Remove the recipients outside *domains* from the trace of a message sent by *sender*.
+    """Remove the recipients that a domain-restricted user may not see from a message trace.
 
     Their delivery attempts and SMTP transcripts are removed too.
     """

@@ -57,7 +57,10 @@ class LoginFailures:
 def build_login_router(
     options: ConsoleOptions, sessions: Sessions, events: EventLog, shared_failures: SharedLoginFailures | None = None
 ) -> APIRouter:
-    """Build the ``/login`` and ``/logout`` routes. In a cluster, *shared_failures* counts across consoles."""
+    """Build the ``/login`` and ``/logout`` routes.
+
+    In a cluster, *shared_failures* counts the failed logins on all consoles.
+    """
     router, failures = APIRouter(), LoginFailures()
     authenticator = build_authenticator(
         options.www_auth, clock=time.monotonic, scram_secret=secrets.token_bytes(32), cache_ttl_s=0,

@@ -26,10 +26,13 @@ PRIVILEGED_PROPERTIES = (*_ROUTING_PROPERTIES, *STORED_PROPERTIES, *_IDENTITY_PR
 
 
 def check_send_scope(message: Mapping[str, Any]) -> None:
-    """Raise ``FieldError`` if *message* chooses its route, reads the message store or poses as another message."""
+    """Raise ``FieldError`` if the message sets a property that requires the ``inject`` scope.
+
+    Such properties control routing, read from the message store, or could impersonate another message.
+    """
     for name in PRIVILEGED_PROPERTIES:
         if message.get(name) is not None:
             raise FieldError(name, f"Setting {name} requires the inject scope.", 403)
     mime = message.get("mime")
     if isinstance(mime, Mapping) and list_attachment_keys(mime):
-        raise FieldError("mime.attachments", "Attaching from the message store requires the inject scope.", 403)
+        raise FieldError("mime.attachments", "Attaching files from the message store requires the inject scope.", 403)

@@ -75,7 +75,7 @@ def _check_message(permissions: Permissions, injection: Injection, settings: Set
     if not permissions.rule.allowed_senders:
         return injection
     if message.key is not None:
-        raise FieldError("key", "A token with restricted senders cannot send content from the message store.", 403)
+        raise FieldError("key", "A token limited to certain senders cannot send content from the message store.", 403)
     rendered_message = (
         message if message.template is None else render_message(message, now=utc_now(), fetch=lambda key: b"")
     )
@@ -88,7 +88,7 @@ def _check_message(permissions: Permissions, injection: Injection, settings: Set
 
 
 def _pin_from_header(message: OutboxMessage, content: bytes) -> dict[str, Any]:
-    """Return header edits that pin From to its value in *content*, in case a template later renders another."""
+    """Return header edits that preserve the current ``From`` header, in case a template later changes it."""
     edits = dict(message.header_edits or {})
     for operation, headers in edits.items():
         if isinstance(headers, dict):
@@ -115,5 +115,5 @@ async def _charge_quota(quotas: QuotaStore, quota: Quota, *, dry_run: bool) -> Q
     except (BrokerError, ConfigError) as error:
         raise FieldError("recipient", f"The quota cannot be checked ({error}). Try again later.", 503) from error
     if limit is not None:
-        raise FieldError("recipient", f"The sending quota of {limit} is used up. Try again later.", 429)
+        raise FieldError("recipient", f"The sending quota of {limit} has been reached. Try again later.", 429)
     return None

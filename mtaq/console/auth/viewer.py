@@ -18,7 +18,7 @@ ROLE_SCOPES: dict[Role, frozenset[Scope]] = {
 
 
 def expand_scopes(names: Iterable[str]) -> frozenset[Scope]:
-    """Return a token's scopes together with those that they imply."""
+    """Return an API token's scopes, including the implied ones."""
     scopes: set[Scope] = {"send"} if "send" in names else set()
     if "inject" in names:
         scopes |= {"send", "inject"}

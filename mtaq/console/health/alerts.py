@@ -86,7 +86,7 @@ class HealthMonitor:
         return QueueStatus(queues.depths) if queues.unavailable_since is None else QueueStatus({}, queues.last_error)
 
     def alerts(self) -> list[Concern] | None:
-        """Return the problems as the API presents them, or ``None`` if they are not known yet."""
+        """Return the current health problems as API alerts, or ``None`` before the first health check."""
         return None if self.problems is None else [self._build_alert(problem) for problem in self.problems]
 
     def _build_alert(self, problem: Problem) -> Concern:

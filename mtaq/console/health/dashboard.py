@@ -41,7 +41,7 @@ _DUE_BUCKETS = ((10, "Within 10 min"), (60, "Within an hour"), (1440, "Within a 
 
 
 def build_dashboard(state: ConsoleState, alerts: Sequence[Concern] | None, now: int, span: Span = "hour") -> Now:
-    """Build the dashboard, with rates for the period *span*. *alerts* is ``None`` if the health is unknown."""
+    """Build the dashboard, with rates for the last hour or day. *alerts* is ``None`` if the health is unknown."""
     digest = state.history.digest
     delayed_count = count_delayed_messages(state)
     sites = rank_sites(state, now)
@@ -136,7 +136,7 @@ def build_cause_bars(causes: Mapping[str, int], last_at: Mapping[str, float]) ->
 
 
 def reconcile(parts: Mapping[str, int], total: int | None) -> dict[str, int]:
-    """Reconcile the message counts in *parts*, which come from the history, with the broker's *total*.
+    """Reconcile a breakdown of waiting messages, taken from the history, with the total that the broker reports.
 
     Counts are never scaled. Messages that only the broker knows of, such as those from other hosts, are added as
     ``unknown``. If the history counts clearly more messages than the broker, it has missed messages leaving the queue
@@ -151,7 +151,7 @@ def reconcile(parts: Mapping[str, int], total: int | None) -> dict[str, int]:
 
 
 def _build_due_bars(due_counts: Mapping[str, Mapping[int, int]], total: int | None) -> list[Bar]:
-    """Group the *total* waiting messages by time until their next attempt."""
+    """Group the waiting messages by the time until their next delivery attempt."""
     buckets, low = {}, 0
     for high, name in _DUE_BUCKETS:
         buckets[name] = sum(

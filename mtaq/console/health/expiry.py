@@ -29,7 +29,7 @@ class ResourceMonitor:
         self._free_samples: deque[tuple[float, int]] = deque(maxlen=int(RETENTION_S / SAMPLE_INTERVAL_S))
 
     def sample(self, now: float) -> None:
-        """Take a new sample if one is due."""
+        """Check certificate expiry and free disk space, if a check is due."""
         if self._free_samples and now - self._free_samples[-1][0] < SAMPLE_INTERVAL_S:
             return
         disk = os.statvfs(self._settings.process.data_directory)

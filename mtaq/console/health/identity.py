@@ -91,7 +91,7 @@ def _build_signing_status(state: ConsoleState, dns: DnsMonitor, keys: Sequence[D
         text = f"DKIM verification will fail for {spell_count(invalid_count, 'key').lower()}."
         headline = Headline(text=text, more="The DNS record is missing or contains a different key.", tone="lost")
     else:
-        headline = Headline(text=f"{spell_count(len(rows), 'DKIM key')} can sign mail.")
+        headline = Headline(text=f"{spell_count(len(rows), 'DKIM key')} available for signing.")
     return SigningAnswer(
         headline=headline, keys=rows, certificates=[*map(_build_certificate_row, state.resources.certificates)]
     )
@@ -139,12 +139,12 @@ def _build_address_list(state: ConsoleState, dns: DnsMonitor) -> AddressList:
     if invalid_rows:
         text = f"{invalid_rows[0].ip} has no forward-confirmed reverse DNS."
         if len(invalid_rows) > 1:
-            text = f"{spell_count(len(invalid_rows), 'address', 'addresses')} have no forward-confirmed reverse DNS."
+            text = f"{spell_count(len(invalid_rows), 'source IP')} have no forward-confirmed reverse DNS."
         headline = Headline(
             text=text, more="Large providers reject mail from IPs without valid reverse DNS.", tone="lost"
         )
     else:
-        headline = Headline(text=f"Mail is sent from {spell_count(len(rows), 'address', 'addresses').lower()}.")
+        headline = Headline(text=f"Mail is sent from {pluralize(len(rows), 'source IP')}.")
     return AddressList(headline=headline, rows=rows)
 
 

@@ -31,7 +31,7 @@ CONSOLE_METRICS = {
 
 
 def collect_metrics(state: ConsoleState, health: HealthMonitor, now: int) -> Iterator[ComputedGauge]:
-    """Return the gauges of the health assessment and the values of ``CONSOLE_METRICS``."""
+    """Yield the Prometheus gauges that the console computes: health check results and ``CONSOLE_METRICS``."""
     if health.problems is not None:
         yield from build_gauges(health.problems, health.queue_status())
     digest = state.history.digest

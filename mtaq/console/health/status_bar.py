@@ -18,7 +18,7 @@ _PAGE_BY_ALERT = {
 
 
 def build_page_frame(state: ConsoleState, alerts: Sequence[Concern] | None, viewer: Viewer, now: int) -> Frame:
-    """Return the page frame for *viewer*. *alerts* is ``None`` if the health is unknown."""
+    """Return the status bar and menu badges for a user. *alerts* is ``None`` if the health is unknown."""
     instances = [
         InstanceState(
             name=node, processes=len(processes),

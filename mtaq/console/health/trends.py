@@ -1,4 +1,4 @@
-"""Warnings that need the console's statistics. They supplement the shared health assessment."""
+"""Warnings about trends in the console's statistics. They supplement the general health checks."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def _check_site_error_rates(state: ConsoleState, now: float) -> Iterator[Problem
             yield Problem(
                 rule=f"{event} {site}", severity=WARNING,
                 title=f"{display_name(site)} {verb} {format_percent(rate)} of attempts", text=text.strip(),
-                fix="Read the site's replies, and lower its limits or pause it if necessary.", messages=waiting_count,
+                fix="Check the site's replies, and lower its limits or pause it if necessary.", messages=waiting_count,
                 site=site,
             )  # fmt: skip
 

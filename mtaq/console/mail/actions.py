@@ -63,7 +63,7 @@ class MailActions:
             text = f"The query matches more than {MAX_SELECTED_MESSAGES} messages. Add a search term, such as since:2h."
             raise FieldError("query", text)
         if not rows:
-            raise FieldError("ids" if selection.ids else "query", "No matching message was found.", 404)
+            raise FieldError("ids" if selection.ids else "query", "No matching messages were found.", 404)
         return rows
 
     async def retry(self, id: str) -> Effect:

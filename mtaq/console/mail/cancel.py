@@ -102,15 +102,13 @@ def _describe(report: CancelReport, *, bounce: bool, dry_run: bool) -> list[Chip
     if deleted_count:
         sentences.append(Chip(text=count_text(deleted_count, "dead letter", "deleted")))
     if not sentences:
-        sentences.append(Chip(text="No matching message is queued."))
+        sentences.append(Chip(text="No queued messages match."))
     elif not_queued_count := report.count("not_queued"):
         sentences.append(
             Chip(text=f"Skipped {pluralize(not_queued_count, 'message')} not found in the queues.", tone="later")
         )
     if consumed_count:
-        text = (
-            f"Your script has consumed {pluralize(consumed_count, 'message')}. Any that it forwards will be cancelled."
-        )
+        text = f"{pluralize(consumed_count, 'message')} already consumed by your script will be cancelled if forwarded."
         sentences.append(Chip(text=text))
     if cancelled_count and bounce:
         text = "Senders get a bounce, unless they opted out of bounces or the sender address may be forged."

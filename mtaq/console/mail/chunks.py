@@ -9,11 +9,11 @@ from mtaq.telemetry.history_files import read_timestamp
 
 CHUNK_BYTES = 1 << 18
 #: Enough of a line to contain its timestamp.
-_LINE_START_BYTES = 200
+_LINE_PREFIX_BYTES = 200
 
 
 def read_oldest_chunks(paths: Iterable[Path], positions: Mapping[str, int]) -> tuple[dict[str, bytes], bool]:
-    """Return unread lines by file name, and whether more remain.
+    """Return a chunk of unread lines from each history file, by file name, and whether more lines remain.
 
     To keep events in time order, all chunks are cut at the same timestamp: the earliest at which a chunk ends before
     its file does.
@@ -22,7 +22,7 @@ def read_oldest_chunks(paths: Iterable[Path], positions: Mapping[str, int]) -> t
     starts = [
         (start, path, position)
         for path, position in unread_files
-        if (start := _read(path, position, _LINE_START_BYTES))
+        if (start := _read(path, position, _LINE_PREFIX_BYTES))
     ]
     chunks: dict[str, bytes] = {}
     horizon: bytes | None = None
@@ -53,11 +53,11 @@ def _read(path: Path, position: int, size_bytes: int) -> bytes:
 
 
 def _cut_after(chunk: bytes, horizon: bytes) -> bytes:
-    """Remove the lines at the end of *chunk* that are later than *horizon*."""
+    """Remove the trailing lines of a chunk whose timestamps are later than the cutoff, *horizon*."""
     end = len(chunk)
     while end:
         start = chunk.rfind(b"\n", 0, end - 1) + 1
-        if read_timestamp(chunk[start : min(end, start + _LINE_START_BYTES)]) <= horizon:
+        if read_timestamp(chunk[start : min(end, start + _LINE_PREFIX_BYTES)]) <= horizon:
             break
         end = start
     return chunk[:end]

@@ -69,7 +69,7 @@ def _find_sites_by_domain(index: MailIndex) -> dict[str, str]:
 
 
 def build_digest(index: MailIndex, now: float) -> MailDigest:
-    """Compute a snapshot from *index*. This takes milliseconds, or longer with a large backlog."""
+    """Compute aggregate statistics from the message index. This takes milliseconds, or longer with a large backlog."""
     digest = MailDigest(at=now)
     rows = index.query(
         "SELECT name, cause, count(*), min(at), max(next_at) FROM messages LEFT JOIN sites ON sites.id = site"

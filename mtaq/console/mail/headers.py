@@ -71,7 +71,7 @@ async def find_headers(state: ConsoleState, queries: MessageQueries, id: str) ->
             if queued_messages:
                 return MessageHeaders(id=id, queue=queue, headers=_parse_headers(queued_messages[0]))
     raise FieldError(
-        "id", f"The message is being processed, or is not among the first {MAX_SCANNED_MESSAGES:,} in its queue.", 404
+        "id", f"The message is being processed or is not among the first {MAX_SCANNED_MESSAGES:,} in its queue.", 404
     )
 
 

@@ -60,7 +60,7 @@ class HistoryReader:
         outbox: str = "outbox",
         sharing: HistorySharing | None = None,
     ) -> None:
-        """Initialize. *on_events* is called with recent events from the reader thread."""
+        """Set up the reader. The *on_events* callback receives recent events and runs in the reader thread."""
         self.digest = MailDigest()
         self.replies = ReplyStats()
         self.baseline_failure_rates: Mapping[str, float] = {}
@@ -92,7 +92,7 @@ class HistoryReader:
         self._thread.join(timeout=5)
 
     async def catch_up(self, timeout_s: float) -> bool:
-        """Wait until everything now in the history is indexed.
+        """Wait until all events logged so far have been indexed.
 
         Return false after *timeout_s*, or if the other hosts' history cannot be fetched.
         """

@@ -105,7 +105,7 @@ class MailIndex:
         return site_hours.baseline_failure_rates(self._db, now)
 
     def first_since(self, at: float) -> int:
-        """Return the lowest possible row number of a message that arrived at or after *at*, in whole seconds."""
+        """Return the lowest possible row number for messages that arrived in or after the given second."""
         return int(at) * ROWS_PER_SECOND
 
     def size_bytes(self) -> int:

@@ -241,7 +241,7 @@ class Indexer:
                 self._add_new_or_late(row)
 
     def _correct_clock_skew(self, stage: Stage, row: Row) -> None:
-        """Adjust the time of *row* if clock skew between hosts puts it out of order with the latest event."""
+        """Correct an event's time if clock skew between hosts puts it out of order with the message's latest event."""
         stored_row = self._db.execute(_FIND_PROGRESS, row).fetchone()
         if stored_row is None:
             return
@@ -260,7 +260,7 @@ class Indexer:
             row |= {"last": stored_at - _CORRECTION_S, "node": None}
 
     def _add_new_or_late(self, row: Row) -> None:
-        """Add a delivery event that is either its message's first event or older than the stored one."""
+        """Index a delivery event whose message is not in the index yet, or already has a newer event."""
         if not self._has_several_nodes:
             self._insert_or_fill(row)
         elif row["state"] != WAITING and self._db.execute(_IS_LATER_MESSAGE, row).fetchone():

@@ -42,7 +42,7 @@ _CSV_COLUMNS = (
 
 
 class MessageQueries:
-    """Searches, traces, selections and exports."""
+    """Queries the message index to search, trace, select and export messages."""
 
     def __init__(self, settings: Settings, index_path: Path, history: HistoryReader) -> None:
         self._index_path = index_path
@@ -52,7 +52,7 @@ class MessageQueries:
         self._inbox = settings.queues.rabbitmq_inbox
 
     async def run(self, query: Callable[[MailIndex], T], timeout_s: float = QUERY_TIMEOUT_S) -> T:
-        """Call *query* in a thread, with its own connection."""
+        """Run a query function in a thread, with its own connection to the message index."""
 
         def run_query() -> T:
             with contextlib.closing(MailIndex(self._index_path)) as index:
@@ -124,7 +124,9 @@ class MessageQueries:
 def select_rows(
     index: MailIndex, selection: MessageSelection, state: int | None, columns: str = ROW_COLUMNS
 ) -> Iterator[sqlite3.Row]:
-    """Return the selected messages in *state* that the viewer may see. The rows have at least *columns*.
+    """Return the index rows of the selected messages that are in the given state and visible to the viewer.
+
+    Each row includes at least the requested columns.
 
     Raises:
         FieldError: The selection has both IDs and search terms, or neither.

@@ -90,7 +90,7 @@ def _build_equals_condition(column: str, value: str) -> Condition:
 def _match_id(value: str) -> Condition:
     """Match a message ID, or a transaction ID and all its messages, with a single index range scan.
 
-    The index ignores case only for ASCII, so other IDs are compared without it.
+    The SQL index is case-insensitive only for ASCII, so it is not used for non-ASCII IDs.
     """
     if not value.isascii():
         return Condition("fold_case(id) = ?", (fold_case(value),))
@@ -149,7 +149,7 @@ def _build_condition(term: Term) -> Condition:
 
 
 def build_conditions(query: Query, domains: Sequence[str] | None) -> list[Condition]:
-    """Return the conditions for *query*, restricted to *domains* unless that is ``None``."""
+    """Return the SQL conditions for a search query, restricted to the user's domains (``None`` for all)."""
     clauses = [_any_of(map(_build_condition, terms)) for terms in group_terms(query.terms)]
     for term in query.terms:
         if term.negated:

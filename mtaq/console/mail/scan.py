@@ -116,7 +116,7 @@ class Scanner:
             batch_upper = batch_lower
 
     def scan(self, state: int | None, deadline: float, *, min_batches: int = 1) -> _ScanResult:
-        """Count the matches in *state* (``None`` for any state), and fetch one page of them plus one extra row."""
+        """Count the matching messages in the given state (``None`` for any), and fetch one page plus one extra row."""
         numbers: list[int] = []
         counts: Counter[int] = Counter()
         for batch, (clauses, values, rest) in enumerate(self._iter_batches(state), 1):
@@ -137,7 +137,7 @@ class Scanner:
         return _ScanResult(numbers, counts, None)
 
     def rows(self, state: int | None, columns: str = ROW_COLUMNS) -> Iterator[list[sqlite3.Row]]:
-        """Yield all matches in *state* in batches, newest first."""
+        """Yield batches of all matching messages in the given delivery state, newest first."""
         for clauses, values, _ in self._iter_batches(state):
             yield self._index.query(f"SELECT {columns} {clauses} ORDER BY number DESC", values)
 
@@ -150,7 +150,7 @@ def parse_state_filter(outcome: str) -> int | None:
 def find_page(
     index: MailIndex, query: Query, domains: Sequence[str] | None, outcome: str, cursor: int | None
 ) -> ResultPage:
-    """Return a page of the matches with *outcome*, and the counts of all outcomes.
+    """Return a page of search results filtered by outcome, and the number of matches for each outcome.
 
     If the scan stops early, each outcome is counted separately, so that a few failures are still found among many
     deliveries.

@@ -33,7 +33,7 @@ def find_messages(
     has_archive: bool = False,
     inbox: str | None = None,
 ) -> MessageList:
-    """Return the messages that match the query *text*, newest first.
+    """Return the messages that match a search query, newest first.
 
     Args:
         outcome: One of ``STATES``, or ``all``.

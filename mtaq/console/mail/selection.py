@@ -14,7 +14,7 @@ MAX_SELECTED_MESSAGES = 500
 
 
 class MessageSelection(NamedTuple):
-    """The messages with *ids*, or else those that match *query* and *outcome*."""
+    """The messages that a bulk action applies to, selected either by ID or by search query and outcome."""
 
     ids: Sequence[str] = ()
     query: str = ""

@@ -77,7 +77,7 @@ def get_last_change_time(row: sqlite3.Row) -> float:
 
 
 def is_in_inbox(queue: str | None, inbox: str | None) -> bool:
-    """Return whether a row's *queue* includes the inbox.
+    """Return whether the inbox is one of a message's queues. *queue* is a space-separated list of names.
 
     Mail that is waiting for a consumer script can be cancelled only if it is in the inbox.
     """

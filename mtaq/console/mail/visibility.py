@@ -35,8 +35,8 @@ def find_by_id(index: MailIndex, id: str, caller: Viewer) -> list[sqlite3.Row]:
 def find_by_transaction_id(index: MailIndex, id: str, caller: Viewer) -> list[sqlite3.Row]:
     """Return the messages of this SMTP transaction, one per recipient, that *caller* may see.
 
-    Only mail received over SMTP matches. Applications choose their own IDs, so their message ``order.1`` need not be
-    related to ``order``.
+    Only mail received over SMTP matches. Injected messages have IDs chosen by the application, so ``order.1`` may be
+    unrelated to ``order``.
     """
     pattern = re.compile(rf"{re.escape(id)}\.[1-9][0-9]*")
     return [row for row in _find(index, id, caller, is_exact=False) if row["client"] and pattern.fullmatch(row["id"])]

@@ -181,7 +181,7 @@ _CHAR_WIDTH = 1.1
 
 
 def _trim_leading_gap(rates: Rates) -> Rates:
-    """Drop leading steps that have no data, but keep at least ``MIN_STEPS``."""
+    """Drop the empty time steps at the start of a chart, but keep at least ``MIN_STEPS``."""
     steps = max(map(len, rates.series.values()), default=0)
     first = min((_count_leading_gaps(values) for values in rates.series.values()), default=0)
     skipped_steps = max(min(first, steps - MIN_STEPS), 0)
@@ -271,7 +271,7 @@ _TICK_INTERVALS = tuple(timedelta(minutes=minutes) for minutes in (1, 2, 5, 15, 
 
 
 def round_up(value: float) -> float:
-    """Round *value* up to an axis maximum of at least 2, whose half is also a round number."""
+    """Round a value up for use as an axis maximum: at least 2, and with a round number at the axis midpoint."""
     if value <= 2:
         return 2
     size: float = 10 ** math.floor(math.log10(value))
@@ -291,7 +291,7 @@ def build_line_path(values: Sequence[float | None], top: float, *, width: float,
 
 
 def build_area_path(values: Sequence[float | None], top: float, *, width: float, height: float) -> str:
-    """Return the path of the area between the line and 0."""
+    """Return the SVG path of the filled area between a line and the x-axis."""
     parts, last = [], None
     for x, y in [*_scale_to_points(values, top, width, height), (width, None)]:
         if y is None:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 
 class FieldLabel(NamedTuple):
-    """How a form presents the argument *name*.
+    """The label, placeholder and width of the form field for one command-line argument.
 
     Attributes:
         placeholder: An example, or the meaning of an empty field.
@@ -20,7 +20,10 @@ class FieldLabel(NamedTuple):
 
 
 class FormLayout(NamedTuple):
-    """A form's fields. Unlisted arguments are added to *advanced*, with labels derived from their names."""
+    """The main and advanced fields of a rule form.
+
+    Arguments that are not listed become advanced fields, with labels derived from their names.
+    """
 
     main: tuple[FieldLabel, ...]
     advanced: tuple[FieldLabel, ...] = ()

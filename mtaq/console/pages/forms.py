@@ -76,7 +76,7 @@ def build_form_fields(rule_type: RuleType) -> tuple[list[FormField], list[FormFi
 
 
 def layout_fields(type_name: str, specs: Mapping[str, Argument]) -> tuple[list[FormField], list[FormField]]:
-    """Return the main and the advanced fields for the arguments *specs*, in the layout of *type_name*."""
+    """Arrange command-line arguments into main and advanced form fields, using the rule type's layout."""
     layout = FORM_LAYOUTS.get(type_name, FormLayout(()))
     specs = {_FINAL_CAP_FIELD if name == "to" else name: argument for name, argument in specs.items()}
     placed_names = {
@@ -148,7 +148,10 @@ def parse_rule_form(rule_type: RuleType, form: Mapping[str, str]) -> ParsedForm:
 
 
 def parse_arguments(specs: Mapping[str, Argument], inputs: Mapping[str, str], single_field: str = "") -> ParsedForm:
-    """Parse *inputs* according to *specs*. *single_field* takes one value, although the CLI accepts several."""
+    """Parse form input with the parsers of the corresponding command-line arguments.
+
+    *single_field* names a field that takes only one value in the form, although the CLI accepts several.
+    """
     parsed = ParsedForm({}, {}, {})
     for name, argument in specs.items():
         if name in inputs:

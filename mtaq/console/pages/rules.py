@@ -113,7 +113,7 @@ async def render_rule_page(
     error_message: str = "",
     status: int = 200,
 ) -> HTMLResponse:
-    """Render the page. *texts* holds the editor's input and *error_message* any form-level error."""
+    """Render a rule page. *texts* holds the editor's input and *error_message* any form-level error."""
     group, rule_type, listing, edited, base_query = selection
     console, query = request.app.state.console, request.query_params
     if texts is None and (edited is not None or "new" in query):
@@ -182,7 +182,10 @@ def _build_rule_row(
 
 
 def _format_column(rule_type: RuleType, name: str, value: str | bool | datetime | None) -> str:
-    """Format a value of the column *name*. An empty condition matches anything; other empty values are unset."""
+    """Format a cell of the rule table.
+
+    An empty match condition is shown as matching anything; any other empty value is shown as a dash.
+    """
     if name == "to" and value == "*":
         return "all destinations"
     is_condition = name in _CONDITION_COLUMNS and rule_type.name != "routes"  # a route's sender is a replacement
@@ -230,13 +233,13 @@ def _build_editor_context(
 
 
 def _is_set(rule_type: RuleType, name: str, texts: Mapping[str, str]) -> bool:
-    """Return whether the field *name* holds something other than its default."""
+    """Return whether a form field has a non-default value."""
     argument = get_rule_arguments(rule_type).get(name)
     return texts.get(name, "") not in ("", str(argument.options.get("default", "")) if argument else "")
 
 
 def _preview_effects(request: Request, selection: RulePageRequest, parsed: ParsedForm) -> list[Chip]:
-    """Describe the effect of saving, or the errors that prevent it."""
+    """Describe what saving the rule would do, or the errors that prevent saving it."""
     if parsed.errors:
         return [Chip(text=text, tone="lost") for text in parsed.errors.values()]
     try:
@@ -288,7 +291,7 @@ async def _build_test_form_context(request: Request, selection: RulePageRequest)
     if "test" in query and not parsed.errors:
         explain_option = {"why": True} if "why" in test.arguments else {}  # the console always explains the result
         try:
-            rows = await request.app.state.console.test_rule_values(
+            rows = await request.app.state.console.evaluate_rules(
                 selection.rule_type.name, parsed.values | explain_option
             )
         except ValueError as error:

@@ -21,7 +21,7 @@ async def changes(request: Request, cursor: str = "") -> HTMLResponse:
 
 @router.get("/settings", name="page:settings")
 async def settings(request: Request, find: str = "", changed: str = "") -> HTMLResponse:
-    """List the settings, optionally only those that match *find* or differ from their defaults."""
+    """List the settings, optionally only those that match the search text or differ from their defaults."""
     console = request.app.state.console
     listing = await console.settings()
     search_terms = find.lower().split()

@@ -27,7 +27,7 @@ class StatusPanel(NamedTuple):
 
 
 async def build_status_panel(request: Request, group: str) -> StatusPanel | None:
-    """Return the panel for the page *group*, or ``None`` if it has none."""
+    """Return the status panel for a rule page, or ``None`` if the page has none."""
     console = request.app.state.console
     match group:
         case "sources":

@@ -71,7 +71,7 @@ SITE_ORDERS: dict[SiteOrder, str] = {
 
 @router.get("/sites", name="page:sites")
 async def sites(request: Request, find: str = "", sort: SiteOrder = "queued", cursor: str = "") -> HTMLResponse:
-    """List the sites that match *find*."""
+    """List the sites that match the search text."""
     console = request.app.state.console
     listing = await console.sites(cursor or None, find, sort)
     return render_page(
@@ -182,7 +182,7 @@ async def flush_site(request: Request, site: str) -> Response:
 
 
 def join_sentences(effect: Effect) -> str:
-    """Join the sentences of *effect* into one message."""
+    """Join the sentences that describe an action's result into one message."""
     return " ".join(sentence.text for sentence in effect.sentences)
 
 

@@ -51,7 +51,7 @@ def _get_recent_actions(request: Request) -> dict[str, CompletedAction]:
 
 
 def redirect_with_flash(request: Request, text: str, undo: Undo | None, return_url: str) -> RedirectResponse:
-    """Redirect to *return_url*, where *text* is shown with an optional undo button."""
+    """Redirect to a page and show a flash message there, with an optional undo button."""
     actions = _get_recent_actions(request)
     while len(actions) >= MAX_ACTIONS:
         actions.pop(next(iter(actions)))
@@ -63,7 +63,7 @@ def redirect_with_flash(request: Request, text: str, undo: Undo | None, return_u
 async def change_rules_with_undo(
     request: Request, type_name: str, text: str, return_url: str, put: Sequence[Rule] = (), remove: Sequence[str] = ()
 ) -> RedirectResponse:
-    """Change rules of type *type_name* and redirect to a page that offers an undo."""
+    """Apply a rule change and redirect to a page that shows an undo button."""
     console = request.app.state.console
     undo = await console.change_rules(type_name, put, remove)
     return redirect_with_flash(request, text, partial(console.change_rules, *undo), return_url)

@@ -85,7 +85,7 @@ async def requeue(state: ConsoleState, reason: str, limit: int | None, *, dry_ru
         state.queues.broker, queues.rabbitmq_dead, queues.rabbitmq_outbox, should_requeue, dry_run=dry_run
     )
     count = selected_count if dry_run else result.moved
-    verb = "would go" if dry_run else "went"
+    verb = "would be moved" if dry_run else "was moved" if count == 1 else "were moved"
     text = f"{spell_count(count, 'dead letter')} {verb} back to the queue {'it' if count == 1 else 'they'} came from."
     sentences = [Chip(text=text)]
     if result.rejected:
@@ -96,7 +96,7 @@ async def requeue(state: ConsoleState, reason: str, limit: int | None, *, dry_ru
 
 
 async def flush(state: ConsoleState, *, site: str, ids: list[str], dry_run: bool) -> Effect:
-    """Retry the deferred messages for *site* or with *ids*. Throttles and pauses still apply."""
+    """Retry deferred messages now, selected by site or by ID. Throttles and pauses still apply."""
     if bool(site) == bool(ids):
         raise FieldError("site", "Specify either a site or message IDs.")
     require_broker(state)

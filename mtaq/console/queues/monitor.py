@@ -79,7 +79,7 @@ class QueueMonitor:
         return self._samples[-1][1].get(name, 0) - baseline_sample[1].get(name, 0)
 
     def trend(self, name: str, minutes: int = _HISTORY_MINUTES) -> list[int | None]:
-        """Return a queue's depth for each of the last *minutes*."""
+        """Return a queue's recent depths, one per minute and oldest first; ``None`` for minutes without a sample."""
         now = time.time()
         values: list[int | None] = [None] * minutes
         for sampled_at, depths in self._samples:

@@ -78,7 +78,7 @@ class RuleService:
     async def read_changed(
         self, type_names: Sequence[str], known_versions: Versions | None
     ) -> tuple[Versions, RulesByType]:
-        """Return the version counters and the rules, expired or not, of types changed since *known_versions*."""
+        """Return the version counters, and all rules (even expired ones) of each type whose version changed."""
         return await self._with_database(lambda database: database.read(type_names, known_versions=known_versions))
 
     async def list_site_pauses(self, site: str) -> Sequence[EntryRow]:
@@ -90,7 +90,7 @@ class RuleService:
         return [format_rule_row(RULE_TYPES["pauses"], pause) for pause in rules.find_matching("pauses", path)]
 
     async def change(self, type_name: str, put: Sequence[Rule] = (), remove: Sequence[str] = ()) -> RuleUpdate:
-        """Add or replace the rules in *put*, delete those in *remove*, and return the inverse update.
+        """Add, replace and delete rules, and return a ``RuleUpdate`` that undoes the change.
 
         Raises:
             TooManyRules: Nothing was changed.
@@ -156,7 +156,7 @@ def build_rule(rule_type: RuleType, values: Mapping[str, Any]) -> Any:
         ValueError: The combination of values is invalid.
     """
     if "oauth2_token_file" in values:  # its content would be sent to a host of the user's choice
-        raise ValueError("a route with a token file can only be saved on the command line")
+        raise ValueError("a route with a token file can only be added or changed from the command line")
     if rule_type.name == "dkim_keys":
         options = dict(values)
         pem = str(options.pop("key", None) or generate("rsa-sha256"))

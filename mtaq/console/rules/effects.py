@@ -33,7 +33,7 @@ def describe_effects(state: ConsoleState, rule_type: RuleType, rule: Rule, now: 
 
 
 def describe_affected_mail(state: ConsoleState, rule_type: RuleType, rule: Rule, now: int) -> list[Chip]:
-    """Describe how much mail *rule* affects, if it has a scope."""
+    """Describe how much mail a rule affects. The result is empty for a rule that has no scope."""
     scope: Any = getattr(rule, "scope", None)
     if isinstance(rule, Pause) and (rule.tag is not None or rule.sender_domain is not None):  # counted only by site
         return [Chip(text=f"Pauses only {describe_pause(rule)}, starting within {PROPAGATION_DELAY_S} s.", tone="held")]
@@ -41,7 +41,7 @@ def describe_affected_mail(state: ConsoleState, rule_type: RuleType, rule: Rule,
 
 
 def _describe_traffic(state: ConsoleState, rule_type: RuleType, scope: Scope, now: int) -> Chip:
-    """Describe the current traffic within *scope*."""
+    """Describe the current mail traffic that matches a rule's scope."""
     is_pause = rule_type.name == "pauses"
     if scope.domain is not None or scope.pool is not None:
         return Chip(text=f"Takes effect within {PROPAGATION_DELAY_S} s.", tone="held" if is_pause else "plain")

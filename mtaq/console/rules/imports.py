@@ -83,7 +83,7 @@ class SuppressionImport:
             FieldError: The upload has been discarded.
         """
         if self.file.closed or self.backup is None:
-            raise FieldError("file", "This import can no longer be undone: newer uploads have replaced its file.", 410)
+            raise FieldError("file", "This import can no longer be undone: only the most recent uploads are kept.", 410)
         backup = self.backup
 
         def operation(store: SuppressionStore) -> None:
@@ -159,7 +159,7 @@ class _ImportStats:
             self._writer.writerow(COLUMN_NAMES)
 
     def track(self, entries: Iterator[Suppression]) -> Iterator[Suppression]:
-        """Yield *entries* while counting them and backing up those that they replace."""
+        """Yield the imported entries, counting them and backing up any existing entries that they replace."""
         try:
             while batch := [*islice(entries, _BATCH_SIZE)]:
                 self._count_batch(batch)

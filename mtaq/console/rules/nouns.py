@@ -14,6 +14,6 @@ _RULE_TYPE_NOUNS = {
 
 
 def get_rule_noun(type_name: str) -> str:
-    """Return the singular noun for a rule of the type *type_name*."""
+    """Return the singular display name of a rule type."""
     rule_type = RULE_TYPES.get(type_name)
     return _RULE_TYPE_NOUNS.get(type_name) or (rule_type.singular_name if rule_type else "") or "rule"

@@ -35,7 +35,7 @@ class SuppressionService:
         self._address = address
 
     async def list(self, search_address: str = "", cursor: str | None = None) -> SuppressionList:
-        """Return a page of suppressions, or those that match the address *search_address*.
+        """Return a page of suppressions, or only those that match a given email address.
 
         Raises:
             FieldError: *search_address* or *cursor* is invalid.

@@ -47,7 +47,7 @@ _COUNTED_EVENTS = {
 
 
 class Backfill:
-    """Fills the gaps in *traffic* and *replies* from the history in *directory*."""
+    """Fills gaps in the traffic and SMTP reply statistics by reading the message history."""
 
     def __init__(
         self, traffic: TrafficStats, replies: ReplyStats, directory: Path, sharing: HistorySharing | None = None
@@ -61,7 +61,7 @@ class Backfill:
         self._started_at = replies.live_since = time.time()
 
     def add_frame(self, frame: Frame) -> None:
-        """Note the interval that a frame covers, and any gap before it."""
+        """Record the time interval that a frame (batch of counters) covers, and any gap since the previous frame."""
         coverage, process = self._traffic.coverage, str(frame["process"]).replace(" ", "-")
         if "lag_s" not in frame:
             self._local_node = frame["node"]
@@ -112,7 +112,7 @@ class Backfill:
         }
 
     def _is_written(self, gap: Gap, now: float) -> bool:
-        """Return whether the history of *gap* is in the directory."""
+        """Return whether the events missed during a gap have been written to the local history files by now."""
         process, _, until = gap
         if self._sharing is None or "@" not in process:
             return until <= now - FLUSH_S
@@ -132,7 +132,10 @@ class Backfill:
             self._traffic.gaps = [[since, min(until, known_since)] for since, until in gaps if since < known_since]
 
     def _read(self, process: str | None, since: float, until: float) -> Iterator[tuple[float, Record]]:
-        """Yield the counted events that *process*, or any process, logged in an interval."""
+        """Yield the history events in a time interval that count towards the statistics.
+
+        *process* selects the events of one process; ``None`` selects all.
+        """
         name, _, node = (process or "").partition("@")
         for path in reversed(list_history_files(self._directory, ["mail"])):
             if process is not None and (name != get_process_name(path) or (node and not is_copy(path))):

@@ -36,7 +36,7 @@ class ClusterStats:
         self._is_running = False
 
     def add_local_frame(self, frame: Frame) -> None:
-        """Handle the frame of a process that shares the console's ``run-directory``."""
+        """Handle a frame of counters from a local process, one that shares the console's ``run-directory``."""
         self._local_nodes.add(frame["node"])
         self._on_frame(frame)
         if self._is_running and not frame.get("relayed"):

@@ -22,7 +22,7 @@ def count_delayed_messages(state: ConsoleState) -> int | None:
 
 
 def count_inbox_arrivals(state: ConsoleState, now: int, seconds: int) -> list[int] | None:
-    """Return how many messages the SMTP server put into the inbox in each of the last *seconds*."""
+    """Return how many messages the SMTP server recently put into the inbox, as one count per second."""
     if not state.traffic.since:
         return None
     names, totals = state.settings.queues, [0] * seconds
@@ -56,7 +56,7 @@ def compute_out_rate(state: ConsoleState, name: str | None, in_rate: int | None)
 
 
 def estimate_inbox_age_s(state: ConsoleState, now: int) -> int | None:
-    """Return the age of the oldest inbox message, assuming that the script consumes in order."""
+    """Estimate the age of the oldest inbox message, assuming that messages are consumed in arrival order."""
     depth = get_current_depth(state, state.settings.queues.rabbitmq_inbox)
     if depth is None or not depth.ready:
         return None if depth is None else 0

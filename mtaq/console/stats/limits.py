@@ -33,7 +33,7 @@ LIMIT_RULE_TYPES = ("throttles", "warm_ups", "pools")
 
 
 class ConnectionUsage(NamedTuple):
-    """The usage of the connection limit set by the configuration key ``key``."""
+    """An instance-wide connection limit: its configuration key, current usage and maximum."""
 
     key: str
     used: int
@@ -81,7 +81,7 @@ class SharedCounters:
 
 
 def reopen_if_replaced(gauges: SharedCounters | None, settings: Settings) -> SharedCounters | None:
-    """Return *gauges*, reopened if the files were replaced, or ``None`` if they cannot be read."""
+    """Return the shared counters, reopening their files if a restart replaced them; ``None`` if unreadable."""
     try:
         if gauges is not None and gauges.inode == (Path(settings.process.run_directory) / SLOTS_FILE).stat().st_ino:
             return gauges
@@ -101,7 +101,7 @@ def get_limit_usage(
     *,
     is_held: bool,
 ) -> list[LimitUse]:
-    """Return each limit for *site*, with the highest usage among *sources*.
+    """Return each of a site's delivery limits, with the usage of the source IP that is using the most.
 
     Args:
         gauges: The instance's counters or the cluster's; with ``None``, usage is reported as unknown.
@@ -154,7 +154,7 @@ def get_limit_usage(
 def get_warm_up_usage(
     rules: LiveRules, gauges: SharedCounters | ClusterUsage | None, site: str, sources: Sequence[str]
 ) -> dict[str, float]:
-    """Return the used fraction of today's warm-up cap to *site*, for each source IP that has one."""
+    """Return the fraction of today's warm-up cap for a site that each source IP has used, if it has a cap."""
     site_path, today = _make_site_path(site), datetime.now(UTC).date()
     caps = {source: daily_cap(rules, site_path._replace(source=source), today=today) for source in sources}
     return {

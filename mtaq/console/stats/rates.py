@@ -29,7 +29,7 @@ def build_rates(
     span: Span = "hour",
     site: str | None = None,
 ) -> Rates:
-    """Return the series *names* from *counts*. Steps during which the console was down are ``None``.
+    """Return a time series for each named counter. Time steps during which the console was down are ``None``.
 
     With *site*, annotations for other sites are omitted.
     """

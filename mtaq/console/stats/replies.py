@@ -63,7 +63,7 @@ class ReplyStats:
         self.add_past(record, now)
 
     def add_past(self, record: Mapping[str, Any], at: float) -> None:
-        """Count the SMTP reply to a delivery attempt that was made at *at*."""
+        """Count the SMTP reply to a past delivery attempt. *at* is the Unix time of the attempt."""
         with self._lock:
             self._count(record, int(at // SLOT_S))
 

@@ -23,7 +23,7 @@ _FORMAT = ["rings", 1, *ALL_COUNTERS, struct.calcsize("I")]
 
 
 class ChartStore:
-    """Saves and restores the ring buffers of *traffic* at *path*."""
+    """Saves the traffic counters' ring buffers to a file, and restores them after a restart."""
 
     def __init__(self, traffic: TrafficStats, path: Path) -> None:
         self._traffic = traffic
@@ -80,7 +80,7 @@ def _write(path: Path, data: bytes) -> None:
 
 
 def restore(traffic: TrafficStats, path: Path, now: int) -> None:
-    """Load counts saved within the last day into a newly created *traffic*."""
+    """Load counts saved within the last day into newly created traffic counters."""
     with contextlib.suppress(OSError, ValueError, KeyError, EOFError), path.open("rb") as file:
         header: dict[str, Any] = orjson.loads(file.readline())
         if header["format"] != _FORMAT or not 0 <= now - header["at"] < DAY_S:

@@ -24,7 +24,10 @@ class RingBuffer:
         self.newest = 0
 
     def add(self, at: int, increments: Iterable[tuple[int, int]]) -> None:
-        """Add (column, amount) pairs at Unix time *at*. Times older than the buffer are ignored."""
+        """Increment counters, given as (column, amount) pairs, in the bucket for a Unix time.
+
+        Times before the oldest bucket are ignored.
+        """
         step = at // self.step_s
         if step > self.newest:
             self._advance_to(step)
@@ -55,7 +58,7 @@ class RingBuffer:
         return self.values[self.newest % self.steps * self._columns + column]
 
     def total(self, column: int, now: int, seconds: int) -> int:
-        """Return the sum over the complete buckets in the last *seconds*."""
+        """Return a counter's sum over the last *seconds* seconds, counting only complete buckets."""
         return sum(self.last(column, now, seconds // self.step_s))
 
 
@@ -82,7 +85,7 @@ class TimeSeriesCounters:
             ring.add(at, increments)
 
     def total(self, name: str, now: int, seconds: int) -> int:
-        """Return the total of *name* over the last *seconds*."""
+        """Return the named counter's total over the last *seconds* seconds."""
         return self._select_ring(seconds).total(self._column[name], now, seconds)
 
     def total_until_now(self, name: str, now: int, seconds: int) -> int:
@@ -91,7 +94,10 @@ class TimeSeriesCounters:
         return ring.total(column, now, seconds) + ring.current(column)
 
     def series(self, name: str, now: int, seconds: int, step_s: int) -> list[int]:
-        """Return the values for the last *seconds* in steps of *step_s*, oldest first."""
+        """Return a counter's recent values as a time series, oldest first.
+
+        *seconds* is the length of the series, and *step_s* is the interval that each value covers.
+        """
         rings = reversed(self.rings)  # prefer the coarsest ring, which has the fewest values
         candidates = (ring for ring in rings if ring.steps * ring.step_s > seconds and ring.step_s <= step_s)
         ring = next(candidates, self.rings[-1])

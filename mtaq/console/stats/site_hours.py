@@ -55,7 +55,7 @@ _DAILY_FAILURES = (
 
 
 class CountedAttempt(NamedTuple):
-    """The details of a delivery attempt that the counts need.
+    """The fields of a delivery attempt that are needed for the hourly per-site counts.
 
     Attributes:
         event: ``delivered``, ``deferred`` or ``failed``.
@@ -88,7 +88,7 @@ def count_attempts(db: sqlite3.Connection, attempts: Iterable[CountedAttempt]) -
 
 
 def compact(db: sqlite3.Connection, now: float, not_before: float) -> None:
-    """Merge old hourly rows into daily ones and delete rows before *not_before*."""
+    """Merge old hourly rows into daily ones and delete the rows older than the cutoff time."""
     cutoff_hour, oldest_hour = int(now // HOUR_S) - _HOURLY_ROWS, int(not_before // HOUR_S) // 24 * 24
     db.execute("BEGIN IMMEDIATE")
     try:
@@ -109,7 +109,10 @@ def compact(db: sqlite3.Connection, now: float, not_before: float) -> None:
 
 
 class ReportWindow(NamedTuple):
-    """The start hours of the last day and of the preceding week, and how many days of that week have data."""
+    """The two periods that a report compares: the last 24 hours and the week before.
+
+    Each period is given by its first hour. ``days`` is the number of days in that week that have data.
+    """
 
     day_start: int
     week_start: int

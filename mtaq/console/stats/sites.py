@@ -68,7 +68,7 @@ def _sort_by_backlog(state: ConsoleState, now: int) -> list[str]:
 
 
 def build_site_rows(state: ConsoleState, sites: Iterable[str], now: int) -> list[SiteRow]:
-    """Return a row for each of *sites*."""
+    """Return a table row for each site, with its delivery rate, backlog and main cause of delay."""
     return [_build_row(state, site, state.history.digest.sites.get(site), now) for site in sites]
 
 
@@ -143,7 +143,7 @@ def build_site_details(
 
     Args:
         warm_ups: The used fraction of today's warm-up cap, by source IP.
-        span: The period of the rates.
+        span: The period over which the rates are calculated.
         pauses: The pauses that apply to all mail for the site.
     """
     counts, backlog = state.traffic.site(site), state.history.digest.sites.get(site)
@@ -186,9 +186,7 @@ def _build_headline(
     detail = ""
     if backlog is not None and backlog.total:
         oldest_age_text = format_duration(now - backlog.oldest_at)
-        detail = (
-            f"{spell_count(backlog.total, 'message is', 'messages are')} waiting, the oldest for {oldest_age_text}."
-        )
+        detail = f"{spell_count(backlog.total, 'message is', 'messages are')} waiting (oldest: {oldest_age_text})."
     if is_paused:
         return Headline(text=f"Delivery to {name} is paused.", more=detail, tone="held")
     held_count = 0 if backlog is None else sum(count for cause, count in backlog.causes.items() if cause in HOLD_CAUSES)
@@ -252,7 +250,7 @@ def _build_source_rows(state: ConsoleState, site: str, warm_ups: Mapping[str, fl
 
 
 def _find_last_rejection_time(state: ConsoleState, site: str, source: str) -> datetime | None:
-    """Return when *site* last rejected a session from *source*, if that was logged recently."""
+    """Return when the site last rejected an SMTP session from this source IP, if that was logged recently."""
     for event_record in reversed(state.traffic.events):
         fields = event_record.fields
         if (

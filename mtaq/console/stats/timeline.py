@@ -93,7 +93,10 @@ class Timeline:
         self._events.append(_TimelineEvent(at, f"{prefix} {target}", scope))
 
     def marks(self, since: float, step_s: int, limit: int, site: str | None = None) -> list[Mark]:
-        """Return the last *limit* marks, optionally for one *site*. Duplicates within *step_s* are merged."""
+        """Return the most recent chart annotations (at most *limit*), optionally for a single site.
+
+        Identical annotations within the same interval of *step_s* seconds are merged.
+        """
         marks: dict[tuple[str, int], Mark] = {}
         for at, text, scope in sorted(self._events, key=lambda event: event.at):
             if at >= since and (site is None or scope is None or _applies_to_site(scope, site)):

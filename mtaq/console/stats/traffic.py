@@ -92,7 +92,7 @@ class ProcessStatus:
 
 @dataclass
 class CountedIntervals:
-    """Which events have been counted; see ``backfill``. Times are Unix times.
+    """The time ranges whose events are already in the statistics, in Unix time; see ``backfill``.
 
     Attributes:
         counted_until: The end of the last frame, by process. Names of processes on other hosts end in ``@NODE``.
@@ -203,7 +203,7 @@ class TrafficStats:
             self.timeline.add_event(at, event, fields)
 
     def add_counts(self, at: int, counts: Iterable[Sequence[Any]]) -> None:
-        """Add the ``counts`` of a ``Tally`` for the second *at*."""
+        """Add one second of event counts (``Tally.counts``) to the statistics; *at* is their Unix time."""
         totals = [0] * len(ALL_COUNTERS)
         for event, site, source, detail, count in counts:
             if event in REJECTION_EVENTS:
@@ -254,7 +254,7 @@ class TrafficStats:
         return self._sources.counts.setdefault((site, source), TimeSeriesCounters(SITE_COUNTERS, _SOURCE_RINGS))
 
     def is_unknown(self, start: int, end: int) -> bool:
-        """Return whether the whole interval lies in a gap without data."""
+        """Return whether the whole interval falls in a period when no statistics were collected."""
         return any(since <= start and end <= until for since, until in self.gaps)
 
     def counts_by_source(self, site: str) -> dict[str, TimeSeriesCounters]:
@@ -280,11 +280,11 @@ class TrafficStats:
         return by_node
 
     def max_clock_lag_s(self) -> float:
-        """Return how far the slowest host's clock may be behind this one."""
+        """Return the most seconds by which another host's clock may lag behind the local clock."""
         return max([0.0, *(process.lag_s for process in self.processes.values())])
 
 
 def ratio(counts: TimeSeriesCounters, numerator: str, denominator: str, now: int, seconds: int) -> float | None:
-    """Return the ratio of the counters *numerator* and *denominator*, or ``None`` if *denominator* is zero."""
+    """Return the ratio of two named counters, or ``None`` if the denominator is zero."""
     total = counts.total(denominator, now, seconds)
     return counts.total(numerator, now, seconds) / total if total else None

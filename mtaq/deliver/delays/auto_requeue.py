@@ -71,7 +71,7 @@ class SweepRecord:
         self._fd = fd
 
     def read_start_time(self) -> float:
-        """Return the start time on the ``uptime_s`` clock, or 0 if there was no sweep since boot."""
+        """Return when the last sweep started (on the ``uptime_s`` clock), or 0 if none has run since boot."""
         with contextlib.suppress(ValueError, KeyError, TypeError):
             data = json.loads(os.pread(self._fd, 1000, 0))
             started_at = float(data["began_at"])
@@ -93,7 +93,7 @@ def _try_lock(fd: int) -> bool:
 
 
 class AutoRequeuer:
-    """Background task that requeues released mail."""
+    """A background task that requeues parked mail once the pause or limit that held it is lifted."""
 
     def __init__(
         self,
@@ -118,7 +118,7 @@ class AutoRequeuer:
         self._closing: dict[int, asyncio.Task[None]] = {}  # by cancel request
 
     def start(self) -> None:
-        """Start watching, with an initial sweep for mail released while mtaq was stopped."""
+        """Start watching for rule changes, and sweep once for mail that was released while mtaq was stopped."""
         self._noticed_at = uptime_s()
         self._task = asyncio.get_running_loop().create_task(self._run())
 
@@ -131,7 +131,7 @@ class AutoRequeuer:
             self._rules_changed.set()
 
     def request_sweep(self) -> None:
-        """Sweep soon, because mail may have been released by something other than a rule."""
+        """Schedule a sweep of the delay queues, because something other than a rule may have released mail."""
         self._noticed_at, self._sweep_needed = uptime_s(), True
         self._rules_changed.set()
 
@@ -172,7 +172,10 @@ class AutoRequeuer:
         self._rules_changed.clear()
 
     async def _sweep(self, noticed_at: float) -> float:
-        """Scan the delay queues unless another process did so after *noticed_at*; return the cooldown in seconds."""
+        """Scan the delay queues, unless another process has done so since the change was noticed.
+
+        Returns the cooldown before the next sweep, in seconds.
+        """
         await asyncio.sleep(PROPAGATION_S)
         async with self._lock.acquire() as record:
             started_at = uptime_s()

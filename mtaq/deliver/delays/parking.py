@@ -133,7 +133,10 @@ def parse_parking_headers(headers: Headers) -> ParkingState | None:
 def build_parking_headers(
     postponement: Postponed, until: datetime, seen_at: datetime, previous_state: ParkingState | None
 ) -> dict[str, str | int | bool]:
-    """Return the headers for parking a message until *until*; *previous_state* is its last parking state."""
+    """Return the AMQP headers for a parked message.
+
+    *until* is its scheduled return time, and *previous_state* is the state saved when it was last parked.
+    """
     headers: dict[str, str | int | bool] = {
         **postponement.headers,
         UNTIL_HEADER: format_time(until),

@@ -71,7 +71,7 @@ class QueuedMail:
 
     @property
     def recipient(self) -> str:
-        """The recipient as written; empty if missing."""
+        """The recipient address as it appears in the JSON; empty if missing."""
         value = self.properties.get("recipient")
         return value if isinstance(value, str) else ""
 

@@ -108,7 +108,7 @@ class SmarthostAccounts:
     async def log_in(
         self, route: Route, target: Target, authenticate: Callable[[], Awaitable[None]], *, will_refresh: bool
     ) -> None:
-        """Run *authenticate*, unless another connection's login is rejected first.
+        """Log in by calling *authenticate*, unless the same login is rejected on another connection first.
 
         Args:
             will_refresh: Whether the caller will retry with a new token, in which case a rejection is not recorded.
@@ -200,13 +200,13 @@ class SmarthostAccounts:
             )
 
     def is_paused(self, name: str) -> bool:
-        """Return whether mtaq itself paused the route called *name*."""
+        """Return whether the named route was paused automatically, rather than by an operator."""
         return name in self._paused_routes and any(
             pause.route == name for pause in self._rules.filter_active(self._list_route_pauses())
         )
 
     def should_fail_over(self, name: str) -> bool:
-        """Return whether mail should skip the route called *name*.
+        """Return whether mail should skip the named route and use its fallback.
 
         Only an automatic pause causes failover. If an operator paused the route, its mail waits instead.
         """

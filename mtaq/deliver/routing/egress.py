@@ -33,7 +33,7 @@ class SourceIps:
     is_mandatory: bool = False
 
     def prefer(self, source: str | None) -> SourceIps:
-        """Return a copy with *source* first, if present, so that a message reuses the IP it waited for."""
+        """Return a copy with the given IP first, if listed, so that a parked message uses the IP it waited for."""
         if source is None or source not in self.preferred + self.fallback:
             return self
         return SourceIps(
@@ -79,7 +79,7 @@ def _shuffle(ips: Sequence[str], rng: random.Random) -> tuple[str, ...]:
 
 
 def _shuffle_by_weight(members: Sequence[PoolMember], rng: random.Random) -> tuple[str, ...]:
-    """Order the members by weighted random sampling without replacement."""
+    """Order the members of an IP pool by weighted random sampling without replacement."""
     remaining_members, ips = list(members), []
     while remaining_members:
         (member,) = rng.choices(remaining_members, [candidate.weight for candidate in remaining_members])

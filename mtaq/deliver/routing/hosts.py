@@ -52,7 +52,7 @@ def read_local_ips() -> tuple[IpSet, frozenset[str]]:
 
 
 class ClusterHosts:
-    """Keeps track of the hosts for one delivery worker.
+    """One delivery worker's view of the cluster's hosts and the source IPs that they own.
 
     Attributes:
         number: The number of this host's queue.
@@ -86,24 +86,24 @@ class ClusterHosts:
 
     @property
     def is_current(self) -> bool:
-        """False while the database is unreachable, when an IP may have an owner that this worker does not know."""
+        """Whether the list of IP owners is up to date; false while the database is unreachable."""
         return self._lease.is_current
 
     def is_local(self, ip: str) -> bool:
-        """Return whether this host has *ip*."""
+        """Return whether the IP address belongs to this host."""
         return self._local_ips.find(ip) is not None
 
     def has_had_owner(self, ip: str) -> bool:
-        """Return whether any host has or had *ip*."""
+        """Return whether the IP address has ever belonged to a host in the cluster."""
         return self._ownership.known_ips.find(ip) is not None
 
     def mark_waiting(self, ip: str) -> None:
-        """Report to the health assessment that mail is waiting for *ip*."""
+        """Record that mail is waiting for this source IP, so that the health checks can report it."""
         if (entry := self._ownership.known_ips.find(ip)) is not None:
             self._awaited_ips.add(entry)
 
     async def find_owners(self, ip: str) -> set[int]:
-        """Return the numbers of the other hosts that can send from *ip* now."""
+        """Return the queue numbers of the other hosts that can currently send from this IP."""
         if relay_numbers := await self._find_running_owners(ip):
             return relay_numbers
         with contextlib.suppress(DatabaseUnavailable):
@@ -153,7 +153,7 @@ class ClusterHosts:
                 await asyncio.sleep(POLL_S)
 
     def start(self, on_message: Callable[[QueueDelivery], None]) -> None:
-        """Consume this host's queue and those of dead hosts, and follow changes."""
+        """Start consuming this host's queue and those of dead hosts, and watch for changes in IP ownership."""
         self._task = asyncio.create_task(self._run(on_message))
 
     async def stop(self) -> None:
@@ -180,11 +180,11 @@ class ClusterHosts:
 
     @property
     def _problem(self) -> str:
-        """See ``IpHolder.problem``."""
+        """Why this worker is not consuming its host queue; empty if it is. See ``IpHolder.problem``."""
         return "cannot reach RabbitMQ" if self._broker.state is BrokerState.DOWN else self._queue_problem
 
     async def _synchronize(self) -> None:
-        """Read the owners, and correct this worker's row if it is outdated or missing."""
+        """Read the IP owners from the database, and rewrite this worker's row if it is outdated or missing."""
         await self._read_owners()
         holders, known_ips = self._ownership
         row = next((holder for holder in holders if holder.process_id == self._lease.id), None)

@@ -34,7 +34,7 @@ class SourceIpBackoff:
         self._backoffs: OrderedDict[_Key, _Backoff] = OrderedDict()
 
     def cached_rejection(self, source: str | None, route: Route, now: datetime) -> AttemptResult | None:
-        """Return the cached rejection if *source* is backing off from *route*, otherwise ``None``."""
+        """Return the cached rejection if the source IP is in backoff for this route, otherwise ``None``."""
         if not self._backoffs:
             return None
         backoff = self._backoffs.get((source, route))

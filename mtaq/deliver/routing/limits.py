@@ -22,7 +22,10 @@ _DEFAULT_OPTIONS = DeliverOptions()
 
 
 def route_limits(rules: LiveRules, path: DeliveryPath, route: Route, options: DeliverOptions) -> EffectiveLimits:
-    """Return the effective limits for *path*. Throttles and changed configuration keys override the preset."""
+    """Return the effective limits for a delivery path.
+
+    Throttles and non-default configuration values override the provider preset.
+    """
     preset = _find_smarthost_preset(route) if route.is_smarthost else mailbox_preset(route.site)
     if preset is not None:
         preset = _clear_limits(
@@ -34,7 +37,7 @@ def route_limits(rules: LiveRules, path: DeliveryPath, route: Route, options: De
 
 
 def possible_limits(rules: LiveRules, path: DeliveryPath, options: DeliverOptions) -> list[EffectiveLimits]:
-    """Return the limits of every route that mail parked for the site of *path* could be using."""
+    """Return the effective limits of each route that a site's parked mail might use; *path* names the site."""
     candidates = (default_route(options), *rules.list_rules("routes"))
     routes = [build_smarthost_route(rule) for rule in candidates if isinstance(rule, RouteRule) and not rule.direct]
     routes = [route for route in routes if route.site == path.site] or [Route(path.site or "", (), 0)]

@@ -43,7 +43,7 @@ class SlowLookupLimiter:
     async def run(
         self, domain: str, lookup: Callable[[], Coroutine[Any, Any, T]], parking_state: ParkingState | None = None
     ) -> T:
-        """Return the result of *lookup*.
+        """Run a DNS or MTA-STS lookup and return its result.
 
         *lookup* may be called twice, so it should coalesce concurrent requests.
 

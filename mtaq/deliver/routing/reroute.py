@@ -53,14 +53,14 @@ class Rerouted(Postponed):
         self.was_blocked = was_blocked
 
     def choose_queue(self, outbox: str, priority: int) -> str:
-        """Return the queue for a message with *priority*."""
+        """Return the name of the other host's queue for the given message priority."""
         queue = host_queue(outbox, self.host)
         return urgent_queue(queue) if priority >= URGENT_PRIORITY else queue
 
     def build_headers(
         self, headers: Headers, *, now: datetime, seen_at: datetime, is_recorded: bool
     ) -> dict[str, str | int | bool]:
-        """Return the headers for the copy of a message that arrived with *headers*.
+        """Return the AMQP headers for the rerouted copy of a message, given its original headers.
 
         Args:
             seen_at: When delivery first saw the message, which decides its expiry and which cancellations apply.
@@ -108,10 +108,10 @@ class SourceSearch:
         self._ips_tried_elsewhere: list[str] = []
 
     async def should_try_here(self, source: str) -> bool:
-        """Return true if *source* belongs to this host or has never belonged to any host.
+        """Return whether the source IP belongs to this host or has never belonged to any host.
 
         Raises:
-            Rerouted: Another host has the first IP that was drawn for the message.
+            Rerouted: The first source IP chosen for the message belongs to another host.
         """
         if not self._hosts.is_local(source):
             owners = await self._hosts.find_owners(source)
@@ -130,14 +130,19 @@ class SourceSearch:
         return True
 
     def wait_if_owned(self, source: str) -> bool:
-        """Record that no host can use *source* now. Return true if it has had an owner, so mail should wait."""
+        """Return whether mail should wait for a source IP that no host can currently use.
+
+        Mail waits if the IP has ever belonged to a host; the IP is then recorded as unavailable.
+        """
         is_owned = self._hosts.has_had_owner(source)
         if is_owned:
             self._unavailable_ips.append(source)
         return is_owned
 
     def finish(self, failures: list[AttemptResult], postponements: list[Postponed]) -> None:
-        """After none of this host's IPs worked, adjust *postponements* to account for the other hosts' IPs.
+        """Reroute the message if none of this host's IPs worked, or decide how long it should wait.
+
+        *postponements* is updated in place to account for the other hosts' IPs.
 
         Raises:
             Rerouted: Another host has an IP that has not been tried.

@@ -128,7 +128,7 @@ class Router:
 
     @property
     def default_rule(self) -> RouteRule:
-        """The route that the ``smarthost`` keys define."""
+        """The default route, as defined by the ``smarthost`` configuration options."""
         if self._default_options is not self.options:
             self._default_options, self._default_rule = self.options, default_route(self.options)
         return self._default_rule
@@ -171,7 +171,7 @@ class Router:
 
         Args:
             smarthost: The message's own smarthost, which takes precedence.
-            rule: The result of ``select``; by default, the route of the ``smarthost`` keys.
+            rule: The result of ``select``; defaults to ``default_rule``.
 
         Raises:
             HostFailure: The domain has no mail server, or DNS timed out.
@@ -314,7 +314,7 @@ def _build_override_route(override: DnsOverride, port: int, security: Security |
 
 
 def build_smarthost_route(rule: RouteRule) -> Route:
-    """Return the route through the smarthosts of *rule*, which must not be direct."""
+    """Build the route through the smarthosts of a route rule. The rule must not specify direct delivery."""
     addresses = rule.addresses
     port = addresses[0].port or 25
     credentials: SmarthostCredentials | OAuth2Login | None = LoginSettings.read_from(rule).resolve()

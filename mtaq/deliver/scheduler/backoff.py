@@ -96,7 +96,7 @@ class ConnectionBackoff:
         self._on_backoff = on_backoff
 
     def refresh(self, queue: ReadyQueue) -> None:
-        """Update ``backoff_limit`` from the shared rate table."""
+        """Reload the reduced connection limit (``backoff_limit``) from the rate table that processes share."""
         remaining_s = self._counters.rates.peek(_key(queue), now=self._counters.now())
         steps = math.ceil(remaining_s / RECOVERY_INTERVAL_S)
         queue.backoff_limit = float(max(1, RECOVERED_CONNECTIONS - steps)) if steps else math.inf

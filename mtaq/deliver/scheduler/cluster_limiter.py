@@ -1,4 +1,4 @@
-"""Rate limiting for one delivery path in a cluster, where a message also needs permits from the instance's shares.
+"""Rate limiting for one delivery path in a cluster, where each instance gets a share of every limit.
 
 Waits may be ``math.inf``; see ``mtaq.cluster.shares.local``.
 """
@@ -16,7 +16,7 @@ from mtaq.state.rules.warm_up import DailyCap
 
 
 def create_limiter(limits: EffectiveLimits, daily: DailyCap | None, counters: DeliveryCounters) -> PathLimiter:
-    """Return the limiter for a single host or for a cluster, whichever *counters* belong to."""
+    """Create a cluster-wide rate limiter if the counters belong to a cluster, otherwise a single-host one."""
     if counters.shares is None:
         return PathLimiter(limits, daily, counters)
     return ClusterPathLimiter(limits, daily, counters, counters.shares)
@@ -46,7 +46,7 @@ class ClusterPathLimiter(PathLimiter):
         )
 
     def next_token_s(self) -> float:
-        """Estimate the seconds until the next message is allowed, and ask for the permits that it lacks."""
+        """Estimate the seconds until the next message is allowed, requesting more cluster permits if needed."""
         if self.is_unlimited:
             return 0.0
         rate, byte_rate, now = self.limits.messages_per_minute, self.limits.bytes_per_minute, self.counters.now()
@@ -58,7 +58,7 @@ class ClusterPathLimiter(PathLimiter):
         return wait_s
 
     def backlog_s(self) -> float:
-        """Return the wait for a new message, including this instance's reservations."""
+        """Return how many seconds a new message would wait, allowing for send times reserved on this instance."""
         reservations, now = self.counters.reservations, self.counters.now()
         return max(
             super().next_token_s(),
@@ -67,7 +67,10 @@ class ClusterPathLimiter(PathLimiter):
         )
 
     def reserve_standby(self, *, cost_s: float, not_before_s: float, within_s: float) -> float | None:
-        """Like ``reserve``, but use a standby schedule, for messages whose reserved time was already taken."""
+        """Reserve a new send time, on a separate standby schedule, for a message whose time was already taken.
+
+        Otherwise the same as ``reserve``.
+        """
         return self.counters.reservations.reserve(
             self._standby_key, duration_s=cost_s, not_before_s=not_before_s, within_s=within_s, now=self.counters.now()
         )
@@ -81,7 +84,7 @@ class ClusterPathLimiter(PathLimiter):
         return 0.0 if daily is None else self.shares.peek_daily(daily_limit(daily.counter, daily.messages))
 
     def _peek_full_rate(self, prefix: str, rate: Limit, burst: int, now: float) -> float:
-        """Return the seconds to wait so that this instance's own traffic stays within the full *rate*."""
+        """Return the seconds to wait so that this instance alone does not exceed the cluster-wide rate limit."""
         wait_s = self.counters.rates.peek(make_rate_key(prefix, rate), now=now) - (burst - 1) * MINUTE_S / rate.amount
         if wait_s <= 0:
             return 0.0

@@ -67,7 +67,7 @@ class Combiner:
         return True
 
     def fail_lingering(self, error: Exception) -> None:
-        """Resolve all lingering jobs with *error*."""
+        """Fail all jobs that are still waiting for identical messages, with the given error."""
         for leader in list(self._lingering):
             leader.resolve(error)
             self._release(leader)

@@ -17,7 +17,7 @@ class CpuMonitor:
         self._demand_s, self._sampled_at = _measure_cpu_demand_s(), time.monotonic()
 
     def utilization(self) -> float:
-        """Return the utilization since the last call; close to 1 means CPU-bound."""
+        """Return the CPU utilization since the last call; a value close to 1 means the thread is CPU-bound."""
         demand_s, now = _measure_cpu_demand_s(), time.monotonic()
         fraction = (demand_s - self._demand_s) / max(now - self._sampled_at, 1e-6)
         self._demand_s, self._sampled_at = demand_s, now

@@ -188,7 +188,7 @@ class Dispatcher:
             queue.forget(job)
 
     def _admit(self, queue: ReadyQueue, job: Job) -> None:
-        """Add *job* to *queue*, or postpone it."""
+        """Add a job to its ready queue, or postpone it if the queue cannot accept it now."""
         postponement = None if job.future.done() else queue.check_admission(job, self.options, self._rng)
         if postponement is not None:
             job.resolve(postponement)
@@ -267,7 +267,10 @@ class Dispatcher:
             self._release_connection(queue, resources)
 
     def _take_batch_members(self, queue: ReadyQueue, connection: OutboundConnection, leader: Job) -> list[Job]:
-        """Return *leader* and as many followers as the server and the rate limits allow; put the others back."""
+        """Return the jobs to send in one transaction, as many as the server and the rate limits allow.
+
+        The leader is always included. Followers that do not fit return to the queue.
+        """
         jobs = leader.members
         leader.is_sealed, leader.followers = True, []
         if len(jobs) == 1:
@@ -402,7 +405,7 @@ class Dispatcher:
         return wait_s <= 0
 
     def _claim_slot(self, queue: ReadyQueue, slot: int, max_connections: int) -> bool:
-        """Count *slot* against the group's limit and, in a cluster, against the instance's share of it."""
+        """Count a connection against its group's limit and, in a cluster, this instance's share of that limit."""
         group, shares = queue.group, self._counters.shares
         limit = None if shares is None else group.shared_limit(self.options)
         if shares is None or limit is None:
@@ -421,11 +424,11 @@ class Dispatcher:
             job.resolve(queue.postpone_overflow(job, self._rng, NO_SHARE_DELAY_S))
 
     def _try_acquire_connection(self, queue: ReadyQueue) -> float:
-        """Charge a fallback connection to the rate limit and return 0, or return the seconds to wait."""
+        """Count a fallback connection against the rate limit; return 0 if allowed, else the seconds to wait."""
         return math.inf if self._stopping else queue.limiter.try_acquire_connection()
 
     def _handle_open_failure(self, queue: ReadyQueue, failure: AttemptResult | Exception) -> None:
-        """Cap the pool at its current size or, if it has no connections, fail all waiting jobs."""
+        """Handle a failed connection attempt: stop growing the pool or, if it is empty, fail all waiting jobs."""
         if isinstance(failure, AttemptResult):
             self._backoff.react(queue, [failure])
         if queue.connections or queue.opening > 1:
@@ -485,7 +488,7 @@ class Dispatcher:
             worker.add_done_callback(self._workers.discard)
 
     def _schedule_dispatch(self, group: ConnectionGroup, wait_s: float) -> float:
-        """Dispatch *group* again in *wait_s* seconds; return that event loop time."""
+        """Schedule another dispatch of the group's queues after a delay; return the event loop time it is due."""
         dispatch_at = self._loop.time() + max(wait_s, MIN_HOLD_S)
         self._loop.call_at(
             dispatch_at + MIN_HOLD_S, self._dispatch_group, group

@@ -118,11 +118,14 @@ class PathLimiter:
         return max(wait_s, 0.0)
 
     def backlog_s(self) -> float:
-        """Return the wait for a new message, including existing reservations."""
+        """Return how many seconds a new message would wait, allowing for send times that are already reserved."""
         return max(self.next_token_s(), self.counters.reservations.peek(self.reservation_key, now=self.counters.now()))
 
     def reserve(self, *, cost_s: float, not_before_s: float, within_s: float) -> float | None:
-        """Reserve the next send time; return the seconds until then, or ``None`` if it is beyond *within_s*."""
+        """Reserve the next free send time and return the seconds until then.
+
+        Returns ``None`` if that time is more than *within_s* seconds away.
+        """
         return self.counters.reservations.reserve(
             self.reservation_key,
             duration_s=cost_s,
@@ -151,7 +154,7 @@ class PathLimiter:
 
 
 def recent_usage(counters: DeliveryCounters, name: str, limit: Limit) -> int | None:
-    """Return the last minute's usage of the limit called *name*, or ``None`` if it is not a per-minute limit."""
+    """Return the last minute's usage of the named limit, or ``None`` if it is not a per-minute limit."""
     keys = {name: make_rate_key(prefix, limit) for name, prefix in _RATE_PREFIXES.items()} | {
         "bytes_per_minute": limit.counter
     }
@@ -168,7 +171,7 @@ _RATE_PREFIXES = {"messages_per_minute": "messages", "connections_per_minute": "
 
 
 def is_active(limit: Limit | None) -> TypeGuard[Limit]:
-    """Return whether *limit* is set, and not to unlimited."""
+    """Return whether a limit is configured with a value other than unlimited."""
     return limit is not None and limit.amount > 0
 
 
@@ -181,10 +184,13 @@ def make_rate_key(prefix: str, limit: Limit) -> bytes:
 
 
 def request_share(counters: DeliveryCounters, counter: bytes) -> None:
-    """Signal that this process needs a connection and has less than its share of *counter*."""
+    """Tell the other processes that this one needs a connection and has less than its fair share.
+
+    *counter* identifies the shared connection limit.
+    """
     counters.rates.acquire(b"want " + counter, per_minute=60 / SHARE_REQUEST_TTL_S, now=counters.now())
 
 
 def is_share_requested(counters: DeliveryCounters, counter: bytes) -> bool:
-    """Return whether any process recently requested its share of *counter*."""
+    """Return whether any process recently asked for its fair share of a shared connection limit."""
     return counters.rates.peek(b"want " + counter, now=counters.now()) > 0

@@ -102,12 +102,12 @@ class Job:
 
     @property
     def members(self) -> list[Job]:
-        """This job and its followers."""
+        """This job and its followers, the identical jobs that share its transaction."""
         return [self, *self.followers]
 
     @property
     def recipient_count(self) -> int:
-        """The number of ``members``."""
+        """The number of recipients: one for this job and one for each follower."""
         return 1 + len(self.followers)
 
     @property
@@ -127,7 +127,7 @@ class Job:
             self.future.set_exception(outcome)
 
     def has_reservation(self, reservation_key: bytes) -> bool:
-        """Return whether the message was parked with a reservation under this key."""
+        """Return whether the message reserved a send time in the given rate limit schedule when it was parked."""
         return bool(reservation_key) and self.parked is not None and self.parked.reservation_key == reservation_key
 
 
@@ -174,7 +174,7 @@ class JobQueue:
         self.recipient_count += job.recipient_count
 
     def add_follower(self, leader: Job, job: Job) -> None:
-        """Let *job* follow *leader*, which is in this queue."""
+        """Attach a job to an identical job in this queue (its leader), so that they share a transaction."""
         leader.followers.append(job)
         self.recipient_count += 1
 
@@ -184,7 +184,10 @@ class JobQueue:
         self.recipient_count += job.recipient_count
 
     def put_back_combined(self, jobs: list[Job], batch_size: int) -> None:
-        """Put back *jobs*, which have no followers, in order and in transactions of *batch_size* recipients."""
+        """Return jobs to the front of the queue, in order, grouped into transactions of *batch_size* recipients.
+
+        The jobs must not have followers.
+        """
         jobs = [job for job in jobs if not job.future.done()]  # a cancelled leader would strand its followers
         for start in reversed(range(0, len(jobs), batch_size)):
             jobs[start].followers = jobs[start + 1 : start + batch_size]
@@ -250,7 +253,7 @@ class ConnectionGroup:
         return min(self.configured_connections(options), self.backoff_limit)
 
     def fair_share(self, options: DeliverOptions, counters: DeliveryCounters) -> float:
-        """Return the connections that each of the instance's processes is entitled to."""
+        """Return the number of connections that each of the instance's processes is entitled to."""
         return min(self.max_connections(options), self.cluster_share) / counters.processes
 
     def shared_limit(self, options: DeliverOptions) -> SharedLimit | None:
@@ -261,7 +264,7 @@ class ConnectionGroup:
     def should_yield_share(
         self, opened_at: float, now: float, options: DeliverOptions, counters: DeliveryCounters
     ) -> bool:
-        """Return whether a connection made at *opened_at* should close to give another process its share."""
+        """Return whether a connection should close so that another process gets its fair share of connections."""
         if counters.shares is not None:
             self._check_cluster_share(now, options, counters)
             if self.cluster_excess > 0 and now - opened_at >= TIME_SLICE_S:
@@ -463,7 +466,10 @@ class ReadyQueue:
         min_capacity: float = MIN_CAPACITY,
         cpu_bound: bool = False,
     ) -> None:
-        """Update the throughput estimates for the last *seconds*, and limit the capacity under congestion."""
+        """Update the throughput estimates and, under congestion, limit how many jobs the queue may hold.
+
+        *seconds* is the time since the last update.
+        """
         rate = self.completed_count / seconds
         self.throughput += (rate - self.throughput) * 0.3
         if self.jobs or self.overflow_count:  # only a backlog reveals the site's maximum rate
@@ -482,7 +488,7 @@ class ReadyQueue:
         self.completed_count = self.overflow_count = 0
 
     def check_admission(self, job: Job, options: DeliverOptions, rng: random.Random) -> Postponed | None:
-        """Return a postponement if *job* cannot be queued, otherwise ``None``."""
+        """Return ``None`` if the job can be queued now, or a ``Postponed`` exception if it must be parked."""
         limits, queued_recipients = self.limiter.limits, self.jobs.recipient_count
         if self.limiter.is_daily_cap_reached:
             return self.postpone(0.0, "warm-up")
@@ -512,7 +518,7 @@ class ReadyQueue:
     def postpone_long_wait(
         self, job: Job, wait_s: float, options: DeliverOptions, rng: random.Random
     ) -> Postponed | None:
-        """Return a postponement if *wait_s* is too long to hold *job* in memory, otherwise ``None``."""
+        """Return a ``Postponed`` exception if the job would wait too long to keep in memory, otherwise ``None``."""
         if wait_s <= MAX_HOLD_S:
             return None
         if not self.limiter.reservation_key:  # only a warm-up's share is missing
@@ -573,5 +579,5 @@ class ReadyQueue:
         )
 
     def postpone(self, wait_s: float, reason: ParkingReason, *, reservation_key: bytes = b"") -> Postponed:
-        """Return a postponement for this queue's site and source IP."""
+        """Build the ``Postponed`` exception that parks a message, filling in this queue's site and source IP."""
         return Postponed(wait_s, reason, reservation_key=reservation_key, site=self.route.site, source=self.source)

@@ -59,7 +59,7 @@ class SlotQueue:
             WAITING.dec()
 
     def claim_for(self, slot: int, counter: bytes, cap: int) -> bool:
-        """Assign *slot* to *counter*; return false if the counter already has *cap* slots across all processes."""
+        """Count a connection slot against a limit shared by all processes; return false if *cap* is reached."""
         return self._slots.claim_for(slot, counter, cap)
 
     def release(self, slot: int) -> None:

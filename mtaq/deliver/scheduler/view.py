@@ -22,7 +22,7 @@ Row = Mapping[str, Any]
 def site_rows(
     dispatcher: Dispatcher, offline_addresses: Sequence[tuple[str | None, str, float]], rules: LiveRules
 ) -> list[Row]:
-    """Return a row for each active site and source IP, and for each item of *offline_addresses*.
+    """Return a row for each active pair of site and source IP, and for each offline address.
 
     Args:
         offline_addresses: Tuples of source IP, skipped address or site, and remaining seconds.

@@ -81,7 +81,7 @@ class CertificatePathBuilder:
         self._verifications_left = MAX_SIGNATURES
 
     def build_paths(self, leaf: x509.Certificate) -> Iterator[list[x509.Certificate]]:
-        """Yield each path, starting with *leaf*."""
+        """Yield each certification path from the leaf certificate to a trust anchor."""
         return self._extend_path([leaf])
 
     def _extend_path(self, path: list[x509.Certificate]) -> Iterator[list[x509.Certificate]]:
@@ -121,7 +121,7 @@ def _is_signed_with(certificate: x509.Certificate, key: IssuerKey) -> bool:
 
 
 def _verify(certificate: x509.Certificate, key: IssuerKey) -> None:
-    """Raise unless *key* signed *certificate* using a secure hash algorithm."""
+    """Raise an exception unless the certificate was signed with the given key and a secure hash algorithm."""
     signature, signed_bytes = certificate.signature, certificate.tbs_certificate_bytes
     if isinstance(key, ed25519.Ed25519PublicKey | ed448.Ed448PublicKey):
         key.verify(signature, signed_bytes)
@@ -138,7 +138,7 @@ def _verify(certificate: x509.Certificate, key: IssuerKey) -> None:
 
 
 def validate_path(path: Sequence[x509.Certificate], names: Sequence[str], now: datetime) -> TlsProblem | None:
-    """Validate a certification path for one of *names*; return the problem, or ``None`` if it is valid.
+    """Validate a certification path for any of the given hostnames; return the problem, or ``None`` if valid.
 
     Args:
         path: The leaf first and the anchor last, unless the anchor is a bare key.

@@ -61,7 +61,7 @@ class StsPolicy:
 
 
 def parse_policy_id(answer: DnsAnswer) -> str | None:
-    """Return the policy ID from ``_mta-sts.<domain>``, or ``None`` without exactly one record (RFC 8461 §3.1)."""
+    """Return the policy ID from ``_mta-sts.<domain>``, or ``None`` unless there is just one record (RFC 8461 §3.1)."""
     if answer.status is not DnsStatus.RECORDS:
         return None
     records = [record for strings in answer.records if _RECORD.match(record := b"".join(strings))]
@@ -88,7 +88,7 @@ def parse_policy(text: bytes) -> StsPolicy:
         ValueError: The policy is invalid.
     """
     if len(text) > MAX_POLICY_BYTES:
-        raise ValueError(f"the policy has more than {MAX_POLICY_BYTES} bytes")
+        raise ValueError(f"the policy is larger than {MAX_POLICY_BYTES} bytes")
     fields: dict[str, str] = {}
     patterns: list[str] = []
     for line in _LINE_END.split(text.decode("utf-8-sig")):
@@ -96,7 +96,7 @@ def parse_policy(text: bytes) -> StsPolicy:
             continue
         field = _FIELD.fullmatch(line)
         if field is None:
-            raise ValueError("malformed line; expected name: value")
+            raise ValueError("malformed line; expected 'name: value'")
         if field[1] == "mx":
             patterns.append(field[2].lower().removesuffix("."))
         else:

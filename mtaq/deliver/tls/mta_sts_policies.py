@@ -121,7 +121,7 @@ class StsPolicyCache:
             self._cache.popitem(last=False)
 
     async def _refresh(self, domain: str, record_id: str) -> CachedPolicy | None:
-        """Return the policy with *record_id*, falling back to the cached policy if the fetch fails."""
+        """Return the policy for the TXT record's ID, falling back to the cached policy if the fetch fails."""
         cached_policy = await self._load_from_disk(domain)
         if cached_policy is not None and cached_policy.id == record_id and not self._should_refresh(cached_policy):
             return cached_policy  # another process already fetched it

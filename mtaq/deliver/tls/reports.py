@@ -121,7 +121,7 @@ class TlsReporter:
         return False
 
     async def stop(self) -> None:
-        """Save the counts for the next start."""
+        """Save the TLS session counts, so that they survive a restart."""
         try:
             async with asyncio.timeout(STOP_TIMEOUT_S):
                 await self.session_counter.flush()

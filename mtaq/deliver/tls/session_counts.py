@@ -60,7 +60,7 @@ class TlsSessionCounter:
         self._dirty_days: set[date] = set()
 
     def count(self, domain: str, session: TlsSession) -> None:
-        """Count *session* for *domain*."""
+        """Add a TLS session to the recipient domain's counts."""
         if session.failure is None:
             self._count(domain, session.applied_policy, None)
             return

@@ -1,4 +1,4 @@
-"""Turn an observation into a list of problems. This module does no I/O."""
+"""Derive a list of health problems from the observed state of the relay. This module does no I/O."""
 
 from __future__ import annotations
 

@@ -194,7 +194,7 @@ def check_backoff(observation: Observation) -> Iterator[Problem]:
 
 
 def check_flood_throttles(observation: Observation) -> Iterator[Problem]:
-    """Report the throttles that flood patterns have added."""
+    """Report the throttles that were added automatically by flood pattern rules."""
     throttles = [rule for rule in observation.rules.get("throttles", ()) if isinstance(rule, Throttle)]
     for throttle in [flood_throttle for flood_throttle in throttles if flood_throttle.automatic][:MAX_THROTTLES]:
         yield Problem(

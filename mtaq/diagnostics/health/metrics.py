@@ -51,7 +51,10 @@ _CACHE = _Cache()
 
 
 def collect_gauges(settings: Settings) -> list[ComputedGauge]:
-    """Assess the relay for a scrape. Blocks for up to a few seconds, so it must not run in an event loop."""
+    """Run the health checks for a Prometheus scrape.
+
+    Blocks for up to a few seconds, so it must not run in an event loop.
+    """
     with _CACHE.lock:
         if time.monotonic() >= _CACHE.expires_at:
             observation = asyncio.run(observe(settings))

@@ -60,7 +60,7 @@ class Disk(NamedTuple):
 
 @dataclass(kw_only=True)
 class Observation:
-    """The state of a relay at the Unix time *now*.
+    """A snapshot of the relay's state; ``now`` is the Unix time at which it was taken.
 
     Attributes:
         rules: The unexpired rules, by type.

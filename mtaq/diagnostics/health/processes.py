@@ -46,7 +46,7 @@ class ProcessHealth:
     incidents: list[Incident] = field(default_factory=list)
 
     def latest(self, event: str) -> Incident | None:
-        """Return the most recent incident for *event*."""
+        """Return the most recent incident with the given log event name, if any."""
         return max(
             (incident for incident in self.incidents if incident.event == event),
             key=lambda incident: incident.at,

@@ -59,7 +59,7 @@ class Attempt(NamedTuple):
 
 
 class Arrival(NamedTuple):
-    """An inbound SMTP transaction. It added one message per recipient to one of *queues*."""
+    """An inbound SMTP transaction. Each recipient's message went to one of the listed queues."""
 
     at: float
     queues: Sequence[str]

@@ -102,7 +102,7 @@ def parse_key_fields(pem: str) -> dict[str, Any]:
 
 
 def dkim_keys(rules: LiveRules, domain: str) -> Sequence[DkimKey]:
-    """Return the active signing keys for the ``From:`` domain *domain*."""
+    """Return the active DKIM signing keys for a ``From:`` domain."""
     if "dkim_keys" not in rules.tables:
         return ()
     table: dict[str, list[DkimKey]] = rules.tables["dkim_keys"]

@@ -99,7 +99,7 @@ def _build_preset_index(provider: MailboxProvider) -> ReplyRules[FloodPattern]:
 
 
 def react_to_flood(rules: LiveRules, pattern: FloodPattern, path: DeliveryPath) -> bool:
-    """Pause or throttle *path*. This takes effect immediately in this process and within two seconds in others.
+    """Pause or throttle a delivery path, immediately in this process and within two seconds in others.
 
     Return ``False`` if the backoff was already active, as it is for repeated replies.
     """

@@ -78,12 +78,15 @@ class ForcedErrors:
         )
 
     def matching(self, address: str) -> Iterable[ForcedError]:
-        """Return the errors that match the normalized *address*, most specific first."""
+        """Return the forced-error rules that match a normalized recipient address, most specific first."""
         return (self._errors[index] for index in self._patterns.matching(address))
 
 
 def _specificity_key(pattern: str) -> tuple[int, int]:
-    """Return a sort key: addresses, domains, domain wildcards, then other wildcards, longest first."""
+    """Return a key that sorts the most specific recipient patterns first.
+
+    The order is addresses, domains, domain wildcards, then other wildcards; longer patterns come first.
+    """
     if recipient_pattern_kind(pattern) == "exact":
         return (0 if "@" in pattern else 1), 0
     return (3 if "@" in pattern else 2), -len(pattern)

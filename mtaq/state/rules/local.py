@@ -47,7 +47,7 @@ class LocalAddress(Rule):
 
 
 class LocalAddresses:
-    """An immutable set of patterns."""
+    """An immutable index of the address patterns that define local recipients."""
 
     def __init__(self, rules: Iterable[LocalAddress]) -> None:
         """Compile *rules*. Patterns are validated when added, so any that fail to compile here are skipped."""

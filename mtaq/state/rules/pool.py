@@ -48,7 +48,7 @@ class Pool(Rule):
 
 
 def find_pool(rules: LiveRules, name: str) -> Pool | None:
-    """Return a pool, or ``None`` when there is no such pool."""
+    """Return the source IP pool with this name, or ``None`` if it does not exist or has expired."""
     pools: Pools | None = rules.tables.get("pools")
     pool = None if pools is None else pools.by_name.get(name)
     return None if pool is None or pool.is_expired(rules.now()) else pool

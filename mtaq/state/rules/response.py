@@ -52,7 +52,7 @@ class ResponsePattern(ReplyRule):
         if self.action is None and not self.add_tags and not self.properties:
             raise ValueError("the rule has no effect; expected an action, a tag or a property")
         if self.delay_s is not None and self.action != "retry":
-            raise ValueError("a delay requires the retry action")
+            raise ValueError("a delay can only be set if the action is 'retry'")
 
     def _compute_id(self) -> str:
         return hash_rule_id("response", self.reply, self.scope, self.state, self.tag)

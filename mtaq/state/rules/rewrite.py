@@ -94,7 +94,7 @@ class RewriteRule(Rule):
         recipient, recipient_groups = _normalize_pattern(self.recipient, self.kind)
         envelope, envelope_groups = _normalize_pattern(self.envelope, self.kind)
         if self.new_recipient is not None and recipient is None:
-            raise ValueError("a new recipient requires a recipient pattern")
+            raise ValueError("rewriting the recipient requires a recipient pattern")
         for template, groups in (
             (self.new_recipient, recipient_groups),
             (self.new_envelope, envelope_groups or recipient_groups),
@@ -125,7 +125,7 @@ def _normalize_pattern(pattern: str | None, kind: PatternKind) -> tuple[str | No
 
 
 def _check_template(template: str, groups: int) -> None:
-    """Raise ``ValueError`` if *template* refers to a group number above *groups*."""
+    """Raise ``ValueError`` if the replacement text refers to a capture group that the pattern does not have."""
     highest_reference = max(
         (int(reference[0]) for reference in re.findall(r"\\(?:([0-9])|(\\))", template) if reference[0]), default=0
     )
@@ -188,7 +188,10 @@ class RewriteRules:
         return draft.result() if draft.rules else None
 
     def _find_candidates(self, draft: _Draft, after_index: int) -> list[int]:
-        """Return the indexes, greater than *after_index*, of the rules whose first pattern matches."""
+        """Return the indexes of the remaining rules whose first pattern matches the message.
+
+        Rules up to and including *after_index* are skipped.
+        """
         indexes = {*self._by_recipient.matching(draft.recipient), *self._by_envelope.matching(draft.envelope)}
         return sorted(index for index in indexes if index > after_index)
 

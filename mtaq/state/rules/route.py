@@ -72,7 +72,10 @@ def _parse_sender(text: str) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RouteRule(Rule):
-    """A named route, and the conditions that select mail for it. A route without conditions is only used by name."""
+    """A named route, and the conditions that select mail for it.
+
+    A route without conditions is used only when it is requested by name.
+    """
 
     name: str = cli_field("", "NAME", validate_route_name, "the name of the route")
     hosts: tuple[str, ...] = cli_field(
@@ -151,7 +154,7 @@ class RouteRule(Rule):
         if self.provider is not None:
             parse_provider_name(self.provider)  # a newer version may have stored another one
         if self.direct == bool(self.hosts or self.provider):
-            raise ValueError("expected either smarthosts (hosts or --provider) or --direct")
+            raise ValueError("specify either a smarthost (by hostname or with --provider) or --direct")
         if len(self.hosts) > MAX_HOSTS or max(map(len, (self.domains, self.senders, self.tags))) > MAX_ITEMS:
             raise ValueError(f"expected at most {MAX_HOSTS} hosts, and {MAX_ITEMS} values per condition")
         if self.direct and self.username is not None:
@@ -164,7 +167,7 @@ class RouteRule(Rule):
         return self.name
 
     def may_inherit_secrets(self, previous_rule: Rule) -> bool:
-        """Return whether the secrets of *previous_rule* would be sent to the same servers with the same security."""
+        """Return whether the old route's credentials may be reused: its servers and security must be unchanged."""
         return all(getattr(self, name) == getattr(previous_rule, name) for name in _SECRET_DESTINATION_FIELDS)
 
     @property
@@ -186,7 +189,7 @@ class RouteRule(Rule):
         return self.security or ("verified" if self.provider else None)
 
     def rank(self, domain_keys: Sequence[str], sender_keys: Sequence[str], tags: Sequence[str]) -> _Rank | None:
-        """Return a sort key that is lowest for the most specific route, or ``None`` if a condition fails."""
+        """Return a sort key that puts the most specific route first, or ``None`` if this route does not match."""
         domain_rank, sender_rank = (
             _find_first_match(domain_keys, self.domains),
             _find_first_match(sender_keys, self.senders),

@@ -75,7 +75,7 @@ def _parse_username(text: str) -> str:
     if not name:
         raise ValueError("the username must not be empty")
     if "*" in name and name != DEFAULT_ACCOUNT:
-        raise ValueError(f"{text!r} contains a wildcard; expected one username, or * alone for the default")
+        raise ValueError(f"{text!r} contains a wildcard; expected a single username, or '*' for the default rule")
     return name
 
 
@@ -143,7 +143,7 @@ class SenderPermission(Rule):
 
     @property
     def account(self) -> Account:
-        """The account that the rule names, which may be the default."""
+        """The SMTP AUTH user or API token that this rule applies to; may be the default account."""
         return Account("token", self.token or "") if self.user is None else Account("user", self.user)
 
 
@@ -203,7 +203,7 @@ class Permissions(NamedTuple):
         return None
 
     def check_properties(self, properties: Mapping[str, Any]) -> Violation | None:
-        """Check the routing properties among the *properties* that the client set."""
+        """Check that the account is allowed to use the routing properties that the client set."""
         allowed_properties = self.rule.allowed_properties
         for name in ROUTING_PROPERTIES:
             value = properties.get(name)
@@ -218,7 +218,7 @@ class Permissions(NamedTuple):
 
 @lru_cache(maxsize=4096)
 def _compile_senders(allowed_senders: tuple[str, ...], name: str) -> AddressPatterns:
-    """Compile a rule's sender patterns for the account *name*. Wildcard characters in the name match literally."""
+    """Compile a rule's sender patterns for one account. Wildcard characters in its name match literally."""
     patterns = [(text, recipient_pattern_kind(text)) for text in allowed_senders if NAME_PLACEHOLDER not in text]
     for text in allowed_senders:
         if NAME_PLACEHOLDER in text:
@@ -235,7 +235,7 @@ def index_by_account(rules: Iterable[SenderPermission]) -> dict[Account, SenderP
 
 
 def find_permissions(rules: LiveRules, account: Account) -> Permissions | None:
-    """Return the account's own rule, or else the default; ``None`` if the account is unrestricted."""
+    """Return an account's sender permissions, from its own rule or the default one; ``None`` if unrestricted."""
     table: Mapping[Account, SenderPermission] = rules.tables.get("sender_permissions", {})
     candidates = (table.get(account), table.get(account._replace(name=DEFAULT_ACCOUNT)))
     rule = next(rules.filter_active(rule for rule in candidates if rule is not None), None)
@@ -255,7 +255,7 @@ class QuotaStatus(NamedTuple):
 
 
 def list_quota_status(rules: LiveRules, usage_by_account: Mapping[str, QuotaUsage]) -> list[QuotaStatus]:
-    """Pair the result of ``QuotaStore.all_usage`` with the current quotas, omitting accounts without one."""
+    """Return the quota and usage of each account that has a quota, given the ``QuotaStore.all_usage`` result."""
     statuses = []
     for text, usage in sorted(usage_by_account.items()):
         kind, _, name = text.partition(" ")

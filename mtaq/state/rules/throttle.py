@@ -87,7 +87,7 @@ class Limit:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EffectiveLimits:
-    """The effective limits from one source IP to one destination; ``None`` if no throttle sets the limit."""
+    """The limits on delivery from one source IP to one destination. A field is ``None`` if no throttle sets it."""
 
     messages_per_minute: Limit | None = None
     messages_burst: Limit | None = None
@@ -143,7 +143,7 @@ class PresetThrottle:
     scope: ClassVar[Scope] = Scope()
 
     def without(self, *names: str) -> PresetThrottle:
-        """Return a copy in which the limits called *names* are unset."""
+        """Return a copy with the named limits unset."""
         return replace(self, limits=replace(self.limits, **dict.fromkeys(names)))
 
 
@@ -180,7 +180,7 @@ def compute_limits(rules: LiveRules, path: DeliveryPath) -> EffectiveLimits:
 
 
 def compute_limits_with_preset(rules: LiveRules, path: DeliveryPath, preset: PresetThrottle | None) -> EffectiveLimits:
-    """Return the effective limits for *path*, using *preset* for those that no throttle sets."""
+    """Return a delivery path's effective limits. The provider preset supplies any that no throttle sets."""
     throttles: Throttles | None = rules.tables.get("throttles")
     if throttles is None and preset is None:
         return NO_LIMITS
@@ -207,7 +207,7 @@ class Throttles:
     def limits(
         self, path: DeliveryPath, clock: Callable[[], datetime], preset: PresetThrottle | None = None
     ) -> EffectiveLimits:
-        """Return the current effective limits for *path*."""
+        """Return the rate and connection limits that currently apply to a delivery path."""
         cached_limits = self._cache.get((path, preset))
         if cached_limits is not None and (cached_limits[1] is None or clock() < cached_limits[1]):
             return cached_limits[0]
@@ -231,7 +231,7 @@ def _insert_preset(throttles: Sequence[Throttle], preset: PresetThrottle | None)
 
 
 def _merge_limits(throttles: Sequence[Throttle | PresetThrottle], path: DeliveryPath) -> EffectiveLimits:
-    """Merge *throttles*, which must be ordered as by ``_insert_preset``."""
+    """Combine throttles into effective limits. They must be in the order that ``_insert_preset`` returns."""
     limits: dict[str, Limit] = {}
     for throttle in throttles:
         suffix = _make_counter_suffix(throttle, path)
@@ -249,7 +249,7 @@ def _merge_limits(throttles: Sequence[Throttle | PresetThrottle], path: Delivery
 
 
 def _make_counter_suffix(throttle: Throttle | PresetThrottle, path: DeliveryPath) -> str:
-    """Return the counter key suffix that separates sources and destinations under this throttle."""
+    """Return the key suffix that gives each source IP and destination its own counter, unless they share one."""
     if isinstance(throttle, PresetThrottle):
         source, destination = "" if throttle.account else path.source or "", throttle.account
     else:

@@ -23,7 +23,7 @@ def _parse_factor(text: str) -> float:
     try:
         return _GROWTH_FACTORS[text] if text in _GROWTH_FACTORS else float(text)
     except ValueError:
-        raise ValueError(f"{text!r} is not a growth factor; expected a number, double, steady or gentle") from None
+        raise ValueError(f"{text!r} is not a valid factor; expected a number, 'double', 'steady' or 'gentle'") from None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,7 +46,7 @@ class WarmUp(Rule):
             raise ValueError("no source given; expected the source IP or pool to warm up")
         steps = self.steps
         if not 1 <= len(steps) <= MAX_ITEMS or any(step < 1 for step in steps[:-1]) or steps[-1] < 0:
-            raise ValueError(f"expected 1 to {MAX_ITEMS} daily caps above 0; only the last may be 0 (no cap)")
+            raise ValueError(f"expected 1 to {MAX_ITEMS} positive daily caps; the last one may be 0 for no cap")
 
     def _compute_id(self) -> str:
         return hash_rule_id("warm-up", self.scope)
@@ -78,7 +78,7 @@ def daily_cap(rules: LiveRules, path: DeliveryPath, *, today: date) -> DailyCap 
 
 
 def get_cap_for_day(today: date, warm_up: WarmUp) -> int | None:
-    """Return the cap of *warm_up* for *today*: 0 if unlimited, or ``None`` before the start date."""
+    """Return a warm-up schedule's message cap for one day: 0 if unlimited, or ``None`` before the start date."""
     day = (today - warm_up.starts_on).days
     return warm_up.steps[min(day, len(warm_up.steps) - 1)] if day >= 0 else None
 
