@@ -24,6 +24,8 @@ TURN_S = {Kind.CONNECTIONS: 8.0, Kind.RATE: 1.0, Kind.DAILY: 1.0}
 FLOOR_FRACTION = 0.04
 #: An instance that has just sent a message keeps this many spare permits for each one in use.
 HEADROOM_FRACTION, HEADROOM_S = 0.05, 3.0
+#: A saturated instance is lagging if it used less than this fraction of an equal share of the rate in the last buckets.
+LAGGING_FRACTION, LAGGING_BUCKETS = 0.85, 4
 #: The fraction of a daily cap that an instance holds at a time. It is lost for the day if the instance dies.
 DAILY_SLICE = 1 / 30
 #: How long a new daily pool waits for the counts of instances that do not answer.
@@ -111,7 +113,9 @@ class Rebalancer:
             return restore_home_share
 
         allowed, retry_in_s = min(target, holder.held), self._next_free_at(pool) - self.now
-        other_saturated_count = sum(each.is_saturated for each in active_holders.values() if each is not holder)
+        other_saturated_count = sum(
+            each.is_saturated and not each.is_lagging for each in active_holders.values() if each is not holder
+        )
         pace = available_permits // (1 + other_saturated_count)
 
         def grant(share: Share) -> None:
@@ -149,7 +153,10 @@ class Rebalancer:
         holder.home = limit.permits_in(self.kept)
         holder.step = self._waiting_step(share)
         holder.is_saturated = not self.is_leaving and local_now < share.saturated_until
-        if holder.is_saturated:
+        holder.is_lagging = holder.is_saturated and self._is_lagging(pool, share, local_now)
+        if holder.is_lagging:  # enough to speed up before more permits can arrive
+            need = used + 2 * max(holder.step, share.last_amount, limit.permits // BUCKETS)
+        elif holder.is_saturated:
             need = limit.permits
         elif limit.kind is Kind.CONNECTIONS:
             need = 2 * used + 1 if holder.step else used  # as fast as the dispatcher ramps up
@@ -159,6 +166,17 @@ class Rebalancer:
             need = used + (int(used * HEADROOM_FRACTION) if local_now - share.paced_at < HEADROOM_S else 0)
         holder.need = min(need, limit.permits)
         holder.turn_at = (holder.turn_at or self.now) if holder.step else 0.0
+
+    def _is_lagging(self, pool: PermitPool, share: Share, local_now: float) -> bool:
+        """Return whether this saturated instance leaves much of its part of the rate unused.
+
+        Two messages in quick succession are enough to saturate an instance, even if it has little mail or CPU time.
+        """
+        saturated_count = sum(each.is_saturated for each in self._active_holders(pool).values())
+        elapsed_buckets = LAGGING_BUCKETS + local_now * BUCKETS / share.window_s - share.bucket
+        equal_share = share.permits / saturated_count * elapsed_buckets / BUCKETS
+        recently_used = sum(share.counts[: LAGGING_BUCKETS + 1])
+        return recently_used + share.last_amount < LAGGING_FRACTION * equal_share  # the next message may be almost due
 
     def _waiting_step(self, share: Share) -> int:
         return share.step if self.shares.now() < share.wanted_until and not self.is_leaving else 0

@@ -87,7 +87,8 @@ class Holder:
         need: The permits that it could use.
         home: Its default share: the permits that it should hold when no other instance needs them.
         step: The permits that its next message needs; 0 if none is waiting.
-        is_saturated: Whether it is sending as fast as its pace allows.
+        is_saturated: Whether its pace has just made a message wait.
+        is_lagging: Whether it is saturated only by short bursts, so that the others may use the rest of its rate.
         turn_at: Its place in line, for limits too small to serve all waiting instances at once.
         served_at: When it started using its turn; 0 if it has not.
         free_at: When one of its permits next becomes free; 0 if that is soon.
@@ -99,6 +100,7 @@ class Holder:
     home: int = 0
     step: int = 0
     is_saturated: bool = False
+    is_lagging: bool = False
     turn_at: float = 0.0
     served_at: float = 0.0
     free_at: float = 0.0

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 import math
 import random
 from bisect import bisect_right
@@ -180,6 +181,22 @@ async def test_a_backlog_uses_the_rate_without_exceeding_it(cluster, amount, bus
     assert busiest_minute(busy) <= amount
     assert sent_since(busy, start) >= 0.9 * 2 * amount
     assert min(len(instance.sent) for instance in busy) >= 0.5 * 2 * amount / busy_count
+
+
+async def test_an_instance_that_sends_in_short_bursts_lends_the_rest_of_its_rate(cluster):
+    """It has to wait for its pace in every burst, although it is short of mail or of CPU time."""
+    everyone = slow, *busy = await cluster.start()
+    limits, ticks, minutes = per_minute(1200), itertools.count(1), 2 if LONG else 1
+
+    def work():
+        backlog(busy, limits)()
+        if next(ticks) % 10 == 0:  # twice a second, of which only the first attempt succeeds
+            backlog([slow, slow], limits)()
+
+    await cluster.run(60 * minutes, work)
+    assert busiest_minute(everyone) <= 1200
+    assert sent_since(everyone, 0) >= 0.9 * 1200 * minutes
+    assert len(slow.sent) >= 0.9 * 120 * minutes
 
 
 @pytest.mark.long
