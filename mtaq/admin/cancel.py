@@ -146,7 +146,7 @@ class _Canceller:
         self._broker, self._settings, self._request, self._author = broker, settings, request, author
         self._dry_run = dry_run
         self._can_match_queued = _can_match_queued(request.query)
-        self._copies: Counter[CancellationKey] = Counter()
+        self._copy_counts: Counter[CancellationKey] = Counter()
         self._known_dead_letters: list[PendingMessage] = []
         self._deleted_records: list[Record] = []
         self.pending: list[PendingMessage] = []
@@ -154,32 +154,38 @@ class _Canceller:
 
     def missing_ids(self) -> set[str]:
         """Return the requested IDs that have not been found."""
-        found = {message.id for message in self.pending} | {record["message_id"] for record in self._deleted_records}
+        found_ids = {message.id for message in self.pending} | {
+            record["message_id"] for record in self._deleted_records
+        }
         requested_ids = set(self._request.ids)
-        return requested_ids - found - {get_transaction_id(id) for id in found - requested_ids if id}
+        return requested_ids - found_ids - {get_transaction_id(id) for id in found_ids - requested_ids if id}
 
     async def cancel(self, pending_messages: Iterable[PendingMessage]) -> None:
         """Cancel *pending_messages*, skipping any that this request or an earlier one has already cancelled."""
-        copies: Counter[CancellationKey] = Counter()
+        copy_counts: Counter[CancellationKey] = Counter()
         new_messages: list[PendingMessage] = []
         for message in sorted(pending_messages, key=lambda message: not message.is_cancelled):
             if message.is_dead:
                 self._known_dead_letters.append(message)
                 continue
             key = _get_cancellation_key(message)
-            copies[key] += 1
-            is_known = key not in self._copies and (message.id, ANY_RECIPIENT) in self._copies
-            if copies[key] > self._copies[key] and not is_known and not message.is_cancelled:
+            copy_counts[key] += 1
+            is_known = key not in self._copy_counts and (message.id, ANY_RECIPIENT) in self._copy_counts
+            if copy_counts[key] > self._copy_counts[key] and not is_known and not message.is_cancelled:
                 new_messages.append(message)
-        self._copies |= copies
+        self._copy_counts |= copy_counts
         if new_messages and not self._dry_run:
-            await self._save(new_messages, copies)
+            await self._save_cancellations(new_messages, copy_counts)
         self.pending += new_messages
 
-    async def _save(self, new_messages: Sequence[PendingMessage], copies: Counter[CancellationKey]) -> None:
-        keys = [key for key in {_get_cancellation_key(message) for message in new_messages} for _ in range(copies[key])]
+    async def _save_cancellations(
+        self, new_messages: Sequence[PendingMessage], copy_counts: Counter[CancellationKey]
+    ) -> None:
+        keys = [
+            key for key in {_get_cancellation_key(message) for message in new_messages} for _ in range(copy_counts[key])
+        ]
         at, bounce = utc_now(), self._request.bounce
-        await self._write(lambda database: add_cancellations(database, keys, bounce=bounce, now=at))
+        await self._update_database(lambda database: add_cancellations(database, keys, bounce=bounce, now=at))
         if (exchange := self._settings.state.cluster_exchange) is not None:
             with contextlib.suppress(BrokerError, TimeoutError):  # the workers also poll
                 await self._broker.broadcast(exchange, b"changed", timeout_s=_NOTIFY_TIMEOUT_S)
@@ -210,7 +216,7 @@ class _Canceller:
         pending_messages: list[PendingMessage] = []
 
         def collect(scanned_message: ScannedMessage) -> None:
-            if (record := self._select(scanned_message, missing_keys)) is not None:
+            if (record := self._describe_if_selected(scanned_message, missing_keys)) is not None:
                 pending_messages.append(PendingMessage.from_record(record))
 
         await self._broker.scan(outbox, collect, republish_headers=REPUBLISH_HEADERS)
@@ -232,7 +238,7 @@ class _Canceller:
             record = (
                 None
                 if scanned_message.type in NON_MAIL_TYPES
-                else self._select(scanned_message, keys, scanned_message.correlation_id)
+                else self._describe_if_selected(scanned_message, keys, scanned_message.correlation_id)
             )
             if record is None:
                 return None
@@ -243,7 +249,7 @@ class _Canceller:
         if not self._dry_run:
             await asyncio.to_thread(record_events, self._settings, MESSAGE_PURGED, self._deleted_records, at=utc_now())
 
-    def _select(
+    def _describe_if_selected(
         self, scanned_message: ScannedMessage, keys: Collection[CancellationKey], fallback_id: str = ""
     ) -> Record | None:
         """Return a queued message's history fields if it matches a cancellation key or the query, else ``None``."""
@@ -276,16 +282,16 @@ class _Canceller:
         if any(not message.id or message.id.startswith(SYNTHETIC_ID_PREFIX) for message in self.pending):
             report.cautions.append(_INEXACT_MATCH_WARNING)
         if report.messages and not self._dry_run:
-            entry = f"{len(report.messages):,} cancelled: {self._request.command}"
+            audit_text = f"{len(report.messages):,} cancelled: {self._request.command}"
             try:
-                await self._write(lambda database: database.audit_operation(entry))
+                await self._update_database(lambda database: database.audit_operation(audit_text))
             except (StateUnavailable, TimeoutError):
                 report.warnings.append(
                     "This action was not recorded in the audit log because the database is unavailable."
                 )
         report.messages += [CancelledMessage(id, "", "not_queued") for id in sorted(self.missing_ids())]
 
-    async def _write(self, operation: Callable[[Database], None]) -> None:
+    async def _update_database(self, operation: Callable[[Database], None]) -> None:
         def run() -> None:
             database = Database(self._settings.database_address, author=self._author)
             database.open()

@@ -27,9 +27,9 @@ _QUEUE_HEADER = "queue"
 
 
 async def requeue_dead(
-    broker: Broker, source: str, outbox: str, select: Callable[[ScannedMessage], bool], *, dry_run: bool = False
+    broker: Broker, source: str, outbox: str, should_requeue: Callable[[ScannedMessage], bool], *, dry_run: bool = False
 ) -> ScanCounts:
-    """Requeue the dead letters that the *select* callback accepts. A dry run calls it but moves nothing.
+    """Requeue the dead letters that the *should_requeue* callback accepts. A dry run calls it but moves nothing.
 
     Raises:
         BadMessage: *source* is the outbox itself.
@@ -42,12 +42,12 @@ async def requeue_dead(
 
     def visit(message: ScannedMessage, destination: str) -> QueueMessage | None:
         nonlocal selected_count
-        origin = str(message.headers.get(_QUEUE_HEADER) or outbox)  # the header may have any type
-        if origin != destination:
-            if origin not in destinations:
-                destinations.append(origin)
+        origin_queue = str(message.headers.get(_QUEUE_HEADER) or outbox)  # the header may have any type
+        if origin_queue != destination:
+            if origin_queue not in destinations:
+                destinations.append(origin_queue)
             return None
-        if (origin == outbox and message.type in NON_MAIL_TYPES) or not select(message):
+        if (origin_queue == outbox and message.type in NON_MAIL_TYPES) or not should_requeue(message):
             return None
         selected_count += 1
         return None if dry_run else _copy_for_requeue(message)

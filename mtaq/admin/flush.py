@@ -26,15 +26,15 @@ async def flush_deferred(
         dry_run: Move nothing, but report how many messages would be moved.
         on_wait: Called if another scan of the delay queues has to finish first.
     """
-    matches = 0
+    match_count = 0
 
     def count_match(message: ScannedMessage) -> None:
-        nonlocal matches
-        matches += selection.matches(QueuedMail(message))
+        nonlocal match_count
+        match_count += selection.matches(QueuedMail(message))
 
     visit = count_match if dry_run else selection.select
     async with SweepLock(Path(settings.process.run_directory)).acquire(on_wait):
         result = await broker.scan(
             settings.queues.rabbitmq_outbox, visit, delayed=True, republish_headers=REPUBLISH_HEADERS
         )
-    return ScanCounts(result.seen, matches) if dry_run else result
+    return ScanCounts(result.seen, match_count) if dry_run else result

@@ -79,8 +79,8 @@ def _collect_facts(mail: QueuedMail, author: str) -> Iterator[tuple[str, object]
     yield "to", mail.recipient
     yield "id", mail.id
     connection = properties.get("connection")
-    client = connection.get("remote-ip") if isinstance(connection, dict) else None
-    yield "received", " from ".join(str(part) for part in (properties.get("received"), client) if part)
+    client_ip = connection.get("remote-ip") if isinstance(connection, dict) else None
+    yield "received", " from ".join(str(part) for part in (properties.get("received"), client_ip) if part)
     results = properties.get("results")
     if isinstance(results, list) and results and isinstance(results[-1], dict):
         names = ("time", "state", "result", "code", "status", "description")

@@ -29,7 +29,7 @@ from mtaq.templating.render import list_attachment_keys
 _PUBLISH_TIMEOUT_S = 60.0
 #: These identify a plain message, which can also have a ``body`` property (``8bitmime``).
 _MESSAGE_PROPERTIES = frozenset(("recipient", "envelope", "key", *CONTENT_PROPERTIES))
-_NO_STORE = "its content belongs in a message store, but storage-address is not set"
+_NO_STORE_ERROR = "its content belongs in a message store, but storage-address is not set"
 
 
 def format_export_line(
@@ -91,10 +91,10 @@ def parse_export_line(text: bytes) -> ExportedMessage:
         stored_objects = {name: base64.b64decode(data, validate=True) for name, data in line.get("stored", {}).items()}
         body = base64.b64decode(line["body-base64"]) if "body-base64" in line else line["body"].encode()
         headers, priority = line.get("headers", {}), line.get("priority", 0)
-        texts = [line.get(name, "") for name in ("from", "id", "correlation-id", "type")]
+        string_fields = [line.get(name, "") for name in ("from", "id", "correlation-id", "type")]
         if not all(isinstance(value, str | int) for value in headers.values()):
             raise ValueError("header values must be strings, integers or booleans")
-        if not all(isinstance(value, str) for value in texts) or not 0 <= int(priority) <= 255:
+        if not all(isinstance(value, str) for value in string_fields) or not 0 <= int(priority) <= 255:
             raise ValueError("'from', 'id', 'correlation-id' and 'type' must be strings; 'priority' must be 0 to 255")
         due = parse_time(line["due"]) if "due" in line else None
         amqp_properties = base64.b64decode(line.get("amqp", ""), validate=True)
@@ -103,7 +103,7 @@ def parse_export_line(text: bytes) -> ExportedMessage:
         raise BadMessage(
             f"truncated or invalid line; expected the output of mtaq queue export ({problem[:200]})"
         ) from error
-    origin, publish_id, correlation_id, message_type = texts
+    origin, publish_id, correlation_id, message_type = string_fields
     queue_message = QueueMessage(
         body=body,
         type=message_type,
@@ -125,7 +125,7 @@ def read_stored_content(scanned_message: ScannedMessage, store: MessageStore | N
     contents = {}
     for key in _list_referenced_keys(scanned_message.body, scanned_message.type):
         if store is None:
-            raise ContentLost(_NO_STORE)
+            raise ContentLost(_NO_STORE_ERROR)
         contents[key.name] = b"".join(store.iter_blocks(key))
     return contents
 
@@ -138,7 +138,7 @@ def restore_stored_content(message: ExportedMessage, store: MessageStore | None)
     """
     for key in _list_referenced_keys(message.queue_message.body, message.queue_message.type):
         if store is None:
-            raise ContentLost(_NO_STORE)
+            raise ContentLost(_NO_STORE_ERROR)
         content = message.stored.get(key.name)
         if content is None:
             store.backend.size(key.name)  # raises if the object is missing
@@ -175,13 +175,13 @@ def _list_referenced_keys(body: bytes, message_type: str) -> list[StoredKey]:
         return []
     if not isinstance(properties, dict):
         return []
-    texts = list_attachment_keys(properties["mime"]) if isinstance(properties.get("mime"), dict) else []
+    raw_keys = list_attachment_keys(properties["mime"]) if isinstance(properties.get("mime"), dict) else []
     if is_stored(properties) and isinstance(properties["key"], str):
-        texts.append(properties["key"])
+        raw_keys.append(properties["key"])
     keys = []
-    for text in texts:
+    for raw_key in raw_keys:
         with contextlib.suppress(ValueError):
-            keys.append(parse_key(text)._replace(header_bytes=0))
+            keys.append(parse_key(raw_key)._replace(header_bytes=0))
     # A result has no ``mime``, so a sender's own ``key`` property looks like a reference there.
     return [key for key in keys if key.sha256 or message_type not in NON_MAIL_TYPES]
 

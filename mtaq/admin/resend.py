@@ -134,14 +134,14 @@ async def _requeue_dead_letters(
     """Requeue the pending messages that are dead letters, and remove them from *reasons_by_pending_id*."""
     queues, selected_ids = settings.queues, []
 
-    def select(message: ScannedMessage) -> bool:
+    def should_requeue(message: ScannedMessage) -> bool:
         id = QueuedMail(message).id
         if id not in reasons_by_pending_id:
             return False
         selected_ids.append(id)
         return True
 
-    result = await requeue_dead(broker, queues.rabbitmq_dead, queues.rabbitmq_outbox, select, dry_run=dry_run)
+    result = await requeue_dead(broker, queues.rabbitmq_dead, queues.rabbitmq_outbox, should_requeue, dry_run=dry_run)
     for id in selected_ids:
         reasons_by_pending_id.pop(id, None)
     if result.rejected:

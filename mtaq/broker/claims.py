@@ -27,7 +27,7 @@ from mtaq.broker.file_locks import RangeLocks, open_private
 #: Size of the duplicate bitmap, and the number of marks after which it is cleared.
 _DUPLICATE_BITS = 1 << 23
 _MAX_DUPLICATE_MARKS = _DUPLICATE_BITS // 8
-_COUNT_BYTES = 8
+_BITMAP_HEADER_BYTES = 8
 #: Slots in the sending table; only a few thousand are in use at once.
 _SENDING_SLOTS = 1 << 20
 #: Slots in the table of consumed keys, each a four-byte fingerprint.
@@ -43,7 +43,9 @@ class Claims:
     def __init__(self, path: Path) -> None:
         self._locks = RangeLocks(path)
         self._held_offsets: set[int] = set()
-        self._duplicates = _map_shared_file(path.with_name(f"{path.name}.twins"), _COUNT_BYTES + _DUPLICATE_BITS // 8)
+        self._duplicate_bitmap = _map_shared_file(
+            path.with_name(f"{path.name}.twins"), _BITMAP_HEADER_BYTES + _DUPLICATE_BITS // 8
+        )
         self._sending_marks = _map_shared_file(path.with_name(f"{path.name}.sending"), _SENDING_SLOTS)
         self._consumed_fingerprints = _map_shared_file(path.with_name(f"{path.name}.here"), _CONSUMED_SLOTS * 4)
         self._counters = _map_shared_file(path.with_name(f"{path.name}.equal"), _COUNTER_SLOTS * _COUNTER_SLOT.size)
@@ -65,21 +67,21 @@ class Claims:
     def mark_possible_duplicate(self, key: bytes) -> None:
         """Tell all processes on this host that the message with this key may have a duplicate."""
         bit_index = int.from_bytes(key[8:16], "big") % _DUPLICATE_BITS
-        offset, bit = _COUNT_BYTES + (bit_index >> 3), 1 << (bit_index & 7)
-        if self._duplicates[offset] & bit:
+        offset, bit = _BITMAP_HEADER_BYTES + (bit_index >> 3), 1 << (bit_index & 7)
+        if self._duplicate_bitmap[offset] & bit:
             return
-        count = int.from_bytes(self._duplicates[:_COUNT_BYTES], "little") + 1
+        count = int.from_bytes(self._duplicate_bitmap[:_BITMAP_HEADER_BYTES], "little") + 1
         if count > _MAX_DUPLICATE_MARKS:
-            self._duplicates[:] = bytes(len(self._duplicates))
+            self._duplicate_bitmap[:] = bytes(len(self._duplicate_bitmap))
             count = 1
-        self._duplicates[:_COUNT_BYTES] = count.to_bytes(_COUNT_BYTES, "little")
-        self._duplicates[offset] |= bit
+        self._duplicate_bitmap[:_BITMAP_HEADER_BYTES] = count.to_bytes(_BITMAP_HEADER_BYTES, "little")
+        self._duplicate_bitmap[offset] |= bit
 
     def may_have_duplicate(self, key: bytes) -> bool:
         """Return whether another copy may exist. False positives are possible."""
         bit_index = int.from_bytes(key[8:16], "big") % _DUPLICATE_BITS
-        offset, bit = _COUNT_BYTES + (bit_index >> 3), 1 << (bit_index & 7)
-        return bool(self._duplicates[offset] & bit)
+        offset, bit = _BITMAP_HEADER_BYTES + (bit_index >> 3), 1 << (bit_index & 7)
+        return bool(self._duplicate_bitmap[offset] & bit)
 
     def mark_sending(self, key: bytes) -> None:
         """Record that the message's content is being transmitted."""
@@ -118,7 +120,7 @@ class Claims:
         """Release all claims and close the tables."""
         self._consumed_fingerprints.close()
         self._counters.close()
-        self._duplicates.close()
+        self._duplicate_bitmap.close()
         self._sending_marks.close()
         self._held_offsets.clear()
         self._locks.close()

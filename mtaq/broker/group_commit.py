@@ -26,7 +26,7 @@ Result = TypeVar("Result")
 _OpIn = TypeVar("_OpIn", contravariant=True)
 _ResultOut = TypeVar("_ResultOut", covariant=True)
 
-_RETRY_S = 0.5
+_RETRY_INTERVAL_S = 0.5
 _CLOSE_TIMEOUT_S = 15.0
 
 #: Called in the event loop with each new state and its reason, which is empty for UP.
@@ -56,7 +56,7 @@ class BatchStore(Protocol[_OpIn, _ResultOut]):
         """Close the store permanently."""
 
 
-class _Item(NamedTuple, Generic[Op, Result]):
+class _QueuedOperation(NamedTuple, Generic[Op, Result]):
     op: Op
     future: asyncio.Future[Result] | None  # None for posted operations
     size_bytes: int
@@ -92,7 +92,7 @@ class GroupCommit(Generic[Op, Result]):
         self._on_state = on_state
         self._max_operations = max_operations
         self._max_bytes = max_bytes
-        self._pending: queue.SimpleQueue[_Item[Op, Result] | None] = queue.SimpleQueue()
+        self._pending: queue.SimpleQueue[_QueuedOperation[Op, Result] | None] = queue.SimpleQueue()
         self._posted_operations: list[Op] = []
         self._deadlines: dict[asyncio.Future[Result], tuple[float, float]] = {}  # (deadline, timeout_s)
         self._timer = DeadlineTimer(self._expire_overdue)
@@ -109,10 +109,10 @@ class GroupCommit(Generic[Op, Result]):
             BrokerUnavailable: The store cannot be opened.
         """
         self._loop = asyncio.get_running_loop()
-        self._opened: asyncio.Future[None] = self._loop.create_future()
-        self._stopped: asyncio.Future[None] = self._loop.create_future()
+        self._open_future: asyncio.Future[None] = self._loop.create_future()
+        self._stop_future: asyncio.Future[None] = self._loop.create_future()
         threading.Thread(target=self._run, name=self._name, daemon=True).start()
-        await self._opened
+        await self._open_future
         self._is_accepting = True
 
     def submit(self, op: Op, *, size_bytes: int = 0) -> asyncio.Future[Result]:
@@ -126,7 +126,7 @@ class GroupCommit(Generic[Op, Result]):
         if not self._is_accepting:
             raise BrokerUnavailable(f"{self._name} is not open")
         future: asyncio.Future[Result] = self._loop.create_future()
-        self._pending.put(_Item(op, future, size_bytes))
+        self._pending.put(_QueuedOperation(op, future, size_bytes))
         return future
 
     async def execute(self, op: Op, *, timeout_s: float, size_bytes: int = 0) -> Result:
@@ -155,7 +155,7 @@ class GroupCommit(Generic[Op, Result]):
 
     def post(self, op: Op) -> None:
         """Queue *op* without waiting. It is applied in order and retried until the process exits."""
-        self._pending.put(_Item(op, None, 0))
+        self._pending.put(_QueuedOperation(op, None, 0))
 
     async def close(self) -> None:
         """Flush queued operations and close the store, waiting at most 15 s."""
@@ -165,7 +165,7 @@ class GroupCommit(Generic[Op, Result]):
         self._pending.put(None)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_CLOSE_TIMEOUT_S):
-                await self._stopped
+                await self._stop_future
             self._timer.cancel()
 
     # The commit thread.
@@ -175,21 +175,21 @@ class GroupCommit(Generic[Op, Result]):
             self._store.open()
         except Exception as error:
             self._store.shutdown()
-            self._call_soon(_resolve_futures, [(self._opened, self._wrap_error(error))])
+            self._call_soon(_resolve_futures, [(self._open_future, self._wrap_error(error))])
             return
         self.state = BrokerState.UP
-        self._call_soon(_resolve_futures, [(self._opened, None)])
+        self._call_soon(_resolve_futures, [(self._open_future, None)])
         while not self._stopping:
             self._process_batch(self._collect_batch())
         self._store.shutdown()
         self.state = BrokerState.DOWN
-        self._call_soon(_resolve_futures, [(self._stopped, None)])
+        self._call_soon(_resolve_futures, [(self._stop_future, None)])
 
-    def _collect_batch(self) -> list[_Item[Op, Result]]:
+    def _collect_batch(self) -> list[_QueuedOperation[Op, Result]]:
         """Wait for an operation, then drain the queue up to the batch limits."""
-        batch: list[_Item[Op, Result]] = []
+        batch: list[_QueuedOperation[Op, Result]] = []
         size_bytes = 0
-        timeout_s = self._store.idle_timeout_s if self.state is BrokerState.UP else _RETRY_S
+        timeout_s = self._store.idle_timeout_s if self.state is BrokerState.UP else _RETRY_INTERVAL_S
         with contextlib.suppress(queue.Empty):
             item = self._pending.get(timeout=timeout_s) if timeout_s else self._pending.get_nowait()
             while item is not None:
@@ -201,7 +201,7 @@ class GroupCommit(Generic[Op, Result]):
             self._stopping = True
         return batch
 
-    def _process_batch(self, batch: list[_Item[Op, Result]]) -> None:
+    def _process_batch(self, batch: list[_QueuedOperation[Op, Result]]) -> None:
         awaited_items = [item for item in batch if item.future is not None and not item.future.done()]
         self._posted_operations += [item.op for item in batch if item.future is None]
         try:
@@ -225,7 +225,7 @@ class GroupCommit(Generic[Op, Result]):
             results = self._call_store(operations)
         except Exception as error:
             self._store.close()
-            self._retry_at = time.monotonic() + _RETRY_S
+            self._retry_at = time.monotonic() + _RETRY_INTERVAL_S
             self._change_state(BrokerState.DOWN, f"{type(error).__name__}: {error}")
             raise
         self._change_state(BrokerState.UP, "")

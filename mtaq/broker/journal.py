@@ -47,7 +47,7 @@ INSERT INTO probe VALUES (zeroblob(65536));
 _INSERT = "INSERT OR REPLACE INTO entries VALUES {}"
 _SETTLE_SQL = "UPDATE entries SET settled = 1 WHERE key IN ({})"
 #: Rows per statement. Each row count needs its own entry in Python's cache of 128 prepared statements.
-_MAX_ROWS = 50
+_MAX_ROWS_PER_STATEMENT = 50
 _PRUNE = """
     DELETE FROM entries WHERE key IN (
         SELECT key FROM entries WHERE recorded_at < ? AND (settled OR recorded_at < ?)
@@ -56,8 +56,8 @@ _LIST = """
     SELECT key, data, settled, recorded_at FROM entries
     WHERE recorded_at BETWEEN :since AND :until AND (recorded_at < :until OR key < :key)
     ORDER BY recorded_at DESC, key DESC LIMIT :limit"""
-_PRUNE_ROWS = 1000
-_PRUNE_EVERY_S = 10.0
+_PRUNE_BATCH_SIZE = 1000
+_PRUNE_INTERVAL_S = 10.0
 #: Prune interval while there is a backlog, so that pruning keeps up with writes.
 _PRUNE_BACKLOG_INTERVAL_S = 0.1
 _FIRST_PRUNE_DELAY_S = 3600.0
@@ -84,28 +84,28 @@ class ListedEntry(NamedTuple):
     recorded_at: int
 
 
-class _Record(NamedTuple):
+class _RecordOperation(NamedTuple):
     key: bytes
     data: bytes
     settled: bool
 
 
-class _Settle(NamedTuple):
+class _SettleOperation(NamedTuple):
     key: bytes
 
 
-class _LookUp(NamedTuple):
+class _LookupOperation(NamedTuple):
     key: bytes
 
 
-class _List(NamedTuple):
+class _ListOperation(NamedTuple):
     since: int
     until: int
     key: bytes
     limit: int
 
 
-_Operation = _Record | _Settle | _LookUp | _List
+_Operation = _RecordOperation | _SettleOperation | _LookupOperation | _ListOperation
 _Result = JournalEntry | list[ListedEntry] | None
 
 
@@ -135,11 +135,11 @@ class Journal(GroupCommit[_Operation, _Result]):
         Raises:
             BrokerUnavailable: The write failed.
         """
-        return self.execute(_Record(key, orjson.dumps(outcome), settled), timeout_s=_TIMEOUT_S)
+        return self.execute(_RecordOperation(key, orjson.dumps(outcome), settled), timeout_s=_TIMEOUT_S)
 
     def settle(self, key: bytes) -> None:
         """Record that the broker confirmed an entry's retries, bounces and results. Does not wait for the write."""
-        self.post(_Settle(key))
+        self.post(_SettleOperation(key))
 
     def look_up(self, key: bytes) -> Awaitable[JournalEntry | None]:
         """Return the entry recorded for *key* by any process, or ``None``.
@@ -147,7 +147,7 @@ class Journal(GroupCommit[_Operation, _Result]):
         Raises:
             BrokerUnavailable: The read failed, so it is unknown whether an entry exists.
         """
-        return cast("Awaitable[JournalEntry | None]", self.execute(_LookUp(key), timeout_s=_TIMEOUT_S))
+        return cast("Awaitable[JournalEntry | None]", self.execute(_LookupOperation(key), timeout_s=_TIMEOUT_S))
 
     def list_entries(self, *, since: int, after: ListedEntry | None, limit: int) -> Awaitable[list[ListedEntry]]:
         """Return a page of the entries recorded at Unix time *since* or later, newest first.
@@ -161,20 +161,22 @@ class Journal(GroupCommit[_Operation, _Result]):
             BrokerUnavailable: The read failed.
         """
         until, key = (2**62, b"") if after is None else (after.recorded_at, after.key)
-        return cast("Awaitable[list[ListedEntry]]", self.execute(_List(since, until, key, limit), timeout_s=_TIMEOUT_S))
+        return cast(
+            "Awaitable[list[ListedEntry]]", self.execute(_ListOperation(since, until, key, limit), timeout_s=_TIMEOUT_S)
+        )
 
 
 class _JournalStore:
     """The ``BatchStore`` for the journal."""
 
-    idle_timeout_s = _PRUNE_EVERY_S
+    idle_timeout_s = _PRUNE_INTERVAL_S
 
     def __init__(self, directory: Path, clock: Callable[[], float]) -> None:
         self._directory = directory
         self._clock = clock
         self._locks: RangeLocks | None = None
         self._file: SqliteFile | None = None
-        self._prune_at = time.monotonic() + _FIRST_PRUNE_DELAY_S
+        self._next_prune_at = time.monotonic() + _FIRST_PRUNE_DELAY_S
 
     def open(self) -> None:
         if self._locks is None or self._file is None:
@@ -189,7 +191,7 @@ class _JournalStore:
 
     def execute_batch(self, operations: Sequence[_Operation]) -> Sequence[_Result]:
         assert self._file is not None, "not open"
-        if all(isinstance(operation, _LookUp) for operation in operations):
+        if all(isinstance(operation, _LookupOperation) for operation in operations):
             return self._apply(self._file.connection, operations)
         with self._file.transaction() as connection:
             self._prune(connection)
@@ -202,14 +204,14 @@ class _JournalStore:
         """
         results: list[_Result] = []
         for operation_type, group in groupby(operations, type):
-            while chunk := list(islice(group, _MAX_ROWS)):
-                if operation_type is _LookUp:
+            while chunk := list(islice(group, _MAX_ROWS_PER_STATEMENT)):
+                if operation_type is _LookupOperation:
                     results += [_read_entry(connection, operation.key) for operation in chunk]
                     continue
-                if operation_type is _List:
-                    results += [_list_entries(connection, cast(_List, operation)) for operation in chunk]
+                if operation_type is _ListOperation:
+                    results += [_list_entries(connection, cast(_ListOperation, operation)) for operation in chunk]
                     continue
-                if operation_type is _Record:
+                if operation_type is _RecordOperation:
                     now, placeholders = int(self._clock()), ",".join(["(?, ?, ?, ?)"] * len(chunk))
                     connection.execute(
                         _INSERT.format(placeholders), [value for operation in chunk for value in (*operation, now)]
@@ -228,13 +230,15 @@ class _JournalStore:
 
     def _prune(self, connection: sqlite3.Connection) -> None:
         """Delete up to 1,000 old entries, keeping the transaction short."""
-        if (now := time.monotonic()) >= self._prune_at:
+        if (now := time.monotonic()) >= self._next_prune_at:
             wall_time = int(self._clock())
             pruned_count = connection.execute(
-                _PRUNE, (wall_time - RETENTION_S, wall_time - UNSETTLED_RETENTION_S, _PRUNE_ROWS)
+                _PRUNE, (wall_time - RETENTION_S, wall_time - UNSETTLED_RETENTION_S, _PRUNE_BATCH_SIZE)
             ).rowcount
             connection.execute("PRAGMA incremental_vacuum(256)").fetchall()
-            self._prune_at = now + (_PRUNE_BACKLOG_INTERVAL_S if pruned_count == _PRUNE_ROWS else _PRUNE_EVERY_S)
+            self._next_prune_at = now + (
+                _PRUNE_BACKLOG_INTERVAL_S if pruned_count == _PRUNE_BATCH_SIZE else _PRUNE_INTERVAL_S
+            )
 
     def close(self) -> None:
         if self._file is not None:
@@ -246,8 +250,8 @@ class _JournalStore:
             self._locks.close()
 
 
-def _list_entries(connection: sqlite3.Connection, page: _List) -> list[ListedEntry]:
-    rows = connection.execute(_LIST, page._asdict()).fetchall()
+def _list_entries(connection: sqlite3.Connection, request: _ListOperation) -> list[ListedEntry]:
+    rows = connection.execute(_LIST, request._asdict()).fetchall()
     return [
         ListedEntry(key, orjson.loads(data), bool(settled), recorded_at) for key, data, settled, recorded_at in rows
     ]

@@ -94,7 +94,7 @@ class _BatchRunner:
         self._spec = spec
         self._locks: RangeLocks | None = None
         self._file: SqliteFile | None = None
-        self._prune_at = 0.0
+        self._next_prune_at = 0.0
 
     def open(self) -> None:
         spec = self._spec
@@ -107,7 +107,7 @@ class _BatchRunner:
 
     def execute_batch(self, operations: Sequence[_Operation]) -> Sequence[object]:
         assert self._file is not None, "not open"
-        if not any(operation.writes for operation in operations) and time.monotonic() < self._prune_at:
+        if not any(operation.writes for operation in operations) and time.monotonic() < self._next_prune_at:
             return [operation.run(self._file.connection) for operation in operations]
         with self._file.transaction() as connection:
             self._prune(connection)
@@ -119,9 +119,9 @@ class _BatchRunner:
             self._prune(connection)
 
     def _prune(self, connection: sqlite3.Connection) -> None:
-        if (now := time.monotonic()) >= self._prune_at:
+        if (now := time.monotonic()) >= self._next_prune_at:
             self._spec.prune(connection)
-            self._prune_at = now + self._spec.prune_interval_s
+            self._next_prune_at = now + self._spec.prune_interval_s
 
     def close(self) -> None:
         if self._file is not None:

@@ -35,7 +35,7 @@ _ADD_USAGE_SQL = (
     "INSERT INTO usage VALUES (?, ?, ?)"
     " ON CONFLICT (account, minute) DO UPDATE SET recipients = recipients + excluded.recipients"
 )
-_SUBTRACT = "UPDATE usage SET recipients = max(0, recipients - ?) WHERE account = ? AND minute = ?"
+_SUBTRACT_USAGE_SQL = "UPDATE usage SET recipients = max(0, recipients - ?) WHERE account = ? AND minute = ?"
 
 
 class Quota(NamedTuple):
@@ -128,7 +128,9 @@ class QuotaStore:
 
     def refund(self, charge: QuotaCharge) -> None:
         """Undo a charge for mail that was not accepted, in the background."""
-        self._store.write_later(lambda db: db.execute(_SUBTRACT, (charge.recipients, charge.account, charge.minute)))
+        self._store.write_later(
+            lambda db: db.execute(_SUBTRACT_USAGE_SQL, (charge.recipients, charge.account, charge.minute))
+        )
 
     async def close(self) -> None:
         """Write pending refunds and close the database."""
@@ -140,12 +142,12 @@ class QuotaStore:
 
         def add_if_allowed(connection: sqlite3.Connection) -> str | None:
             usage = _read_usage(connection, minute, quota.account).get(quota.account, NO_USAGE)
-            if (limit := usage.plus(reserved).exceeded_limit(quota, recipients)) is None:
+            if (limit_description := usage.plus(reserved).exceeded_limit(quota, recipients)) is None:
                 connection.execute(_ADD_USAGE_SQL, (quota.account, minute, recipients))
-            return limit
+            return limit_description
 
-        if (limit := await self._store.write(add_if_allowed)) is not None:
-            raise QuotaExceeded(limit)
+        if (limit_description := await self._store.write(add_if_allowed)) is not None:
+            raise QuotaExceeded(limit_description)
         return QuotaCharge(quota.account, minute, recipients)
 
     async def _export_charges(self) -> tuple[int, list[QuotaCharge]]:

@@ -94,25 +94,25 @@ async def prepare_queues(settings: Settings, events: EventLog) -> None:
     Raises:
         TopologyMismatch: A queue exists with different arguments.
     """
-    outage, wait_s = OutageLog(events), MIN_RECONNECT_DELAY_S
+    outage_log, wait_s = OutageLog(events), MIN_RECONNECT_DELAY_S
     while True:
         broker = create_broker(settings, "topology")
         try:
-            await connect_with_retry(broker, events, outage)
-            created_queues = await broker.declare(required_queues(settings))
+            await connect_with_retry(broker, events, outage_log)
+            any_created = await broker.declare(required_queues(settings))
             await warn_if_under_replicated(settings, broker, events)
-            outage.record_up(broker)
+            outage_log.record_up(broker)
             if settings.queues.rabbitmq_declare and not is_embedded(settings):
                 with contextlib.suppress(TopologyMismatch):  # the probe queue is optional
                     await broker.declare([PROBE_QUEUE])
             break
         except BrokerUnavailable as error:
-            outage.record_down(broker, str(error))
+            outage_log.record_down(broker, str(error))
             await asyncio.sleep(wait_s)
             wait_s = min(wait_s * 2, MAX_RECONNECT_DELAY_S)
         finally:
             await broker.close()
-    if created_queues and not is_embedded(settings):
+    if any_created and not is_embedded(settings):
         await asyncio.sleep(POST_DECLARE_DELAY_S)
 
 
@@ -121,9 +121,9 @@ async def warn_if_under_replicated(settings: Settings, broker: Broker, events: E
     address = parse_addresses(",".join(settings.queues.rabbitmq_address))
     if isinstance(address, EmbeddedAddress) or len(address.nodes) == 1:
         return
-    queues: dict[frozenset[str], list[str]] = {}
+    queues_by_members: dict[frozenset[str], list[str]] = {}
     for queue, members in (await broker.members([spec.name for spec in required_queues(settings)])).items():
         if len(members) < MIN_QUORUM_MEMBERS:
-            queues.setdefault(members, []).append(queue)
-    for members, names in queues.items():
+            queues_by_members.setdefault(members, []).append(queue)
+    for members, names in queues_by_members.items():
         events.write(QUEUE_FEW_MEMBERS, queue=", ".join(names), reason=f"only on {', '.join(sorted(members))}")

@@ -16,7 +16,7 @@ from pathlib import Path
 from mtaq.broker.file_locks import try_lock_shared, unlock_all
 
 #: Lock offsets from SQLite's file format: the database's shared range and the ``-shm`` "dead man's switch".
-_SHARED_FIRST, _SHARED_SIZE = 2**30 + 2, 510
+_SHARED_LOCK_OFFSET, _SHARED_LOCK_SIZE = 2**30 + 2, 510
 _IN_USE_OFFSET = 128
 #: Only an external sqlite3 shell that is closing the file can conflict, and only for milliseconds.
 _LOCK_TIMEOUT_S = 5.0
@@ -28,11 +28,11 @@ class SqliteGuard:
     def __init__(self, path: Path) -> None:
         self._fds: list[int] = []
         try:
-            for name, offset, size in (
-                (path, _SHARED_FIRST, _SHARED_SIZE),
+            for file_path, offset, size in (
+                (path, _SHARED_LOCK_OFFSET, _SHARED_LOCK_SIZE),
                 (path.with_name(f"{path.name}-shm"), _IN_USE_OFFSET, 1),
             ):
-                self._fds.append(os.open(name, os.O_RDWR | os.O_CLOEXEC))
+                self._fds.append(os.open(file_path, os.O_RDWR | os.O_CLOEXEC))
                 _lock(self._fds[-1], offset, size)
         except BaseException:
             self.close()

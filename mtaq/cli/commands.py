@@ -104,4 +104,6 @@ COMMAND_GROUPS: dict[str, dict[str, CliCommand]] = {
 }
 """Commands by help heading, in the order that a new user needs them."""
 
-COMMANDS: dict[str, CliCommand] = {name: verb for group in COMMAND_GROUPS.values() for name, verb in group.items()}
+COMMANDS: dict[str, CliCommand] = {
+    name: command for group in COMMAND_GROUPS.values() for name, command in group.items()
+}

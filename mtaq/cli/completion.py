@@ -45,17 +45,17 @@ def _collect_candidates(
         if name.startswith("--")
     ]
     keys = (
-        [CompletionCandidate(f"--{key}=") for key, row in OPTIONS.items() if not row.obsolete]
+        [CompletionCandidate(f"--{key}=") for key, option in OPTIONS.items() if not option.obsolete]
         if prefix in COMMANDS_WITH_CONFIG_KEYS
         else []
     )
-    shells = [
+    shell_candidates = [
         CompletionCandidate(str(choice))
         for action in parser._actions
         for choice in action.choices or ()
         if prefix == "completion"
     ]
-    yield prefix, shells or options + keys
+    yield prefix, shell_candidates or options + keys
 
 
 def render_bash() -> str:

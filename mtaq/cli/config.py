@@ -70,8 +70,8 @@ def _check_tls_report_signing(settings: Settings) -> str | None:
     from mtaq.model.times import utc_now
     from mtaq.state.patterns import covering_domains
 
-    keys = read_database_if_available(settings, lambda database: database.list_rules("dkim_keys")) or []
-    signed_domains = {name for key in keys if not key.is_expired(utc_now()) for name in key.signs}
+    dkim_keys = read_database_if_available(settings, lambda database: database.list_rules("dkim_keys")) or []
+    signed_domains = {name for key in dkim_keys if not key.is_expired(utc_now()) for name in key.signs}
     if signed_domains.isdisjoint(covering_domains(domain.lower())):
         return f"no DKIM key signs for {domain}; create one with `mtaq dkim generate {domain} SELECTOR`"
     return None

@@ -37,13 +37,15 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
 def format_overview() -> str:
     """Return the list of commands, wrapped to the terminal width."""
     width = min(shutil.get_terminal_size().columns, 120)
-    column = max(map(len, COMMANDS)) + 4
+    summary_indent = max(map(len, COMMANDS)) + 4
     lines = [_HEADER]
     for heading, commands in COMMAND_GROUPS.items():
         lines.append(f"{heading}:")
         for name, command in commands.items():
-            prefix = f"  {name}".ljust(column)
-            lines.append(textwrap.fill(command.summary, width, initial_indent=prefix, subsequent_indent=" " * column))
+            prefix = f"  {name}".ljust(summary_indent)
+            lines.append(
+                textwrap.fill(command.summary, width, initial_indent=prefix, subsequent_indent=" " * summary_indent)
+            )
         lines.append("")
     return "\n".join(lines)
 

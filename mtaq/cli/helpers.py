@@ -59,13 +59,13 @@ def add_command(
 def make_argument_type(parse: Callable[[str], T]) -> Callable[[str], T]:
     """Wrap *parse* as an argparse type, so that its ``ValueError`` message becomes the usage error."""
 
-    def check(text: str) -> T:
+    def parse_argument(text: str) -> T:
         try:
             return parse(text)
         except ValueError as error:
             raise argparse.ArgumentTypeError(str(error)) from None
 
-    return check
+    return parse_argument
 
 
 def query_database(

@@ -103,8 +103,8 @@ def _init_system(root: Path, script: bool) -> int:
         if (prefix / name).exists() and prefix not in (Path("/usr"), Path("/usr/local")):
             _link_if_missing(root / "usr/local" / name, prefix / name)
     units = "mtaq mtaq-script" if script else "mtaq"
-    start = f"systemctl daemon-reload && systemctl enable --now {units}"
-    print(_NEXT_STEPS.format(configuration="/etc/mtaq/mtaq.conf", mtaq="mtaq", start=start))
+    start_command = f"systemctl daemon-reload && systemctl enable --now {units}"
+    print(_NEXT_STEPS.format(configuration="/etc/mtaq/mtaq.conf", mtaq="mtaq", start=start_command))
     return exits.OK
 
 
@@ -121,16 +121,18 @@ def _init_local(directory: Path, *, script: bool) -> int:
     for system_path, name in _LOCAL_PATHS.items():
         text = text.replace(system_path, f"{directory}{name}")
     _create_directory(directory, 0o700)
-    configuration, program_path = directory / "mtaq.conf", _find_executable_path()
-    _write_if_missing(configuration, text, 0o600)
+    config_path, program_path = directory / "mtaq.conf", _find_executable_path()
+    _write_if_missing(config_path, text, 0o600)
     if script:
         _write_if_missing(directory / "inbox_to_outbox.py", _read_example_script())
-    mtaq = f"{program_path} --config {configuration}"
-    start = f"{mtaq} run"
+    mtaq_command = f"{program_path} --config {config_path}"
+    start_command = f"{mtaq_command} run"
     if script:
         python_path = program_path.with_name("python")
-        start += f"\n    {python_path} {directory / 'inbox_to_outbox.py'} --address embedded://{directory / 'queue'}"
-    print(_NEXT_STEPS.format(configuration=configuration, mtaq=mtaq, start=start))
+        start_command += (
+            f"\n    {python_path} {directory / 'inbox_to_outbox.py'} --address embedded://{directory / 'queue'}"
+        )
+    print(_NEXT_STEPS.format(configuration=config_path, mtaq=mtaq_command, start=start_command))
     return exits.OK
 
 

@@ -107,8 +107,13 @@ def _run_status(args: argparse.Namespace) -> int:
     problems = [] if observation.processes.supervisors is None else assess(observation)  # they belong to another user
     is_down = any(problem.check in ("stopped", "worker") or problem.rule == "away broker" for problem in problems)
     rows = [
-        {"role": role, "number": worker_number, "ready": state == "running" and broker == "up", "broker": broker}
-        for role, worker_number, state, broker in workers
+        {
+            "role": role,
+            "number": worker_number,
+            "ready": state == "running" and broker_state == "up",
+            "broker": broker_state,
+        }
+        for role, worker_number, state, broker_state in workers
     ]
     is_ready = bool(rows) and not is_down and all(row["ready"] for row in rows)
     report = {"ready": is_ready, "workers": rows, "problems": [problem.to_json() for problem in problems]}
@@ -121,7 +126,7 @@ def _run_status(args: argparse.Namespace) -> int:
         print_finding("", problem.to_finding(), indent=2)
     if not workers and not is_down:  # they are starting, or belong to another user or an older release
         print("the state of its workers is unknown; run mtaq doctor as the relay's user")
-        return _query_ready(settings) if has_metrics_port else exits.OK
+        return _check_readiness_endpoint(settings) if has_metrics_port else exits.OK
     if not problems:
         print("no problems found" if is_ready else "its workers are starting")
     if has_metrics_port:
@@ -130,10 +135,10 @@ def _run_status(args: argparse.Namespace) -> int:
 
 
 def _run_health(args: argparse.Namespace) -> int:
-    return _query_ready(load_or_exit(args))
+    return _check_readiness_endpoint(load_or_exit(args))
 
 
-def _query_ready(settings: Settings) -> int:
+def _check_readiness_endpoint(settings: Settings) -> int:
     address = settings.process.metrics_port
     if address is None:
         print("mtaq: health requires metrics-port, which is not set", file=sys.stderr)

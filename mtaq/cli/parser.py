@@ -24,17 +24,21 @@ COMMAND_ALIASES = {"delete": "remove", "del": "remove", "rm": "remove", "ls": "l
 
 def did_you_mean(word: str, candidates: Iterable[str]) -> str:
     """Return a "did you mean" suffix for an error message, or an empty string if no candidate is close."""
-    by_bare_name = {name.lstrip("-"): name for name in candidates}
-    matches = difflib.get_close_matches(word.lstrip("-"), list(by_bare_name), n=1)
-    return f"; did you mean {by_bare_name[matches[0]]}?" if matches else ""
+    names_by_stripped_name = {name.lstrip("-"): name for name in candidates}
+    matches = difflib.get_close_matches(word.lstrip("-"), list(names_by_stripped_name), n=1)
+    return f"; did you mean {names_by_stripped_name[matches[0]]}?" if matches else ""
 
 
 def move_command_first(arguments: Sequence[str]) -> list[str]:
     """Move the command name ahead of any settings that precede it, so that the command's parser receives them."""
-    count = 0
-    while count < len(arguments) and arguments[count].startswith("--") and arguments[count] not in _TOP_LEVEL_OPTIONS:
-        count += 2 if arguments[count] == "--config" else 1
-    return [*arguments[count : count + 1], *arguments[:count], *arguments[count + 1 :]]
+    command_index = 0
+    while (
+        command_index < len(arguments)
+        and arguments[command_index].startswith("--")
+        and arguments[command_index] not in _TOP_LEVEL_OPTIONS
+    ):
+        command_index += 2 if arguments[command_index] == "--config" else 1
+    return [*arguments[command_index : command_index + 1], *arguments[:command_index], *arguments[command_index + 1 :]]
 
 
 _TOP_LEVEL_OPTIONS = ("--", "--help", "--version")

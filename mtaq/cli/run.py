@@ -51,10 +51,10 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
 
 
 def _serve(args: argparse.Namespace, command: str) -> int:
-    def read(load: Callable[[argparse.Namespace], Settings]) -> Settings:
+    def read_settings(load: Callable[[argparse.Namespace], Settings]) -> Settings:
         return split_cpus_between_roles(load(args)) if len(ROLES[command]) > 1 else load(args)
 
-    settings = read(load_or_exit)
+    settings = read_settings(load_or_exit)
     # Imported late because it is slow, and many commands import this module.
     from mtaq.net.listeners import bind
 
@@ -75,8 +75,10 @@ def _serve(args: argparse.Namespace, command: str) -> int:
             print(*(f"mtaq: {problem}" for problem in problems), sep="\n", file=sys.stderr)
             return exits.NO_PERMISSION
         check_certificates(settings)
-        with register_supervisor(Path(settings.process.run_directory), command) as name:
-            return _supervise(settings, partial(read, load_settings), name, roles, listeners, console)
+        with register_supervisor(Path(settings.process.run_directory), command) as supervisor_name:
+            return _supervise(
+                settings, partial(read_settings, load_settings), supervisor_name, roles, listeners, console
+            )
     except ConfigError as error:
         print(error, file=sys.stderr)
         return exits.CONFIG
@@ -109,13 +111,13 @@ def open_console_listeners(settings: Settings) -> list[Listener]:
 def _supervise(
     settings: Settings,
     reload: Callable[[], Settings],
-    name: str,
+    supervisor_name: str,
     roles: Sequence[str],
     listeners: list[Listener],
     console: list[Listener],
 ) -> int:
     # Processes share metrics through files. prometheus_client reads this variable when it is first imported.
-    directory = Path(settings.process.run_directory) / f"metrics-{name}"
+    directory = Path(settings.process.run_directory) / f"metrics-{supervisor_name}"
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(mode=0o700)
     os.environ["PROMETHEUS_MULTIPROC_DIR"] = str(directory)
@@ -124,7 +126,7 @@ def _supervise(
     return asyncio.run(
         supervise(
             settings,
-            name=name,
+            name=supervisor_name,
             roles=roles,
             listeners=listeners,
             reload=reload,
@@ -143,15 +145,15 @@ def raise_descriptor_limit() -> None:
 def create_directories(settings: Settings) -> None:
     """Create the data, run and message store directories, owned by the service user."""
     owner = pwd.getpwnam(settings.process.user) if settings.process.user else None
-    data, store = settings.process.data_directory, settings.storage.storage_address
-    directories = [("data-directory", data), ("run-directory", settings.process.run_directory)]
-    if store is not None and store.kind == "dir":
-        directories.append(("storage-address", store.location))
+    data_directory, store_address = settings.process.data_directory, settings.storage.storage_address
+    directories = [("data-directory", data_directory), ("run-directory", settings.process.run_directory)]
+    if store_address is not None and store_address.kind == "dir":
+        directories.append(("storage-address", store_address.location))
     for key, name in directories:
         directory = Path(name)
         try:
             if key == "storage-address":
-                prepare_directory(directory, Path(data, "message-store"))
+                prepare_directory(directory, Path(data_directory, "message-store"))
             else:
                 directory.mkdir(mode=0o750, parents=True, exist_ok=True)
             if owner is not None and os.geteuid() == 0 and directory.exists():

@@ -58,7 +58,7 @@ class SharedHistory:
         """Upload this command's history events to the cluster's database."""
         self._run(HistorySync.flush, "other hosts will see this in their history later")
 
-    def _run(self, operation: Callable[[HistorySync], Coroutine[None, None, None]], consequence: str) -> None:
+    def _run(self, operation: Callable[[HistorySync], Coroutine[None, None, None]], warning_text: str) -> None:
         if not shares_history(self._settings):
             return
         directory = Path(self._settings.process.data_directory)
@@ -76,7 +76,7 @@ class SharedHistory:
         except (DatabaseUnavailable, ConfigError, OSError) as error:
             if not self._has_warned:
                 reason = exits.format_os_error(error) if isinstance(error, OSError) else error
-                print(f"mtaq: warning: {consequence}: {reason}", file=sys.stderr)
+                print(f"mtaq: warning: {warning_text}: {reason}", file=sys.stderr)
             self._has_warned = True
         else:
             self._has_warned = False
@@ -91,14 +91,14 @@ def refresh_history(settings: Settings) -> None:
 @contextlib.contextmanager
 def _act_as_owner(directory: Path) -> Iterator[None]:
     """If running as root, act as the owner of *directory*, so that the relay can write the files that are created."""
-    status, group = directory.stat(), os.getegid()
-    if os.geteuid() != 0 or status.st_uid == 0:
+    directory_stat, original_gid = directory.stat(), os.getegid()
+    if os.geteuid() != 0 or directory_stat.st_uid == 0:
         yield
         return
-    os.setegid(status.st_gid)
-    os.seteuid(status.st_uid)
+    os.setegid(directory_stat.st_gid)
+    os.seteuid(directory_stat.st_uid)
     try:
         yield
     finally:
         os.seteuid(0)
-        os.setegid(group)
+        os.setegid(original_gid)

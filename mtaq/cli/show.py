@@ -33,10 +33,10 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     parser = subparsers.add_parser("show", help="show current queues, destination sites and connections")
     commands = parser.add_subparsers(metavar="WHAT", required=True)
     add_command(commands, "queues", list_queues, "show the number of messages in each queue and delay queue")
-    sites = add_command(
+    sites_parser = add_command(
         commands, "sites", _show_sites, "show the waiting messages, connections, rates and limits of each site"
     )
-    sites.add_argument(
+    sites_parser.add_argument(
         "--parked",
         action="store_true",
         help="also count the messages in the delay queues, by cause",
@@ -131,15 +131,15 @@ def _merge_site_rows(rows: Sequence[dict[str, Any]], parked_counts: Mapping[str,
             "paused": False,
             "backoff": None,
         }
-    seen: set[str] = set()
+    seen_sites: set[str] = set()
     for (site, _), row in sorted(merged_rows.items()):
-        row["parked"] = {} if site in seen else dict(sorted(parked_counts.get(site, Counter()).items()))
-        seen.add(site)
+        row["parked"] = {} if site in seen_sites else dict(sorted(parked_counts.get(site, Counter()).items()))
+        seen_sites.add(site)
     site_rows = [row for _, row in sorted(merged_rows.items())]
-    addresses = {(row["source"] or "", row["offline"]): row["seconds"] for row in offline_rows}
+    offline_seconds = {(row["source"] or "", row["offline"]): row["seconds"] for row in offline_rows}
     return site_rows + [
         {"offline": ip, "source": source or None, "seconds": seconds}
-        for (source, ip), seconds in sorted(addresses.items())
+        for (source, ip), seconds in sorted(offline_seconds.items())
     ]
 
 

@@ -37,19 +37,19 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     )
     add_command(commands, "check", _check, "write, read and delete a test object, and count the stored objects")
     add_command(commands, "sweep", _sweep, "delete old content that no queued message refers to (also runs daily)")
-    get_parser = add_command(commands, "get", _get, "write the content stored under a key to standard output")
+    get_parser = add_command(commands, "get", _print_content, "write the content stored under a key to standard output")
     get_parser.add_argument("key", metavar="KEY", help="the message's key property, as shown by `mtaq queue peek`")
 
 
 def _check(args: argparse.Namespace) -> int:
     def operation(_: Settings, store: MessageStore) -> tuple[int, int, str]:
-        objects, name = store.backend, new_object_name(store.read_id())
+        backend, name = store.backend, new_object_name(store.read_id())
         store.write(name, _TEST_CONTENT)
-        matches = objects.read(name, 0, len(_TEST_CONTENT)) == _TEST_CONTENT
-        objects.delete([name])
-        if not matches:
+        content_matches = backend.read(name, 0, len(_TEST_CONTENT)) == _TEST_CONTENT
+        backend.delete([name])
+        if not content_matches:
             raise ContentLost("the message store returned different data than was written")
-        sizes = [stored_object.size_bytes for stored_object in objects.list_objects() if "~" not in stored_object.name]
+        sizes = [stored_object.size_bytes for stored_object in backend.list_objects() if "~" not in stored_object.name]
         return len(sizes), sum(sizes), store.read_id()
 
     count, size_bytes, store_id = _run_with_store(args, operation)
@@ -76,7 +76,7 @@ def _sweep(args: argparse.Namespace) -> int:
     return exits.OK
 
 
-def _get(args: argparse.Namespace) -> int:
+def _print_content(args: argparse.Namespace) -> int:
     def operation(_: Settings, store: MessageStore) -> None:
         for block in store.iter_blocks(parse_key(args.key)._replace(header_bytes=0)):
             sys.stdout.buffer.write(block)

@@ -73,7 +73,7 @@ class BatchConsumption:
     def __init__(self, messages: Consumption, *, size: int, wait_s: float) -> None:
         """Set the maximum batch size, and how long to wait for a batch to fill after its first message."""
         self._messages = messages
-        self._size = size
+        self._max_size = size
         self._wait_s = wait_s
         self._retry_batches: deque[Sequence[Message]] = deque()
 
@@ -116,7 +116,7 @@ class BatchConsumption:
             return [first_message] if first_message else []
         messages, deadline = [first_message], asyncio.get_running_loop().time() + self._wait_s
         try:
-            while len(messages) < self._size and (message := await self._messages.next(deadline)) is not None:
+            while len(messages) < self._max_size and (message := await self._messages.next(deadline)) is not None:
                 if message.tries:
                     self._retry_batches.append([message])
                 else:
@@ -134,9 +134,9 @@ class BatchConsumption:
             _requeue_all(messages[1:])
             return await self._messages.handle_failure(messages[0], error)
         _log.warning("a batch of %d failed; retrying each half separately", len(messages), exc_info=error)
-        retries = [self._messages.copy_for_retry(message) for message in messages]
-        middle = len(retries) // 2
-        self._retry_batches.extend((retries[:middle], retries[middle:]))
+        retry_messages = [self._messages.copy_for_retry(message) for message in messages]
+        middle = len(retry_messages) // 2
+        self._retry_batches.extend((retry_messages[:middle], retry_messages[middle:]))
         return True
 
 

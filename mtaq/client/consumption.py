@@ -91,11 +91,11 @@ class Consumption:
         self._retry_delays_s = retry_delays_s
         self._message_factory = message_factory
         self._prefetch_buffer = PrefetchBuffer(broker, queue, prefetch)
-        self._window = ForwardWindow(
+        self._forward_window = ForwardWindow(
             forward or (lambda item: put(item.queue, item.queue_message)), self._handle_forward_failure
         )
         self._has_forward_failed = False
-        self._unraised_error: Exception | None = None
+        self._pending_error: Exception | None = None
         self._last_outage_log_at = -math.inf
         self._held_deliveries: dict[int, QueueDelivery] = {}  # messages not yet due, keyed by id()
         self._start_lock = asyncio.Lock()
@@ -128,7 +128,7 @@ class Consumption:
                     self._prefetch_buffer.start()
         while not self._stopped.is_set():
             try:
-                delivery = await self._take(deadline)
+                delivery = await self._next_delivery(deadline)
             except TimeoutError:
                 return None
             if self._stopped.is_set():
@@ -144,13 +144,13 @@ class Consumption:
     @property
     def has_ready_message(self) -> bool:
         """Whether a prefetched message can be taken without waiting."""
-        return not (self._prefetch_buffer.is_empty or self._window.is_full or self.is_stopped)
+        return not (self._prefetch_buffer.is_empty or self._forward_window.is_full or self.is_stopped)
 
-    async def _take(self, deadline: float | None) -> QueueDelivery | None:
+    async def _next_delivery(self, deadline: float | None) -> QueueDelivery | None:
         if self.has_ready_message:
             return await self._prefetch_buffer.get()
         async with asyncio.timeout_at(deadline):
-            await self._window.wait_for_room()
+            await self._forward_window.wait_for_room()
             return await self._prefetch_buffer.get()
 
     async def _hold_if_not_due(self, delivery: QueueDelivery) -> bool:
@@ -181,11 +181,11 @@ class Consumption:
         """Stop consuming (after a ``break``, say), requeue prefetched messages, and wait for pending confirms."""
         self.stop()
         await self._requeue_prefetched()
-        await self._window.drain()
+        await self._forward_window.drain()
 
     def raise_forward_error(self) -> None:
         """Raise the error from the failed ``forward`` that stopped this consumer, unless it was already raised."""
-        error, self._unraised_error = self._unraised_error, None
+        error, self._pending_error = self._pending_error, None
         if error is not None:
             raise error
 
@@ -239,7 +239,7 @@ class Consumption:
     def _build_message(self, delivery: QueueDelivery, properties: dict[str, Any]) -> Message:
         message = self._message_factory(delivery, properties, self.handle_failure)
         message.store = self._store
-        message.on_forward = self._window.submit
+        message.on_forward = self._forward_window.submit
         return message
 
     def copy_for_retry(self, message: Message) -> Message:
@@ -261,10 +261,10 @@ class Consumption:
         if isinstance(error, BrokerUnavailable | StoreUnavailable):
             await self._requeue_and_back_off(message, error)
             return True
-        failures = message.tries + 1
-        _log.error("%r: try %d of %d failed", message, failures, self._max_tries, exc_info=error)
-        if failures < self._max_tries:
-            await self._settle(message, self._publish_retry(message, failures))
+        failure_count = message.tries + 1
+        _log.error("%r: try %d of %d failed", message, failure_count, self._max_tries, exc_info=error)
+        if failure_count < self._max_tries:
+            await self._settle(message, self._publish_retry(message, failure_count))
         else:
             await self._settle(message, self._publish_dead_letter(message, f"{type(error).__name__}: {error}"))
         return not isinstance(error, BrokerError)
@@ -290,7 +290,7 @@ class Consumption:
 
     def _stop_with_error(self, error: Exception) -> None:
         if not self._has_forward_failed:
-            self._has_forward_failed, self._unraised_error = True, error
+            self._has_forward_failed, self._pending_error = True, error
         self.stop()
 
     async def _settle(self, message: Message, publish: Awaitable[None]) -> None:
@@ -311,20 +311,20 @@ class Consumption:
         message.requeue()
         await asyncio.sleep(_RETRY_DELAY_S)
 
-    async def _publish_retry(self, message: Message, failures: int) -> None:
+    async def _publish_retry(self, message: Message, failure_count: int) -> None:
         headers: dict[str, str | int | bool] = {
-            TRIES_HEADER: failures,
+            TRIES_HEADER: failure_count,
             REDELIVERED_HEADER: True,
             ORIGIN_HEADER: message.origin,
         }
-        if delay_s := self._retry_delay_s(failures):
+        if delay_s := self._retry_delay_s(failure_count):
             headers[DUE_HEADER] = int((time.time() + delay_s) * 1000)
-        copy = _copy_original(message, headers, message.derived_id(self._queue, f"try {failures}"))
+        copy = _copy_original(message, headers, message.derived_id(self._queue, f"try {failure_count}"))
         await self._publish(self._queue, copy)
 
-    def _retry_delay_s(self, failures: int) -> float:
+    def _retry_delay_s(self, failure_count: int) -> float:
         delays_s = self._retry_delays_s
-        return delays_s[min(failures, len(delays_s)) - 1] if delays_s else 0.0
+        return delays_s[min(failure_count, len(delays_s)) - 1] if delays_s else 0.0
 
     async def _publish_dead_letter(self, message: Message, reason: str) -> None:
         headers = {"reason": reason[:1000], "queue": self._queue}

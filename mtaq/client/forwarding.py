@@ -39,22 +39,22 @@ class ForwardWindow:
     ) -> None:
         self._publish = publish
         self._on_failure = on_failure
-        self._sizes: dict[asyncio.Task[None], int] = {}
+        self._sizes_by_task: dict[asyncio.Task[None], int] = {}
         self._size_bytes = 0
         self._room_available = asyncio.Event()
 
     @property
     def is_full(self) -> bool:
         """Whether the script must wait before it takes another message."""
-        return len(self._sizes) >= MAX_WINDOW_MESSAGES or self._size_bytes >= MAX_WINDOW_BYTES
+        return len(self._sizes_by_task) >= MAX_WINDOW_MESSAGES or self._size_bytes >= MAX_WINDOW_BYTES
 
     def submit(self, original: QueueDelivery, publications: Sequence[Publication]) -> None:
         """Start publishing the forwarded copies, and acknowledge the original message once all are confirmed."""
         task = asyncio.create_task(self._forward(original, publications))
         size_bytes = len(original.body) + sum(len(item.queue_message.body) for item in publications)
-        self._sizes[task] = size_bytes
+        self._sizes_by_task[task] = size_bytes
         self._size_bytes += size_bytes
-        task.add_done_callback(self._remove)
+        task.add_done_callback(self._on_task_done)
 
     async def wait_for_room(self) -> None:
         """Wait until the window is not full."""
@@ -64,8 +64,8 @@ class ForwardWindow:
 
     async def drain(self) -> None:
         """Wait until every forward is confirmed or has failed. Each publish has its own timeout."""
-        while self._sizes:
-            await asyncio.wait(list(self._sizes))
+        while self._sizes_by_task:
+            await asyncio.wait(list(self._sizes_by_task))
 
     async def _forward(self, original: QueueDelivery, publications: Sequence[Publication]) -> None:
         try:
@@ -76,6 +76,6 @@ class ForwardWindow:
         else:
             original.ack()
 
-    def _remove(self, task: asyncio.Task[None]) -> None:
-        self._size_bytes -= self._sizes.pop(task)
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self._size_bytes -= self._sizes_by_task.pop(task)
         self._room_available.set()

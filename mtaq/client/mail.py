@@ -71,11 +71,11 @@ def build_outbox_messages(
     transaction = transaction_id(_SENDER_ID, now=now, random_bytes=random_bytes)
     message_id = f"{transaction}@{(envelope or addresses[0]).rpartition('@')[2]}"
     missing_headers = build_missing_headers(content, find_special_headers(content), now=now, message_id=message_id)
-    name, text = encode_content(b"".join((*missing_headers.values(), remove_hidden_headers(content))))
-    shared_properties = {"envelope": envelope, name: text, **properties}
+    property_name, text = encode_content(b"".join((*missing_headers.values(), remove_hidden_headers(content))))
+    shared_properties = {"envelope": envelope, property_name: text, **properties}
     # Python writes non-ASCII headers only for international addresses. Raw bytes are the script's responsibility.
-    is_international = not isinstance(mail, bytes | bytearray) and not content[: header_end(content)].isascii()
-    if is_international or not "".join((envelope, *addresses)).isascii():
+    has_non_ascii_headers = not isinstance(mail, bytes | bytearray) and not content[: header_end(content)].isascii()
+    if has_non_ascii_headers or not "".join((envelope, *addresses)).isascii():
         shared_properties.setdefault("smtputf8", True)
     return [
         {**shared_properties, "recipient": recipient, "message-id": recipient_id(transaction, recipient_number)}
@@ -102,10 +102,10 @@ def _serialize(mail: EmailMessage) -> bytes:
 def _encode_display_names(mail: EmailMessage) -> EmailMessage:
     """Encode display names separately; legacy classes such as ``MIMEText`` would encode the address too."""
     headers = {name: ", ".join(map(str, mail.get_all(name, ()))) for name in _ADDRESS_FIELDS}
-    non_ascii = {name: text for name, text in headers.items() if not text.isascii()}
-    if non_ascii:
+    non_ascii_headers = {name: text for name, text in headers.items() if not text.isascii()}
+    if non_ascii_headers:
         mail = deepcopy(mail)
-    for name, text in non_ascii.items():
+    for name, text in non_ascii_headers.items():
         del mail[name]
         mail[name] = ", ".join(map(formataddr, getaddresses([text])))
     return mail

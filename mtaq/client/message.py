@@ -72,8 +72,8 @@ class Message(MutableMapping[str, Any]):
         self._properties = properties
         self._on_failure = failed
         self._is_settled = False
-        self._in_block = False
-        self._forwards: list[Publication] = []
+        self._in_with_block = False
+        self._pending_forwards: list[Publication] = []
         self._publish_counts: dict[tuple[str, str, str], int] = {}
         #: Publishes the forwards and then acknowledges the message; set by the consumer.
         self.on_forward: Callable[[QueueDelivery, Sequence[Publication]], None] | None = None
@@ -233,11 +233,11 @@ class Message(MutableMapping[str, Any]):
             RuntimeError: The call is outside the message's block, or after ``ack`` or ``requeue``.
             TypeError: A property cannot be serialized as JSON.
         """
-        if self._is_settled or not self._in_block:
+        if self._is_settled or not self._in_with_block:
             raise RuntimeError("call forward() inside `with message:` or `with batch:`, and before ack() or requeue()")
         if not isinstance(queue, str):
             raise TypeError(f"forward() takes the name of a queue, not {type(queue).__name__}")
-        self._forwards.append(Publication(queue, self.encode(queue, priority), to_seconds(delay)))
+        self._pending_forwards.append(Publication(queue, self.encode(queue, priority), to_seconds(delay)))
         return _CompletedAwaitable()
 
     def ack(self) -> None:
@@ -245,7 +245,7 @@ class Message(MutableMapping[str, Any]):
         if self._is_settled:
             return
         self._is_settled = True
-        forwards, self._forwards = self._forwards, []
+        forwards, self._pending_forwards = self._pending_forwards, []
         if forwards and self.on_forward is not None:
             self._call_in_loop(self.on_forward, self.consumed, forwards)
         else:
@@ -259,7 +259,7 @@ class Message(MutableMapping[str, Any]):
 
     def cancel_forwards(self) -> None:
         """Undo the ``forward`` calls made in the current ``with`` block."""
-        self._forwards = []
+        self._pending_forwards = []
 
     def _call_in_loop(self, function: Callable[..., None], *args: Any) -> None:
         function(*args)
@@ -301,7 +301,7 @@ class Message(MutableMapping[str, Any]):
 
     def enter_block(self) -> None:
         """Enable ``forward``. Called on entering the ``with`` block of this message or of its batch."""
-        self._in_block = True
+        self._in_with_block = True
 
     async def __aenter__(self) -> Self:
         self.enter_block()
@@ -311,7 +311,7 @@ class Message(MutableMapping[str, Any]):
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
         if error is None:
-            was_forwarded = bool(self._forwards)
+            was_forwarded = bool(self._pending_forwards)
             self.ack()
             if was_forwarded:
                 await asyncio.sleep(0)  # start the publish even if the script never waits for anything

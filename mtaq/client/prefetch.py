@@ -30,11 +30,11 @@ class PrefetchBuffer:
         self._broker = broker
         self._queue = queue
         self._is_adaptive = prefetch is None
-        self._count = DEFAULT_PREFETCH if prefetch is None else prefetch
+        self._prefetch_count = DEFAULT_PREFETCH if prefetch is None else prefetch
         self._deliveries: asyncio.Queue[QueueDelivery | None] = asyncio.Queue()
         self._size_bytes = 0
         self._consumer: Consumer | None = None
-        self._adapter: asyncio.Task[None] | None = None
+        self._adjustment_task: asyncio.Task[None] | None = None
         self._saw_large_message = False
         self._stopping = False
         self._stop_lock = asyncio.Lock()
@@ -49,14 +49,14 @@ class PrefetchBuffer:
     def start(self) -> None:
         """Start consuming."""
         self.is_started = True
-        self._consumer = self._broker.consume(self._queue, prefetch=self._count, on_message=self._receive)
+        self._consumer = self._broker.consume(self._queue, prefetch=self._prefetch_count, on_message=self._receive)
 
     async def stop(self) -> None:
         """Stop consuming. Buffered messages stay in the buffer."""
         self._stopping = True
         self._wakeup.set()
-        if self._adapter is not None:
-            await asyncio.wait([self._adapter])
+        if self._adjustment_task is not None:
+            await asyncio.wait([self._adjustment_task])
         await self._stop_consumer()
 
     def put(self, delivery: QueueDelivery | None) -> None:
@@ -75,10 +75,10 @@ class PrefetchBuffer:
         if not self._is_adaptive or len(delivery.body) * DEFAULT_PREFETCH <= MAX_BUFFERED_BYTES:
             return
         self._saw_large_message = True
-        if self._compute_reduced_count() < self._count:
+        if self._compute_reduced_count() < self._prefetch_count:
             self._wakeup.set()
-            if self._adapter is None or self._adapter.done():
-                self._adapter = asyncio.create_task(self._adapt_prefetch_count())
+            if self._adjustment_task is None or self._adjustment_task.done():
+                self._adjustment_task = asyncio.create_task(self._adapt_prefetch_count())
 
     def _compute_reduced_count(self) -> int:
         """Return a prefetch count that fits the byte limit.
@@ -86,17 +86,17 @@ class PrefetchBuffer:
         Restarting the consumer redelivers messages, so the count changes only if it would at least be halved.
         """
         if self._size_bytes <= MAX_BUFFERED_BYTES:
-            return self._count
+            return self._prefetch_count
         count = max(2, self._deliveries.qsize() * MAX_BUFFERED_BYTES // self._size_bytes)
-        return count if count <= self._count // 2 else self._count
+        return count if count <= self._prefetch_count // 2 else self._prefetch_count
 
     async def _adapt_prefetch_count(self) -> None:
         """Lower the prefetch count while messages are large. Returns after restoring the original count."""
         while not self._stopping:
             self._wakeup.clear()
-            if (count := self._compute_reduced_count()) < self._count:
+            if (count := self._compute_reduced_count()) < self._prefetch_count:
                 await self._restart_consumer(count)
-            elif self._count == DEFAULT_PREFETCH:
+            elif self._prefetch_count == DEFAULT_PREFETCH:
                 return
             elif not self._saw_large_message and self._size_bytes < MAX_BUFFERED_BYTES // 2:
                 await self._restart_consumer(DEFAULT_PREFETCH)
@@ -112,7 +112,7 @@ class PrefetchBuffer:
                 self._consumer = None
 
     async def _restart_consumer(self, count: int) -> None:
-        self._count = count
+        self._prefetch_count = count
         await self._stop_consumer()
         if not self._stopping:
             self.start()

@@ -110,14 +110,14 @@ def run_script(
         broker.add(inbox, _encode_inbox_message(message if isinstance(message, Message) else make_message(message)))
 
     class FiniteConsumption(Consumption):
-        async def _take(self, deadline: float | None) -> QueueDelivery | None:
+        async def _next_delivery(self, deadline: float | None) -> QueueDelivery | None:
             if self._prefetch_buffer.is_empty:
-                await self._window.drain()
+                await self._forward_window.drain()
             if self._prefetch_buffer.is_empty and deadline is None:
                 self.stop()
             elif self._prefetch_buffer.is_empty:
                 raise TimeoutError  # return a partial batch at once
-            return await super()._take(deadline)
+            return await super()._next_delivery(deadline)
 
         def _retry_delay_s(self, failures: int) -> float:
             return 0.0
@@ -132,11 +132,11 @@ def run_script(
         patch.object(async_client.Queues, "stop_on_signals"),
         patch.object(sync_client.Queues, "stop_on_signals"),
     ):
-        _call(function)
+        _call_script(function)
     return broker.published
 
 
-def _call(function: Callable[..., Any]) -> None:
+def _call_script(function: Callable[..., Any]) -> None:
     takes_queues = bool(inspect.signature(function).parameters)
 
     async def call_async() -> None:

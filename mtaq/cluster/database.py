@@ -79,10 +79,10 @@ class SharedDatabase:
 
         self._driver = psycopg
         self._events = events
-        self._schema: list[str] = []
-        self._applied_count = 0
+        self._schema_statements: list[str] = []
+        self._applied_statement_count = 0
         self._idle_connections: list[AsyncConnection[Any]] = []
-        self._capacity = asyncio.Semaphore(MAX_CONNECTIONS)
+        self._connection_slots = asyncio.Semaphore(MAX_CONNECTIONS)
         self._outage_reason: str | None = None
         self._reconnect_task: asyncio.Task[None] | None = None
         self._logged_sqlstates: set[str | None] = set()
@@ -94,7 +94,7 @@ class SharedDatabase:
 
     def add_schema(self, *statements: str) -> None:
         """Register idempotent DDL statements, which run before the next query."""
-        self._schema += [statement for statement in statements if statement not in self._schema]
+        self._schema_statements += [statement for statement in statements if statement not in self._schema_statements]
 
     async def query(
         self, sql: str, parameters: Sequence[Any] | Mapping[str, Any] | None = None, *, timeout_s: float = TIMEOUT_S
@@ -104,7 +104,7 @@ class SharedDatabase:
         Raises:
             DatabaseUnavailable: The statement failed or timed out.
         """
-        async with self._borrow(timeout_s) as connection:
+        async with self._borrow_connection(timeout_s) as connection:
             cursor = await connection.execute(sql.encode(), parameters)
             return await cursor.fetchall() if cursor.rownumber is not None else []
 
@@ -115,8 +115,8 @@ class SharedDatabase:
         Raises:
             DatabaseUnavailable: A statement failed, or the block timed out.
         """
-        async with self._borrow(timeout_s) as connection, connection.transaction():
-            await _limit_transaction(connection, timeout_s)
+        async with self._borrow_connection(timeout_s) as connection, connection.transaction():
+            await _set_transaction_timeout(connection, timeout_s)
             yield connection
 
     async def close(self) -> None:
@@ -127,17 +127,17 @@ class SharedDatabase:
         self._close_idle()
 
     @contextlib.asynccontextmanager
-    async def _borrow(self, timeout_s: float) -> AsyncIterator[AsyncConnection[Any]]:
+    async def _borrow_connection(self, timeout_s: float) -> AsyncIterator[AsyncConnection[Any]]:
         """Borrow a pooled connection, enforce the deadline, and convert driver errors to ``DatabaseUnavailable``."""
-        async with self._capacity:
+        async with self._connection_slots:
             if self._outage_reason is not None:
                 raise DatabaseUnavailable(self._outage_reason)
-            connection, cancellations = None, _count_cancellations()
+            connection, initial_cancellation_count = None, _count_cancellations()
             try:
-                connection = self._take_idle() or await self._connect()
+                connection = self._take_idle_connection() or await self._connect()
                 timer = asyncio.get_running_loop().call_later(timeout_s, _abort_connection, connection)
                 try:
-                    if self._applied_count < len(self._schema):
+                    if self._applied_statement_count < len(self._schema_statements):
                         await self._apply_schema(connection)
                     yield connection
                 finally:
@@ -149,14 +149,16 @@ class SharedDatabase:
                     self._start_outage(reason)
                 else:
                     self._handle_statement_error(error.sqlstate, reason)
-                if _count_cancellations() > cancellations:  # the driver's error took the cancellation's place
+                if (
+                    _count_cancellations() > initial_cancellation_count
+                ):  # the driver's error took the cancellation's place
                     raise asyncio.CancelledError from error
                 raise DatabaseUnavailable(reason) from error
             finally:
                 if connection is not None:
                     self._release(connection)
 
-    def _take_idle(self) -> AsyncConnection[Any] | None:
+    def _take_idle_connection(self) -> AsyncConnection[Any] | None:
         """Return an idle connection, discarding those that the server closed, for example by restarting."""
         while self._idle_connections:
             connection = self._idle_connections.pop()
@@ -179,15 +181,15 @@ class SharedDatabase:
 
     async def _apply_schema(self, connection: AsyncConnection[Any]) -> None:
         """Run the new DDL statements. Each gets its own transaction, to avoid deadlocks with other processes."""
-        statement_count = len(self._schema)
-        for statement in self._schema[self._applied_count : statement_count]:
+        statement_count = len(self._schema_statements)
+        for statement in self._schema_statements[self._applied_statement_count : statement_count]:
             # Without the lock, concurrent CREATE ... IF NOT EXISTS statements conflict.
             await connection.execute(f"SELECT pg_advisory_xact_lock({_SCHEMA_LOCK}); {statement}".encode())
-        self._applied_count = statement_count
+        self._applied_statement_count = statement_count
 
     def _handle_statement_error(self, sqlstate: str | None, reason: str) -> None:
         if sqlstate == _UNDEFINED_TABLE:  # for example, after a restore from an older backup
-            self._applied_count = 0
+            self._applied_statement_count = 0
         if self._events is not None and sqlstate not in self._logged_sqlstates:
             self._logged_sqlstates.add(sqlstate)
             self._events.write(CLUSTER_STATEMENT_FAILED, reason=reason)
@@ -231,7 +233,7 @@ def _count_cancellations() -> int:
     return 0 if task is None else task.cancelling()
 
 
-async def _limit_transaction(connection: AsyncConnection[Any], timeout_s: float) -> None:
+async def _set_transaction_timeout(connection: AsyncConnection[Any], timeout_s: float) -> None:
     """Have the server end the transaction if this host is cut off, so that its locks do not block other hosts."""
     await connection.execute(f"SET LOCAL idle_in_transaction_session_timeout = {int(timeout_s * 1000)}".encode())
 

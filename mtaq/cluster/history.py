@@ -73,7 +73,7 @@ class HistorySync:
         self._directory = HistoryDirectory(Path(settings.process.data_directory, "history"), self._limits)
         self._table = table
         self._prunes_table = prunes_table
-        self._last_sent: dict[str, tuple[str, int]] = {}
+        self._last_sent_by_share: dict[str, tuple[str, int]] = {}
 
     def is_fresh(self, max_age_s: float) -> bool:
         """Return whether any process has fully synced the history directory in the last *max_age_s* seconds."""
@@ -126,9 +126,9 @@ class HistorySync:
         for batch in state.pending:
             # On a full disk, a batch stays pending in the saved state after it has been sent.
             key = batch.sender, batch.serial
-            if self._last_sent.get(batch.share) != key and (parts := self._directory.read_batch(state, batch)):
+            if self._last_sent_by_share.get(batch.share) != key and (parts := self._directory.read_batch(state, batch)):
                 await self._table.insert(*key, batch.share, start_time(batch.ranges[0][0]), parts)
-                self._last_sent[batch.share] = key
+                self._last_sent_by_share[batch.share] = key
         state.pending = []
         return has_more
 
@@ -143,8 +143,8 @@ class HistorySync:
         return has_more
 
     def _is_pruning_due(self, state: SharingState) -> bool:
-        has_grown = state.unpruned_bytes > self._limits.size_bytes / self._limits.files_per_share
-        return has_grown or abs(time.time() - state.pruned_at) >= PRUNE_INTERVAL_S
+        exceeds_growth_limit = state.unpruned_bytes > self._limits.size_bytes / self._limits.files_per_share
+        return exceeds_growth_limit or abs(time.time() - state.pruned_at) >= PRUNE_INTERVAL_S
 
     async def _prune(self, state: SharingState) -> None:
         with contextlib.suppress(FileNotFoundError):  # a worker is pruning too
@@ -177,11 +177,11 @@ class HistorySharing:
         self._table = HistoryTable(self._database)
         self._sync = HistorySync(settings, self._table, prunes_table=True)
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._wake = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._is_stopping = False
         self._thread = threading.Thread(target=lambda: asyncio.run(self._run()), name="history sharing", daemon=True)
         # Monotonic times.
-        self._current_since: float | None = None
+        self._up_to_date_since: float | None = None
         self._synced_at = self._requested_at = self._failed_at = self._claimed_at = self._watch_until = float("-inf")
 
     def start(self) -> None:
@@ -197,7 +197,7 @@ class HistorySharing:
     @property
     def is_settled(self) -> bool:
         """Whether the directory has been in sync for long enough to contain the other hosts' earlier events."""
-        now, since = time.monotonic(), self._current_since
+        now, since = time.monotonic(), self._up_to_date_since
         return since is not None and now - since >= SETTLE_S > now - self._synced_at
 
     @property
@@ -218,22 +218,22 @@ class HistorySharing:
     def _wake_thread(self) -> None:
         if self._loop is not None:
             with contextlib.suppress(RuntimeError):  # the thread has ended
-                self._loop.call_soon_threadsafe(self._wake.set)
+                self._loop.call_soon_threadsafe(self._wakeup.set)
 
     async def _run(self) -> None:
         self._loop = asyncio.get_running_loop()
         while not self._is_stopping:
-            self._wake.clear()
+            self._wakeup.clear()
             try:
                 delay_s = await self._run_once()
             except Exception as error:  # the history must not affect mail, and the next attempt may succeed
-                self._current_since, self._failed_at, delay_s = None, time.monotonic(), SYNC_INTERVAL_S
+                self._up_to_date_since, self._failed_at, delay_s = None, time.monotonic(), SYNC_INTERVAL_S
                 if not isinstance(error, DatabaseUnavailable | OSError):  # outages and full disks have their own alerts
                     self._events.bug(error)
                     delay_s = PRUNE_INTERVAL_S
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(delay_s):
-                    await self._wake.wait()
+                    await self._wakeup.wait()
         if self._is_enabled:
             await self._finish()
         await self._database.close()
@@ -248,8 +248,8 @@ class HistorySharing:
         if is_due and await self._sync.step(fetch=self._is_console):
             return 2 * _POLL_S
         self._synced_at = started_at
-        if self._current_since is None:
-            self._current_since = started_at
+        if self._up_to_date_since is None:
+            self._up_to_date_since = started_at
         if self._is_console and started_at - self._claimed_at >= WATCH_RENEWAL_S:
             self._claimed_at = started_at
             if await self._table.claim_watch(self._watcher_id, WATCH_CLAIM_S):

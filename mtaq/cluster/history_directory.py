@@ -81,13 +81,13 @@ class HistoryDirectory:
         self.path = path
         self._limits = limits
         self._saved_state = b""
-        self._sender = ""
+        self._sender_id = ""
 
     @contextlib.contextmanager
     def try_lock(self) -> Iterator[bool]:
         """Lock the directory for the block, and yield false if another process has it."""
         self.path.mkdir(mode=0o750, exist_ok=True)
-        with _open(self.path / _LOCK_FILE) as descriptor:
+        with _open_for_writing(self.path / _LOCK_FILE) as descriptor:
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
@@ -108,11 +108,11 @@ class HistoryDirectory:
             state.pending = [PendingBatch(*batch) for batch in state.pending]
             return state
         except FileNotFoundError:
-            is_lost = any(self.path.glob(f"*{COPY_MARK}*.jsonl"))
+            is_state_lost = any(self.path.glob(f"*{COPY_MARK}*.jsonl"))
         except (ValueError, TypeError):
-            is_lost = True
+            is_state_lost = True
         state = SharingState()
-        if is_lost:  # continue from now: a gap is better than repeating the whole history
+        if is_state_lost:  # continue from now: a gap is better than repeating the whole history
             state.offsets, state.cursor = self._list_originals(), time.time_ns() // 1000
         self._saved_state = b""
         self.save_state(state)
@@ -124,7 +124,7 @@ class HistoryDirectory:
         if data == self._saved_state:
             return
         temp_path = self.path / f"{_STATE_FILE}.new"
-        with _open(temp_path, os.O_TRUNC) as descriptor:
+        with _open_for_writing(temp_path, os.O_TRUNC) as descriptor:
             _write_at(descriptor, data, 0)
             os.fdatasync(descriptor)
         temp_path.replace(self.path / _STATE_FILE)
@@ -145,12 +145,14 @@ class HistoryDirectory:
         has_more = False
         for share in SHARES:
             ranges: list[tuple[str, int, int]] = []
-            room_bytes = BATCH_BYTES
+            remaining_bytes = BATCH_BYTES
             max_age = retention(self._limits, share)
             for name in (name for name in unsent_names if max_age and name.startswith(f"{share}.")):
                 # A batch expires with its oldest file, so it must not contain much newer ones.
-                is_newer = ranges and start_time(name) - start_time(ranges[0][0]) > max_age / FILES_PER_SHARE
-                if is_newer or room_bytes <= 0:
+                is_too_recent_for_batch = (
+                    ranges and start_time(name) - start_time(ranges[0][0]) > max_age / FILES_PER_SHARE
+                )
+                if is_too_recent_for_batch or remaining_bytes <= 0:
                     has_more = True
                     break
                 offset = state.offsets.get(name, 0)
@@ -161,12 +163,12 @@ class HistoryDirectory:
                     ranges.append((name, offset, length))
                     state.offsets[name] = offset + length
                     state.unpruned_bytes += length
-                    room_bytes -= length
+                    remaining_bytes -= length
             if ranges:
-                if self._sender not in state.own_serials:
-                    self._sender = secrets.token_hex(8)
-                serial = state.own_serials[self._sender] = state.own_serials.get(self._sender, 0) + 1
-                state.pending.append(PendingBatch(self._sender, serial, share, ranges))
+                if self._sender_id not in state.own_serials:
+                    self._sender_id = secrets.token_hex(8)
+                serial = state.own_serials[self._sender_id] = state.own_serials.get(self._sender_id, 0) + 1
+                state.pending.append(PendingBatch(self._sender_id, serial, share, ranges))
         return has_more
 
     def read_batch(self, state: SharingState, batch: PendingBatch) -> list[Part]:
@@ -185,7 +187,7 @@ class HistoryDirectory:
             share, started_at, process = match.groups()
             started_at = read_timestamp(part.lines).translate(None, b"-:").decode() or started_at
             name, size_bytes = f"{share}.{started_at}.{process}{COPY_MARK}{sequence}.jsonl", 0
-        with _open(self.path / name) as descriptor:
+        with _open_for_writing(self.path / name) as descriptor:
             _write_at(descriptor, part.lines, size_bytes)
         state.copies[part.source] = name, size_bytes + len(part.lines)
         state.unpruned_bytes += len(part.lines)
@@ -228,7 +230,7 @@ def start_time(name: str) -> datetime:
 
 
 @contextlib.contextmanager
-def _open(path: Path, flags: int = 0) -> Iterator[int]:
+def _open_for_writing(path: Path, flags: int = 0) -> Iterator[int]:
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | flags, FILE_MODE)
     try:
         yield descriptor

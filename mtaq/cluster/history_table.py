@@ -129,13 +129,15 @@ class HistoryTable:
         }
         await self._database.query(_INSERT.format(share=share), values, timeout_s=_TIMEOUT_S)
 
-    async def fetch(self, after: int, own_serials: Mapping[str, int]) -> tuple[list[FetchedBatch], bool]:
+    async def fetch(self, after_sequence: int, own_serials: Mapping[str, int]) -> tuple[list[FetchedBatch], bool]:
         """Return the history batches after the given sequence number, and whether more may remain.
 
         Args:
             own_serials: The serial number of the last batch that the caller already has, by sender.
         """
-        rows = await self._database.query(_FETCH, (orjson.dumps(own_serials).decode(), after), timeout_s=_TIMEOUT_S)
+        rows = await self._database.query(
+            _FETCH, (orjson.dumps(own_serials).decode(), after_sequence), timeout_s=_TIMEOUT_S
+        )
         batches = [FetchedBatch(*row) for row in rows]
         return batches, len(batches) == FETCH_ROWS or sum(batch.size_bytes for batch in batches) >= FETCH_BYTES
 

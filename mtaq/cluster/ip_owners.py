@@ -66,7 +66,7 @@ FROM mtaq_source_ips
 WHERE relay = %(relay)s AND EXISTS (SELECT FROM running)
   AND NOT EXISTS (SELECT FROM running WHERE ip = ANY(ips) AND problem = '')
 ORDER BY owner, ip"""  # noqa: S608
-_FORGET = "DELETE FROM mtaq_source_ips WHERE relay = %(relay)s AND ip = %(ip)s"
+_DELETE_IP_SQL = "DELETE FROM mtaq_source_ips WHERE relay = %(relay)s AND ip = %(ip)s"
 
 
 class IpSet:
@@ -157,12 +157,12 @@ def choose_number(holders: Iterable[IpHolder], process_id: int, host_id: str) ->
     A host that was presumed dead may find its number reassigned. The host with the lower ID then keeps it.
     """
     running_holders = [holder for holder in holders if holder.is_alive or holder.process_id == process_id]
-    own_numbers = {holder.number for holder in running_holders if holder.host_id == host_id}
-    own_numbers -= {holder.number for holder in running_holders if holder.host_id < host_id}
+    this_host_numbers = {holder.number for holder in running_holders if holder.host_id == host_id}
+    this_host_numbers -= {holder.number for holder in running_holders if holder.host_id < host_id}
     numbers_in_use = {holder.number for holder in running_holders}
     return (
-        min(own_numbers)
-        if own_numbers
+        min(this_host_numbers)
+        if this_host_numbers
         else next(number for number in itertools.count(1) if number not in numbers_in_use)
     )
 
@@ -211,7 +211,7 @@ class IpOwners:
 
     async def forget(self, entry: str) -> None:
         """Remove a source IP or network from ``Ownership.known_ips``. A running host that still has it adds it back."""
-        await self._database.query(_FORGET, {"relay": self._relay, "ip": entry})
+        await self._database.query(_DELETE_IP_SQL, {"relay": self._relay, "ip": entry})
 
 
 def _parse_ownership(holders: list[list[Any]] | None, known_ips: list[str] | None) -> Ownership:

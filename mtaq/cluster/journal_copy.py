@@ -30,7 +30,7 @@ from mtaq.telemetry.events import EventLog
 PAGE_ENTRIES = 500
 
 #: The extra property of entries written during an outage: their owner, and the log fields of their message.
-_UNSHARED = "unshared"
+_UNSHARED_FIELD = "unshared"
 #: Claimed while copying, so that the processes of a host do not all copy the same entries.
 _LOCK_KEY = hashlib.sha256(b"copy the journal").digest()
 
@@ -70,7 +70,7 @@ class JournalCopier:
         """
         if time.time() < self._read_progress():  # the clock was set back
             self._write_progress(time.time())
-        await self._journal.record(key, {**outcome, _UNSHARED: [owner, log_fields]}, settled=settled)
+        await self._journal.record(key, {**outcome, _UNSHARED_FIELD: [owner, log_fields]}, settled=settled)
         self.is_behind = True
 
     async def copy(self) -> None:
@@ -99,21 +99,21 @@ class JournalCopier:
 
     async def _copy_page(self, page: list[ListedEntry]) -> None:
         changes: dict[RowChange, int] = {}
-        copies: dict[str, int] = {}
+        copy_counts: dict[str, int] = {}
         log_fields: dict[str, Mapping[str, Any]] = {}
         for entry in page:
             key, outcome = to_row_key(entry.key), entry.data
-            owner, fields = outcome.pop(_UNSHARED, (NO_OWNER, None))
+            owner, fields = outcome.pop(_UNSHARED_FIELD, (NO_OWNER, None))
             number = outcome.get("number", 1)
             if entry.settled:
                 changes[RowChange(key, SETTLED, number, outcome["outcome"])] = owner
             else:
                 changes[RowChange(key, UNPUBLISHED, number, encode_outcome(outcome))] = owner
             if "number" in outcome:
-                copies[key] = max(number, self._claims.get_count(entry.key))
+                copy_counts[key] = max(number, self._claims.get_count(entry.key))
             elif fields is not None:
                 log_fields[key] = fields
-        for key in await self._table.copy(changes, copies) & log_fields.keys():
+        for key in await self._table.copy(changes, copy_counts) & log_fields.keys():
             self._events.write(DELIVERY_UNCERTAIN, **log_fields[key], reason="elsewhere")
 
     def _read_progress(self) -> int:

@@ -44,7 +44,9 @@ _STORE_PEER_GAP = """
 INSERT INTO mtaq_journal_gaps AS old VALUES (%s, %s, 0, NULL, now())
 ON CONFLICT (writer) DO UPDATE SET opened = greatest(old.opened, excluded.opened), seen_at = now()"""
 _DELETE = "DELETE FROM mtaq_journal_gaps WHERE writer = %s"
-_VOUCH = "UPDATE mtaq_journal_gaps SET server_started_at = pg_postmaster_start_time() WHERE server_started_at = %s"
+_ACKNOWLEDGE_RESTART_SQL = (
+    "UPDATE mtaq_journal_gaps SET server_started_at = pg_postmaster_start_time() WHERE server_started_at = %s"
+)
 _FIND_OPEN = """
 SELECT 1 FROM mtaq_journal_gaps
 WHERE writer <> %s AND (opened > closed OR server_started_at <> pg_postmaster_start_time()) LIMIT 1"""
@@ -61,12 +63,12 @@ class JournalGaps:
 
     def __init__(self, database: SharedDatabase, process_id: int, broker: Broker, exchange: str | None) -> None:
         self._database = database
-        self._writer = str(process_id)
+        self._writer_id = str(process_id)
         self._broker = broker
         self._exchange = exchange
         self._last_opened_gap = self._last_closed_gap = self._last_announced_gap = 0
         self._reported_gaps = (0, 0)
-        self._may_need_vouching = False
+        self._may_need_restart_ack = False
         self._unstored_peer_gaps: dict[
             str, int | None
         ] = {}  # the gap's number by writer, until stored; None deletes the writer
@@ -107,7 +109,7 @@ class JournalGaps:
         if not body:
             self._listening_since = time.monotonic()
         match = _parse_announcement(body)
-        if match is not None and match[1].decode() != self._writer:
+        if match is not None and match[1].decode() != self._writer_id:
             self._unstored_peer_gaps[match[1].decode()] = int(match[2])
         return match is not None
 
@@ -120,7 +122,7 @@ class JournalGaps:
         if any(self._unstored_peer_gaps.values()):
             return True
         if self._find_task is None or self._find_task.done():  # a crash causes many redeliveries at once
-            self._find_task = asyncio.create_task(self._find_open())
+            self._find_task = asyncio.create_task(self._query_open_gaps())
         return await asyncio.shield(self._find_task)
 
     @property
@@ -130,7 +132,7 @@ class JournalGaps:
             self._last_opened_gap,
             self._last_closed_gap,
         )
-        return has_changed or self._may_need_vouching or time.monotonic() - self._reported_at >= REPORT_INTERVAL_S
+        return has_changed or self._may_need_restart_ack or time.monotonic() - self._reported_at >= REPORT_INTERVAL_S
 
     async def report(self, *, is_running: bool = True) -> None:
         """Store the state of this process's gap, and the announcements received from peers.
@@ -138,21 +140,34 @@ class JournalGaps:
         Raises:
             DatabaseUnavailable: Anything that was not stored is kept for the next report.
         """
-        for writer, number in list(self._unstored_peer_gaps.items()):
-            if number is None:
+        for writer, gap_number in list(self._unstored_peer_gaps.items()):
+            if gap_number is None:
                 await self._database.query(_DELETE, [writer])
             else:
-                await self._database.query(_STORE_PEER_GAP, [writer, number])
-            if self._unstored_peer_gaps[writer] == number:
+                await self._database.query(_STORE_PEER_GAP, [writer, gap_number])
+            if self._unstored_peer_gaps[writer] == gap_number:
                 del self._unstored_peer_gaps[writer]
-        opened, closed, self._may_need_vouching = self._last_opened_gap, self._last_closed_gap, False
-        row = {"writer": self._writer, "opened": opened, "closed": closed, "is_running": is_running}
+        last_opened_gap, last_closed_gap, self._may_need_restart_ack = (
+            self._last_opened_gap,
+            self._last_closed_gap,
+            False,
+        )
+        row = {
+            "writer": self._writer_id,
+            "opened": last_opened_gap,
+            "closed": last_closed_gap,
+            "is_running": is_running,
+        }
         [(started_at,)] = await self._database.query(_REPORT, row)
         was_listening = self._listening_since < self._reported_at and self._broker.state is BrokerState.UP
         if is_running and started_at != self._server_started_at and was_listening:
-            await self._database.query(_VOUCH, [self._server_started_at])
-        self._server_started_at, self._reported_gaps, self._reported_at = started_at, (opened, closed), time.monotonic()
-        self._last_announced_gap = max(self._last_announced_gap, opened)
+            await self._database.query(_ACKNOWLEDGE_RESTART_SQL, [self._server_started_at])
+        self._server_started_at, self._reported_gaps, self._reported_at = (
+            started_at,
+            (last_opened_gap, last_closed_gap),
+            time.monotonic(),
+        )
+        self._last_announced_gap = max(self._last_announced_gap, last_opened_gap)
 
     async def prune(self) -> None:
         """Delete the records of processes that stopped long ago.
@@ -162,28 +177,28 @@ class JournalGaps:
         """
         await self._database.query(_PRUNE, [GAP_RETENTION_S])
 
-    async def _find_open(self) -> bool:
+    async def _query_open_gaps(self) -> bool:
         try:
-            is_found = bool(await self._database.query(_FIND_OPEN, [self._writer]))
+            has_open_gap = bool(await self._database.query(_FIND_OPEN, [self._writer_id]))
         except DatabaseUnavailable:
             return True
-        self._may_need_vouching |= is_found
-        return is_found
+        self._may_need_restart_ack |= has_open_gap
+        return has_open_gap
 
     def _start_announcement(self) -> asyncio.Task[None]:
         if self._announce_task is None or self._announce_task.done():
             self._announce_task = asyncio.create_task(self._broadcast(self._last_opened_gap))
         return self._announce_task
 
-    async def _broadcast(self, number: int) -> None:
+    async def _broadcast(self, gap_number: int) -> None:
         self._announced_at = time.monotonic()
         try:
             if self._exchange:
-                body = f"journal gap {self._writer} {number}".encode()
+                body = f"journal gap {self._writer_id} {gap_number}".encode()
                 await self._broker.broadcast(self._exchange, body, timeout_s=ANNOUNCE_TIMEOUT_S)
         except BrokerUnavailable:
             if self._broker.state is not BrokerState.BLOCKED:  # only delivering mail can clear a resource alarm
                 return
         except BrokerError:
             pass  # a missing or forbidden exchange must not stop the mail
-        self._last_announced_gap = max(self._last_announced_gap, number)
+        self._last_announced_gap = max(self._last_announced_gap, gap_number)

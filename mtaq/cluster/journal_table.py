@@ -180,12 +180,12 @@ class JournalTable:
         self._owner = owner
         self._writes: list[_Write] = []
         self._reads: list[tuple[str, asyncio.Future[JournalRow | None]]] = []
-        self._counts: Counter[str] = Counter()
+        self._copy_counts: Counter[str] = Counter()
         self._unwritten_changes: list[RowChange] = []
-        self._waiting_senders = 0
-        self._expected_senders = 1
+        self._waiting_sender_count = 0
+        self._expected_sender_count = 1
         self._linger_until = 0.0
-        self._is_due = asyncio.Event()
+        self._batch_ready = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         database.add_schema(_SCHEMA, _WRITE_FUNCTION)
 
@@ -194,9 +194,9 @@ class JournalTable:
         future: asyncio.Future[bool | None] = asyncio.get_running_loop().create_future()
         self._writes.append((change, future))
         if change.state == SENDING:
-            self._waiting_senders += 1
-            if self._waiting_senders >= self._expected_senders:
-                self._is_due.set()
+            self._waiting_sender_count += 1
+            if self._waiting_sender_count >= self._expected_sender_count:
+                self._batch_ready.set()
         self._start_task()
         return future
 
@@ -207,7 +207,7 @@ class JournalTable:
 
     def count_copy(self, key: str) -> None:
         """Increment the count of identical messages without an ID. The update is lost if the database is down."""
-        self._counts[key] += 1
+        self._copy_counts[key] += 1
         self._start_task()
 
     def read(self, key: str) -> asyncio.Future[JournalRow | None]:
@@ -267,28 +267,28 @@ class JournalTable:
     async def _run_batches(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            if not self._is_due.is_set() and loop.time() < self._linger_until:
-                timer = loop.call_at(self._linger_until, self._is_due.set)
-                await self._is_due.wait()
+            if not self._batch_ready.is_set() and loop.time() < self._linger_until:
+                timer = loop.call_at(self._linger_until, self._batch_ready.set)
+                await self._batch_ready.wait()
                 timer.cancel()
-            senders, self._waiting_senders = self._waiting_senders, 0
+            sender_count, self._waiting_sender_count = self._waiting_sender_count, 0
             await self._run_batch()
-            self._is_due.clear()
-            self._expected_senders = senders + self._waiting_senders or self._expected_senders
+            self._batch_ready.clear()
+            self._expected_sender_count = sender_count + self._waiting_sender_count or self._expected_sender_count
             self._linger_until = loop.time() + MAX_LINGER_S
-            if not (self._writes or self._reads or self._counts):
+            if not (self._writes or self._reads or self._copy_counts):
                 break
-            if self._waiting_senders >= self._expected_senders:
-                self._is_due.set()
+            if self._waiting_sender_count >= self._expected_sender_count:
+                self._batch_ready.set()
         self._task = None
 
     async def _run_batch(self) -> None:
         writes = [*((change, None) for change in self._unwritten_changes), *self._writes]
-        reads, counts = self._reads, self._counts
-        self._unwritten_changes, self._writes, self._reads, self._counts = [], [], [], Counter()
+        reads, counts = self._reads, self._copy_counts
+        self._unwritten_changes, self._writes, self._reads, self._copy_counts = [], [], [], Counter()
         try:
             while writes or counts:
-                writes = await self._write_distinct(writes, counts)
+                writes = await self._write_first_change_per_key(writes, counts)
                 counts.clear()
             if reads:
                 rows = await self._database.query(_READ, [_format_array([key for key, _ in reads])])
@@ -310,7 +310,7 @@ class JournalTable:
                 if not read.done():
                     read.set_exception(error)
 
-    async def _write_distinct(self, writes: Sequence[_Write], counts: Mapping[str, int]) -> list[_Write]:
+    async def _write_first_change_per_key(self, writes: Sequence[_Write], counts: Mapping[str, int]) -> list[_Write]:
         """Apply the first write for each key and return the others, since a statement can change a row only once."""
         first_write_by_key: dict[str, _Write] = {}
         duplicate_writes = [

@@ -73,7 +73,7 @@ class Lease:
         self._role = role
         self._broker = broker
         self._exchange = exchange
-        self._cut_off_peers: set[int] = set()
+        self._disconnected_peer_ids: set[int] = set()
         self._renewed_at = self._renewing_since = -math.inf
         self._tasks: list[asyncio.Task[None]] = []
         database.add_schema(_SCHEMA)
@@ -113,7 +113,7 @@ class Lease:
         with contextlib.suppress(ValueError):
             peer_id = int(body.removeprefix(HEARTBEAT_PREFIX))
             if peer_id != self.id and peer_id.bit_length() <= 63:
-                self._cut_off_peers.add(peer_id)
+                self._disconnected_peer_ids.add(peer_id)
         return True
 
     async def _keep_renewing(self) -> None:
@@ -122,7 +122,7 @@ class Lease:
             await self._renew()
 
     async def _renew(self) -> None:
-        peers, self._cut_off_peers = list(self._cut_off_peers), set()
+        peers, self._disconnected_peer_ids = list(self._disconnected_peer_ids), set()
         row = {"id": self.id, "instance": self.instance, "role": self._role, "lease_s": LEASE_S, "peers": peers}
         try:
             await self._database.query(_RENEW, row)

@@ -31,8 +31,10 @@ class UsageSnapshot(NamedTuple):
 
         Its hourly usage expires after an hour, and its daily usage after a day.
         """
-        in_hour, in_day = minute - self.minute <= HOUR_MINUTES, minute - self.minute <= DAY_MINUTES
-        total, uploaded = (QuotaUsage(hour * in_hour, day * in_day) for hour, day in (self.total, self.uploaded))
+        is_within_hour, is_within_day = minute - self.minute <= HOUR_MINUTES, minute - self.minute <= DAY_MINUTES
+        total, uploaded = (
+            QuotaUsage(hour * is_within_hour, day * is_within_day) for hour, day in (self.total, self.uploaded)
+        )
         return UsageSnapshot(total, uploaded, self.minute)
 
 

@@ -60,14 +60,14 @@ class SharedQuotaStore(QuotaStore):
         self._batcher = Batcher(self._charge_all, timeout_s=TIMEOUT_S)
         self._sync_lock = asyncio.Lock()
         self._tasks: list[asyncio.Task[None]] = []
-        self._refunds: set[asyncio.Task[None]] = set()
+        self._refund_tasks: set[asyncio.Task[None]] = set()
         self._needs_upload = True
         self._synced_at: datetime | None = None  # on the database's clock; the other times are monotonic
-        self._full_sync_at = -math.inf
+        self._next_full_sync_at = -math.inf
         self._failed_at: float | None = None
         self._recovered_at = -math.inf
         self._outage_s = 0.0
-        self._hosts = HostCounts()
+        self._host_counts = HostCounts()
         self._snapshots: dict[str, UsageSnapshot] = {}
         self._snapshots_before_silence: dict[str, UsageSnapshot] = {}
 
@@ -108,8 +108,8 @@ class SharedQuotaStore(QuotaStore):
         """Refund a quota charge in the background. If the database fails first, the charge is not refunded."""
         if charge.is_shared:
             task = asyncio.create_task(self._refund_shared(charge))
-            self._refunds.add(task)
-            task.add_done_callback(self._refunds.discard)
+            self._refund_tasks.add(task)
+            task.add_done_callback(self._refund_tasks.discard)
         else:
             super().refund(charge)
 
@@ -117,7 +117,7 @@ class SharedQuotaStore(QuotaStore):
         """Upload the remaining local counts and give up this host's share, if the database is available."""
         for task in self._tasks:
             task.cancel()
-        await asyncio.gather(*self._tasks, *self._refunds, return_exceptions=True)
+        await asyncio.gather(*self._tasks, *self._refund_tasks, return_exceptions=True)
         if self._synced_at is not None:
             with contextlib.suppress(DatabaseUnavailable, BrokerUnavailable):
                 await self._upload()
@@ -137,8 +137,8 @@ class SharedQuotaStore(QuotaStore):
         return None
 
     async def _charge_all(self, requests: Sequence[ChargeRequest]) -> list[ChargeResult]:
-        if self._refunds:
-            await asyncio.wait(self._refunds)
+        if self._refund_tasks:
+            await asyncio.wait(self._refund_tasks)
         if self._needs_upload or self._synced_at is None:
             await self._sync()
         requests = [each._replace(reserved=self._reserve_for_silent_hosts(each.quota)) for each in requests]
@@ -154,13 +154,13 @@ class SharedQuotaStore(QuotaStore):
 
     def _reserve_for_silent_hosts(self, quota: Quota) -> QuotaUsage:
         snapshot = self._snapshots_before_silence.get(quota.account, _NO_SNAPSHOT)
-        return reserve_for_silent_hosts(quota, snapshot.at(self._get_current_minute()), self._hosts)
+        return reserve_for_silent_hosts(quota, snapshot.at(self._get_current_minute()), self._host_counts)
 
     def _reserve_for_other_hosts(self, quota: Quota) -> QuotaUsage:
         if self._synced_at is None:
             raise BrokerUnavailable("sender quotas: current usage is unknown because the database is unavailable")
         snapshot = self._snapshots.get(quota.account, _NO_SNAPSHOT)
-        return reserve_for_other_hosts(quota, snapshot.at(self._get_current_minute()), self._hosts)
+        return reserve_for_other_hosts(quota, snapshot.at(self._get_current_minute()), self._host_counts)
 
     def _record_failure(self) -> None:
         if self._failed_at is None:
@@ -183,8 +183,8 @@ class SharedQuotaStore(QuotaStore):
             await self._upload()  # first, because the report releases this host's share
             reported_at = time.monotonic()
             database_time, peer_ages_s = await self._tables.report()
-            is_full = reported_at >= self._full_sync_at
-            usage = await self._tables.read_usage(None if is_full else self._synced_at)
+            is_full_sync = reported_at >= self._next_full_sync_at
+            usage = await self._tables.read_usage(None if is_full_sync else self._synced_at)
 
             if self._failed_at is not None:
                 self._outage_s, self._recovered_at = reported_at - self._failed_at, reported_at
@@ -192,13 +192,13 @@ class SharedQuotaStore(QuotaStore):
             minute = self._get_current_minute()
             snapshots = {account: UsageSnapshot(*each, minute) for account, each in usage.items()}
             hosts = count_hosts(peer_ages_s, connected_s=reported_at - self._recovered_at, outage_s=self._outage_s)
-            if hosts.silent and not self._hosts.silent:
+            if hosts.silent and not self._host_counts.silent:
                 self._snapshots_before_silence = dict(snapshots if self._synced_at is None else self._snapshots)
-            if is_full:
+            if is_full_sync:
                 self._snapshots.clear()
-                self._full_sync_at = reported_at + FULL_SYNC_INTERVAL_S
+                self._next_full_sync_at = reported_at + FULL_SYNC_INTERVAL_S
             self._snapshots |= snapshots
-            self._hosts, self._synced_at = hosts, database_time
+            self._host_counts, self._synced_at = hosts, database_time
 
     async def _upload(self) -> None:
         if not self._needs_upload:

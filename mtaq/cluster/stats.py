@@ -55,8 +55,8 @@ class StatsRelay:
         self._task.cancel()
         await asyncio.wait([self._task])
         now = time.time()
-        last_frame = {"at": int(now), "from": now, "until": now, "counts": [], "notes": [], "stopped": True}
-        frames = self._frames + [process | last_frame for process in self._processes.values() if is_clean]
+        final_frame_fields = {"at": int(now), "from": now, "until": now, "counts": [], "notes": [], "stopped": True}
+        frames = self._frames + [process | final_frame_fields for process in self._processes.values() if is_clean]
         await broadcast_frames(self._broker, self._exchange, frames, _STOP_TIMEOUT_S)
         with contextlib.suppress(BrokerError):
             await self._broker.close()

@@ -35,14 +35,14 @@ def parse_port(text: str) -> int:
 
 def parse_ports(text: str) -> tuple[int, ...]:
     """Parse ports and ranges such as ``25,2525,1024-1026``, keeping their order and dropping duplicates."""
-    result: list[int] = []
+    ports: list[int] = []
     for item in split_list(text, ","):
         first_port, dash, last_port = (part.strip() for part in item.partition("-"))
         low, high = _parse_port_number(first_port), _parse_port_number(last_port if dash else first_port)
         if low > high:
             raise ValueError(f"port range {item!r} is reversed; expected {high}-{low}")
-        result.extend(range(low, high + 1))
-    return tuple(dict.fromkeys(result))
+        ports.extend(range(low, high + 1))
+    return tuple(dict.fromkeys(ports))
 
 
 def parse_ip_addresses(text: str) -> tuple[str, ...]:

@@ -29,7 +29,7 @@ SUBMISSION_PORTS = (587, 465)
 
 def check_ports(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Check that every ``@port`` override names a configured port and that no port is used twice."""
-    listen, metrics = draft.settings.listen, draft.settings.process.metrics_port
+    listen, metrics_address = draft.settings.listen, draft.settings.process.metrics_port
     for assignment in draft.assignments.values():
         if assignment.port is not None and assignment.port not in draft.ports():
             port_list = ", ".join(map(str, draft.ports())) or "none"
@@ -40,14 +40,16 @@ def check_ports(draft: DraftSettings, problems: ConfigProblems) -> None:
     for port in sorted(set(listen.smtp_port) & set(listen.smtp_secure_port)):
         problem = f"port {port} is also in smtp-port; expected each port in only one of the two lists"
         draft.report_error(problems, problem, "smtp-secure-port")
-    if metrics is not None and metrics.port in draft.ports():
-        draft.report_error(problems, f"port {metrics.port} is an SMTP port; expected another port", "metrics-port")
+    if metrics_address is not None and metrics_address.port in draft.ports():
+        draft.report_error(
+            problems, f"port {metrics_address.port} is an SMTP port; expected another port", "metrics-port"
+        )
 
 
 def check_console(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Check that the console has its own port and is exposed only with authentication."""
     settings = draft.settings
-    console, metrics = settings.console, settings.process.metrics_port
+    console, metrics_address = settings.console, settings.process.metrics_port
     if console.www_url is not None and not console.requires_auth:
         problem = "www-auth is not set, so everyone whom the reverse proxy lets through has full access"
         draft.report_warning(problems, problem, "www-url")
@@ -56,7 +58,7 @@ def check_console(draft: DraftSettings, problems: ConfigProblems) -> None:
         draft.report_warning(problems, problem, "www-proxies")
     if console.www_port is None:
         return
-    if console.www_port in draft.ports() or (metrics is not None and metrics.port == console.www_port):
+    if console.www_port in draft.ports() or (metrics_address is not None and metrics_address.port == console.www_port):
         draft.report_error(
             problems, f"port {console.www_port} is used by another option; expected another port", "www-port"
         )
@@ -69,7 +71,7 @@ def check_console(draft: DraftSettings, problems: ConfigProblems) -> None:
 def check_archive(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Check that the archive queue is not used for anything else."""
     queues = draft.settings.queues
-    key_by_queue = {getattr(queues, key.replace("-", "_")): key for key in _QUEUES}
+    key_by_queue = {getattr(queues, key.replace("-", "_")): key for key in _QUEUE_KEYS}
     for port, options in draft.enabled_ports():
         name = options.smtp_archive.queue if options.smtp_archive else None
         if name is not None and (name in key_by_queue or is_outbox_subqueue(name, queues.rabbitmq_outbox)):
@@ -106,8 +108,10 @@ def check_legacy_clients(draft: DraftSettings, problems: ConfigProblems) -> None
     for port, options in draft.enabled_ports():
         networks = options.smtp_auth_plaintext_range
         if networks and options.smtp_auth:
-            clients = "any client" if networks.covers_internet else "these networks"
-            problem = f"port {port} accepts unencrypted passwords from {clients}; list only devices that cannot use TLS"
+            clients_text = "any client" if networks.covers_internet else "these networks"
+            problem = (
+                f"port {port} accepts unencrypted passwords from {clients_text}; list only devices that cannot use TLS"
+            )
             draft.report_warning(problems, problem, "smtp-auth-plaintext-range", port=port)
         if options.smtp_tls_min in ("1.0", "1.1") and options.smtp_certificate:
             problem = (
@@ -278,7 +282,7 @@ _KEYS_FORBIDDING_OUTBOX = (
     "rabbitmq-reports", "rabbitmq-refused", "rabbitmq-results", "rabbitmq-success", "rabbitmq-failure",
     "rabbitmq-retry", "rabbitmq-dead",
 )  # fmt: skip
-_QUEUES = ("rabbitmq-outbox", *_KEYS_ALLOWING_OUTBOX, *_KEYS_FORBIDDING_OUTBOX)
+_QUEUE_KEYS = ("rabbitmq-outbox", *_KEYS_ALLOWING_OUTBOX, *_KEYS_FORBIDDING_OUTBOX)
 
 CHECKS: tuple[tuple[tuple[str, ...], Callable[[DraftSettings, ConfigProblems], None]], ...] = (
     (("smtp-port", "smtp-secure-port", "metrics-port"), check_ports),
@@ -293,7 +297,7 @@ CHECKS: tuple[tuple[tuple[str, ...], Callable[[DraftSettings, ConfigProblems], N
     (("smtp-enabled", "smtp-certificate", "smtp-tls-client-ca", "user"), check_client_cas),
     (("smtp-enabled", "smtp-hook", "smtp-pipeline", "user"), check_hooks),
     (("spool-directory", "spool-fail-directory", "user"), check_spool),
-    (("smtp-enabled", "smtp-archive", *_QUEUES), check_archive),
+    (("smtp-enabled", "smtp-archive", *_QUEUE_KEYS), check_archive),
     (("user",), check_user),
     (("smtp-enabled", "smtp-relay", "smtp-auth", "smtp-tls-client-ca"), check_relay),
     (("smtp-enabled", "smtp-range", "smtp-auth-required", "smtp-auth", "smtp-tls-client-ca"), check_submission),
@@ -314,7 +318,7 @@ CHECKS: tuple[tuple[tuple[str, ...], Callable[[DraftSettings, ConfigProblems], N
     (("smtp-enabled", "smtp-range", "smtp-extract"), check_extract),
     (("smtp-enabled", "smtp-check", "smtp-check-reject", "smtp-auth-results", "smtp-received-spf"), check_rejects),
     (("smtp-enabled", "smtp-greeting-delay", "smtp-timeout"), check_greeting),
-    (_QUEUES, check_queues),
+    (_QUEUE_KEYS, check_queues),
     (("smtp-connections", "smtp-connections-in", "smtp-connections-out"), check_connections),
     (("rabbitmq-type", "rabbitmq-durable"), check_queue_type),
     (tuple(key for key in OPTIONS if key.startswith("smarthost")), check_smarthost),

@@ -46,14 +46,14 @@ def parse_role_rules(text: str) -> tuple[RoleRule, ...]:
         pattern, equals, role_text = (part.strip() for part in item.partition("="))
         role_name, at_sign, domains = role_text.lower().partition("@")
         role = next((role for role in ROLES if role == role_name), None)
-        names = tuple(domains.split("+")) if at_sign else ()
-        if not pattern or not equals or role is None or not all(map(_is_domain, names)):
+        domain_names = tuple(domains.split("+")) if at_sign else ()
+        if not pattern or not equals or role is None or not all(map(_is_domain, domain_names)):
             raise ValueError(
                 f"invalid role {item!r}; expected one like ann=admin, support*=view or carol=view@example.com"
             )
-        if names and role != "view":
+        if domain_names and role != "view":
             raise ValueError(f"{item!r}: only the view role can be restricted to domains; expected {pattern}=view@…")
-        rules.append(RoleRule(pattern, role, names))
+        rules.append(RoleRule(pattern, role, domain_names))
     return tuple(rules)
 
 
@@ -69,8 +69,8 @@ def parse_public_url(text: str) -> str:
     if match is None:
         raise ValueError("invalid URL; expected one like https://example.com/mtaq/, without credentials or a query")
     scheme, port_number = match[1].lower(), match[3] and parse_port(match[3])
-    suffix = "" if port_number in (None, 443 if scheme == "https" else 80) else f":{port_number}"
-    return f"{scheme}://{match[2].lower()}{suffix}{match[4]}"
+    port_suffix = "" if port_number in (None, 443 if scheme == "https" else 80) else f":{port_number}"
+    return f"{scheme}://{match[2].lower()}{port_suffix}{match[4]}"
 
 
 # Formatting is off to keep each option compact. option() returns a dataclass field.

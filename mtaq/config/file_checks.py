@@ -44,9 +44,9 @@ def check_store_library(draft: DraftSettings, problems: ConfigProblems) -> None:
 
 
 def _check_key_pair(draft: DraftSettings, problems: ConfigProblems, certificate: str, key: str, port: int) -> None:
-    readable_flags = [_check_file(draft, problems, name, path, port) for name, path in
+    readability_results = [_check_file(draft, problems, name, path, port) for name, path in
                 (("smtp-certificate", certificate), ("smtp-key", key))]  # fmt: skip
-    if all(readable_flags):
+    if all(readability_results):
         try:
             # Pass an empty passphrase, or OpenSSL would prompt on the terminal.
             ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(certificate, key, password="")
@@ -128,14 +128,14 @@ def check_auth_backends(draft: DraftSettings, problems: ConfigProblems) -> None:
 
 def _describe_access_problem(backend: AuthBackendConfig, user: str | None) -> str:
     """Return why the system user cannot access an authentication backend's file, or an empty string if it can."""
-    by_user = f" by user {user}" if user else ""
+    user_suffix = f" by user {user}" if user else ""
     match backend:
         case FileAuthConfig(path) if not (os.path.isfile(path) and _has_access(user, "-r", path)):
-            return f"{path} cannot be read{by_user}; expected a file of user:hash"
+            return f"{path} cannot be read{user_suffix}; expected a file of user:hash"
         case ExecAuthConfig(path) if not (os.path.isfile(path) and _has_access(user, "-x", path)):
-            return f"{path} cannot be run{by_user}; expected a program"
+            return f"{path} cannot be run{user_suffix}; expected a program"
         case SystemAuthConfig() if os.path.exists(SHADOW_FILE) and not _has_access(user, "-r", SHADOW_FILE):
-            return f"users:// needs {SHADOW_FILE}, which cannot be read{by_user}; expected membership in its group"
+            return f"users:// needs {SHADOW_FILE}, which cannot be read{user_suffix}; expected membership in its group"
         case _:
             return ""
 
@@ -149,9 +149,9 @@ def check_hooks(draft: DraftSettings, problems: ConfigProblems) -> None:
             if isinstance(target, ExecTarget) and not (
                 os.path.isfile(target.path) and _has_access(user, "-x", target.path)
             ):
-                by_user = f" by user {user}" if user else ""
+                user_suffix = f" by user {user}" if user else ""
                 draft.report_error(
-                    problems, f"{target.path} cannot be run{by_user}; expected a program", key, port=port
+                    problems, f"{target.path} cannot be run{user_suffix}; expected a program", key, port=port
                 )
 
 

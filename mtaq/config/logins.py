@@ -111,7 +111,7 @@ _SUPPORTED_SCHEMES_TEXT = (
     "hardcoded://, ldap://, ldaps://, radius://, users://, http://, https://, file:/// or exec:///"
 )
 _find_bad_escape = re.compile("%(?![0-9A-Fa-f]{2})").search
-_find_control = re.compile("[\\x00-\\x1f\\x7f-\\x9f]").search
+_find_control_character = re.compile("[\\x00-\\x1f\\x7f-\\x9f]").search
 _DEFAULT_PORTS = {"ldap": 389, "ldaps": 636, "radius": 1812}
 
 
@@ -178,7 +178,7 @@ def _parse_radius(scheme: str, after_scheme: str) -> RadiusAuthConfig:
     )
 
 
-def _parse_users(_scheme: str, after_scheme: str) -> SystemAuthConfig:
+def _parse_system_auth(_scheme: str, after_scheme: str) -> SystemAuthConfig:
     patterns = tuple(_percent_decode(item) for item in after_scheme.split(",") if item)
     if not patterns:
         raise ValueError("invalid user list; expected names or patterns, as in users://user1,user2,client*")
@@ -214,7 +214,7 @@ _PARSERS: dict[str, Callable[[str, str], AuthBackendConfig]] = {
     "ldap": _parse_ldap,
     "ldaps": _parse_ldap,
     "radius": _parse_radius,
-    "users": _parse_users,
+    "users": _parse_system_auth,
     "http": _parse_http,
     "https": _parse_http,
     "file": _parse_file,
@@ -240,7 +240,7 @@ def _percent_decode(text: str) -> str:
         decoded_text = unquote_to_bytes(text).decode()
     except UnicodeDecodeError:
         raise ValueError("invalid percent-encoded text; expected UTF-8") from None
-    if _find_control(decoded_text):
+    if _find_control_character(decoded_text):
         raise ValueError("the value contains control characters; expected plain text")
     return decoded_text
 

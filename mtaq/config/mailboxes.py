@@ -62,13 +62,13 @@ def parse_envelope_senders(text: str) -> tuple[Address, ...]:
 
 def parse_tag_list(text: str) -> tuple[str, ...]:
     """Parse comma-separated tags of up to 255 printable characters, dropping duplicates."""
-    result = tuple(dict.fromkeys(split_list(text, ",")))
-    for item in result:
+    tags = tuple(dict.fromkeys(split_list(text, ",")))
+    for item in tags:
         if not item.isprintable() or len(item) > _MAX_TAG_LENGTH:
             raise ValueError(
                 f"{item[:40]!r} is not a valid tag; expected printable text of 1 to {_MAX_TAG_LENGTH} characters"
             )
-    return result
+    return tags
 
 
 def parse_archive(text: str) -> Archive:

@@ -19,11 +19,11 @@ from mtaq.model.table import to_utf8
 ENVIRONMENT = "environment"
 COMMAND_LINE = "command line"
 
-_NAME = re.compile(r"([A-Za-z0-9_-]+)(?:@([^\s:=@]*))?", re.ASCII)
+_OPTION_NAME_PATTERN = re.compile(r"([A-Za-z0-9_-]+)(?:@([^\s:=@]*))?", re.ASCII)
 _COMMENT = re.compile(r"(^|\s)#.*")
 # A fully quoted value, optionally followed by a comment.
 _QUOTED_VALUE_PATTERN = re.compile(r"""\s*(["'])((?:(?!\1).)*)\1\s*(?:\s#.*)?""")
-_PREFIX = "MTAQ_"
+_ENVIRONMENT_PREFIX = "MTAQ_"
 #: The environment variable equivalent to ``--config``.
 PATH_VARIABLE = "MTAQ_CONFIG"
 # Kubernetes (and Docker's links) set these variables for every service named "mtaq" or "mtaq-something".
@@ -142,7 +142,7 @@ def _reject_duplicates(assignments: Iterable[Assignment], problems: ConfigProble
 def read_environment(environ: Mapping[str, str], problems: ConfigProblems) -> list[Assignment]:
     """Read variables of the form ``MTAQ_KEY``, ``MTAQ_KEY__port`` and ``MTAQ_KEY_FILE`` (value in a file)."""
     assignments: list[Assignment] = []
-    values = {name: text.strip() for name, text in environ.items() if name.startswith(_PREFIX)}
+    values = {name: text.strip() for name, text in environ.items() if name.startswith(_ENVIRONMENT_PREFIX)}
     values = {name: text for name, text in values.items() if name != PATH_VARIABLE and not _is_service_link(name, text)}
     values = {name: text for name, text in values.items() if text or not _empty_means_unset(name, values)}
     for variable, text in sorted(values.items()):
@@ -194,8 +194,8 @@ def _empty_means_unset(variable: str, environ: Mapping[str, str]) -> bool:
 
 
 def _to_option_name(variable: str) -> str:
-    key, marker, port = variable.removeprefix(_PREFIX).lower().partition("__")
-    return key.replace("_", "-") + ("@" if marker else "") + port
+    key, port_separator, port = variable.removeprefix(_ENVIRONMENT_PREFIX).lower().partition("__")
+    return key.replace("_", "-") + ("@" if port_separator else "") + port
 
 
 def _is_known(name: str) -> bool:
@@ -241,7 +241,7 @@ def _parse_assignment(
 
     *display_name* is the key as the operator wrote it.
     """
-    match = _NAME.fullmatch(name)
+    match = _OPTION_NAME_PATTERN.fullmatch(name)
     if match is None:
         problems.error("invalid option name; expected `key: value`", source=source, line=line, key=display_name)
         return

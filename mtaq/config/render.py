@@ -125,8 +125,10 @@ def render_reference() -> str:
 
 def _render_reference_section(name: str) -> str:
     summary = (SECTIONS[name].__doc__ or "").strip().splitlines()[0]
-    table = "| Key | Default | Reload | Description |\n|---|---|---|---|\n"
-    return f"\n## {_TITLES[name]}\n\n{summary}\n\n{table}" + "".join(map(_render_reference_row, SECTION_OPTIONS[name]))
+    table_header = "| Key | Default | Reload | Description |\n|---|---|---|---|\n"
+    return f"\n## {_TITLES[name]}\n\n{summary}\n\n{table_header}" + "".join(
+        map(_render_reference_row, SECTION_OPTIONS[name])
+    )
 
 
 def _render_reference_row(option: Option) -> str:
@@ -168,17 +170,17 @@ def _iter_description_parts(option: Option) -> Iterator[str]:
 
 
 def _render_unsupported_keys() -> str:
-    head = (
+    ignored_keys_header = (
         "\n## Unsupported MailerQ keys\n\nThese keys are ignored with a warning:\n\n| Key | Replacement |\n|---|---|\n"
     )
-    rejected_head = (
+    rejected_keys_header = (
         "\nThese keys are rejected, because ignoring them could misroute mail:\n\n| Key | Expected |\n|---|---|\n"
     )
     return "".join(
         [
-            head,
+            ignored_keys_header,
             *(f"| `{key}` | {advice} |\n" for key, advice in IGNORED_KEYS.items()),
-            rejected_head,
+            rejected_keys_header,
             *(f"| `{key}` | {advice} |\n" for key, advice in REJECTED_KEYS.items()),
         ]
     )

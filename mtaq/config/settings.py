@@ -152,14 +152,14 @@ def _build_port_options(reception: ReceiveOptions, raw_values: Mapping[str, RawV
 def changed_keys(old: Settings, new: Settings) -> ChangedKeys:
     """Return the changed keys, grouped by whether they require a restart."""
     names = [name for name in _list_option_names(old, new) if _get_value(old, name) != _get_value(new, name)]
-    live = tuple(name for name in names if _is_live(name))
-    return ChangedKeys(live, tuple(name for name in names if not _is_live(name)))
+    live = tuple(name for name in names if _is_reloadable(name))
+    return ChangedKeys(live, tuple(name for name in names if not _is_reloadable(name)))
 
 
 def merge_live(running_settings: Settings, new: Settings) -> Settings:
     """Return the reloaded settings, but keep the current values of options that require a restart."""
     sources = (
-        (name, new if _is_live(name) else running_settings) for name in _list_option_names(running_settings, new)
+        (name, new if _is_reloadable(name) else running_settings) for name in _list_option_names(running_settings, new)
     )
     return build_settings(
         {name: source.raw_values[name] for name, source in sources if name in source.raw_values}, new.warnings
@@ -183,7 +183,7 @@ def _list_option_names(old: Settings, new: Settings) -> list[str]:
     return [*OPTIONS, *per_port_names]
 
 
-def _is_live(name: str) -> bool:
+def _is_reloadable(name: str) -> bool:
     return OPTIONS[name.partition("@")[0]].reload
 
 

@@ -106,16 +106,16 @@ IGNORED_KEYS: dict[str, str] = {
 }
 """Ignored MailerQ keys or key patterns, mapped to their replacements."""
 
-_USE_BROKER_URL = "`rabbitmq-address: amqp://user:password@host/vhost`"
-_USE_SMTP_AUTH = "`smtp-auth: hardcoded://user:password`; without it clients are not authenticated"
+_BROKER_URL_ADVICE = "`rabbitmq-address: amqp://user:password@host/vhost`"
+_SMTP_AUTH_ADVICE = "`smtp-auth: hardcoded://user:password`; without it clients are not authenticated"
 
 REJECTED_KEYS: dict[str, str] = {
-    "rabbitmq-host": _USE_BROKER_URL,
-    "rabbitmq-user": _USE_BROKER_URL,
-    "rabbitmq-password": _USE_BROKER_URL,
-    "rabbitmq-vhost": _USE_BROKER_URL,
-    "smtp-username": _USE_SMTP_AUTH,
-    "smtp-password": _USE_SMTP_AUTH,
+    "rabbitmq-host": _BROKER_URL_ADVICE,
+    "rabbitmq-user": _BROKER_URL_ADVICE,
+    "rabbitmq-password": _BROKER_URL_ADVICE,
+    "rabbitmq-vhost": _BROKER_URL_ADVICE,
+    "smtp-username": _SMTP_AUTH_ADVICE,
+    "smtp-password": _SMTP_AUTH_ADVICE,
     "paused": "`mtaq pause`, run before mail reaches the outbox",
     "purge-database": "a configuration without this key; mtaq never purges the database at startup",
 }

@@ -92,11 +92,11 @@ def parse_seconds_list(text: str) -> tuple[int, ...]:
 
 def choice(*choices: Keyword) -> Callable[[str], Keyword]:
     """Return a case-insensitive parser for one of *choices*."""
-    by_lowercase = {keyword.lower(): keyword for keyword in choices}
+    keywords_by_lowercase = {keyword.lower(): keyword for keyword in choices}
 
     def parse(text: str) -> Keyword:
         try:
-            return by_lowercase[text.lower()]
+            return keywords_by_lowercase[text.lower()]
         except KeyError:
             raise ValueError(f"{text!r} is not valid; expected {format_choices(choices)}") from None
 

@@ -38,23 +38,23 @@ def create_app(console: Console, events: EventLog) -> ASGIApp:
     app.state.console = console
     data_directory = Path(console.settings_now.process.data_directory)
     app.state.once = _open_request_store(console, data_directory)
-    shared_failures = None
+    shared_login_failures = None
     if console.database is not None:
-        shared_failures = SharedLoginFailures(console.database, "console", window_s=FAILURE_WINDOW_S)
-        console.jobs.append(shared_failures.run)
+        shared_login_failures = SharedLoginFailures(console.database, "console", window_s=FAILURE_WINDOW_S)
+        console.jobs.append(shared_login_failures.run)
     options = console.settings_now.console
     if options.www_url is not None:
         app.servers = [{"url": options.www_url}]
     sessions = Sessions(data_directory / "console.key", Credentials(options.www_auth).fingerprint)
     add_exception_handlers(app)
     app.include_router(api.router, prefix="/api/v1")
-    app.include_router(build_login_router(options, sessions, events, shared_failures), include_in_schema=False)
+    app.include_router(build_login_router(options, sessions, events, shared_login_failures), include_in_schema=False)
     app.include_router(monitoring.router, include_in_schema=False)
     app.include_router(pages.router, include_in_schema=False)
     install_openapi(app)
     app.mount("/static", StaticFiles(directory=STATIC_DIRECTORY))
-    limited_app = BodyLimit(app, console.settings_now.reception.smtp_maxsize)
-    return ProxyMiddleware(AccessMiddleware(limited_app, options, sessions, console.tokens), options)
+    app_with_body_limit = BodyLimit(app, console.settings_now.reception.smtp_maxsize)
+    return ProxyMiddleware(AccessMiddleware(app_with_body_limit, options, sessions, console.tokens), options)
 
 
 def _open_request_store(console: Console, data_directory: Path) -> RequestStore:

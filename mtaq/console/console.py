@@ -142,12 +142,12 @@ class Console:
             settings, TrafficStats(), QueueMonitor(settings), history, ResourceMonitor(settings), self.database
         )
         self._chart_store = ChartStore(self._state.traffic, data_directory / "console.rings")
-        self._cluster = ClusterStats(self._state.queues.broker, settings, self._on_frame)
-        self._frames = FrameServer(Path(settings.process.run_directory), self._cluster.add_local_frame)
+        self._cluster_stats = ClusterStats(self._state.queues.broker, settings, self._on_frame)
+        self._frame_server = FrameServer(Path(settings.process.run_directory), self._cluster_stats.add_local_frame)
         self._rules = RuleService(settings.database_address)
         self.change_rules = self._rules.change
         self.evaluate_rules = self._rules.test
-        self._versions: Versions | None = None
+        self._rule_versions: Versions | None = None
         self._cached_rules: dict[str, Sequence[Rule]] = {}
         self.changes = AuditLog(settings.database_address)
         self.message_queries = MessageQueries(settings, self._index_path, history)
@@ -169,7 +169,7 @@ class Console:
             OSError: Another console is already running for this instance.
         """
         self._chart_store.restore()
-        await self._frames.start()
+        await self._frame_server.start()
         self._state.history.start()
         self._state.quotas.start()
         coroutines = [
@@ -184,7 +184,7 @@ class Console:
             *(job() for job in self.jobs),
         ]
         if self.settings_now.state.cluster_exchange is not None:
-            coroutines.append(self._cluster.run())
+            coroutines.append(self._cluster_stats.run())
         self._tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
 
     def _on_frame(self, frame: dict[str, Any]) -> None:
@@ -193,7 +193,7 @@ class Console:
 
     async def stop(self) -> None:
         """Stop the background tasks and save the statistics."""
-        self._frames.close()
+        self._frame_server.close()
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -219,7 +219,7 @@ class Console:
 
     async def _reload_rules(self) -> None:
         """Reload the cached rule types that have changed."""
-        self._versions, changed_rules = await self._rules.read_changed(_CACHED_RULE_TYPES, self._versions)
+        self._rule_versions, changed_rules = await self._rules.read_changed(_CACHED_RULE_TYPES, self._rule_versions)
         self._cached_rules |= changed_rules
         now = utc_now()
         self._state.rules = {
@@ -274,13 +274,13 @@ class Console:
         with contextlib.suppress(StateUnavailable, DatabaseUnavailable, TimeoutError):
             pauses = await self._rules.list_site_pauses(site)
             rules = build_live_rules(await self._rules.read(*LIMIT_RULE_TYPES), utc_now)
-            sources = sorted(self._state.traffic.counts_by_source(site))
+            source_ips = sorted(self._state.traffic.counts_by_source(site))
             default_connections = self.settings_now.deliver.delivery_connections_per_site
             gauges = self._state.gauges() if self.database is None else await ShareStore(self.database).read_usage()
             backlog = self._state.history.digest.sites.get(site)
             is_held = backlog is not None and "throttle" in backlog.causes
-            limits = get_limit_usage(rules, gauges, site, sources, default_connections, is_held=is_held)
-            warm_ups = get_warm_up_usage(rules, gauges, site, sources)
+            limits = get_limit_usage(rules, gauges, site, source_ips, default_connections, is_held=is_held)
+            warm_ups = get_warm_up_usage(rules, gauges, site, source_ips)
         return build_site_details(self._state, site, limits, warm_ups, now, span, pauses)
 
     async def replies(self, site: str) -> list[ReplyGroup]:
@@ -363,11 +363,11 @@ class Console:
         if type_name == "tokens":  # the secret is generated here and returned only once
             token = new_token()
             texts = {**texts, "sha256": hash_token(token)}
-        parsed = parse_arguments(get_rule_arguments(rule_type), texts, rule_type.repeated_field)
-        if parsed.errors:
-            raise FieldError(*next(iter(parsed.errors.items())))
+        parsed_form = parse_arguments(get_rule_arguments(rule_type), texts, rule_type.repeated_field)
+        if parsed_form.errors:
+            raise FieldError(*next(iter(parsed_form.errors.items())))
         try:
-            rule = await asyncio.to_thread(build_rule, rule_type, parsed.values)
+            rule = await asyncio.to_thread(build_rule, rule_type, parsed_form.values)
         except ValueError as error:
             raise FieldError("", format_error(error)) from error
         effects = describe_effects(self._state, rule_type, rule, int(time.time()))
@@ -377,7 +377,7 @@ class Console:
             except ValueError as error:
                 raise FieldError("properties", format_error(error)) from error
             await self._notify_workers()
-        public_texts = {name: text for name, text in parsed.texts.items() if name not in SECRET_FIELDS}
+        public_texts = {name: text for name, text in parsed_form.texts.items() if name not in SECRET_FIELDS}
         cli_command = format_command(rule_type, public_texts)
         if token is not None:
             cli_command = cli_command.replace(" add ", " make ", 1)
@@ -428,10 +428,10 @@ class Console:
         """
         rule_type = RULE_TYPES[type_name]
         assert rule_type.test is not None, "only called for rule types that have a test"
-        parsed = parse_arguments(rule_type.test.arguments, texts)
-        if parsed.errors:
-            raise FieldError(*next(iter(parsed.errors.items())))
-        return [dict(row) for row in await self._rules.test(type_name, parsed.values)]
+        parsed_form = parse_arguments(rule_type.test.arguments, texts)
+        if parsed_form.errors:
+            raise FieldError(*next(iter(parsed_form.errors.items())))
+        return [dict(row) for row in await self._rules.test(type_name, parsed_form.values)]
 
     async def _notify_workers(self) -> None:
         """Notify the workers of a rule change. A failure is ignored, because the workers also poll the database."""

@@ -23,9 +23,9 @@ def format_number(value: float | None) -> str:
 
 def format_short_number(value: float) -> str:
     """Abbreviate a number for a chart axis: ``20k``, ``1.5M``."""
-    for size, suffix in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
-        if value >= size:
-            return f"{value / size:.1f}".removesuffix(".0") + suffix
+    for threshold, suffix in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
+        if value >= threshold:
+            return f"{value / threshold:.1f}".removesuffix(".0") + suffix
     return f"{value:.1f}".removesuffix(".0")
 
 

@@ -118,8 +118,8 @@ class _Tail:
         with self._lock:
             matching_records, self._matching_records = self._matching_records, []
             seen_count, self._seen_count = self._seen_count, 0
-        step = max(1, -(-len(matching_records) // MAX_EVENTS_PER_SECOND))
-        lines = [dict(record) for record in matching_records[::step]]
+        sampling_stride = max(1, -(-len(matching_records) // MAX_EVENTS_PER_SECOND))
+        lines = [dict(record) for record in matching_records[::sampling_stride]]
         batch = TailBatch(at=datetime.now(UTC), lines=lines, matched=len(matching_records), seen=seen_count)
         return format_sse(batch.model_dump_json())
 

@@ -102,10 +102,10 @@ class WebConsole:
         options = self._settings.console
         if options.www_certificate is None or options.www_private_key is None:
             raise ConfigError("requires www-certificate and www-private-key", key="www-secure-port")
-        files = TlsOptions(
+        tls_options = TlsOptions(
             certificate=Path(options.www_certificate), key=Path(options.www_private_key), ciphers=options.www_ciphers
         )
-        return ServerTls(files, events=self._events)
+        return ServerTls(tls_options, events=self._events)
 
 
 def _make_reloading_tls_context(tls: ServerTls) -> ssl.SSLContext:

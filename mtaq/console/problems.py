@@ -99,8 +99,8 @@ def _describe_validation_error(error: Mapping[str, Any], request: Request) -> tu
         return "Send JSON, with the header Content-Type: application/json.", ""
     if error["type"] == "extra_forbidden":
         field_info = getattr(getattr(request.scope.get("route"), "body_field", None), "field_info", None)
-        names = getattr(getattr(field_info, "annotation", None), "model_fields", {})
-        suggestions = get_close_matches(field, names, n=1, cutoff=0.5)
+        known_fields = getattr(getattr(field_info, "annotation", None), "model_fields", {})
+        suggestions = get_close_matches(field, known_fields, n=1, cutoff=0.5)
         return f"Unknown field{f'; did you mean {suggestions[0]}?' if suggestions else '.'}", field
     return f"{error['msg']}.", field
 

@@ -131,7 +131,7 @@ class AttemptRunner:
         self.options = options
         self._hosts = hosts
         self._tls = tls
-        self._lookups = lookups
+        self._lookup_limiter = lookups
         self._router = router
         self._accounts = accounts
         self._dispatcher = dispatcher
@@ -196,10 +196,10 @@ class AttemptRunner:
                 for rule in rules[:-1]:
                     if rule is not None and not self._accounts.should_fail_over(rule.name):
                         result = await self._try_route(rewritten_message, transaction, rule, context)
-                        if not _failed_before_mail(result):
+                        if not _failed_before_mail_from(result):
                             return result, rewritten_message
                 result = await self._try_route(rewritten_message, transaction, rules[-1], context)
-                if len(rules) > 1 and _failed_before_mail(result):
+                if len(rules) > 1 and _failed_before_mail_from(result):
                     result = replace(result, final=False)  # an earlier route may recover
                 return result, rewritten_message
             except HostFailure as failure:
@@ -223,7 +223,7 @@ class AttemptRunner:
         rules, parking_state, domain = self._delivery_rules.rules, context.parked, transaction.forward_paths[0].domain
         context.site, context.route_name = "", None if rule is None else rule.name
         try:
-            route = await self._lookups.run(
+            route = await self._lookup_limiter.run(
                 domain, partial(self._router.route, domain, message.smarthost, rule), parking_state
             )
             site = context.site = route.site
@@ -236,7 +236,7 @@ class AttemptRunner:
             find_tls_requirement = partial(
                 self._tls.build_requirement, transaction, route, required_tls_level(message, route, self.options, level)
             )
-            tls_requirement = await self._lookups.run(domain, find_tls_requirement, parking_state)
+            tls_requirement = await self._lookup_limiter.run(domain, find_tls_requirement, parking_state)
 
             sources = self._select_sources(message, parking_state)
             result = await self._send(message, transaction, route, tls_requirement, sources.preferred, context)
@@ -246,7 +246,7 @@ class AttemptRunner:
             if sources.fallback and is_source_unusable(result):
                 self._log_fallback(message, sources, result)
                 result = await self._send(message, transaction, route, tls_requirement, sources.fallback, context)
-            if result.state == "bind" and not (sources.is_mandatory and self._knows_all_owners()):
+            if result.state == "bind" and not (sources.is_mandatory and self._knows_all_ip_owners()):
                 # A misconfigured or temporarily missing source IP must not bounce all mail.
                 result = replace(result, final=False, status="4.3.5")
             return replace(result, site=site)
@@ -333,7 +333,7 @@ class AttemptRunner:
         retry_s = self.options.retry_interval[0]
         return SourceSearch(hosts, context.parked, site=route.site, retry_s=retry_s, now=self._clock(), rng=self._rng)
 
-    def _knows_all_owners(self) -> bool:
+    def _knows_all_ip_owners(self) -> bool:
         return self._hosts is None or self._hosts.is_current
 
     def _select_sources(self, message: OutboxMessage, parking_state: ParkingState | None) -> SourceIps:
@@ -406,7 +406,7 @@ class AttemptRunner:
         return (tomorrow - now).total_seconds() + self._rng.uniform(0.0, WARM_UP_SPREAD_S)
 
 
-def _failed_before_mail(result: AttemptResult) -> bool:
+def _failed_before_mail_from(result: AttemptResult) -> bool:
     """Return whether no server saw the message, so that trying another route cannot duplicate it."""
     return result.state in ("dns", "connect", "handshake", "intro", "ehlo", "starttls", "auth")
 

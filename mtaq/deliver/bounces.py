@@ -82,7 +82,7 @@ class DsnPlanner:
         queue = message.queues.get(
             "dsn", self._names.dsn or (self._names.outbox if result.reason == CANCELLED else None)
         )
-        if queue is None or dsn_type is None or not _is_address(message.envelope):
+        if queue is None or dsn_type is None or not _is_valid_address(message.envelope):
             return None
         if "dsn" not in message.queues and not self._names.may_bounce(message.properties):
             return None
@@ -105,14 +105,14 @@ class DsnPlanner:
     ) -> DsnType | None:
         if not message.envelope or result.suppress_dsn:
             return None
-        notify = message.dsn.notify or self.options.dsn_notify
+        notify_conditions = message.dsn.notify or self.options.dsn_notify
         if outcome["outcome"] == "delivered":
             remote_sends_dsn = result.peer is not None and result.peer.dsn
-            return "success" if "SUCCESS" in notify and not remote_sends_dsn else None
+            return "success" if "SUCCESS" in notify_conditions and not remote_sends_dsn else None
         if outcome["outcome"] == "failed":
-            return "failure" if "FAILURE" in notify else None
+            return "failure" if "FAILURE" in notify_conditions else None
         is_late = age >= timedelta(seconds=self.options.dsn_delay_after)
-        return "delay" if "DELAY" in notify and is_late and not _was_notified(message, "delay") else None
+        return "delay" if "DELAY" in notify_conditions and is_late and not _was_notified(message, "delay") else None
 
 
 def is_undeliverable_bounce(message: OutboxMessage, outcome: Outcome) -> bool:
@@ -128,10 +128,10 @@ def is_undeliverable_bounce(message: OutboxMessage, outcome: Outcome) -> bool:
 def _was_notified(message: OutboxMessage, dsn_type: DsnType) -> bool:
     """Return whether an earlier attempt produced a DSN of this type."""
     results = message.properties.get("results") or []
-    return any(isinstance(item, Mapping) and item.get("notice") == dsn_type for item in results)
+    return any(isinstance(past_result, Mapping) and past_result.get("notice") == dsn_type for past_result in results)
 
 
-def _is_address(envelope: str) -> bool:
+def _is_valid_address(envelope: str) -> bool:
     try:
         parse_mailbox(envelope, strict=False, smtputf8=True)
     except ValueError:

@@ -29,7 +29,7 @@ def check_cancelled(rules: LiveRules, message: OutboxMessage, seen_at: datetime 
         seen_at: When a delivery worker first saw the message (default: now). Used if the JSON lacks this time.
     """
     table: CancellationTable | None = rules.tables.get(CANCELLATIONS)
-    if table is None or (key := _find(table, message, seen_at or rules.now())) is None:
+    if table is None or (key := _find_cancellation(table, message, seen_at or rules.now())) is None:
         return None
     return AttemptResult(
         state="process",
@@ -46,7 +46,7 @@ def check_cancelled(rules: LiveRules, message: OutboxMessage, seen_at: datetime 
 def complete_cancellation(rules: LiveRules, message: OutboxMessage, seen_at: datetime | None = None) -> None:
     """Remove the message's cancellation request, if any. Call this only after its final outcome is journaled."""
     table: CancellationTable | None = rules.tables.get(CANCELLATIONS)
-    if table is not None and (key := _find(table, message, seen_at or rules.now())) is not None:
+    if table is not None and (key := _find_cancellation(table, message, seen_at or rules.now())) is not None:
         table.progress.completed[key] += 1
 
 
@@ -65,6 +65,6 @@ async def close_when_drained(table: CancellationTable, rules: LiveRules, broker:
     table.progress.drained[table.latest_request] = rules.now()
 
 
-def _find(table: CancellationTable, message: OutboxMessage, seen_at: datetime) -> CancellationKey | None:
+def _find_cancellation(table: CancellationTable, message: OutboxMessage, seen_at: datetime) -> CancellationKey | None:
     key = cancellation_key(message.message_id, message.recipient, message.envelope, message.tags)
     return table.find(key, message.seen_at or seen_at)

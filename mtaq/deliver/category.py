@@ -221,19 +221,19 @@ def is_account_problem(result: AttemptResult) -> bool:
 def categorize_reply(code: int, status: str | None, text: str) -> str:
     """Return the failure category of a negative SMTP reply."""
     text = _ADDRESS.sub("", text[:_MAX_MATCH_CHARS])
-    detail = (status or "").partition(".")[2]
-    if detail in _PRECISE_STATUSES:
-        return _PRECISE_STATUSES[detail]
-    if detail in _GMAIL_STATUSES and _GMAIL_STATUSES[detail][0] in text:
-        return _GMAIL_STATUSES[detail][1]
+    status_suffix = (status or "").partition(".")[2]
+    if status_suffix in _PRECISE_STATUSES:
+        return _PRECISE_STATUSES[status_suffix]
+    if status_suffix in _GMAIL_STATUSES and _GMAIL_STATUSES[status_suffix][0] in text:
+        return _GMAIL_STATUSES[status_suffix][1]
     for category_name, pattern in _PRIMARY_PATTERNS:
         if pattern.search(text):
             return category_name
     if code < 500 and _looks_like_greylisting(status, text):
         return "greylist"
-    if detail == "1.8":
+    if status_suffix == "1.8":
         return "policy"
-    if detail.startswith(("3.", "7.")):
+    if status_suffix.startswith(("3.", "7.")):
         text = _RCPT_PREFIX.sub("", text)
     for category_name, pattern in _FALLBACK_PATTERNS:
         if pattern.search(text):
@@ -249,10 +249,11 @@ def _looks_like_greylisting(status: str | None, text: str) -> bool:
 
 
 def _categorize_status(status: str | None) -> str | None:
-    detail = (status or "").partition(".")[2]
-    for category_name, details in _STATUS_CATEGORIES:
+    status_suffix = (status or "").partition(".")[2]
+    for category_name, status_suffixes in _STATUS_CATEGORIES:
         if any(
-            detail == candidate or (candidate.endswith(".") and detail.startswith(candidate)) for candidate in details
+            status_suffix == candidate or (candidate.endswith(".") and status_suffix.startswith(candidate))
+            for candidate in status_suffixes
         ):
             return category_name
     return None
@@ -305,8 +306,8 @@ def _is_session_rejection(result: AttemptResult) -> bool:
 
 
 def _is_host_failure(result: AttemptResult) -> bool:
-    before_mail = result.state in ("connect", "handshake", "intro", "ehlo", "starttls")
-    return before_mail or result.code == 421 or (result.status or "").partition(".")[2] == "3.2"
+    is_before_mail_from = result.state in ("connect", "handshake", "intro", "ehlo", "starttls")
+    return is_before_mail_from or result.code == 421 or (result.status or "").partition(".")[2] == "3.2"
 
 
 def last_greylisted_ip(results: Sequence[Any]) -> str | None:
@@ -314,7 +315,11 @@ def last_greylisted_ip(results: Sequence[Any]) -> str | None:
 
     Greylisting is keyed on the client IP, so retrying from another IP would restart the delay (RFC 6647 §2.3).
     """
-    for item in reversed(results):
-        if isinstance(item, Mapping) and item.get("category") == "greylist" and isinstance(item.get("from"), str):
-            return str(item["from"])
+    for past_result in reversed(results):
+        if (
+            isinstance(past_result, Mapping)
+            and past_result.get("category") == "greylist"
+            and isinstance(past_result.get("from"), str)
+        ):
+            return str(past_result["from"])
     return None

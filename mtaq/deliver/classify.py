@@ -48,17 +48,17 @@ def build_outcome(
         message: The message as sent; rewrite rules may have changed its retry settings.
         duration_ms: Time from consuming the message to the end of the attempt.
     """
-    attempt, description = message.attempts + 1, attempt_result.description
+    attempt_number, description = message.attempts + 1, attempt_result.description
     outcome: Outcome = {"outcome": "failed", "seen": format_time(schedule.seen_at)}
     if attempt_result.result == "accepted":
         outcome["outcome"] = "delivered"
     elif not attempt_result.final:
-        retries_s = message.retries_s or options.retry_interval
+        retry_intervals_s = message.retries_s or options.retry_interval
         decision = next_attempt(
-            attempt,
+            attempt_number,
             now=now,
             deadline=schedule.expires_at,
-            intervals=[timedelta(seconds=min(wait_s, MAX_RETRY_S)) for wait_s in retries_s],
+            intervals=[timedelta(seconds=min(wait_s, MAX_RETRY_S)) for wait_s in retry_intervals_s],
             max_attempts=options.max_attempts if message.max_attempts is None else message.max_attempts,
             jitter=options.retry_jitter / 100,
             rng=rng,
@@ -75,7 +75,7 @@ def build_outcome(
     peer = attempt_result.peer or _NO_PEER
     bytes_sent = {"connection": peer.sent_connection, "data": peer.sent_data}
     result = {
-        "attempt": attempt,
+        "attempt": attempt_number,
         "time": format_time(now),
         "state": attempt_result.state,
         "result": attempt_result.result,

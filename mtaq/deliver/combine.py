@@ -28,7 +28,7 @@ _TRACE_HEADER_BYTES = 4096
 
 _is_mtaq_id = re.compile(r".+\.[0-9a-v]{26}\.[0-9]+").fullmatch
 #: Amazon SES reports its limit only after the content: ``554 Transaction failed: Recipient count exceeds 50``.
-_RECIPIENT_COUNT = re.compile(r"too many recipients|recipient count", re.IGNORECASE)
+_TOO_MANY_RECIPIENTS = re.compile(r"too many recipients|recipient count", re.IGNORECASE)
 #: Failure categories that blame a recipient, and those that may.
 _RECIPIENT_CATEGORIES = ("bad-mailbox", "bad-domain", "quota")
 _AMBIGUOUS_CATEGORIES = ("policy", "other")
@@ -182,21 +182,21 @@ def plan_resend(results: Sequence[AttemptResult]) -> Resend:
     """
     total = len(results)
     failed_indexes = [index for index, result in enumerate(results) if result.result != "accepted"]
-    over_limit_indexes = _find_over_limit(results)
+    over_limit_indexes = _find_recipients_over_limit(results)
     after_rcpt_indexes = [index for index in failed_indexes if results[index].state in ("data", "message")]
     if after_rcpt_indexes and (shared_result := results[after_rcpt_indexes[0]]).has_remote_reply:
-        if _reports_recipient_count(shared_result):
+        if _reports_too_many_recipients(shared_result):
             return Resend(sorted(after_rcpt_indexes + over_limit_indexes), (total + 1) // 2, is_server_limit=True)
         mentions_other_recipient = any(OTHER_RECIPIENT in results[index].description for index in after_rcpt_indexes)
         if len(after_rcpt_indexes) > 1 and (mentions_other_recipient or _may_concern_one_recipient(shared_result)):
             return Resend(sorted(after_rcpt_indexes + over_limit_indexes), 1)
     # Servers hang up after too many rejected recipients, which is no reason to defer the valid ones.
-    cut_off_indexes = [index for index in failed_indexes if _is_cut_off(results[index])]
-    if cut_off_indexes and len(cut_off_indexes) < total:
+    disconnected_indexes = [index for index in failed_indexes if _is_disconnected_at_rcpt(results[index])]
+    if disconnected_indexes and len(disconnected_indexes) < total:
         return Resend(
-            sorted(cut_off_indexes + over_limit_indexes), over_limit_indexes[0] if over_limit_indexes else total
+            sorted(disconnected_indexes + over_limit_indexes), over_limit_indexes[0] if over_limit_indexes else total
         )
-    if over_limit_indexes and _reports_recipient_count(results[over_limit_indexes[0]]):
+    if over_limit_indexes and _reports_too_many_recipients(results[over_limit_indexes[0]]):
         # A server that accepts recipients after this reply objects to their domains rather than their number.
         is_recipient_count_limit = len(over_limit_indexes) == total - over_limit_indexes[0]
         return Resend(
@@ -211,11 +211,11 @@ def _to_reply(result: AttemptResult) -> Reply:
     return Reply(result.code or 0, result.status, (result.description,))
 
 
-def _reports_recipient_count(result: AttemptResult) -> bool:
-    return is_too_many_recipients(_to_reply(result)) or _RECIPIENT_COUNT.search(result.description) is not None
+def _reports_too_many_recipients(result: AttemptResult) -> bool:
+    return is_too_many_recipients(_to_reply(result)) or _TOO_MANY_RECIPIENTS.search(result.description) is not None
 
 
-def _find_over_limit(results: Sequence[AttemptResult]) -> list[int]:
+def _find_recipients_over_limit(results: Sequence[AttemptResult]) -> list[int]:
     """Return the indexes of the recipients that may have been rejected for exceeding the server's recipient limit.
 
     The first recipient cannot be over a limit, so a "too many recipients" reply counts only if an earlier recipient got
@@ -223,21 +223,21 @@ def _find_over_limit(results: Sequence[AttemptResult]) -> list[int]:
     rejection counts too, unless it blames the mailbox or domain.
     """
     indexes = []
-    follows_other = follows_accepted = False
+    follows_non_limit_reply = follows_accepted_recipient = False
     for index, result in enumerate(results):
-        if result.state != "rcptto" or _is_cut_off(result):
-            follows_other = follows_accepted = True
-        elif is_recipient_limit(_to_reply(result)) or _reports_recipient_count(result):
-            if follows_other:
+        if result.state != "rcptto" or _is_disconnected_at_rcpt(result):
+            follows_non_limit_reply = follows_accepted_recipient = True
+        elif is_recipient_limit(_to_reply(result)) or _reports_too_many_recipients(result):
+            if follows_non_limit_reply:
                 indexes.append(index)
         else:
-            follows_other = True
-            if follows_accepted and result.final and failure_category(result) not in _RECIPIENT_CATEGORIES:
+            follows_non_limit_reply = True
+            if follows_accepted_recipient and result.final and failure_category(result) not in _RECIPIENT_CATEGORIES:
                 indexes.append(index)
     return indexes
 
 
-def _is_cut_off(result: AttemptResult) -> bool:
+def _is_disconnected_at_rcpt(result: AttemptResult) -> bool:
     return result.state == "rcptto" and (result.code == 421 or result.result == "lost")
 
 

@@ -172,7 +172,7 @@ class OutboundConnection:
                 await self._stream.start_tls(context, check.server_name)
         except OSError as error:
             self._is_broken = True
-            raise HostFailure(self._network_failure(error, "starttls"), error) from error
+            raise HostFailure(self._make_network_failure_result(error, "starttls"), error) from error
         self._record_tls_info(verified=False)
         tls = self._stream.tls
         problem = check.verify_peer(tls, now) if tls is not None else None
@@ -231,7 +231,7 @@ class OutboundConnection:
             await self._exchange(deadline)
         except (OSError, RemoteProtocolError) as error:
             self._is_broken = True
-            raise HostFailure(self._network_failure(error, self._session.step.state), error) from error
+            raise HostFailure(self._make_network_failure_result(error, self._session.step.state), error) from error
 
     async def deliver(self, transaction: Transaction, deadline: float) -> list[AttemptResult]:
         """Run a mail transaction and return the result of each recipient.
@@ -240,36 +240,38 @@ class OutboundConnection:
             deadline: Event loop time at which to give up. Once all content is sent, only the configured timeout for the
                 final dot applies.
         """
-        session, count = self._session, len(transaction.forward_paths)
+        session, recipient_count = self._session, len(transaction.forward_paths)
         if transaction.prepare_for_peer is not None:
             try:
                 transaction = await transaction.prepare_for_peer(transaction, session.extensions)
             except HostFailure as failure:
-                return [failure.result] * count
+                return [failure.result] * recipient_count
             except StoreError as store_error:
-                return [result_from_store_error(store_error)] * count
+                return [result_from_store_error(store_error)] * recipient_count
         if self.message_count:
             self._transcript = [(self._now(), NOTE, ReusedConnection(self.message_count + 1, self._setup_transcript))]
         else:
             self._transcript = self._setup_transcript.copy()
         rejection = find_incompatibility(transaction, session.extensions)
         if rejection is not None:
-            return [replace(result_from_reply("mailfrom", rejection, self._peer_snapshot()), is_local=True)] * count
+            return [
+                replace(result_from_reply("mailfrom", rejection, self._peer_snapshot()), is_local=True)
+            ] * recipient_count
         self.message_count += 1
-        self._recipient_count, transcript_start = count, len(self._transcript)
+        self._recipient_count, transcript_start = recipient_count, len(self._transcript)
         session.begin(transaction)
         error_result: AttemptResult | None = None
         try:
             await self._exchange(deadline, transaction.on_content, transaction.stored)
         except (OSError, RemoteProtocolError) as error:
             self._is_broken = True
-            error_result = self._network_failure(error, session.step.state)
+            error_result = self._make_network_failure_result(error, session.step.state)
         except StoreError as store_error:
             self.abort()  # the server discards an unterminated message (RFC 5321 §4.1.1.4)
             error_result = result_from_store_error(store_error)
         peer = self._peer_snapshot()
         results = [self._recipient_result(response, peer, error_result) for response in session.replies]
-        if count == 1:
+        if recipient_count == 1:
             return results
         return separate_results(results, transaction.forward_paths, self._transcript, transcript_start)
 
@@ -329,13 +331,13 @@ class OutboundConnection:
         while session.sending_content:
             if session.needs_content and stored_body is not None:
                 session.add_content(await anext(stored_body, None))
-            readable = self._stream.wait_readable()
+            readable_future = self._stream.wait_readable()
             drain_task = asyncio.ensure_future(self._stream.drain())
             drain_task.add_done_callback(_ignore_exception)
             try:
                 async with asyncio.timeout_at(min(deadline, self._now() + self._timeouts.block)):
-                    await asyncio.wait({readable, drain_task}, return_when=asyncio.FIRST_COMPLETED)
-                if readable.done():
+                    await asyncio.wait({readable_future, drain_task}, return_when=asyncio.FIRST_COMPLETED)
+                if readable_future.done():
                     session.receive_data(await self._read(deadline))
                 else:
                     drain_task.result()
@@ -347,10 +349,10 @@ class OutboundConnection:
         data = await self._stream.read(read_deadline)
         if not data:
             raise ConnectionError("the remote server closed the connection")
-        count = self._recipient_count
-        if len(self._transcript) < MAX_CHUNKS * count and self._session.step.phase != "auth":
+        recipient_count = self._recipient_count
+        if len(self._transcript) < MAX_CHUNKS * recipient_count and self._session.step.phase != "auth":
             # Several recipients' replies are told apart by counting lines, so none may be cut.
-            self._transcript.append((self._now(), RECEIVED, data[:MAX_CHUNK_BYTES] if count == 1 else data))
+            self._transcript.append((self._now(), RECEIVED, data[:MAX_CHUNK_BYTES] if recipient_count == 1 else data))
         return data
 
     async def wait_idle(self, wake: asyncio.Future[bool], idle_s: float) -> None:
@@ -358,10 +360,10 @@ class OutboundConnection:
 
         Unsolicited data or EOF from the server makes the connection unusable.
         """
-        readable = self._stream.wait_readable()
-        futures: set[asyncio.Future[Any]] = {readable, wake}
+        readable_future = self._stream.wait_readable()
+        futures: set[asyncio.Future[Any]] = {readable_future, wake}
         await asyncio.wait(futures, timeout=idle_s, return_when=asyncio.FIRST_COMPLETED)
-        if readable.done():
+        if readable_future.done():
             self._is_broken = True
 
     async def close(self) -> None:
@@ -388,7 +390,7 @@ class OutboundConnection:
     def _add_transcript_note(self, text: str) -> None:
         self._transcript.append((self._now(), NOTE, text))
 
-    def _network_failure(self, error: Exception, state: State) -> AttemptResult:
+    def _make_network_failure_result(self, error: Exception, state: State) -> AttemptResult:
         result = _classify_network_error(error)
         is_stale = result == "lost" and self._is_stale(state)
         text = "no answer in time" if result == "timeout" else str(error) or type(error).__name__

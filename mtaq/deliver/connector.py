@@ -123,19 +123,21 @@ class Connector:
         sessions: list[TlsSession] = []
         transcript: list[Chunk] = []
         budget = _ConnectionBudget(try_acquire)
-        rejections: Counter[tuple[str, int] | None] = Counter()
+        rejection_counts: Counter[tuple[str, int] | None] = Counter()
         for target in usable_targets:
             server = (target.host, target.port) if route.is_smarthost else None  # a site's MX hosts count as one
-            if rejections[server] >= MAX_REJECTIONS:
+            if rejection_counts[server] >= MAX_REJECTIONS:
                 continue
             try:
-                connection = await self._open_one(target, source, tls, route, deadline, sessions, budget, transcript)
+                connection = await self._open_target(target, source, tls, route, deadline, sessions, budget, transcript)
             except HostFailure as failure:
                 failures.append(failure.result)
                 if _is_unreachable(failure.result):
                     self._offline_addresses.record_failure(source, target, failure.result.description)
-                is_decisive = is_site_wide_rejection(failure.result) or is_login_rejected(failure.result)
-                rejections[server] += MAX_REJECTIONS if is_decisive else _is_session_rejection(failure.result)
+                should_skip_server = is_site_wide_rejection(failure.result) or is_login_rejected(failure.result)
+                rejection_counts[server] += (
+                    MAX_REJECTIONS if should_skip_server else _is_session_rejection(failure.result)
+                )
                 if failure.result.try_next_source or self._now() >= deadline:
                     break
             else:
@@ -143,7 +145,7 @@ class Connector:
                 return connection
         raise HostFailure(_attach_tls_sessions(sessions, _select_failure(failures)))
 
-    async def _open_one(
+    async def _open_target(
         self,
         target: Target,
         source: str | None,

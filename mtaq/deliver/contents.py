@@ -48,7 +48,7 @@ class ContentLoader:
         self._options = options
         self._clock = clock
         self._offload_enabled = store is not None and options.storage_policy in ("out", "all")
-        self._checks: dict[StoredKey, asyncio.Future[None]] = {}
+        self._pending_checks: dict[StoredKey, asyncio.Future[None]] = {}
 
     async def load(self, message: OutboxMessage, fallback_id: str) -> OutboxMessage:
         """Prepare a message for sending when its content or template is in the message store.
@@ -91,10 +91,10 @@ class ContentLoader:
 
     def _check_once(self, store: MessageStore, key: StoredKey) -> asyncio.Future[None]:
         """Check that the content exists, sharing one read among the recipients that are waiting for it."""
-        check = self._checks.get(key)
+        check = self._pending_checks.get(key)
         if check is None:
-            check = self._checks[key] = asyncio.ensure_future(store.check(key))
-            check.add_done_callback(lambda _: self._checks.pop(key))
+            check = self._pending_checks[key] = asyncio.ensure_future(store.check(key))
+            check.add_done_callback(lambda _: self._pending_checks.pop(key))
         return asyncio.shield(check)
 
     async def _render_template(self, store: MessageStore, message: OutboxMessage, fallback_id: str) -> OutboxMessage:

@@ -45,7 +45,7 @@ class DuplicateFilter:
 
     def __init__(self, keys: IdempotencyKeys, *, wait: Callable[[], Awaitable[None]]) -> None:
         self._keys = keys
-        self._wait = wait
+        self._wait_for_store = wait
         self._outage_started_at: float | None = None
 
     async def check(
@@ -64,7 +64,7 @@ class DuplicateFilter:
                 owner_id = await self._keys.claim(_compute_claim_digest(message), our_id, ttl_s=ttl_s)
                 break
             except BrokerUnavailable:
-                await self._wait()
+                await self._wait_for_store()
             except DatabaseUnavailable as error:
                 is_exact = not message.message_id and not _may_have_other_id(delivery)
                 headers = {EXACT_OWNER_HEADER: our_id} if is_exact else {}
@@ -97,8 +97,8 @@ def copy_owner_headers(delivery: QueueDelivery) -> dict[str, str | int | bool]:
 
 
 def _compute_claim_digest(message: OutboxMessage) -> bytes:
-    recipient = message.recipient.rpartition("@")
-    digest = hashlib.sha256(f"{recipient[0]}@{recipient[2].lower()}".encode("utf-8", "surrogatepass"))
+    recipient_parts = message.recipient.rpartition("@")
+    digest = hashlib.sha256(f"{recipient_parts[0]}@{recipient_parts[2].lower()}".encode("utf-8", "surrogatepass"))
     digest.update(b"\0")
     digest.update((message.idempotency_key or "").encode("utf-8", "surrogatepass"))
     if message.idempotency_scope:

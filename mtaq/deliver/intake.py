@@ -52,15 +52,15 @@ def identifying_log_fields(delivery: QueueDelivery) -> dict[str, str | None]:
         document = orjson.loads(delivery.body)
     except ValueError:
         document = None
-    strings = (
+    string_fields = (
         {name: value for name, value in document.items() if isinstance(value, str)}
         if isinstance(document, dict)
         else {}
     )
     return {
-        "message_id": strings.get("message-id") or delivery.correlation_id or None,
-        "reverse_path": strings.get("envelope"),
-        "forward_path": strings.get("recipient"),
+        "message_id": string_fields.get("message-id") or delivery.correlation_id or None,
+        "reverse_path": string_fields.get("envelope"),
+        "forward_path": string_fields.get("recipient"),
     }
 
 
@@ -69,17 +69,17 @@ def is_first_delivery(delivery: QueueDelivery) -> bool:
     return not (delivery.redelivered or delivery.headers.get(REDELIVERED_HEADER))
 
 
-def needs_journal_lookup(delivery: QueueDelivery, *, attempts: int, contested: bool) -> bool:
+def needs_journal_lookup(delivery: QueueDelivery, *, attempts: int, is_contested: bool) -> bool:
     """Return whether this queue message may already have been processed.
 
     Args:
         attempts: Previous attempts; a crash can cause a retry to be published twice.
-        contested: Whether another worker held the same key. Ignored without a ``message_id``, since that worker may
+        is_contested: Whether another worker held the same key. Ignored without a ``message_id``, since that worker may
             have had a separate publish of the same JSON.
     """
     if not is_first_delivery(delivery):
         return True
-    return bool(delivery.publish_id) and (contested or attempts > 0)
+    return bool(delivery.publish_id) and (is_contested or attempts > 0)
 
 
 def is_distinct_copy(delivery: QueueDelivery, entry: Mapping[str, Any], count: int) -> bool:

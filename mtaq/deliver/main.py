@@ -112,8 +112,8 @@ class DeliveryWorker:
                 shares, self._database, self._lease, events, run_directory=run_directory, data_directory=data_directory
             )
         self._service: DeliveryService | None = None
-        self._number = number
-        self._is_first = is_first
+        self._worker_number = number
+        self._is_first_worker = is_first
         self._tls: TlsManager | None = None
         self._auto_requeuer: AutoRequeuer | None = None
         self._release_policy: ReleasePolicy | None = None
@@ -152,15 +152,15 @@ class DeliveryWorker:
         settings, resolver = self._settings, create_resolver(self._settings)
         if settings.reception.smtp_hostname is None:
             await self._hostnames.resolve([*list_host_ips(), *settings.deliver.smtp_default_ips], resolver)
-        queues, hosts = settings.queues, await self._join_hosts()
+        queues, hosts = settings.queues, await self._join_cluster()
         tls = TlsManager(
             settings,
             resolver=resolver,
             broker=self._broker,
             events=self._events,
             hostname=self._ehlo_name(None),
-            number=self._number,
-            is_first=self._is_first,
+            number=self._worker_number,
+            is_first=self._is_first_worker,
             rules=self._state.rules,
         )
         resources = DeliveryResources(
@@ -182,7 +182,7 @@ class DeliveryWorker:
             ),
             events=self._events,
             new_dns_lookup=partial(resolver.bounded_lookup, timeout_s=ARC_LOOKUP_TIMEOUT_S),
-            declare=self._declare if queues.rabbitmq_declare else None,
+            declare=self._declare_queue if queues.rabbitmq_declare else None,
             peer_may_have_sent=self._peers.may_have_sent,
             hosts=hosts,
             clock=utc_now,
@@ -211,10 +211,10 @@ class DeliveryWorker:
         self._auto_requeuer.start()
         if hosts is not None:
             hosts.on_available = self._auto_requeuer.request_sweep
-        if self._store is not None and settings.storage.storage_policy != "none" and self._is_first:
+        if self._store is not None and settings.storage.storage_policy != "none" and self._is_first_worker:
             self._store_sweep_task = asyncio.create_task(sweep_store(self._store, self._broker, settings, self._events))
 
-    async def _join_hosts(self) -> ClusterHosts | None:
+    async def _join_cluster(self) -> ClusterHosts | None:
         relay = relay_name(self._settings)
         if relay is None or self._database is None or self._lease is None:
             return None
@@ -303,7 +303,7 @@ class DeliveryWorker:
         else:
             self._events.write(JOURNAL_LOST, reason=reason)
 
-    async def _declare(self, queue: str) -> None:
+    async def _declare_queue(self, queue: str) -> None:
         """Declare a queue named by a message."""
         created_flags = await self._broker.declare(
             [QueueSpec(name=queue, dead_letter_to=self._settings.queues.rabbitmq_dead)]

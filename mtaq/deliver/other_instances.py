@@ -28,7 +28,7 @@ LEAVE_TIMEOUT_S = 1.0
 #: How long after the switch to the shared journal the redeliveries from before it are expected.
 UPGRADE_WINDOW_S = 60.0
 
-_JOIN_MESSAGE, _LEAVE = b"delivery here", b"delivery leaves"
+_JOIN_MESSAGE, _LEAVE_MESSAGE = b"delivery here", b"delivery leaves"
 _SHARED_ID_PREFIX = b"shared-"
 
 
@@ -53,10 +53,10 @@ class PeerInstances:
         event, _, peer_id = body.rpartition(b" ")
         if not body:
             self._schedule_announcement()
-        elif event in (_JOIN_MESSAGE, _LEAVE) and peer_id != self._journal_id:
+        elif event in (_JOIN_MESSAGE, _LEAVE_MESSAGE) and peer_id != self._journal_id:
             with contextlib.suppress(OSError):  # if the disk is full, this process still knows the peer
                 self._marker_path.touch()
-            if event == _LEAVE:
+            if event == _LEAVE_MESSAGE:
                 self._peer_ids.add(peer_id)
                 self._peer_left_at = time.monotonic()
             elif peer_id not in self._peer_ids or time.monotonic() - self._announced_at >= ANNOUNCE_INTERVAL_S:
@@ -79,7 +79,7 @@ class PeerInstances:
         """Announce a clean shutdown, so that peers know our requeued messages were not sent."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LEAVE_TIMEOUT_S):
-                await self._broadcast(_LEAVE)
+                await self._broadcast(_LEAVE_MESSAGE)
 
     def _schedule_announcement(self) -> None:
         self._announced_at = time.monotonic()
@@ -124,9 +124,9 @@ class UnsharedPeers(PeerInstances):
         event, _, peer_id = body.rpartition(b" ")
         if not body:
             self._schedule_announcement()
-        elif event in (_JOIN_MESSAGE, _LEAVE) and not peer_id.startswith(_SHARED_ID_PREFIX):
-            self._on_peer(peer_id, event == _LEAVE)
-            if event == _LEAVE:
+        elif event in (_JOIN_MESSAGE, _LEAVE_MESSAGE) and not peer_id.startswith(_SHARED_ID_PREFIX):
+            self._on_peer(peer_id, event == _LEAVE_MESSAGE)
+            if event == _LEAVE_MESSAGE:
                 self._peer_ids.discard(peer_id)
             elif peer_id not in self._peer_ids:
                 self._peer_ids.add(peer_id)

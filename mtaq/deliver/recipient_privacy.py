@@ -27,19 +27,19 @@ def separate_results(
         transcript: The transcript of the connection, in which the transaction begins at index *start*.
     """
     addresses = [str(recipient).lower() for recipient in recipients]
-    lines = _attribute_lines(transcript[start:])
+    lines = _assign_lines_to_recipients(transcript[start:])
     redactor = _Redactor(addresses)
     started_at = lines[0][1][0] if lines else 0.0
-    opening_chunks: list[Chunk] = [*transcript[:start], (started_at, NOTE, f"one of {len(recipients)} recipients")]
+    shared_chunks: list[Chunk] = [*transcript[:start], (started_at, NOTE, f"one of {len(recipients)} recipients")]
     separated_results = []
     for index, (result, address) in enumerate(zip(results, addresses, strict=True)):
         chunks = [redactor.redact_chunk(chunk, address) for owner, chunk in lines if owner is None or owner == index]
-        peer = None if result.peer is None else result.peer._replace(transcript=opening_chunks + chunks)
+        peer = None if result.peer is None else result.peer._replace(transcript=shared_chunks + chunks)
         separated_results.append(replace(result, description=redactor.redact(result.description, address), peer=peer))
     return separated_results
 
 
-def _attribute_lines(chunks: Sequence[Chunk]) -> list[tuple[int | None, Chunk]]:
+def _assign_lines_to_recipients(chunks: Sequence[Chunk]) -> list[tuple[int | None, Chunk]]:
     """Split a transcript into lines, and pair each RCPT command or reply with the index of its recipient."""
     lines: list[tuple[int | None, Chunk]] = []
     unanswered_commands: deque[int | None] = deque()

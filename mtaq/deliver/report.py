@@ -73,7 +73,9 @@ class DeliveryLogger:
         """Create a logger that writes to the given event log; *now* is a monotonic clock in seconds."""
         self._events = events
         self._now = now
-        self._counts = {outcome_name: BatchedCounter(ATTEMPTS.labels(outcome_name)) for outcome_name in _OUTCOME_EVENTS}
+        self._attempt_counters = {
+            outcome_name: BatchedCounter(ATTEMPTS.labels(outcome_name)) for outcome_name in _OUTCOME_EVENTS
+        }
         self._next_log_at: dict[tuple[str, str | None], float] = {}
 
     def log_parked(self, claimed_message: ClaimedMessage, postponement: Postponed, until: datetime) -> None:
@@ -194,7 +196,7 @@ class DeliveryLogger:
             fields["egress_source"] = peer.source
             fields["tls_version"] = peer.cipher["version"] if peer.cipher is not None else None
         event = _OUTCOME_EVENTS[outcome_name]
-        self._counts[outcome_name].inc()
+        self._attempt_counters[outcome_name].inc()
         self._events.write(
             event, _build_history_detail(claimed_message, () if peer is None else peer.transcript), **fields
         )

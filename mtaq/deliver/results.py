@@ -106,7 +106,7 @@ class ResultPublisher:
         self._names = names
         self._broker = broker
         self._journal = journal
-        self._declare = declare
+        self._declare_queue = declare
         self._events = events
         self._clock = clock
         self._sleep = sleep
@@ -115,9 +115,9 @@ class ResultPublisher:
         """Write *outcome* to the journal, retrying until it is durable."""
         message = _apply_changes(claimed_message, outcome) if "changes" in outcome else claimed_message.message
         queues = self._result_queues(message, outcome)
-        settled = not queues and "notice" not in outcome and outcome["outcome"] != "deferred"
-        settled = settled and not is_undeliverable_bounce(message, outcome)
-        await self._retry_while_unavailable(self._journal.record, claimed_message.key, outcome, settled=settled)
+        is_settled = not queues and "notice" not in outcome and outcome["outcome"] != "deferred"
+        is_settled = is_settled and not is_undeliverable_bounce(message, outcome)
+        await self._retry_while_unavailable(self._journal.record, claimed_message.key, outcome, settled=is_settled)
 
     async def find_entry(self, key: bytes) -> JournalEntry | None:
         """Return the journal entry for *key*, retrying until the journal is available."""
@@ -307,9 +307,9 @@ class ResultPublisher:
         if isinstance(rejection, TooLarge):
             queue_message = replace(queue_message, body=build_short_body())
             rejection = await self._publish(queue, queue_message)
-        if rejection is not None and not isinstance(rejection, TooLarge) and self._declare is not None:
+        if rejection is not None and not isinstance(rejection, TooLarge) and self._declare_queue is not None:
             try:
-                await self._retry_while_unavailable(self._declare, queue)
+                await self._retry_while_unavailable(self._declare_queue, queue)
                 rejection = await self._publish(queue, queue_message)
             except BrokerError as error:
                 rejection = error
@@ -354,7 +354,7 @@ class ResultPublisher:
 
         Oversized messages are not retried. Broker outages are retried indefinitely.
         """
-        tries = rejections = 0
+        retry_count = rejection_count = 0
         while True:
             delay_s = 0.0 if until is None else max(0.0, (until - self._clock()).total_seconds())
             try:
@@ -363,23 +363,23 @@ class ResultPublisher:
             except BrokerUnavailable:
                 pass
             except UnconfirmedPublish as error:
-                rejections += 1
-                if rejections >= max_rejections or (max_rejections < math.inf and isinstance(error, TooLarge)):
+                rejection_count += 1
+                if rejection_count >= max_rejections or (max_rejections < math.inf and isinstance(error, TooLarge)):
                     return error
-                if tries >= len(BACKOFF_S):
+                if retry_count >= len(BACKOFF_S):
                     self._events.write(DELIVERY_HELD, reason=str(error))
-            await self._sleep(BACKOFF_S[min(tries, len(BACKOFF_S) - 1)])
-            tries += 1
+            await self._sleep(BACKOFF_S[min(retry_count, len(BACKOFF_S) - 1)])
+            retry_count += 1
 
     async def _retry_while_unavailable(self, action: Callable[..., Awaitable[T]], *args: Any, **kwargs: Any) -> T:
         """Retry *action* with backoff while the journal or broker is unavailable."""
-        tries = 0
+        retry_count = 0
         while True:
             try:
                 return await action(*args, **kwargs)
             except BrokerUnavailable:
-                tries += 1
-            await self._sleep(BACKOFF_S[min(tries, len(BACKOFF_S)) - 1])
+                retry_count += 1
+            await self._sleep(BACKOFF_S[min(retry_count, len(BACKOFF_S)) - 1])
 
 
 def _apply_changes(claimed_message: ClaimedMessage, outcome: Outcome) -> OutboxMessage:

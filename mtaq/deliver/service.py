@@ -92,7 +92,7 @@ RESULTS_GRACE_S: Final = 5.0
 #: Rule changes within this interval trigger a single recheck.
 RECHECK_DEBOUNCE_S: Final = 0.1
 
-_EXPIRED: Final = AttemptResult(
+_EXPIRED_RESULT: Final = AttemptResult(
     state="process",
     result="timeout",
     code=554,
@@ -284,16 +284,16 @@ class DeliveryService:
         """
         key, claims, publisher = journal_key(delivery), self._claims, self._publisher
         seen_locally = claims.mark_consumed(key)
-        claim = await self._claim(delivery, key, is_repeat=shared_claim is not None and shared_claim.is_repeat)
-        if claim is ClaimStatus.DELAYED:
+        claim_status = await self._claim(delivery, key, is_repeat=shared_claim is not None and shared_claim.is_repeat)
+        if claim_status is ClaimStatus.DELAYED:
             return None
         try:
             claimed_message = ClaimedMessage(delivery, key, await self._parse_message(delivery))
             if shared_claim is not None:
                 shared_claim.attach(claimed_message)
-            contested = claim is ClaimStatus.CONTESTED
+            is_contested = claim_status is ClaimStatus.CONTESTED
             if await self._resume_from_journal(
-                claimed_message, shared_claim, contested=contested, seen_locally=seen_locally
+                claimed_message, shared_claim, is_contested=is_contested, seen_locally=seen_locally
             ):
                 return delivery.ack()
             message, headers = claimed_message.message, delivery.headers
@@ -362,7 +362,7 @@ class DeliveryService:
             if cancelled_result is not None:
                 return cancelled_result, message
         if schedule.action == "expire":
-            return _EXPIRED, message
+            return _EXPIRED_RESULT, message
         if message.idempotency_key is not None and not (shared_claim is not None and shared_claim.has_idempotency_key):
             ttl_s = self._options.idempotency_ttl
             duplicate_result = await self._duplicate_filter.check(
@@ -400,18 +400,18 @@ class DeliveryService:
         claims = self._claims
         if not delivery.publish_id and not is_repeat and is_first_delivery(delivery):
             claims.increment_count(key)
-        polls = 0
+        poll_count = 0
         while not claims.try_claim(key):
             # Claimed by another process, or by this one before a reconnect; the owner will journal the outcome.
-            if not await self._wait_for_claim(delivery, polls):
+            if not await self._wait_for_claim(delivery, poll_count):
                 return ClaimStatus.DELAYED
-            polls += 1
+            poll_count += 1
         if delivery.headers.get(REDELIVERED_HEADER):
             claims.mark_possible_duplicate(key)  # the unmarked original may arrive after this copy
             return ClaimStatus.CONTESTED
-        return ClaimStatus.CONTESTED if polls or claims.may_have_duplicate(key) else ClaimStatus.UNCONTESTED
+        return ClaimStatus.CONTESTED if poll_count or claims.may_have_duplicate(key) else ClaimStatus.UNCONTESTED
 
-    async def _wait_for_claim(self, delivery: QueueDelivery, polls: int) -> bool:
+    async def _wait_for_claim(self, delivery: QueueDelivery, poll_count: int) -> bool:
         """Wait before trying again to claim a message; return false if it was delayed and acknowledged instead.
 
         Raises:
@@ -419,7 +419,7 @@ class DeliveryService:
         """
         if self._stopping or delivery.is_stale:
             raise ShuttingDown
-        if polls >= MAX_CLAIM_POLLS and delivery.publish_id:
+        if poll_count >= MAX_CLAIM_POLLS and delivery.publish_id:
             if await self._publisher.delay_contested(delivery, CONTESTED_DELAY_S):
                 return False
             raise ShuttingDown
@@ -448,7 +448,12 @@ class DeliveryService:
         )
 
     async def _resume_from_journal(
-        self, claimed_message: ClaimedMessage, shared_claim: SharedClaim | None, *, contested: bool, seen_locally: bool
+        self,
+        claimed_message: ClaimedMessage,
+        shared_claim: SharedClaim | None,
+        *,
+        is_contested: bool,
+        seen_locally: bool,
     ) -> bool:
         """Finish publishing any journaled outcome; return whether this message was already attempted."""
         delivery, key, claims, message = (
@@ -457,13 +462,17 @@ class DeliveryService:
             self._claims,
             claimed_message.message,
         )
-        copies = 0 if delivery.publish_id else claims.get_count(key)
+        publish_count = 0 if delivery.publish_id else claims.get_count(key)
         is_repeat = shared_claim is not None and shared_claim.is_repeat
-        if copies > 1 or is_repeat or needs_journal_lookup(delivery, attempts=message.attempts, contested=contested):
+        if (
+            publish_count > 1
+            or is_repeat
+            or needs_journal_lookup(delivery, attempts=message.attempts, is_contested=is_contested)
+        ):
             entry = await self._publisher.find_entry(key)
             if shared_claim is not None:
-                copies = max(copies, shared_claim.copies)
-            is_done = entry is not None and not is_distinct_copy(delivery, entry.data, copies)
+                publish_count = max(publish_count, shared_claim.copies)
+            is_done = entry is not None and not is_distinct_copy(delivery, entry.data, publish_count)
             if shared_claim is not None:
                 if delivery.redelivered or (shared_claim.risk is not None and not is_done):
                     self._logger.log_redelivery(message, is_done or shared_claim.risk)
@@ -543,10 +552,10 @@ class DeliveryService:
             )
             headers |= owner_headers(claimed_message.delivery, claimed_message.key, claimed_message.message)
             return await self._publisher.park(claimed_message, now, headers, queue)
-        remaining = schedule.expires_at - now
+        remaining_lifetime = schedule.expires_at - now
         until = (
             schedule.expires_at
-            if postponement.wait_s >= remaining.total_seconds()
+            if postponement.wait_s >= remaining_lifetime.total_seconds()
             else now + timedelta(seconds=postponement.wait_s)
         )
         self._logger.log_parked(claimed_message, postponement, until)

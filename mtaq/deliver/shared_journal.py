@@ -158,12 +158,12 @@ class SharedJournal:
             await self._gaps.report()
         self.peers.start()
         schedule = [
-            (self._watch, POLL_S, POLL_S),
+            (self._poll_claims_and_peers, POLL_S, POLL_S),
             (self._catch_up, 0.0, POLL_S),
-            (self._report, POLL_S, POLL_S),
+            (self._report_gaps_if_due, POLL_S, POLL_S),
             (self._prune, GAP_RETENTION_S, PRUNE_INTERVAL_S),  # late, for the redeliveries after a long downtime
         ]
-        self._tasks = [asyncio.create_task(self._repeat(*entry)) for entry in schedule]
+        self._tasks = [asyncio.create_task(self._run_periodically(*entry)) for entry in schedule]
 
     async def stop(self) -> None:
         """Flush pending writes, since the local disk may be discarded. Call this before releasing the lease."""
@@ -303,9 +303,9 @@ class SharedJournal:
             ClaimConflict: Another process has handled the message, and this one has not sent it.
         """
         claim = self._active_claims[key]
-        name = claim.outcome_name = outcome["outcome"]
-        state, text = (SETTLED, name) if settled else (RECORDED, encode_outcome(outcome))
-        is_accepted = await self._write(claim, RowChange(to_row_key(key), state, copy_count(outcome), text))
+        outcome_name = claim.outcome_name = outcome["outcome"]
+        state, outcome_text = (SETTLED, outcome_name) if settled else (RECORDED, encode_outcome(outcome))
+        is_accepted = await self._write(claim, RowChange(to_row_key(key), state, copy_count(outcome), outcome_text))
         if is_accepted:
             return
         if is_accepted is None:
@@ -381,8 +381,8 @@ class SharedJournal:
         Raises:
             ClaimConflict: Its owner may be alive, or another process took it over first.
         """
-        is_held = row.state in (SENDING, RECORDED) and row.owner != self._lease.id
-        if is_held and (row.is_owner_alive or not self._lease.is_settled):
+        has_other_owner = row.state in (SENDING, RECORDED) and row.owner != self._lease.id
+        if has_other_owner and (row.is_owner_alive or not self._lease.is_settled):
             raise ClaimConflict
         state = SENDING if row.state in (SENDING, INTERRUPTED) else RECORDED
         claim.row = RowChange(row.key, state, row.number, row.outcome)
@@ -394,7 +394,7 @@ class SharedJournal:
 
     # Background tasks.
 
-    async def _repeat(self, action: Callable[[], Awaitable[None]], delay_s: float, interval_s: float) -> None:
+    async def _run_periodically(self, action: Callable[[], Awaitable[None]], delay_s: float, interval_s: float) -> None:
         await asyncio.sleep(delay_s)
         while True:
             try:
@@ -406,7 +406,7 @@ class SharedJournal:
                 await asyncio.sleep(PRUNE_INTERVAL_S)
             await asyncio.sleep(interval_s)
 
-    async def _watch(self) -> None:
+    async def _poll_claims_and_peers(self) -> None:
         """Repeat the announcements to peers, and drop the waiting messages that the broker has taken back.
 
         Those messages are redelivered. Racing another host for each of them would abort many transactions.
@@ -438,7 +438,7 @@ class SharedJournal:
     def _has_unshared_claims(self) -> bool:
         return any(claim.is_unshared for claim in self._active_claims.values())
 
-    async def _report(self) -> None:
+    async def _report_gaps_if_due(self) -> None:
         if self._gaps.is_report_due:
             await self._gaps.report()
 
@@ -464,14 +464,14 @@ def _build_entry(row: JournalRow) -> JournalEntry | None:
 
     If the row's message is still being sent, this is the outcome of the previous identical message.
     """
-    number = row.number - 1 if row.state in (SENDING, INTERRUPTED) else row.number
-    if not number:
+    handled_count = row.number - 1 if row.state in (SENDING, INTERRUPTED) else row.number
+    if not handled_count:
         return None
-    text = row.outcome or "delivered"
-    data: Any = orjson.loads(text) if text.startswith("{") else {"outcome": text}
+    outcome_text = row.outcome or "delivered"
+    data: Any = orjson.loads(outcome_text) if outcome_text.startswith("{") else {"outcome": outcome_text}
     if row.state in (RECORDED, UNPUBLISHED):
         return JournalEntry(data, settled=False)
-    return JournalEntry({"outcome": data["outcome"], "number": number}, settled=True)
+    return JournalEntry({"outcome": data["outcome"], "number": handled_count}, settled=True)
 
 
 def _estimate_copies(row: JournalRow, *, is_in_doubt: bool) -> int:

@@ -84,16 +84,16 @@ class _SigningPlan:
             HostFailure: The message cannot be signed.
             StoreError: The stored body cannot be read.
         """
-        convert = self._needs_conversion(transaction, peer)
-        if not (convert or self.signers or self.seal_request):
+        needs_conversion = self._needs_conversion(transaction, peer)
+        if not (needs_conversion or self.signers or self.seal_request):
             return replace(transaction, prepare_for_peer=None, extra_bytes=0)
         try:
             if self._needs_thread(transaction):
                 signed_content, skip_reason = await asyncio.to_thread(
-                    self._convert_and_sign, transaction, peer, convert
+                    self._convert_and_sign, transaction, peer, needs_conversion
                 )
             else:
-                signed_content, skip_reason = self._convert_and_sign(transaction, peer, convert)
+                signed_content, skip_reason = self._convert_and_sign(transaction, peer, needs_conversion)
         except CannotSign as error:
             raise _make_invalid_request_failure(f"dkim: {error}", "5.6.0") from error
         if skip_reason is not None:
@@ -116,10 +116,10 @@ class _SigningPlan:
         return self.signers if self.seal_request is None else (*self.signers, self.seal_request.signer)
 
     def _convert_and_sign(
-        self, transaction: Transaction, peer: PeerExtensions, convert: bool
+        self, transaction: Transaction, peer: PeerExtensions, needs_conversion: bool
     ) -> tuple[Transaction, str | None]:
         content, body, skip_reason = transaction.content, transaction.body, None
-        if convert:
+        if needs_conversion:
             try:
                 content = downconvert(content, seven_bit=self.convert_8bit and not peer.eightbitmime)
                 body = "7bit" if content.isascii() else "8bitmime"
@@ -224,10 +224,10 @@ class SigningPlanner:
         """Return the stored keys for the From domains, or none if the submitter was untrusted."""
         if "dkim_keys" not in self._rules.tables:
             return ()
-        from_header = find_author_domains(content)
-        if from_header.problem is not None:
-            self._log_unsigned(message, f"cannot select a DKIM key: {from_header.problem}")
-        keys = [key for domain in from_header.domains for key in dkim_keys(self._rules, _normalize_domain(domain))]
+        author_domains = find_author_domains(content)
+        if author_domains.problem is not None:
+            self._log_unsigned(message, f"cannot select a DKIM key: {author_domains.problem}")
+        keys = [key for domain in author_domains.domains for key in dkim_keys(self._rules, _normalize_domain(domain))]
         if keys and not self._names.is_trusted(message.properties):
             self._log_unsigned(
                 message, "stored keys are not used for mail from an untrusted client (connection.trusted)"
@@ -287,12 +287,12 @@ class SigningPlanner:
         )
         if signer is None:
             return None
-        original = message.content if message.body == "binarymime" else normalize_line_endings(message.content)
-        received_message = SignedMessage(original, transaction.stored)
+        received_content = message.content if message.body == "binarymime" else normalize_line_endings(message.content)
+        received_message = SignedMessage(received_content, transaction.stored)
         recorded_check = _get_recorded_arc_check(message)
         verdict = _get_recorded_verdict(recorded_check, received_message)
         if verdict is None:
-            verdict = await self._validate_arc_chain(received_message, len(original))
+            verdict = await self._validate_arc_chain(received_message, len(received_content))
         if verdict not in _ARC_VERDICTS:
             self._log_unsigned(message, "not sealed: DNS lookup of the ARC chain's keys failed")
             return None
@@ -314,8 +314,8 @@ class SigningPlanner:
         self, message: OutboxMessage, received_message: SignedMessage, arc: str | None
     ) -> bytes:
         hostname = message.properties.get("hostname")
-        fallback = hostname if isinstance(hostname, str) and hostname else self._names.ehlo_name(None)
-        authserv_id = self._names.authserv_id or fallback
+        receiving_hostname = hostname if isinstance(hostname, str) and hostname else self._names.ehlo_name(None)
+        authserv_id = self._names.authserv_id or receiving_hostname
         checks = message.properties.get("checks")
         if isinstance(checks, list):
             return format_results_from_checks(authserv_id, checks, arc=arc, utf8=message.smtputf8)

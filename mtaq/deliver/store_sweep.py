@@ -109,7 +109,7 @@ async def _read_queue(
     """Call *on_message_body* for each ready message in *queue*; return the count and the earliest time of receipt."""
     oldest_received_at: datetime | None = None
 
-    def read(scanned_message: ScannedMessage) -> None:
+    def handle_message(scanned_message: ScannedMessage) -> None:
         nonlocal oldest_received_at
         on_message_body(scanned_message.body)
         if scanned_message.type != RESULT_TYPE:  # a fresh result can be about old mail
@@ -117,7 +117,7 @@ async def _read_queue(
                 received_at = parse_time(str(QueuedMail(scanned_message).properties.get("received")))
                 oldest_received_at = min(oldest_received_at or received_at, received_at)
 
-    scan_counts = await broker.scan(queue, read, republish_headers=REPUBLISH_HEADERS)
+    scan_counts = await broker.scan(queue, handle_message, republish_headers=REPUBLISH_HEADERS)
     return scan_counts.seen, oldest_received_at
 
 

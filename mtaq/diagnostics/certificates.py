@@ -55,18 +55,18 @@ def read_certificates(settings: Settings) -> Iterator[CertificateInfo]:
 async def check_certificates(settings: Settings) -> AsyncIterator[Finding]:
     """Load each certificate and key as a listener would, and check the expiry dates."""
     ports = (*settings.listen.smtp_port, *settings.listen.smtp_secure_port)
-    options = {tls for port in ports if (tls := tls_options(settings.receive(port))) is not None}
-    if not options:
+    tls_configs = {tls_config for port in ports if (tls_config := tls_options(settings.receive(port))) is not None}
+    if not tls_configs:
         yield Finding(
             WARNING,
             "no SMTP port has a certificate, so inbound mail is unencrypted",
             "set smtp-certificate and smtp-key",
         )
-    for tls in sorted(options, key=lambda tls: str(tls.certificate)):
+    for tls_config in sorted(tls_configs, key=lambda tls_config: str(tls_config.certificate)):
         try:
-            tls.load()
+            tls_config.load()
         except (ConfigError, OSError, ValueError) as error:
-            yield Finding(ERROR, str(error), f"openssl x509 -in {tls.certificate} -noout -subject -dates")
+            yield Finding(ERROR, str(error), f"openssl x509 -in {tls_config.certificate} -noout -subject -dates")
     for certificate in read_certificates(settings):
         yield check_expiry(certificate, now=utc_now())
 

@@ -14,17 +14,17 @@ def find_directory_problems(settings: Settings) -> list[str]:
     if os.geteuid() == 0:
         return []  # root creates the directories and hands them to ``user``
     problems = []
-    for key, name in (
+    for option_name, configured_path in (
         ("run-directory", settings.process.run_directory),
         ("data-directory", settings.process.data_directory),
     ):
-        directory = Path(name).absolute()
+        directory = Path(configured_path).absolute()
         existing_path = nearest_existing_path(directory)
         if existing_path.is_dir() and os.access(existing_path, os.W_OK | os.X_OK):
             continue
         action = "written to" if existing_path == directory else "created"
         problems.append(
-            f"{key}: {directory} cannot be {action} by user {_get_current_user()}; "
+            f"{option_name}: {directory} cannot be {action} by user {_get_current_user()}; "
             "choose a directory that this user owns, or start mtaq as root or with systemd"
         )
     return problems

@@ -31,22 +31,24 @@ def check_dkim_record(answer: DnsAnswer, key: DkimKey | None) -> DkimRecordCheck
         return DkimRecordCheck("unknown", Finding(WARNING, f"DNS lookup failed: {answer.reason}"))
     expected_record = build_txt_record(key.pem) if key else ""
 
-    def fail(state: DkimState, text: str) -> DkimRecordCheck:
+    def make_failed_check(state: DkimState, text: str) -> DkimRecordCheck:
         return DkimRecordCheck(
             state, Finding(ERROR, text, records=(format_txt(key.id, expected_record),) if key else ())
         )
 
     if answer.status is not DnsStatus.RECORDS:
-        return fail("missing", "no DKIM record is published, so receivers treat the mail as unsigned")
+        return make_failed_check("missing", "no DKIM record is published, so receivers treat the mail as unsigned")
     if len(answer.records) > 1:  # the result is undefined (RFC 6376 §3.6.2.2)
-        return fail("differs", f"the selector has {len(answer.records)} TXT records; there must be only one")
+        return make_failed_check(
+            "differs", f"the selector has {len(answer.records)} TXT records; there must be only one"
+        )
     algorithm = key.algorithm if key else _get_published_algorithm(b"".join(answer.records[0]))
     try:
         [published_key] = parse_keys(answer, algorithm)
     except VerificationError as error:
-        return fail("differs", f"the record is unusable: {error}")
+        return make_failed_check("differs", f"the record is unusable: {error}")
     if key and published_key.key != parse_key_record(expected_record.encode(), algorithm).key:
-        return fail("differs", "the published key does not match the signing key")
+        return make_failed_check("differs", "the published key does not match the signing key")
     if published_key.testing:
         text = "published in test mode (t=y), so receivers may treat the mail as unsigned"
         return DkimRecordCheck("found", Finding(WARNING, text))

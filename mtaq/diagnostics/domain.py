@@ -95,7 +95,7 @@ class DomainChecks:
         if answer.status is DnsStatus.FAILED:
             return _report_lookup_failure(answer)
         records = [text for text in decode_txt(answer) if text.lower().partition(" ")[0] == "v=spf1"]
-        findings = _convert_report(await self._run_checkdmarc(checkdmarc.spf.check_spf)) if records else []
+        findings = _report_to_findings(await self._run_checkdmarc(checkdmarc.spf.check_spf)) if records else []
         smarthost = self.settings.deliver.smarthost
         return findings + await check_spf_coverage(self.domain, records, self.sources, smarthost, self.lookup)
 
@@ -108,7 +108,7 @@ class DomainChecks:
     async def _check_dmarc(self) -> list[Finding]:
         report = await self._run_checkdmarc(checkdmarc.dmarc.check_dmarc)
         if report.get("record") is not None or report.get("valid"):
-            return _convert_report(report)
+            return _report_to_findings(report)
         name = f"_dmarc.{self.domain}"
         answer = await self.lookup(DnsQuery(name, "TXT"))
         if answer.status is DnsStatus.FAILED:
@@ -122,14 +122,14 @@ class DomainChecks:
         if answer.status is DnsStatus.FAILED:
             return _report_lookup_failure(answer)
         if answer.status is DnsStatus.RECORDS:
-            return _convert_report(await self._run_checkdmarc(checkdmarc.mta_sts.check_mta_sts))
+            return _report_to_findings(await self._run_checkdmarc(checkdmarc.mta_sts.check_mta_sts))
         text = f"no policy; publish the record and serve https://mta-sts.{self.domain}/.well-known/mta-sts.txt"
         return [Finding(WARNING, text, records=(format_txt(name, f"v=STSv1; id={self.now:%Y%m%d%H%M%S}"),))]
 
     async def _check_tls_rpt(self) -> list[Finding]:
         report = await self._run_checkdmarc(checkdmarc.smtp_tls_reporting.check_smtp_tls_reporting)
         if report.get("valid"):
-            return _convert_report(report)
+            return _report_to_findings(report)
         record = format_txt(f"_smtp._tls.{self.domain}", f"v=TLSRPTv1; rua=mailto:tls-reports@{self.domain}")
         return [Finding(WARNING, str(report.get("error", "no record")), records=(record,))]
 
@@ -151,7 +151,7 @@ def _report_lookup_failure(answer: DnsAnswer) -> list[Finding]:
     return [Finding(WARNING, f"DNS lookup failed: {answer.reason}")]
 
 
-def _convert_report(report: Mapping[str, Any]) -> list[Finding]:
+def _report_to_findings(report: Mapping[str, Any]) -> list[Finding]:
     """Convert a checkdmarc report, including its warnings, to findings."""
     warnings = [Finding(WARNING, str(warning)) for warning in report.get("warnings") or ()]
     if not report.get("valid"):

@@ -13,7 +13,7 @@ from mtaq.model.times import utc_now
 from mtaq.net.run_directory import find_supervisors
 
 #: adjtimex(2) returns this when the clock is not synchronised.
-_TIME_ERROR = 5
+_CLOCK_UNSYNCHRONIZED = 5
 
 
 async def check_instance(settings: Settings) -> AsyncIterator[Finding]:
@@ -36,7 +36,7 @@ async def check_clock(settings: Settings) -> AsyncIterator[Finding]:
         state = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(512))  # a zeroed struct makes it read-only
     except AttributeError:
         state = -1
-    if state == _TIME_ERROR:
+    if state == _CLOCK_UNSYNCHRONIZED:
         text = f"the clock is not synchronised; it shows {utc_now():%Y-%m-%d %H:%M:%S} UTC"
         yield Finding(WARNING, text, "timedatectl set-ntp true   # or start chrony")
     elif state >= 0:

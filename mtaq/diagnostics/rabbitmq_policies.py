@@ -18,7 +18,7 @@ _MAX_LISTED_QUEUES = 5
 async def check_policies(settings: Settings, address: RabbitMQAddress, names: Sequence[str]) -> list[Finding]:
     """Check the policies on the named queues, including their urgent and delay queues."""
 
-    def skip(reason: str) -> list[Finding]:
+    def report_skipped_check(reason: str) -> list[Finding]:
         fix = f"rabbitmqctl list_policies -p {shlex.quote(address.vhost)}   # also list_operator_policies"
         return [
             Finding(WARNING, f"policies were not checked for TTLs, length limits or delivery limits: {reason}", fix)
@@ -26,13 +26,15 @@ async def check_policies(settings: Settings, address: RabbitMQAddress, names: Se
 
     api = ManagementApi.locate(address, settings.queues.rabbitmq_management, verify=settings.queues.rabbitmq_verify)
     if api is None:
-        return skip("rabbitmq-management is not set")
+        return report_skipped_check("rabbitmq-management is not set")
     try:
         queues = await api.list_queues(names)
     except OSError as error:
         if isinstance(error, ManagementError) and error.status in (401, 403):
-            return skip(f"the management API at {api} denied access; the user needs the `management` tag")
-        return skip(f"the management API at {api} is unavailable ({str(error) or 'timed out'})")
+            return report_skipped_check(
+                f"the management API at {api} denied access; the user needs the `management` tag"
+            )
+        return report_skipped_check(f"the management API at {api} is unavailable ({str(error) or 'timed out'})")
     return list(find_unsafe_policies(queues, address.vhost)) or [
         Finding(OK, "no policy deletes messages from mtaq's queues")
     ]
@@ -70,7 +72,7 @@ def _describe_policies(queue: QueueInfo, vhost: str) -> tuple[str, str]:
 def _find_policy_risks(queue: QueueInfo) -> Iterator[str]:
     policy, arguments = queue.get("effective_policy_definition") or {}, queue.get("arguments") or {}
 
-    def policy_limit(name: str) -> int | None:
+    def get_policy_limit(name: str) -> int | None:
         """Return the policy's value for the limit *name*, or ``None`` if it is unset or has no effect.
 
         RabbitMQ applies the lower of the policy's value and the queue argument.
@@ -78,20 +80,20 @@ def _find_policy_risks(queue: QueueInfo) -> Iterator[str]:
         value, argument = policy.get(name), arguments.get(f"x-{name}")
         return None if value is None or (argument is not None and argument <= value) else int(value)
 
-    if (ttl_ms := policy_limit("message-ttl")) is not None:
+    if (ttl_ms := get_policy_limit("message-ttl")) is not None:
         yield f"expires messages after {ttl_ms / 1000:g} s"
-    if (idle_ms := policy_limit("expires")) is not None:
+    if (idle_ms := get_policy_limit("expires")) is not None:
         yield f"deletes queues and their messages after {idle_ms / 1000:g} s without use"
     if queue.get("type") == "quorum":  # the policy overrides the argument, and reject-publish-dlx is unsupported
-        overflow_mode = policy.get("overflow") or arguments.get("x-overflow")
-        overflow = "reject-publish" if overflow_mode == "reject-publish" else "drop-head"
-        if "overflow" in policy and overflow == "drop-head" and "x-dead-letter-strategy" in arguments:
-            yield f"sets overflow to {overflow_mode}, which disables at-least-once dead-lettering"
+        configured_overflow = policy.get("overflow") or arguments.get("x-overflow")
+        effective_overflow = "reject-publish" if configured_overflow == "reject-publish" else "drop-head"
+        if "overflow" in policy and effective_overflow == "drop-head" and "x-dead-letter-strategy" in arguments:
+            yield f"sets overflow to {configured_overflow}, which disables at-least-once dead-lettering"
     else:
-        overflow = arguments.get("x-overflow") or policy.get("overflow", "drop-head")
+        effective_overflow = arguments.get("x-overflow") or policy.get("overflow", "drop-head")
     for name, unit in (("max-length", "messages"), ("max-length-bytes", "bytes")):
-        if (limit := policy_limit(name)) is not None:
-            if overflow == "drop-head":
+        if (limit := get_policy_limit(name)) is not None:
+            if effective_overflow == "drop-head":
                 yield f"drops the oldest messages when a queue exceeds {limit} {unit}"
-            elif overflow == "reject-publish-dlx":
+            elif effective_overflow == "reject-publish-dlx":
                 yield f"dead-letters new messages when a queue exceeds {limit} {unit}"

@@ -55,7 +55,7 @@ async def check_smarthosts(settings: Settings, rule: RouteRule) -> list[Finding]
         try:
             token = await TokenSource(credentials, now=time.monotonic, on_change=lambda error: None).get()
         except TokenError as error:
-            return [Finding(ERROR, f"route {rule.name}: {error}", _suggest_settings(rule, "smarthost-oauth2-*"))]
+            return [Finding(ERROR, f"route {rule.name}: {error}", _suggest_settings_fix(rule, "smarthost-oauth2-*"))]
         credentials = SmarthostCredentials(credentials.user, token, is_token=True)
     return await asyncio.gather(*(_check_host(settings, rule, address, credentials) for address in rule.addresses))
 
@@ -87,7 +87,7 @@ async def _check_host(
             return Finding(ERROR, text, _suggest_login_fix(rule))
         if failure.step == "STARTTLS" and security == "opportunistic":
             return Finding(WARNING, f"{text}; mail will be sent unencrypted")
-        return Finding(ERROR, text, _suggest_settings(rule, "smarthost, smarthost-port and smarthost-security"))
+        return Finding(ERROR, text, _suggest_settings_fix(rule, "smarthost, smarthost-port and smarthost-security"))
     return Finding(OK, f"{label}: {summary}")
 
 
@@ -95,12 +95,12 @@ def _suggest_login_fix(rule: RouteRule) -> str:
     if rule.password is None:
         if rule.provider == "microsoft365":
             return _MICROSOFT_OAUTH2_FIX
-        return _suggest_settings(rule, "smarthost-username and smarthost-oauth2-*")
-    fix = _suggest_settings(rule, "smarthost-username and smarthost-password")
+        return _suggest_settings_fix(rule, "smarthost-username and smarthost-oauth2-*")
+    fix = _suggest_settings_fix(rule, "smarthost-username and smarthost-password")
     if rule.provider == "microsoft365":
         return f"{fix}; if the tenant has disabled password authentication, use OAuth2"
     return fix
 
 
-def _suggest_settings(rule: RouteRule, keys: str) -> str:
+def _suggest_settings_fix(rule: RouteRule, keys: str) -> str:
     return f"check {keys}" if rule.name == DEFAULT_ROUTE else f"check the route: mtaq route show {rule.name}"

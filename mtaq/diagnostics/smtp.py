@@ -38,7 +38,7 @@ async def check_ports(settings: Settings) -> AsyncIterator[Finding]:
 
 async def _check_port(settings: Settings, port: int) -> Finding:
     ip = next(iter(settings.listen.smtp_ip), "127.0.0.1")
-    find_owner = f"ss -ltnp 'sport = :{port}'"
+    port_owner_command = f"ss -ltnp 'sport = :{port}'"
     try:
         summary = await probe_smtp(
             settings,
@@ -57,10 +57,10 @@ async def _check_port(settings: Settings, port: int) -> Finding:
                 listener.sock.close()
         except OSError as error:
             if cause is not None and isinstance(cause.__cause__, ConnectionRefusedError):
-                return Finding(ERROR, str(error), find_owner)
+                return Finding(ERROR, str(error), port_owner_command)
             # A rejection may only mean that this host is not an allowed client.
             has_replied = isinstance(cause, aiosmtplib.SMTPResponseException)
-            return Finding(WARNING if has_replied else ERROR, f"port {port}: {failure}", find_owner)
+            return Finding(WARNING if has_replied else ERROR, f"port {port}: {failure}", port_owner_command)
         return Finding(WARNING, f"nothing is listening on port {port}", "mtaq run")
     return Finding(OK, f"port {port}: {summary}")
 

@@ -57,11 +57,11 @@ async def check_spf_coverage(
         return [Finding(WARNING, text, records=() if has_include_or_redirect else suggest_record(()))]
     findings, unauthorized_ips = [], []
     for ip, ehlo_name in sources.items():
-        mtaq_result, pyspf = await _evaluate_spf(domain, ip, ehlo_name, lookup)
-        if mtaq_result == pyspf == "pass":
+        mtaq_result, pyspf_result = await _evaluate_spf(domain, ip, ehlo_name, lookup)
+        if mtaq_result == pyspf_result == "pass":
             continue
         text = f"the result for {ip} is {mtaq_result}" + (
-            "" if mtaq_result == pyspf else f" ({pyspf} according to pyspf)"
+            "" if mtaq_result == pyspf_result else f" ({pyspf_result} according to pyspf)"
         )
         is_definite_failure = mtaq_result not in ("pass", "temperror")
         findings.append(Finding(ERROR if is_definite_failure else WARNING, text))
@@ -78,8 +78,8 @@ async def _evaluate_spf(domain: str, ip: str, ehlo_name: str, lookup: DnsLookup)
     """Return the SPF results of our verifier and of pyspf."""
     check = check_spf(client_ip=ip, helo=ehlo_name, envelope=Address("postmaster", domain), receiver=ehlo_name)
     mtaq_result = (await run_dns_steps(check, lookup)).to_json()[0]["spf"]
-    pyspf, _, _ = await asyncio.to_thread(_PyspfQuery(domain, ip, ehlo_name, lookup).check)
-    return str(mtaq_result), pyspf
+    pyspf_result, _, _ = await asyncio.to_thread(_PyspfQuery(domain, ip, ehlo_name, lookup).check)
+    return str(mtaq_result), pyspf_result
 
 
 class _PyspfQuery(spf.query):  # type: ignore[misc]  # pyspf is untyped

@@ -94,7 +94,7 @@ class CachingLookup:
         self._cache.put(
             key,
             answer,
-            FAILURE_TTL_S if has_failed else self._cache_ttl_s(result),
+            FAILURE_TTL_S if has_failed else self._compute_ttl_s(result),
             size_bytes=ENTRY_BYTES + estimate_size(answer.records),
             stale_s=0 if has_failed else MAX_STALE_S,
         )
@@ -105,6 +105,6 @@ class CachingLookup:
         self._cache.extend_freshness(key, FAILURE_TTL_S)
         return stale_answer
 
-    def _cache_ttl_s(self, result: TimedAnswer) -> float:
+    def _compute_ttl_s(self, result: TimedAnswer) -> float:
         max_ttl_s = MAX_TTL_S if result.answer.status is DnsStatus.RECORDS else MAX_NEGATIVE_TTL_S
         return max(self._min_ttl_s, min(result.ttl_s, max_ttl_s))

@@ -60,11 +60,11 @@ async def exchange(
         TimeoutError: No response arrived in time.
         OSError: The server is unreachable or closed the connection, or no socket could be opened.
     """
-    wire = query.to_wire()
-    response = await _query_udp(query, wire, server, wait_for_restart, make_timeout)
+    query_bytes = query.to_wire()
+    response = await _query_udp(query, query_bytes, server, wait_for_restart, make_timeout)
     if response is None:
         TRUNCATED.inc()
-        data = await _query_tcp(wire, server, make_timeout)
+        data = await _query_tcp(query_bytes, server, make_timeout)
         response = await _parse_response(data, query) if _matches_query(data, query) else None
     if response is None:
         raise InvalidDnsResponse(f"invalid response from {server[0]}")
@@ -73,7 +73,7 @@ async def exchange(
 
 async def _query_udp(
     query: dns.message.QueryMessage,
-    wire: bytes,
+    query_bytes: bytes,
     server: tuple[str, int],
     wait_for_restart: bool,
     make_timeout: TimeoutFactory,
@@ -81,7 +81,7 @@ async def _query_udp(
     """Return the response, or ``None`` if it was truncated."""
     with _create_socket(socket.SOCK_DGRAM, server) as sock:
         sock.connect(server)  # the kernel now drops datagrams from other hosts
-        await asyncio.get_running_loop().sock_sendall(sock, wire)
+        await asyncio.get_running_loop().sock_sendall(sock, query_bytes)
         try:
             async with make_timeout():
                 return await _receive_udp_response(sock, query, wait_for_restart)
@@ -113,13 +113,13 @@ async def _receive_udp_response(
             return response
 
 
-async def _query_tcp(wire: bytes, server: tuple[str, int], make_timeout: TimeoutFactory) -> bytes:
+async def _query_tcp(query_bytes: bytes, server: tuple[str, int], make_timeout: TimeoutFactory) -> bytes:
     with _create_socket(socket.SOCK_STREAM, server) as sock:
         try:
             sock.connect(server)
         except BlockingIOError:
             await _retry_nonblocking(sock, lambda: _finish_connecting(sock), make_timeout, for_writing=True)
-        await asyncio.get_running_loop().sock_sendall(sock, len(wire).to_bytes(2, "big") + wire)
+        await asyncio.get_running_loop().sock_sendall(sock, len(query_bytes).to_bytes(2, "big") + query_bytes)
         data = bytearray()
         return await _retry_nonblocking(sock, lambda: _receive_tcp_message(sock, data), make_timeout)
 
@@ -145,19 +145,19 @@ def _receive_tcp_message(sock: socket.socket, data: bytearray) -> bytes:
 
 
 async def _retry_nonblocking(
-    sock: socket.socket, step: Callable[[], T], make_timeout: TimeoutFactory, *, for_writing: bool = False
+    sock: socket.socket, operation: Callable[[], T], make_timeout: TimeoutFactory, *, for_writing: bool = False
 ) -> T:
     """Retry a non-blocking socket operation until it succeeds, with one last try after the timeout."""
     try:
         async with make_timeout():
             while True:
                 try:
-                    return step()
+                    return operation()
                 except BlockingIOError:
                     await _wait_ready(sock, for_writing=for_writing)
     except TimeoutError:
         try:
-            return step()
+            return operation()
         except BlockingIOError:
             raise TimeoutError from None
 

@@ -15,7 +15,7 @@ class HostsFile:
 
     def __init__(self, path: Path = Path("/etc/hosts")) -> None:
         self._path = path
-        self._signature: tuple[int, int, int] | None = None
+        self._file_fingerprint: tuple[int, int, int] | None = None
         self._addresses: dict[str, list[str]] = {}
         self._names: dict[str, str] = {}
 
@@ -33,12 +33,12 @@ class HostsFile:
         try:
             stat = os.stat(self._path)
         except OSError:
-            signature = None
+            file_fingerprint = None
         else:
-            signature = (stat.st_mtime_ns, stat.st_size, stat.st_ino)
-        if signature == self._signature:
+            file_fingerprint = (stat.st_mtime_ns, stat.st_size, stat.st_ino)
+        if file_fingerprint == self._file_fingerprint:
             return
-        self._signature = signature
+        self._file_fingerprint = file_fingerprint
         self._read()
 
     def _read(self) -> None:

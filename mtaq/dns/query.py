@@ -72,7 +72,7 @@ class UpstreamResolvers:
         trust_ad: bool,
     ) -> None:
         self._servers = tuple(servers)
-        self._attempts = attempts
+        self._max_attempts = attempts
         self._interval_s = interval_s
         self._timeout_s = timeout_s
         self._limiter = limiter
@@ -128,13 +128,13 @@ class UpstreamResolvers:
         """
         candidates = self._list_candidate_servers()
         failure: Exception = ServerFailure("no name server")
-        for attempt in range(self._attempts):
+        for attempt in range(self._max_attempts):
             if not candidates:
                 break
             server = candidates[0]
             try:
                 async with self._limiter.slot(attempt):
-                    return await self._query_server(name, record_type, server, is_last=len(candidates) == 1)
+                    return await self._query_server(name, record_type, server, is_last_server=len(candidates) == 1)
             except TimeoutError:
                 failure = ServerFailure(f"no answer from {server[0]}")
                 candidates.rotate(-1)
@@ -154,7 +154,12 @@ class UpstreamResolvers:
         return candidates
 
     async def _query_server(
-        self, name: dns.name.Name, record_type: dns.rdatatype.RdataType, server: tuple[str, int], *, is_last: bool
+        self,
+        name: dns.name.Name,
+        record_type: dns.rdatatype.RdataType,
+        server: tuple[str, int],
+        *,
+        is_last_server: bool,
     ) -> dns.message.QueryMessage:
         """Query *server* once.
 
@@ -166,10 +171,10 @@ class UpstreamResolvers:
         query = dns.message.make_query(name, record_type, use_edns=True, payload=EDNS_PAYLOAD, flags=flags)
         make_timeout = partial(self._limiter.timeout, self._interval_s)
         try:
-            response = await exchange(query, server, wait_for_restart=is_last, make_timeout=make_timeout)
+            response = await exchange(query, server, wait_for_restart=is_last_server, make_timeout=make_timeout)
             if response.rcode() in (dns.rcode.FORMERR, dns.rcode.NOTIMP):  # no EDNS support (RFC 6891 §7)
                 query = dns.message.make_query(name, record_type, use_edns=False, flags=flags)
-                response = await exchange(query, server, wait_for_restart=is_last, make_timeout=make_timeout)
+                response = await exchange(query, server, wait_for_restart=is_last_server, make_timeout=make_timeout)
         except (OSError, EOFError, InvalidDnsResponse) as error:
             if isinstance(error, TimeoutError):
                 raise

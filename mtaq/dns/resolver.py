@@ -100,7 +100,7 @@ class Resolver:
         )
         self._cache = CachingLookup(servers, min_ttl_s=options.min_ttl_s, clock=clock)
         self._hosts = HostsFile(options.hosts)
-        self._search = options.search
+        self._search_list = options.search
 
     async def lookup(self, query: DnsQuery) -> DnsAnswer:
         """Look up *query* in DNS, ignoring ``/etc/hosts``. Never raises.
@@ -158,7 +158,7 @@ class Resolver:
         if _canonicalize_ip(host) is not None or self._hosts.addresses(host):
             return await self.addresses(host)
         failure: NoSuchDomain | ResolverTimeout = NoSuchDomain(f"{host} has no address")
-        for name in self._search.expand(host):
+        for name in self._search_list.expand(host):
             try:
                 return await self.addresses(name)
             except NoSuchDomain:
@@ -173,9 +173,9 @@ class Resolver:
         literal_ip = _canonicalize_ip(host)
         if literal_ip is not None:
             return Resolved((literal_ip,))
-        from_hosts_file = self._hosts.addresses(host)
-        if from_hosts_file:
-            return Resolved(_sort_ipv6_first(from_hosts_file))
+        hosts_file_result = self._hosts.addresses(host)
+        if hosts_file_result:
+            return Resolved(_sort_ipv6_first(hosts_file_result))
         answers = await asyncio.gather(self.lookup(DnsQuery(host, "AAAA")), self.lookup(DnsQuery(host, "A")))
         ips = [ip for answer in answers for record in answer.records if (ip := _canonicalize_ip(record)) is not None]
         if ips:
@@ -191,9 +191,9 @@ class Resolver:
         The peer may control the record, so only valid lowercase hostnames are returned, and they prove nothing about
         its identity.
         """
-        from_hosts_file = self._hosts.find_hostname(ip)
-        if from_hosts_file is not None:
-            return from_hosts_file
+        hosts_file_result = self._hosts.find_hostname(ip)
+        if hosts_file_result is not None:
+            return hosts_file_result
         try:
             name = dns.reversename.from_address(ip).to_text(omit_final_dot=True)
         except dns.exception.DNSException:
@@ -230,17 +230,17 @@ def _canonicalize_ip(text: str) -> str | None:
 
 def create_resolver(settings: Settings) -> Resolver:
     """Create a resolver from the ``dns-*`` settings."""
-    dns = settings.dns
+    dns_settings = settings.dns
     return Resolver(
         ResolverOptions(
-            nameservers=tuple((server.host, server.port) for server in dns.dns_nameserver),
-            min_ttl_s=dns.dns_min_ttl,
-            timeout_s=dns.dns_timeout,
-            interval_s=dns.dns_interval,
-            attempts=dns.dns_attempts,
-            capacity=dns.dns_capacity,
-            rotate=dns.dns_rotate,
-            trust_ad=dns.dns_trust_ad,
+            nameservers=tuple((server.host, server.port) for server in dns_settings.dns_nameserver),
+            min_ttl_s=dns_settings.dns_min_ttl,
+            timeout_s=dns_settings.dns_timeout,
+            interval_s=dns_settings.dns_interval,
+            attempts=dns_settings.dns_attempts,
+            capacity=dns_settings.dns_capacity,
+            rotate=dns_settings.dns_rotate,
+            trust_ad=dns_settings.dns_trust_ad,
             search=read_search_list(os.environ),
         )
     )

@@ -50,6 +50,6 @@ def sanitize_step(message: Mapping[str, Any], *, level: Level) -> dict[str, Any]
 
 
 def parse_step(message: Mapping[str, Any]) -> dict[str, Any]:
-    """Add the parsed body to ``extracted``, keeping values set by other steps."""
-    extracted = extract_shared_fields(decode_content(message), message["envelope"], full=True)
-    return {"extracted": {**(message.get("extracted") or {}), **extracted}}
+    """Add the parsed body to ``extracted_fields``, keeping values set by other steps."""
+    extracted_fields = extract_shared_fields(decode_content(message), message["envelope"], full=True)
+    return {"extracted": {**(message.get("extracted") or {}), **extracted_fields}}

@@ -92,16 +92,18 @@ def _validate_sender(text: Any, original_message: Mapping[str, Any], smtputf8: b
     return _validate_address(text, "envelope", smtputf8)
 
 
-def _validate_recipients(texts: Any, original_message: Mapping[str, Any], smtputf8: bool) -> list[str]:
+def _validate_recipients(recipients_value: Any, original_message: Mapping[str, Any], smtputf8: bool) -> list[str]:
     original_recipients = original_message["recipients"]
-    if not isinstance(texts, list) or not 1 <= len(texts) <= max(MAX_RECIPIENTS, len(original_recipients)):
+    if not isinstance(recipients_value, list) or not 1 <= len(recipients_value) <= max(
+        MAX_RECIPIENTS, len(original_recipients)
+    ):
         raise HookFailure("'recipients' must be a non-empty array of addresses and must not exceed the recipient limit")
     unchanged_recipients = set(original_recipients)
     validated_properties = (
         text
         if isinstance(text, str) and text in unchanged_recipients
         else _validate_address(text, "recipients", smtputf8)
-        for text in texts
+        for text in recipients_value
     )
     return list(dict.fromkeys(validated_properties))
 

@@ -98,12 +98,12 @@ def _build_rejection(action: Action, fields: Mapping[str, Any]) -> Decision:
     code = fields.get("code")
     if action == "reject" and isinstance(code, int) and 400 <= code < 500:
         action = "defer"
-    default = defer() if action == "defer" else reject()
+    default_decision = defer() if action == "defer" else reject()
     _expect_code(fields, range(400, 500) if action == "defer" else range(500, 600))
-    code, status = fields.get("code", default.code), fields.get("status", default.status)
+    code, status = fields.get("code", default_decision.code), fields.get("status", default_decision.status)
     if not isinstance(status, str) or not _STATUS.fullmatch(status) or status[0] != str(code)[0]:
         raise HookFailure(f"the enhanced status code does not match the reply code {code}")
-    return Decision(action, code, status, sanitize_reply_text(fields.get("text", "")) or default.text)
+    return Decision(action, code, status, sanitize_reply_text(fields.get("text", "")) or default_decision.text)
 
 
 def _build_vrfy_reply(fields: Mapping[str, Any]) -> Decision:

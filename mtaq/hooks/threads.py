@@ -50,7 +50,7 @@ def _start_thread(function: Callable[[], T]) -> asyncio.Future[T]:
     loop = asyncio.get_running_loop()
     future: asyncio.Future[T] = loop.create_future()
 
-    def work() -> None:
+    def run_function() -> None:
         outcome: Any
         set_outcome: Callable[[Any], None] = future.set_result
         try:
@@ -60,7 +60,7 @@ def _start_thread(function: Callable[[], T]) -> asyncio.Future[T]:
         with contextlib.suppress(RuntimeError):  # the loop is already closed
             loop.call_soon_threadsafe(set_outcome, outcome)
 
-    threading.Thread(target=work, name="mtaq-hook", daemon=True).start()
+    threading.Thread(target=run_function, name="mtaq-hook", daemon=True).start()
     return future
 
 

@@ -32,7 +32,7 @@ class MemoryBudget:
         self._leases: dict[int, MemoryLease] = {}
         self._waiters: list[_Waiter] = []
 
-    def _grant(self, lease: MemoryLease, size_bytes: int) -> bool:
+    def _try_grant(self, lease: MemoryLease, size_bytes: int) -> bool:
         """Add *size_bytes* to *lease* if the budget allows it. The oldest lease may exceed the budget."""
         is_oldest = next(iter(self._leases)) == lease.number
         if not is_oldest and self.used_bytes + size_bytes > self.limit_bytes:
@@ -42,12 +42,12 @@ class MemoryBudget:
         self.is_full = self.is_full or self.used_bytes >= self.limit_bytes
         return True
 
-    def _wake(self) -> None:
+    def _wake_waiters(self) -> None:
         """Grant waiting requests in order, after memory is freed or a waiter leaves."""
         while self._waiters:
             waiter = self._waiters[0]
             if not waiter.granted.done():  # otherwise it has just timed out
-                if not self._grant(waiter.lease, waiter.size_bytes):
+                if not self._try_grant(waiter.lease, waiter.size_bytes):
                     break
                 waiter.granted.set_result(None)
             del self._waiters[0]
@@ -77,7 +77,7 @@ class MemoryLease:
             budget._leases[self.number] = self
         if budget._waiters and budget._waiters[0].number < self.number:
             return False
-        return budget._grant(self, size_bytes - self.held_bytes)
+        return budget._try_grant(self, size_bytes - self.held_bytes)
 
     async def reserve(self, size_bytes: int, *, timeout_s: float) -> bool:
         """Grow the lease to the given size, waiting for memory; on timeout, release the lease and return false."""
@@ -96,7 +96,7 @@ class MemoryLease:
         finally:
             if waiter in budget._waiters:
                 budget._waiters.remove(waiter)
-                budget._wake()
+                budget._wake_waiters()
         if granted.cancelled():
             self.release()
         return not granted.cancelled()
@@ -107,7 +107,7 @@ class MemoryLease:
             del self._budget._leases[self.number]
             self._budget.used_bytes -= self.held_bytes
             self.number = self.held_bytes = 0
-            self._budget._wake()
+            self._budget._wake_waiters()
 
 
 class _Waiter(NamedTuple):

@@ -19,7 +19,7 @@ from mtaq.mailauth.lookup import DnsSteps
 from mtaq.mailauth.verdict import AuthResult, Verdict
 from mtaq.model.dns import DnsAnswer, DnsQuery
 
-_Answers = dict[str, DnsAnswer]
+_AnswersByKeyName = dict[str, DnsAnswer]
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,14 +69,14 @@ def check_arc(chain: ArcChain, *, now: datetime) -> DnsSteps[ArcResult]:
         return ArcResult("none") if chain.problem is None else ArcResult("fail", chain.instances, reason=chain.problem)
     sealers = tuple(arc_set.seal.signature_id.domain for arc_set in chain.sets)
     try:
-        oldest_pass = yield from _validate(chain, now)
+        oldest_pass = yield from _validate_chain(chain, now)
     except VerificationError as error:
         result: AuthResult = "temperror" if error.result == "temperror" else "fail"
         return ArcResult(result, chain.instances, sealers=sealers, reason=error.reason)
     return ArcResult("pass", chain.instances, oldest_pass, sealers)
 
 
-def _validate(chain: ArcChain, now: datetime) -> DnsSteps[int]:
+def _validate_chain(chain: ArcChain, now: datetime) -> DnsSteps[int]:
     """Verify the chain and return its ``oldest-pass`` instance number.
 
     Raises:
@@ -86,7 +86,7 @@ def _validate(chain: ArcChain, now: datetime) -> DnsSteps[int]:
         raise VerificationError("fail", "an earlier hop marked the chain as failed (cv=fail)")
     *older_sets, newest_set = chain.sets
     _require_signature(newest_set.message_signature, chain.instances)
-    answers: _Answers = {}
+    answers: _AnswersByKeyName = {}
     yield from _fetch_keys([newest_set], answers)
     _verify_signature(newest_set.message_signature, answers, now, chain.instances)
     _verify_seal(newest_set.seal, answers, chain.instances)
@@ -96,15 +96,15 @@ def _validate(chain: ArcChain, now: datetime) -> DnsSteps[int]:
     return _find_oldest_pass([arc_set.message_signature for arc_set in older_sets], answers, now)
 
 
-def _fetch_keys(sets: Sequence[ArcSet], answers: _Answers) -> DnsSteps[None]:
+def _fetch_keys(sets: Sequence[ArcSet], answers: _AnswersByKeyName) -> DnsSteps[None]:
     signature_ids = [arc_set.seal.signature_id for arc_set in sets]
     signatures = [arc_set.message_signature.signature for arc_set in sets]
     signature_ids += [signature.signature_id for signature in signatures if signature is not None]
-    names = [
+    key_names = [
         name for name in dict.fromkeys(signature_id.key_name for signature_id in signature_ids) if name not in answers
     ]
-    if names:
-        answers.update(zip(names, (yield [DnsQuery(name, "TXT") for name in names]), strict=True))
+    if key_names:
+        answers.update(zip(key_names, (yield [DnsQuery(name, "TXT") for name in key_names]), strict=True))
 
 
 def _verify_seal(seal: ArcSeal, answers: Mapping[str, DnsAnswer], instance: int) -> None:

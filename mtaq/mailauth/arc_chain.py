@@ -33,11 +33,11 @@ from mtaq.mailauth.dkim_tags import (
 #: RFC 8617 §4.2.1.
 MAX_INSTANCES = 50
 
-_RESULTS, _MESSAGE_SIGNATURE, _SEAL = b"arc-authentication-results", b"arc-message-signature", b"arc-seal"
+_RESULTS_HEADER, _SIGNATURE_HEADER, _SEAL_HEADER = b"arc-authentication-results", b"arc-message-signature", b"arc-seal"
 #: In signing order (RFC 8617 §5.1.1).
-_ARC_HEADERS = (_RESULTS, _MESSAGE_SIGNATURE, _SEAL)
+_ARC_HEADERS = (_RESULTS_HEADER, _SIGNATURE_HEADER, _SEAL_HEADER)
 _RESULTS_INSTANCE = re.compile(rb"[ \t\r\n]*i[ \t\r\n]*=[ \t\r\n]*([0-9]{1,2})[ \t\r\n]*;")
-_TIME_DIGITS = 12
+_MAX_TIMESTAMP_DIGITS = 12
 
 
 class BrokenChain(Exception):
@@ -114,9 +114,9 @@ def find_chain(message: SignedMessage) -> ArcChain:
             raise BrokenChain(message.problem)
         headers_by_name = _collect_complete_sets(message)
         instances = len(headers_by_name[0])
-        rows = [[headers[instance] for headers in headers_by_name] for instance in range(1, instances + 1)]
-        seals = _parse_seals(rows)
-        return ArcChain(_build_sets(message, [row[1] for row in rows], seals), instances)
+        header_sets = [[headers[instance] for headers in headers_by_name] for instance in range(1, instances + 1)]
+        seals = _parse_seals(header_sets)
+        return ArcChain(_build_sets(message, [header_set[1] for header_set in header_sets], seals), instances)
     except (BrokenChain, TagError, VerificationError) as error:
         return ArcChain(instances=min(find_highest_instance(message), MAX_INSTANCES), problem=str(error))
 
@@ -152,7 +152,7 @@ def find_highest_instance(message: SignedMessage) -> int:
 def is_chain_terminated(message: SignedMessage) -> bool:
     """Return whether the newest seal has ``cv=fail``, after which no set may be added (RFC 8617 §5.1 step 2)."""
     newest_instance = find_highest_instance(message)
-    for field in message.get_all(_SEAL):
+    for field in message.get_all(_SEAL_HEADER):
         with contextlib.suppress(TagError):
             instance, tags = _parse_instance(field)
             if instance == newest_instance and tags.get("cv") == "fail":
@@ -189,20 +189,20 @@ def _index_headers_by_instance(message: SignedMessage, name: bytes) -> dict[int,
 
 
 def _parse_instance(field: RawField) -> tuple[int, dict[str, str]]:
-    if field.name == _RESULTS:  # not a tag list, apart from the leading i= (RFC 8617 §4.1.1)
+    if field.name == _RESULTS_HEADER:  # not a tag list, apart from the leading i= (RFC 8617 §4.1.1)
         match = _RESULTS_INSTANCE.match(field.value)
         return int(match[1]) if match is not None else 0, {}
     tags = parse_tags(field.value)
     return parse_number_tag(tags, "i", 2) or 0, tags
 
 
-def _parse_seals(rows: Sequence[Sequence[_ArcHeader]]) -> list[ArcSeal]:
+def _parse_seals(header_sets: Sequence[Sequence[_ArcHeader]]) -> list[ArcSeal]:
     """Parse and hash the seals. Each covers its own set and all earlier ones, with ``b=`` empty (RFC 8617 §5.1.1)."""
     seals: list[ArcSeal] = []
     hasher = hashlib.sha256()
-    for row in rows:
-        seal = row[-1]
-        for covered_header in row[:-1]:
+    for header_set in header_sets:
+        seal = header_set[-1]
+        for covered_header in header_set[:-1]:
             hasher.update(canonicalize_field(covered_header.field, relaxed=True) + CRLF)
         seal_hasher = hasher.copy()
         seal_hasher.update(canonicalize_field(strip_signature_value(seal.field), relaxed=True))
@@ -215,7 +215,7 @@ def _parse_seal(tags: dict[str, str], digest: bytes, *, is_first: bool) -> ArcSe
     parse_algorithm(tags)
     parse_name_tag(tags, "d", 2)
     parse_name_tag(tags, "s", 1)
-    parse_number_tag(tags, "t", _TIME_DIGITS)
+    parse_number_tag(tags, "t", _MAX_TIMESTAMP_DIGITS)
     verdict = get_required_tag(tags, "cv")
     # cv=fail is well-formed, but terminates the chain (RFC 8617 §5.2 step 2).
     if verdict not in (("none", "fail") if is_first else ("pass", "fail")):
@@ -243,7 +243,7 @@ def _parse_signature(header: _ArcHeader) -> Signature | str:
         signature = parse_signature(header.tags, identify_signature(header.tags))
     except (TagError, VerificationError) as error:
         return str(error)
-    if _SEAL in signature.signed_headers:  # RFC 8617 §4.1.2
+    if _SEAL_HEADER in signature.signed_headers:  # RFC 8617 §4.1.2
         return "h= must not include ARC-Seal"
     return signature
 

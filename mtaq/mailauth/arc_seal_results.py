@@ -66,13 +66,13 @@ def format_results_from_checks(
 def _verdict_from_json(item: Any) -> Verdict | None:
     if not isinstance(item, dict):
         return None
-    check = next((name for name in _METHODS if name in item), None)
-    if check is None or not isinstance(item[check], str) or not _RESULT_KEYWORD.fullmatch(item[check]):
+    check_name = next((name for name in _METHODS if name in item), None)
+    if check_name is None or not isinstance(item[check_name], str) or not _RESULT_KEYWORD.fullmatch(item[check_name]):
         return None
-    method, names = _METHODS[check]
+    method, names = _METHODS[check_name]
     reason = item.get("reason")
     return Verdict(
-        method, item[check], reason if isinstance(reason, str) else None, tuple(_iter_properties(item, names))
+        method, item[check_name], reason if isinstance(reason, str) else None, tuple(_iter_properties(item, names))
     )
 
 

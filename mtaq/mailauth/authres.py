@@ -193,11 +193,11 @@ class _Parser:
     def parse(self) -> AuthenticationResults:
         """Parse the whole header."""
         authserv_id = self._parse_value("the authserv-id", allowed_kinds=("run", "."))
-        version = self._next_token().text if self._is_at("run") else None
+        version = self._next_token().text if self._next_token_is("run") else None
         if version is not None and not (version.isascii() and version.isdigit()):
             raise AuthresSyntaxError("the version is not a number")
         self._expect(";")
-        if self._is_at("run", "none") and self._position + 1 == len(self._tokens):
+        if self._next_token_is("run", "none") and self._position + 1 == len(self._tokens):
             return AuthenticationResults(authserv_id, version)
         verdicts = [self._parse_resinfo()]
         while self._position < len(self._tokens):
@@ -212,7 +212,7 @@ class _Parser:
             raise AuthresSyntaxError("invalid method or result")
         reason: str | None = None
         properties: list[tuple[str, str]] = []
-        while self._position < len(self._tokens) and not self._is_at("special", ";"):
+        while self._position < len(self._tokens) and not self._next_token_is("special", ";"):
             name = self._parse_name()
             value = self._parse_value(name)
             if name == "reason" and reason is None and not properties:
@@ -224,7 +224,7 @@ class _Parser:
     def _parse_name(self) -> str:
         """Parse a name and its equals sign; return the name in lowercase."""
         name = ""
-        while self._is_at("run") or self._is_at("special", "."):
+        while self._next_token_is("run") or self._next_token_is("special", "."):
             name += self._next_token().text
         self._expect("=")
         if not name:
@@ -234,7 +234,7 @@ class _Parser:
     def _parse_value(self, description: str, *, allowed_kinds: tuple[str, ...] = ("run", ".", "=")) -> str:
         """Parse a value, which is a quoted-string or a run of tokens whose kinds are in *allowed_kinds*."""
         parts: list[str] = []
-        if self._is_at("quoted"):
+        if self._next_token_is("quoted"):
             text = unquote(self._next_token().text)
             if not self._next_is_adjacent() or not self._tokens[self._position].text.startswith("@"):
                 return text
@@ -252,7 +252,7 @@ class _Parser:
     def _next_is_adjacent(self) -> bool:
         return self._position < len(self._tokens) and not self._tokens[self._position].after_space
 
-    def _is_at(self, kind: str, text: str | None = None) -> bool:
+    def _next_token_is(self, kind: str, text: str | None = None) -> bool:
         if self._position == len(self._tokens):
             return False
         token = self._tokens[self._position]
@@ -263,7 +263,7 @@ class _Parser:
         return self._tokens[self._position - 1]
 
     def _expect(self, character: str) -> None:
-        if not self._is_at("special", character):
+        if not self._next_token_is("special", character):
             raise AuthresSyntaxError(f"{character!r} is missing")
         self._position += 1
 

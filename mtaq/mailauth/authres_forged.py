@@ -24,13 +24,14 @@ from mtaq.mime.words import decode_header_bytes, decode_words
 MAX_FIELDS = 100
 MAX_READ_BYTES = 32_768
 
-_NAME = b"authentication-results"
+_HEADER_NAME = b"authentication-results"
 #: Control characters that lenient parsers ignore.
 _CONTROL_BYTES = bytes({*range(32), 127} - {*b"\t\n\r\x0b\x0c"})
-_JUNK = rb"[\x00-\x08\x0e-\x1f\x7f]*+"
+_OPTIONAL_CONTROL_CHARS = rb"[\x00-\x08\x0e-\x1f\x7f]*+"
 #: The name as lenient parsers match it: with embedded control characters, or followed by non-ASCII bytes or folding.
 _LENIENT_NAME = re.compile(
-    b"".join(b"%c%b" % (letter, _JUNK) for letter in _NAME) + rb"(?:[^\n!-~]|\n[ \t])*+:", re.IGNORECASE
+    b"".join(b"%c%b" % (letter, _OPTIONAL_CONTROL_CHARS) for letter in _HEADER_NAME) + rb"(?:[^\n!-~]|\n[ \t])*+:",
+    re.IGNORECASE,
 )
 #: What lenient parsers skip before the name. A line that starts with whitespace continues the previous header.
 _JUNK_BEFORE_NAME = re.compile(rb"(?:[^ \t!-~][^!-~]*+)?+")
@@ -47,7 +48,7 @@ _AUTHSERV_ID = re.compile(
     rf"(?:(?>{_CFWS}+)[0-9]++)?(?>{_CFWS}*)(?:;|\Z)",
     re.DOTALL,
 )
-_PAIR_OR_COMMENT = re.compile(rf"(\\.)|{_COMMENT}", re.DOTALL)
+_QUOTED_PAIR_OR_COMMENT = re.compile(rf"(\\.)|{_COMMENT}", re.DOTALL)
 _IGNORED_CHARS_PATTERN = re.compile(r'[\x00- \x7f"\\()]+')
 
 
@@ -67,14 +68,14 @@ def remove_forged_results(content: bytes, authserv_id: str) -> bytes:
     """Return *content* without the Authentication-Results headers that claim *authserv_id*."""
     end = header_end(content)
     header_section = content[:end]
-    if _NAME not in header_section.translate(None, _CONTROL_BYTES).lower():
+    if _HEADER_NAME not in header_section.translate(None, _CONTROL_BYTES).lower():
         return content
     our_ids = _list_id_variants(authserv_id)
-    kept_pieces, position, read_bytes = [], 0, 0
+    kept_pieces, position, scanned_bytes = [], 0, 0
     for index, field in enumerate(_find_results_headers(header_section)):
-        read_bytes += field.end - field.start
-        over_limit = index >= MAX_FIELDS or read_bytes > MAX_READ_BYTES
-        if over_limit or _uses_our_id(field.value, our_ids):
+        scanned_bytes += field.end - field.start
+        is_over_limit = index >= MAX_FIELDS or scanned_bytes > MAX_READ_BYTES
+        if is_over_limit or _uses_our_id(field.value, our_ids):
             kept_pieces += [header_section[position : field.start], field.line_end]
             position = field.end
     return b"".join([*kept_pieces, header_section[position:end], content[end:]])
@@ -83,12 +84,12 @@ def remove_forged_results(content: bytes, authserv_id: str) -> bytes:
 def _find_results_headers(header_section: bytes) -> Iterator[_Field]:
     """Yield the Authentication-Results headers in order."""
     scan_position = 0
-    for name in _LENIENT_NAME.finditer(header_section):
-        start = max(header_section.rfind(line_end, scan_position, name.start()) for line_end in _LINE_ENDS) + 1
-        is_same_line, scan_position = start == 0 and scan_position > 0, name.end()
-        if is_same_line or _JUNK_BEFORE_NAME.fullmatch(header_section, start, name.start()) is None:
+    for name_match in _LENIENT_NAME.finditer(header_section):
+        start = max(header_section.rfind(line_end, scan_position, name_match.start()) for line_end in _LINE_ENDS) + 1
+        is_same_line, scan_position = start == 0 and scan_position > 0, name_match.end()
+        if is_same_line or _JUNK_BEFORE_NAME.fullmatch(header_section, start, name_match.start()) is None:
             continue
-        value = _VALUE.match(header_section, name.end())
+        value = _VALUE.match(header_section, name_match.end())
         assert value is not None
         is_mid_line = start > 0 and header_section[start - 1 : start] != b"\n"
         yield _Field(start, value.end(), value[1], b"\r\n" if is_mid_line else b"")
@@ -123,5 +124,5 @@ def _iter_lenient_interpretations(text: str) -> Iterator[str]:
     Comments may be kept or removed, and encoded-words may or may not be decoded.
     """
     for text_variant in (text, decode_words(text)):
-        for variant in (text_variant, _PAIR_OR_COMMENT.sub(r"\1", text_variant)):
+        for variant in (text_variant, _QUOTED_PAIR_OR_COMMENT.sub(r"\1", text_variant)):
             yield _IGNORED_CHARS_PATTERN.sub("", variant).lower()

@@ -159,10 +159,12 @@ def _find_unsigned_content(message: SignedMessage, signature: Signature) -> str 
 
 def check_dkim(signatures: DkimSignatures, *, now: datetime) -> DnsSteps[DkimResult]:
     """Verify *signatures*, fetching all keys in one batch."""
-    names = dict.fromkeys(
+    key_names = dict.fromkeys(
         candidate.signature_id.key_name for candidate in signatures.candidates if candidate.signature is not None
     )
-    answers = dict(zip(names, (yield [DnsQuery(name, "TXT") for name in names]), strict=True)) if names else {}
+    answers = (
+        dict(zip(key_names, (yield [DnsQuery(name, "TXT") for name in key_names]), strict=True)) if key_names else {}
+    )
     results = [_verify_candidate(candidate, answers, now) for candidate in signatures.candidates]
     prefixes = _truncate_to_unique_prefixes([candidate.signature_id.b for candidate in signatures.candidates])
     signature_results = [
@@ -197,10 +199,10 @@ def _verify_candidate(
 def _truncate_to_unique_prefixes(values: Sequence[str]) -> list[str]:
     """Shorten the ``b=`` values to equal-length prefixes that are still distinct (RFC 6008 §4)."""
     distinct_count = len({*values})
-    size = _MIN_B_PREFIX_LENGTH
-    while len({value[:size] for value in values}) < distinct_count:
-        size *= 2
-    return [value[:size] for value in values]
+    prefix_length = _MIN_B_PREFIX_LENGTH
+    while len({value[:prefix_length] for value in values}) < distinct_count:
+        prefix_length *= 2
+    return [value[:prefix_length] for value in values]
 
 
 def _iter_properties(signature: SignatureResult) -> Iterator[tuple[str, str, str]]:

@@ -18,7 +18,7 @@ from mtaq.mailauth.dkim_tags import TagError, clear_b_tag
 CRLF = b"\r\n"
 #: A few hundred microseconds of work, and small compared to a large message.
 _CHUNK_BYTES = 65_536
-_LINE_ENDS = CRLF * (_CHUNK_BYTES // 2)
+_CRLF_CHUNK = CRLF * (_CHUNK_BYTES // 2)
 _TAB_TO_SPACE = bytes.maketrans(b"\t", b" ")
 _FIELD_END = re.compile(rb"\r\n(?![ \t])")
 _FIELD_NAME = re.compile(rb"([!-9;-~]++)[ \t]*+:")
@@ -57,8 +57,8 @@ def parse_canonicalization(text: str) -> Canonicalization:
     Raises:
         TagError: An algorithm is unknown.
     """
-    header, slash, body = text.partition("/")
-    algorithms = (header, body if slash else "simple")
+    header_algorithm, slash, body_algorithm = text.partition("/")
+    algorithms = (header_algorithm, body_algorithm if slash else "simple")
     if not {"relaxed", "simple"}.issuperset(algorithms):
         raise TagError("unknown canonicalization (c=)")
     return Canonicalization(*(algorithm == "relaxed" for algorithm in algorithms))
@@ -169,15 +169,15 @@ def canonicalize_body(
 
     Trailing empty lines are ignored. An empty body becomes one CRLF in simple mode and stays empty in relaxed mode.
     """
-    line_ends, is_empty = 0, True  # CRLFs are held back because they may be trailing
+    pending_crlf_count, is_empty = 0, True  # CRLFs are held back because they may be trailing
     chunks = chain(_iter_chunks(content, start), _rechunk(extra_blocks))
     for chunk in _collapse_whitespace(chunks) if relaxed else chunks:
         stripped_chunk = _strip_trailing_crlfs(chunk)
         if stripped_chunk:
-            yield from _repeat_crlf(line_ends)
+            yield from _repeat_crlf(pending_crlf_count)
             yield stripped_chunk
-            line_ends, is_empty = 0, False
-        line_ends += (len(chunk) - len(stripped_chunk)) // 2
+            pending_crlf_count, is_empty = 0, False
+        pending_crlf_count += (len(chunk) - len(stripped_chunk)) // 2
     if not (is_empty and relaxed):
         yield CRLF
 
@@ -225,5 +225,5 @@ def _strip_trailing_crlfs(chunk: bytes) -> bytes:
 
 def _repeat_crlf(count: int) -> Iterator[bytes]:
     while count > 0:
-        yield _LINE_ENDS[: 2 * count]
-        count -= len(_LINE_ENDS) // 2
+        yield _CRLF_CHUNK[: 2 * count]
+        count -= len(_CRLF_CHUNK) // 2

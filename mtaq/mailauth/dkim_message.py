@@ -87,8 +87,8 @@ class SignedMessage:
 
     def body_hash(self, *, relaxed: bool, length: int | None) -> bytes | None:
         """Return a hash computed by ``hash_bodies``, or ``None`` if the body is shorter than *length*."""
-        body = self._body_hashes[relaxed]
-        return body.full if length is None else body.prefixes.get(length)
+        body_hashes = self._body_hashes[relaxed]
+        return body_hashes.full if length is None else body_hashes.prefixes.get(length)
 
     def body_size(self, *, relaxed: bool) -> int:
         """Return the size of the canonicalized body in bytes.

@@ -140,8 +140,8 @@ def select_signed_names(
     selected_names: list[bytes] = []
     for name in dict.fromkeys(names):
         count = min(message.count(name), MAX_FIELDS)
-        oversign = name in oversigned if oversigned is not None else count > 0
-        selected_names += [name] * (count + oversign)
+        is_oversigned = name in oversigned if oversigned is not None else count > 0
+        selected_names += [name] * (count + is_oversigned)
     return tuple(selected_names)
 
 
@@ -173,26 +173,28 @@ def build_signed_header(name: str, tags: Tags, sign: Callable[[RawField], bytes]
     head = _fold_tags(f"{name}:", tags[:position]) + "\r\n\tb="
     tail = ";" + _fold_tags("\r\n\t", tags[position + 1 :]).removesuffix(";") if tags[position + 1 :] else ""
     value = base64.b64encode(sign(RawField(name.lower().encode(), (head + tail).encode("ascii")))).decode("ascii")
-    size = _BASE64_LINE_LENGTH if folded else len(value)
-    chunks = [value[start : start + size] for start in range(0, len(value), size)]
+    line_length = _BASE64_LINE_LENGTH if folded else len(value)
+    chunks = [value[start : start + line_length] for start in range(0, len(value), line_length)]
     return (head + "\r\n\t".join(chunks) + tail).encode("ascii") + CRLF
 
 
-def _fold_tags(start: str, tags: Tags) -> str:
-    """Format a signature header that begins with the text *start*, ending each tag with a semicolon.
+def _fold_tags(prefix: str, tags: Tags) -> str:
+    """Format a signature header that begins with the text *prefix*, ending each tag with a semicolon.
 
     Lines are folded between tags, and between the header names in ``h=``.
     """
-    lines = [start]
+    lines = [prefix]
     for tag, value in tags:
         first_piece, *other_pieces = value.split(":") if tag == "h" else [value]
-        _append(lines, f"{tag}={first_piece}" + (":" if other_pieces else ";"), "" if lines[-1].endswith("\t") else " ")
+        _append_word(
+            lines, f"{tag}={first_piece}" + (":" if other_pieces else ";"), "" if lines[-1].endswith("\t") else " "
+        )
         for position, piece in enumerate(other_pieces, 1):
-            _append(lines, piece + (":" if position < len(other_pieces) else ";"), "")
+            _append_word(lines, piece + (":" if position < len(other_pieces) else ";"), "")
     return "\r\n\t".join(lines)
 
 
-def _append(lines: list[str], word: str, separator: str) -> None:
+def _append_word(lines: list[str], word: str, separator: str) -> None:
     if len(lines[-1]) + len(separator) + len(word) > _MAX_LINE_LENGTH:
         lines.append(word)
     else:

@@ -30,8 +30,8 @@ CLOCK_TOLERANCE = timedelta(hours=1)
 ALGORITHMS = {"rsa-sha256": "rsa", "ed25519-sha256": "ed25519"}
 
 _SHA256_BYTES = 32
-_TIME_DIGITS = 12  # RFC 6376 §3.5: timestamps of up to 12 digits must be supported
-_LENGTH_DIGITS = 76
+_MAX_TIMESTAMP_DIGITS = 12  # RFC 6376 §3.5: timestamps of up to 12 digits must be supported
+_MAX_BODY_LENGTH_DIGITS = 76
 _MAX_IDENTITY_LENGTH = 320
 _ALGORITHM_PATTERN = re.compile(r"[a-z0-9]{1,20}-[a-z0-9]{1,20}")
 _WHITESPACE = re.compile(r"[ \t\r\n]+")
@@ -115,22 +115,22 @@ def identify_signature(tags: Mapping[str, str]) -> SignatureId:
     b = _WHITESPACE.sub("", tags.get("b", ""))
     algorithm = tags.get("a", "")
     return SignatureId(
-        domain=_name_or_empty(tags, "d", 2),
-        selector=_name_or_empty(tags, "s", 1),
-        identity=_identity_or_empty(tags),
+        domain=_parse_name_or_empty(tags, "d", 2),
+        selector=_parse_name_or_empty(tags, "s", 1),
+        identity=_parse_identity_or_empty(tags),
         b=b if _BASE64_PATTERN.fullmatch(b) else "",
         algorithm=algorithm if _ALGORITHM_PATTERN.fullmatch(algorithm) else "",
     )
 
 
-def _name_or_empty(tags: Mapping[str, str], name: str, min_labels: int) -> str:
+def _parse_name_or_empty(tags: Mapping[str, str], name: str, min_labels: int) -> str:
     try:
         return parse_name_tag(tags, name, min_labels)
     except TagError:
         return ""
 
 
-def _identity_or_empty(tags: Mapping[str, str]) -> str:
+def _parse_identity_or_empty(tags: Mapping[str, str]) -> str:
     try:
         return decode_dkim_quoted_printable(tags["i"])[:_MAX_IDENTITY_LENGTH] if "i" in tags else ""
     except TagError:
@@ -169,7 +169,10 @@ def parse_signature(tags: Mapping[str, str], signature_id: SignatureId) -> Signa
     body_hash = parse_base64_tag(tags, "bh")
     if len(body_hash) != _SHA256_BYTES:
         raise TagError("the body hash (bh=) is not a SHA-256 hash")
-    signed_at_s, expires_at_s = parse_number_tag(tags, "t", _TIME_DIGITS), parse_number_tag(tags, "x", _TIME_DIGITS)
+    signed_at_s, expires_at_s = (
+        parse_number_tag(tags, "t", _MAX_TIMESTAMP_DIGITS),
+        parse_number_tag(tags, "x", _MAX_TIMESTAMP_DIGITS),
+    )
     if signed_at_s is not None and expires_at_s is not None and expires_at_s <= signed_at_s:
         raise TagError("the expiry (x=) is not later than the signing time (t=)")
     return Signature(
@@ -178,7 +181,7 @@ def parse_signature(tags: Mapping[str, str], signature_id: SignatureId) -> Signa
         canonicalization=parse_canonicalization(tags.get("c", "simple/simple")),
         body_hash=body_hash,
         signed_headers=_parse_signed_headers(tags),
-        length=parse_number_tag(tags, "l", _LENGTH_DIGITS),
+        length=parse_number_tag(tags, "l", _MAX_BODY_LENGTH_DIGITS),
         signed_at_s=signed_at_s,
         expires_at_s=expires_at_s,
     )

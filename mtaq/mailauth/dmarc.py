@@ -161,11 +161,11 @@ class _Identifiers:
     @classmethod
     def from_results(cls, spf: tuple[str, str] | None, dkim: Sequence[tuple[str, str]]) -> _Identifiers:
         spf_identities = [spf] if spf is not None else []
-        signers = _list_domains_with_result(dkim, "pass")[:MAX_IDENTIFIERS]
-        temperror_domains = _list_domains_with_result(dkim, "temperror")[: MAX_IDENTIFIERS - len(signers)]
+        dkim_pass_domains = _list_domains_with_result(dkim, "pass")[:MAX_IDENTIFIERS]
+        temperror_domains = _list_domains_with_result(dkim, "temperror")[: MAX_IDENTIFIERS - len(dkim_pass_domains)]
         return cls(
             _list_domains_with_result(spf_identities, "pass"),
-            signers,
+            dkim_pass_domains,
             _list_domains_with_result(spf_identities, "temperror"),
             temperror_domains,
         )
@@ -222,8 +222,8 @@ def _check_alignment(
 
 
 def _describe_failure(result: DmarcResult, identifiers: _Identifiers) -> str:
-    passed_text = ", ".join(
+    passing_domains_text = ", ".join(
         [*(f"spf {name}" for name in identifiers.spf), *(f"dkim {name}" for name in identifiers.dkim)]
     )
-    reason = f"not aligned: {passed_text}" if passed_text else "neither SPF nor DKIM passed"
+    reason = f"not aligned: {passing_domains_text}" if passing_domains_text else "neither SPF nor DKIM passed"
     return f"{reason}; policy from {result.policy_domain}" + (", in test mode" if result.test else "")

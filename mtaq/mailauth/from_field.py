@@ -26,9 +26,9 @@ MAX_TOKENS = 2_000
 #: Limit on Author Domains, since each needs DNS queries (RFC 9989 §11.5).
 MAX_DOMAINS = 4
 
-_FROM = re.compile(rb"^from[ \t]*+:([^\n]*+(?:\n[ \t][^\n]*+)*+)", re.MULTILINE | re.IGNORECASE)
+_FROM_HEADER = re.compile(rb"^from[ \t]*+:([^\n]*+(?:\n[ \t][^\n]*+)*+)", re.MULTILINE | re.IGNORECASE)
 #: The lowercase name as lenient parsers match it: followed by control characters, non-ASCII bytes or folding.
-_LENIENT_FROM = re.compile(rb"from(?:[^\n!-~]|\n[ \t])*+:")
+_LENIENT_FROM_HEADER = re.compile(rb"from(?:[^\n!-~]|\n[ \t])*+:")
 #: What lenient parsers skip before the name. A line that starts with whitespace continues the previous header.
 _JUNK_BEFORE_NAME = re.compile(rb"(?:[^ \t!-~][^!-~]*+)?+")
 #: Some parsers treat these as line endings too, and ignore other control characters.
@@ -89,7 +89,7 @@ def find_author_addresses(content: bytes) -> list[Address]:
     """
     value = _find_from_header(content)
     if value is None:
-        if _count_lenient_from(content[: header_end(content)]):
+        if _count_possible_from_headers(content[: header_end(content)]):
             raise _MalformedError("malformed header section")
         return []
     if len(value) > MAX_FIELD_BYTES:
@@ -107,25 +107,25 @@ def _find_from_header(content: bytes) -> bytes | None:
     end = header_end(content, MAX_TRACE_BYTES)
     if end == MAX_TRACE_BYTES:
         raise _MalformedError("the header section is too long")
-    values = _FROM.findall(content, 0, end)
+    values = _FROM_HEADER.findall(content, 0, end)
     if not values:
         return None
-    if len(values) > 1 or _count_lenient_from(content[:end]) > 1:
+    if len(values) > 1 or _count_possible_from_headers(content[:end]) > 1:
         raise _MalformedError("multiple From headers")
     return unfold(values[0])
 
 
-def _count_lenient_from(header_section: bytes) -> int:
+def _count_possible_from_headers(header_section: bytes) -> int:
     """Return how many From headers a lenient parser could find, including lines that are invalid under RFC 5322."""
-    lines = header_section.replace(b"\r\n", b"\n").translate(_OTHER_LINE_ENDS, _IGNORED_CONTROLS).lower()
+    normalized_headers = header_section.replace(b"\r\n", b"\n").translate(_OTHER_LINE_ENDS, _IGNORED_CONTROLS).lower()
     count = int(
         header_section.startswith((b" ", b"\t"))
     )  # a stray continuation line, which some parsers treat as a header
     scan_position = 0
-    for match in _LENIENT_FROM.finditer(lines):
-        line_start = lines.rfind(b"\n", scan_position, match.start()) + 1
+    for match in _LENIENT_FROM_HEADER.finditer(normalized_headers):
+        line_start = normalized_headers.rfind(b"\n", scan_position, match.start()) + 1
         if line_start or not scan_position:  # the first match on its line
-            count += _JUNK_BEFORE_NAME.fullmatch(lines, line_start, match.start()) is not None
+            count += _JUNK_BEFORE_NAME.fullmatch(normalized_headers, line_start, match.start()) is not None
         scan_position = match.end()
     return count
 
@@ -213,7 +213,7 @@ def _iter_domains(tokens: list[_Token]) -> Iterator[str]:
         text = tokens[position].text
         position += 1
         if text == b"<":
-            position = _skip_route(tokens, position)
+            position = _skip_source_route(tokens, position)
         elif text == b"@":
             domain, position = _parse_domain(tokens, position)
             yield domain
@@ -229,7 +229,7 @@ def _iter_addresses(tokens: list[_Token]) -> Iterator[Address]:
             domain, position = _parse_domain(tokens, position)
             yield Address(_join_local_part(words), parse_domain(domain))
         elif token.text == b"<":
-            position = _skip_route(tokens, position)
+            position = _skip_source_route(tokens, position)
         elif token.text not in _DOMAIN_TERMINATORS:
             words.append(token)
             continue
@@ -252,7 +252,7 @@ def _join_local_part(words: list[_Token]) -> str:
     return text.decode("utf-8", "replace")
 
 
-def _skip_route(tokens: list[_Token], start: int) -> int:
+def _skip_source_route(tokens: list[_Token], start: int) -> int:
     """Return the position of the address after any obsolete source route, which is ignored (RFC 5322 §4.4)."""
     if start == len(tokens) or tokens[start].text != b"@":
         return start

@@ -31,7 +31,7 @@ MAX_HELO_LENGTH = 255
 _MAX_REASON_LENGTH = 200
 
 _is_host_name = re.compile(r"(?:[a-z0-9_-]+\.)+(?![0-9]+\Z)[a-z0-9_-]+", re.IGNORECASE).fullmatch
-_find_unprintable = re.compile(r"[^ -~]")
+_UNPRINTABLE_CHAR = re.compile(r"[^ -~]")
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,8 +134,8 @@ def check_spf(
     mail_from = None
     if envelope is not None:
         local_part = envelope.local_part or "postmaster"  # RFC 7208 §4.3
-        sender = _normalize_hostname(_to_a_labels(envelope.domain))
-        mail_from = yield from SpfEvaluator(client, local_part, sender, dns_cache).evaluate()
+        sender_domain = _normalize_hostname(_to_a_labels(envelope.domain))
+        mail_from = yield from SpfEvaluator(client, local_part, sender_domain, dns_cache).evaluate()
     # HELO goes last, so that a name with unresponsive DNS servers cannot use up the time for MAIL FROM.
     helo_identity = yield from SpfEvaluator(client, "postmaster", _normalize_hostname(helo), dns_cache).evaluate()
     return SpfResult(str(client.ip), _sanitize(helo, MAX_HELO_LENGTH), envelope, receiver, mail_from, helo_identity)
@@ -166,4 +166,4 @@ def _to_a_labels(domain: str) -> str:
 
 
 def _sanitize(text: str, max_length: int) -> str:
-    return _find_unprintable.sub("?", text[:max_length])
+    return _UNPRINTABLE_CHAR.sub("?", text[:max_length])

@@ -39,7 +39,7 @@ MAX_EXPLANATION_LENGTH = 400
 _MAX_NAME_LENGTH = 253
 
 _is_printable = re.compile(r"[ -~]+").fullmatch
-_NO_NAME = DnsAnswer(DnsStatus.NO_NAME)
+_INVALID_NAME_ANSWER = DnsAnswer(DnsStatus.NO_NAME)
 
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
@@ -113,8 +113,8 @@ class SpfEvaluator:
         self._dns_cache = dns_cache
         self._address_type: RecordType = "A" if client.ip.version == 4 else "AAAA"
         self._ip_int = int(client.ip)
-        self._dns_terms = 0
-        self._void_lookups = 0
+        self._dns_term_count = 0
+        self._void_lookup_count = 0
         self._ptr_names: list[str] | None = None
 
     def evaluate(self) -> DnsSteps[IdentityResult]:
@@ -142,10 +142,10 @@ class SpfEvaluator:
         if record is None:
             return _Match("none", domain)
         for directive in record.directives:
-            matches = self._matches_without_dns(directive)
-            if matches is None:
-                matches = yield from self._matches(directive, domain)
-            if matches:
+            is_match = self._matches_without_dns(directive)
+            if is_match is None:
+                is_match = yield from self._matches(directive, domain)
+            if is_match:
                 return _Match(directive.result, domain, directive.text, record.explanation)
         if record.redirect is None:
             return _Match("neutral", domain)
@@ -173,14 +173,14 @@ class SpfEvaluator:
         """Return whether a mechanism matches, or ``None`` if it needs a DNS lookup."""
         match directive.mechanism:
             case "ip4":
-                return self._address_type == "A" and self._in_network(directive.network, directive)
+                return self._address_type == "A" and self._is_client_in_network(directive.network, directive)
             case "ip6":
-                return self._address_type == "AAAA" and self._in_network(directive.network, directive)
+                return self._address_type == "AAAA" and self._is_client_in_network(directive.network, directive)
             case "all":
                 return True
         return None
 
-    def _in_network(self, network: int, directive: Directive) -> bool:
+    def _is_client_in_network(self, network: int, directive: Directive) -> bool:
         host_bits = 32 - directive.bits4 if self._address_type == "A" else 128 - directive.bits6
         return network >> host_bits == self._ip_int >> host_bits
 
@@ -212,7 +212,7 @@ class SpfEvaluator:
         return self._contains_client(answer, directive)
 
     def _contains_client(self, answer: DnsAnswer, directive: Directive) -> bool:
-        return any(self._in_network(int(ipaddress.ip_address(ip)), directive) for ip in answer.records)
+        return any(self._is_client_in_network(int(ipaddress.ip_address(ip)), directive) for ip in answer.records)
 
     def _matches_mx(self, target: str, directive: Directive) -> DnsSteps[bool]:
         answer = yield from self._query(target, "MX")
@@ -222,8 +222,8 @@ class SpfEvaluator:
             raise _Permerror(f"{_format_name(target)} has more than {MAX_MX} MX records")
         answers = yield from self._query_all([DnsQuery(host, self._address_type) for host in hosts])
         is_void = False
-        for host, addresses in zip(hosts, answers, strict=True):
-            host_answer = _require_answer(addresses, host)
+        for host, address_answer in zip(hosts, answers, strict=True):
+            host_answer = _require_answer(address_answer, host)
             if host_answer.status is DnsStatus.NO_NAME and not is_void:  # lacking the client's address family is fine
                 is_void = True  # a term counts once
                 self._count_void_lookup(host_answer)
@@ -308,14 +308,14 @@ class SpfEvaluator:
         return domain if domain in names else next(subdomains, names[0])
 
     def _count_term(self) -> None:
-        self._dns_terms += 1
-        if self._dns_terms > MAX_DNS_TERMS:
+        self._dns_term_count += 1
+        if self._dns_term_count > MAX_DNS_TERMS:
             raise _Permerror(f"too many DNS lookups (the limit is {MAX_DNS_TERMS})")
 
     def _count_void_lookup(self, answer: DnsAnswer) -> None:
-        if answer.status is not DnsStatus.RECORDS and answer is not _NO_NAME:
-            self._void_lookups += 1
-            if self._void_lookups > MAX_VOID_LOOKUPS:
+        if answer.status is not DnsStatus.RECORDS and answer is not _INVALID_NAME_ANSWER:
+            self._void_lookup_count += 1
+            if self._void_lookup_count > MAX_VOID_LOOKUPS:
                 raise _Permerror(f"too many void DNS lookups (the limit is {MAX_VOID_LOOKUPS})")
 
     def _query(self, name: str, record_type: RecordType) -> DnsSteps[DnsAnswer]:
@@ -335,7 +335,7 @@ class SpfEvaluator:
                 raise _Permerror("too many DNS queries")
             missing_queries = list(dict.fromkeys(missing_queries))
             dns_cache.update(zip(missing_queries, (yield missing_queries), strict=True))
-        return [dns_cache.get(query, _NO_NAME) for query in queries]
+        return [dns_cache.get(query, _INVALID_NAME_ANSWER) for query in queries]
 
 
 def is_valid_dns_name(name: str) -> bool:

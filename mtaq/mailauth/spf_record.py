@@ -37,7 +37,7 @@ _match_ip4 = re.compile(
 _match_ip6 = re.compile(r":([0-9a-f:.]{2,45})(?:/(0|[1-9][0-9]{0,2}))?", re.IGNORECASE).fullmatch
 _find_macros = re.compile(r"%(?:([%_-])|\{([slodiphcrtv])([0-9]*)(r?)([.+,/_=-]*)\})", re.IGNORECASE).finditer
 _is_printable = re.compile(r"[ -~]*").fullmatch
-_is_hyphenated = re.compile(r"[0-9a-z](?:[0-9a-z-]*[0-9a-z])?", re.IGNORECASE).fullmatch
+_is_ldh_label = re.compile(r"[0-9a-z](?:[0-9a-z-]*[0-9a-z])?", re.IGNORECASE).fullmatch
 
 
 class SpfSyntaxError(Exception):
@@ -115,15 +115,15 @@ def _parse(text: str) -> SpfRecord:
         raise SpfSyntaxError("the SPF record is not printable ASCII")
     directives: list[Directive] = []
     modifiers: dict[str, MacroString] = {}
-    non_ip_terms = 0
+    non_ip_term_count = 0
     for term in filter(None, text[len("v=spf1") :].split(" ")):
         modifier = _match_modifier(term)
         if modifier is None:
             directives.append(_parse_directive(term))
         else:
             _add_modifier(modifiers, modifier[1].lower(), modifier[2])
-        non_ip_terms += modifier is not None or directives[-1].mechanism not in ("ip4", "ip6")
-        if non_ip_terms > MAX_NON_IP_TERMS:
+        non_ip_term_count += modifier is not None or directives[-1].mechanism not in ("ip4", "ip6")
+        if non_ip_term_count > MAX_NON_IP_TERMS:
             raise SpfSyntaxError(f"the SPF record has more than {MAX_NON_IP_TERMS} terms other than ip4 and ip6")
     return SpfRecord(tuple(directives), modifiers.get("redirect"), modifiers.get("exp"))
 
@@ -222,7 +222,7 @@ def _parse_domain(text: str) -> MacroString:
     if ends_in_macro:
         return pieces
     _, dot, top_label = text.removesuffix(".").rpartition(".")
-    if not dot or top_label.isdigit() or not _is_hyphenated(top_label):
+    if not dot or top_label.isdigit() or not _is_ldh_label(top_label):
         raise SpfSyntaxError(f"{_truncate(text)} is not a valid domain")
     return pieces
 
@@ -258,7 +258,7 @@ def _check_literal(text: str) -> str:
 
 
 def _parse_macro(match: re.Match[str], is_explanation: bool) -> str | Macro:
-    escape, letter, digits, reverse, delimiters = match.groups()
+    escape, letter, digits, reverse_flag, delimiters = match.groups()
     if escape:
         return {"%": "%", "_": " ", "-": "%20"}[escape]
     if letter in "crtCRT" and not is_explanation:
@@ -267,7 +267,7 @@ def _parse_macro(match: re.Match[str], is_explanation: bool) -> str | Macro:
     if digits and not significant_digits:
         raise SpfSyntaxError(f"the part count in macro {_truncate(match[0])} must not be zero")
     parts = (int(significant_digits) if len(significant_digits) < 5 else _ALL_PARTS) if significant_digits else None
-    return Macro(letter.lower(), parts, bool(reverse), delimiters or ".", letter.isupper())
+    return Macro(letter.lower(), parts, bool(reverse_flag), delimiters or ".", letter.isupper())
 
 
 def expand(pieces: MacroString, get_macro_value: Callable[[str], str]) -> str:

@@ -36,12 +36,12 @@ def extract_addresses(value: str) -> list[str]:
 
 def _extract_address_list(value: str) -> list[str]:
     addresses: list[str] = []
-    text, angle_address, depth = "", "", 0
+    text, angle_address, comment_depth = "", "", 0
     for match in ADDRESS_TOKEN.finditer(value):
         kind = match.lastgroup
         if kind == "open" or kind == "close":
-            depth = max(0, depth + (1 if kind == "open" else -1))
-        elif depth:
+            comment_depth = max(0, comment_depth + (1 if kind == "open" else -1))
+        elif comment_depth:
             continue
         elif kind == "angle":
             angle_address = match[0][1:-1].strip()

@@ -87,7 +87,7 @@ _find_jis_escape = re.compile(rb"\x1b(?:\$[B@]|\(I)").search
 _find_html_charset = re.compile(
     rb"""<(?:meta\s[^<>]{0,200}?charset|\?xml\s[^<>]{0,200}?encoding)\s*+=\s*+["']?([\w.:-]{1,40})""", re.IGNORECASE
 ).search
-_find_labels = re.compile(
+_find_charset_labels = re.compile(
     rb"""charset\s*+=\s*+["']?([\w.:-]{1,40})|=\?([\w.:-]{1,40})\?[bq]\?""", re.IGNORECASE
 ).finditer
 #: How far into an HTML part, and into a message, a charset declaration is looked for.
@@ -142,7 +142,7 @@ def find_message_charset(content: bytes) -> str | None:
 
     This is the best guess for text in that message that declares no charset.
     """
-    labels = ((match[1] or match[2]).decode() for match in _find_labels(content, 0, _MAX_MESSAGE_SCAN_BYTES))
+    labels = ((match[1] or match[2]).decode() for match in _find_charset_labels(content, 0, _MAX_MESSAGE_SCAN_BYTES))
     return next(filter(_is_legacy_charset, itertools.islice(labels, 100)), None)
 
 

@@ -127,10 +127,10 @@ class _BodySummary:
         if len(data) > _MAX_TEXT_BYTES:  # cut before an ASCII byte or a UTF-8 lead byte, so that UTF-8 stays valid
             end = next((i for i in range(_MAX_TEXT_BYTES - 4, _MAX_TEXT_BYTES) if data[i] >> 6 != 2), _MAX_TEXT_BYTES)
             data, self.truncated = data[:end], True
-        fallback = None
+        fallback_charset = None
         if not data.isascii():
-            fallback = (find_html_charset(data) if kind == "html" else None) or self._message_charset
-        text = decode(data, charset, fallback=fallback)
+            fallback_charset = (find_html_charset(data) if kind == "html" else None) or self._message_charset
+        text = decode(data, charset, fallback=fallback_charset)
         self.truncated = self.truncated or len(text) > remaining_chars
         if text:
             self._texts[kind].append(text[:remaining_chars])
@@ -145,9 +145,9 @@ class _BodySummary:
         if is_tnef(entity.media_type, data):
             embedded_files, is_complete = unpack(data)
             self.truncated = self.truncated or not is_complete
-            container = name or "winmail.dat"
+            container_name = name or "winmail.dat"
             self._attachments += [
-                _describe_attachment(*embedded_file) | {"container": container} for embedded_file in embedded_files
+                _describe_attachment(*embedded_file) | {"container": container_name} for embedded_file in embedded_files
             ]
 
     def to_json(self) -> dict[str, Any]:

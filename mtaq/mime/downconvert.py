@@ -86,11 +86,11 @@ class _Converter:
 
     def _convert_leaf(self, entity: Entity) -> Iterator[bytes]:
         body = self._content[entity.body_start : entity.end]
-        if self._seven_bit and not body.isascii() and _has_mime_headers(entity) and _is_data_safe(body):
+        if self._seven_bit and not body.isascii() and _has_mime_headers(entity) and _is_safe_for_smtp_data(body):
             is_text = entity.media_type.startswith("text/")
             yield from self._convert_header(entity, b"quoted-printable" if is_text else b"base64")
             yield _encode_quoted_printable(body) if is_text else to_base64(body, CRLF) + self._get_final_crlf(entity)
-        elif _is_data_safe(body):
+        elif _is_safe_for_smtp_data(body):
             encoding = entity.encoding
             new_encoding = None if encoding != "binary" else b"7bit" if body.isascii() else b"8bit"
             yield from self._convert_header(entity, new_encoding)
@@ -118,25 +118,27 @@ class _Converter:
         boundary = parse_boundary(values[0]) if len(values) == 1 else None
         if boundary is None:
             raise ConversionError("the MIME boundaries are ambiguous")
-        boundaries = find_delimiters(self._content, boundary, entity.body_start, entity.end)
-        if boundaries.ambiguous or not boundaries.lines or len(boundaries.lines) > MAX_PARTS:
+        delimiters = find_delimiters(self._content, boundary, entity.body_start, entity.end)
+        if delimiters.ambiguous or not delimiters.lines or len(delimiters.lines) > MAX_PARTS:
             raise ConversionError("the MIME boundaries are ambiguous")
         body = self._content[entity.body_start : entity.end]
-        if media_type in _PROTECTED_TYPES and not (_is_data_safe(body) and (body.isascii() or not self._seven_bit)):
+        if media_type in _PROTECTED_TYPES and not (
+            _is_safe_for_smtp_data(body) and (body.isascii() or not self._seven_bit)
+        ):
             raise ConversionError(f"the message contains non-ASCII {media_type} content, which must not be modified")
-        yield from self._convert_children(boundaries, entity, boundary, depth)
+        yield from self._convert_children(delimiters, entity, boundary, depth)
 
-    def _convert_children(self, boundaries: Delimiters, entity: Entity, boundary: bytes, depth: int) -> Iterator[bytes]:
-        preamble = self._content[entity.body_start : boundaries.lines[0][0]]
-        yield preamble if _is_data_safe(preamble) else b""
-        for index, (_, part_start, is_closing) in enumerate(boundaries.lines):
-            part_end = boundaries.lines[index + 1][0] if index + 1 < len(boundaries.lines) else entity.end
+    def _convert_children(self, delimiters: Delimiters, entity: Entity, boundary: bytes, depth: int) -> Iterator[bytes]:
+        preamble = self._content[entity.body_start : delimiters.lines[0][0]]
+        yield preamble if _is_safe_for_smtp_data(preamble) else b""
+        for index, (_, part_start, is_closing) in enumerate(delimiters.lines):
+            part_end = delimiters.lines[index + 1][0] if index + 1 < len(delimiters.lines) else entity.end
             yield b"--" + boundary + (b"--" if is_closing else b"") + CRLF
             if is_closing:
                 epilogue = self._content[part_start:part_end]
-                yield epilogue if _is_data_safe(epilogue) else b""
+                yield epilogue if _is_safe_for_smtp_data(epilogue) else b""
                 continue
-            is_last = index + 1 == len(boundaries.lines)
+            is_last = index + 1 == len(delimiters.lines)
             yield from self.convert_entity(
                 part_start, part_end if is_last else _trim_line_end(self._content, part_start, part_end), depth + 1
             )
@@ -154,7 +156,7 @@ class _Converter:
         header_section = _LINE_END.sub(CRLF, b"".join([*kept_chunks, self._content[position : entity.header_end]]))
         if header_section and not header_section.endswith(CRLF):
             header_section += CRLF
-        if not _is_data_safe(header_section):
+        if not _is_safe_for_smtp_data(header_section):
             raise ConversionError(
                 f"the headers contain a bare CR, a NUL, or a line of more than {_MAX_LINE_BYTES} bytes"
             )
@@ -164,7 +166,7 @@ class _Converter:
         yield CRLF
 
 
-def _is_data_safe(body: bytes) -> bool:
+def _is_safe_for_smtp_data(body: bytes) -> bool:
     """Return whether *body* can be sent with DATA."""
     return _find_invalid_byte(body) is None and _find_long_line(body) is None
 

@@ -24,9 +24,9 @@ FOLD_LINE_BYTES = 78
 _OPERATIONS = ("remove", "replace", "update", "prepend", "append", "add")
 _RAW_FIELD = re.compile(rb"[^\n]*+(?:\n[ \t][^\n]*+)*+(?:\n|\Z)")
 _RAW_NAME = re.compile(rb"([!-9;-~]++)[ \t]*+:")
-_is_name = re.compile(r"[!-9;-~]{1,76}").fullmatch
+_is_valid_header_name = re.compile(r"[!-9;-~]{1,76}").fullmatch
 # Includes lone surrogates, which cannot be encoded as UTF-8.
-_find_control = re.compile("[\x00-\x08\x0a-\x1f\x7f\ud800-\udfff]").search
+_find_control_char = re.compile("[\x00-\x08\x0a-\x1f\x7f\ud800-\udfff]").search
 _TOKEN = re.compile(rb"[ \t]*[^ \t]+")
 _WHITESPACE_OR_WORD = re.compile(r"[ \t]+|[^ \t]+")
 #: Address header tokens: whitespace, quoted string, bracketed address, display name word, or any other character.
@@ -123,7 +123,7 @@ def _iter_new_fields(
 def _validate_name(name: Any, location: str) -> str:
     if not isinstance(name, str):
         raise BadMessage(f"{location}: expected a header name or an array of names")
-    if not _is_name(name):
+    if not _is_valid_header_name(name):
         raise BadMessage(f"{location}: {name[:80]!r} is not a valid header name")
     return name
 
@@ -140,7 +140,7 @@ def make_field(name: str, value: Any, *, location: str, smtputf8: bool) -> bytes
     """
     if not isinstance(value, str):
         raise BadMessage(f"{location}: expected a string")
-    if _find_control(value):
+    if _find_control_char(value):
         raise BadMessage(f"{location}: a header cannot contain line breaks or control characters")
     if not smtputf8 and not value.isascii():
         value = _encode_value(name, value, location)
@@ -150,9 +150,9 @@ def make_field(name: str, value: Any, *, location: str, smtputf8: bool) -> bytes
     return b"\r\n".join(lines) + b"\r\n"
 
 
-def _fold(start: bytes, value: bytes) -> list[bytes]:
+def _fold(prefix: bytes, value: bytes) -> list[bytes]:
     """Fold before whitespace, so that unfolding restores *value*, but never before the first word."""
-    lines = [start]
+    lines = [prefix]
     for index, token in enumerate(_TOKEN.findall(b" " + value)):
         if index and len(lines[-1]) + len(token) > FOLD_LINE_BYTES:
             lines.append(token)
@@ -183,17 +183,17 @@ def _encode_runs(tokens: list[str]) -> str:
     Adjacent tokens are encoded together, because decoders drop the whitespace between encoded-words.
     """
     output_pieces: list[str] = []
-    run = whitespace = ""
+    text_to_encode = whitespace = ""
     for token in [*tokens, ""]:
         if not token.isascii() and not token.startswith("<"):
-            run += (whitespace if run else "") + token
-        elif run and token.isspace():
+            text_to_encode += (whitespace if text_to_encode else "") + token
+        elif text_to_encode and token.isspace():
             whitespace = token
             continue
         else:
-            if run:
-                output_pieces += [encode_words(run), whitespace or (" " if token.startswith("<") else "")]
+            if text_to_encode:
+                output_pieces += [encode_words(text_to_encode), whitespace or (" " if token.startswith("<") else "")]
             output_pieces.append(token)
-            run = ""
+            text_to_encode = ""
         whitespace = ""
     return "".join(output_pieces)

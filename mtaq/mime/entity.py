@@ -150,9 +150,9 @@ def find_delimiters(content: bytes | bytearray, boundary: bytes, start: int, end
     return result
 
 
-def iter_part_spans(content: bytes | bytearray, boundaries: Delimiters, end: int) -> Iterator[tuple[int, int]]:
+def iter_part_spans(content: bytes | bytearray, delimiters: Delimiters, end: int) -> Iterator[tuple[int, int]]:
     """Yield the start and end offsets of each part in a multipart body."""
-    for start, stop, is_closing in _iter_spans_after_delimiters(content, boundaries, end):
+    for start, stop, is_closing in _iter_spans_after_delimiters(content, delimiters, end):
         if not is_closing:
             yield start, stop
 
@@ -161,28 +161,28 @@ def iter_child_spans(content: bytes | bytearray, entity: Entity) -> Iterator[tup
     """Yield the start and end offsets of a multipart entity's children, or nothing if it has no boundary."""
     boundary = parse_parameters(entity.text(b"content-type")).get("boundary", "").rstrip()
     if boundary:
-        boundaries = find_delimiters(content, boundary.encode("utf-8", "replace"), entity.body_start, entity.end)
-        yield from iter_part_spans(content, boundaries, entity.end)
+        delimiters = find_delimiters(content, boundary.encode("utf-8", "replace"), entity.body_start, entity.end)
+        yield from iter_part_spans(content, delimiters, entity.end)
 
 
 def iter_preamble_and_epilogue_spans(
-    content: bytes | bytearray, boundaries: Delimiters, entity: Entity
+    content: bytes | bytearray, delimiters: Delimiters, entity: Entity
 ) -> Iterator[tuple[int, int]]:
     """Yield the start and end offsets of a multipart body's preamble and any epilogues."""
-    if boundaries.lines:
-        yield entity.body_start, _trim_line_end(content, entity.body_start, boundaries.lines[0][0])
+    if delimiters.lines:
+        yield entity.body_start, _trim_line_end(content, entity.body_start, delimiters.lines[0][0])
     else:
         yield entity.body_start, entity.end
-    for start, stop, is_closing in _iter_spans_after_delimiters(content, boundaries, entity.end):
+    for start, stop, is_closing in _iter_spans_after_delimiters(content, delimiters, entity.end):
         if is_closing:
             yield start, stop
 
 
 def _iter_spans_after_delimiters(
-    content: bytes | bytearray, boundaries: Delimiters, end: int
+    content: bytes | bytearray, delimiters: Delimiters, end: int
 ) -> Iterator[tuple[int, int, bool]]:
-    for (_, start, is_closing), next_boundary in zip(boundaries.lines, [*boundaries.lines[1:], None], strict=False):
-        yield start, _trim_line_end(content, start, next_boundary[0]) if next_boundary else end, is_closing
+    for (_, start, is_closing), next_delimiter in zip(delimiters.lines, [*delimiters.lines[1:], None], strict=False):
+        yield start, _trim_line_end(content, start, next_delimiter[0]) if next_delimiter else end, is_closing
 
 
 def _trim_line_end(content: bytes | bytearray, start: int, end: int) -> int:

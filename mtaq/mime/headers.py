@@ -100,25 +100,25 @@ def headers_to_dict(content: bytes) -> dict[str, str | list[str]]:
     Repeated headers map to a list.
     """
     header_section = content[: header_end(content, MAX_HEADER_BYTES)].decode("utf-8", "surrogateescape")
-    texts: dict[str, str | list[str]] = {}
+    values_by_name: dict[str, str | list[str]] = {}
     is_plain_ascii = header_section.isascii() and "\x1b" not in header_section
-    fallback = None if is_plain_ascii else find_message_charset(content)
+    fallback_charset = None if is_plain_ascii else find_message_charset(content)
     for match in islice(_TEXT_FIELD.finditer(header_section), MAX_FIELDS):
         name, text = match.groups()
         if "\n" in text:
             text = _TEXT_FOLD.sub("", text)
         text = text.strip(" \t\r\n")
         if not is_plain_ascii:
-            text = decode(text.encode("utf-8", "surrogateescape"), fallback=fallback)
+            text = decode(text.encode("utf-8", "surrogateescape"), fallback=fallback_charset)
         name = name.lower()
-        existing_text = texts.get(name)
+        existing_text = values_by_name.get(name)
         if existing_text is None:
-            texts[name] = text
+            values_by_name[name] = text
         elif isinstance(existing_text, list):
             existing_text.append(text)
         else:
-            texts[name] = [existing_text, text]
-    return texts
+            values_by_name[name] = [existing_text, text]
+    return values_by_name
 
 
 def unfold(value: bytes) -> bytes:

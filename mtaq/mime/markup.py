@@ -10,16 +10,16 @@ _LINE_BREAK_TAGS = ("br", "/p", "/div", "/tr", "/li", "/h")
 def text_of_html(markup: str) -> str:
     """Return the text of *markup*, without styles and scripts."""
     leading_text, *tags = markup.split("<")
-    parts, hidden_tag = [leading_text], ""
+    parts, skipped_element = [leading_text], ""
     for tag in tags:
         name, _, text = tag.partition(">")
         name = name[:8].lower()
-        if hidden_tag:
-            if not name.startswith(f"/{hidden_tag}"):
+        if skipped_element:
+            if not name.startswith(f"/{skipped_element}"):
                 continue
-            hidden_tag = ""
+            skipped_element = ""
         elif name.startswith(("style", "script")):
-            hidden_tag = name[:5]
+            skipped_element = name[:5]
             continue
         parts += ["\n", text] if name.startswith(_LINE_BREAK_TAGS) else [text]
     return html.unescape("".join(parts))

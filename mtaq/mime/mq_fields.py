@@ -17,7 +17,7 @@ PREFIX = "x-mq-"
 
 _starts_with_prefix = re.compile(rb"[xX]-[mM][qQ]-").match
 #: Finds the end of the headers or the first x-mq header. The leading literal makes the search fast.
-_find_end_or_field = re.compile(rb"\n(?:(\r?\n)|[xX]-[mM][qQ]-)").search
+_find_header_end_or_mq_field = re.compile(rb"\n(?:(\r?\n)|[xX]-[mM][qQ]-)").search
 _MQ_FIELD_PATTERN = re.compile(rb"^[xX]-[mM][qQ]-[^\n]*+(?:\n[ \t][^\n]*+)*+(?:\n|\Z)", re.MULTILINE)
 _split_field = re.compile(rb"([!-9;-~]++)[ \t]*+:(.*)\Z", re.DOTALL).match
 
@@ -40,7 +40,7 @@ def has_mq_fields(content: bytes) -> bool:
         return True
     if content.startswith((b"\r\n", b"\n")):
         return False
-    match = _find_end_or_field(content)
+    match = _find_header_end_or_mq_field(content)
     return match is not None and match[1] is None
 
 

@@ -21,9 +21,9 @@ from mtaq.model.message import TlsInfo
 _MAX_NAME_LENGTH: Final = 255  #: RFC 1035 §2.3.4
 _MAX_PATH_BYTES: Final = 900  #: fits a 998-byte line (RFC 5322 §2.1.1)
 _UNSAFE_CHARS: Final = re.compile(r"[^A-Za-z0-9._:\[\]-]")
-_UNSAFE_PATH: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff<>]")
+_UNSAFE_PATH_CHARS: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff<>]")
 _SIGNATURES: Final = re.compile(rb"^dkim-signature[ \t]*+:([^\n]*+(?:\n[ \t][^\n]*+)*+)", re.MULTILINE)
-_find_signed_names: Final = re.compile(rb"(?:^|;)h=([^;]*)").search
+_find_h_tag: Final = re.compile(rb"(?:^|;)h=([^;]*)").search
 
 
 def build_received_header(
@@ -52,11 +52,16 @@ def build_received_header(
     if esmtp:
         protocol = ("UTF8SMTP" if smtputf8 else "ESMTP") + ("S" if tls else "") + ("A" if is_authenticated else "")
     lines = [
-        _format_from_by(helo, remote_ip, hostname, protocol, "" if tls is None else tls.version),
+        _format_from_and_by_clauses(helo, remote_ip, hostname, protocol, "" if tls is None else tls.version),
         f"id {transaction_id}",
     ]
     is_encodable = recipient.isascii() or protocol.startswith("UTF8")
-    if recipient and is_encodable and not _UNSAFE_PATH.search(recipient) and len(recipient.encode()) <= _MAX_PATH_BYTES:
+    if (
+        recipient
+        and is_encodable
+        and not _UNSAFE_PATH_CHARS.search(recipient)
+        and len(recipient.encode()) <= _MAX_PATH_BYTES
+    ):
         lines.append(f"for <{recipient}>")
     if tls is not None:
         lines.append(f"tls {_UNSAFE_CHARS.sub('?', tls.cipher)}")  # RFC 8314 §4.3
@@ -66,19 +71,19 @@ def build_received_header(
 
 
 @lru_cache(maxsize=256)
-def _format_from_by(helo: str, remote_ip: str, hostname: str, protocol: str, tls_version: str) -> str:
+def _format_from_and_by_clauses(helo: str, remote_ip: str, hostname: str, protocol: str, tls_version: str) -> str:
     """Format the ``from`` and ``by`` lines of ``Received``, which are the same for every message in a session."""
-    client = _UNSAFE_CHARS.sub("?", helo[:_MAX_NAME_LENGTH]) or "unknown"
+    safe_helo = _UNSAFE_CHARS.sub("?", helo[:_MAX_NAME_LENGTH]) or "unknown"
     version = f" ({_UNSAFE_CHARS.sub('?', tls_version)})" if tls_version else ""
     return (
-        f"Received: from {client} ({_format_address_literal(remote_ip)})\r\n\tby "
+        f"Received: from {safe_helo} ({_format_address_literal(remote_ip)})\r\n\tby "
         f"{_UNSAFE_CHARS.sub('?', hostname)} with {protocol}{version}"
     )
 
 
 def build_return_path_header(envelope: str) -> bytes:
     """Return the ``Return-Path`` header with its CRLF (RFC 5321 §4.4). An empty *envelope* is the null sender."""
-    return f"Return-Path: <{_UNSAFE_PATH.sub('?', envelope)}>\r\n".encode()
+    return f"Return-Path: <{_UNSAFE_PATH_CHARS.sub('?', envelope)}>\r\n".encode()
 
 
 def format_header_date(now: datetime) -> str:
@@ -126,7 +131,7 @@ def _find_signed_header_names(content: bytes) -> set[str]:
     """Return the lowercase header names in the ``h=`` tags of all DKIM signatures."""
     names: set[str] = set()
     for match in _SIGNATURES.finditer(content[: header_end(content)].lower()):
-        h_tag = _find_signed_names(b"".join(match[1].split()))
+        h_tag = _find_h_tag(b"".join(match[1].split()))
         if h_tag is not None:
             names.update(h_tag[1].decode("latin-1").split(":"))
     return names

@@ -16,7 +16,7 @@ from mtaq.mime.words import decode_header_bytes
 RECIPIENT_FIELDS = (b"to", b"cc", b"bcc")
 _RESENT_PREFIX = b"resent-"
 
-_is_closed_quote = re.compile(r'"(?:[^"\\]++|\\.)*+"', re.DOTALL).fullmatch
+_is_complete_quoted_string = re.compile(r'"(?:[^"\\]++|\\.)*+"', re.DOTALL).fullmatch
 _is_address_like = re.compile(r"[^\s@]+@[^\s@]+").fullmatch
 
 
@@ -54,12 +54,12 @@ def parse_mailboxes(value: str) -> list[str]:
         ValueError: A quote or comment is not closed.
     """
     mailboxes: list[str] = []
-    text, angle_addresses, depth = "", list[str](), 0
+    text, angle_addresses, comment_depth = "", list[str](), 0
     for match in ADDRESS_TOKEN.finditer(value):
         kind = match.lastgroup
         if kind == "open" or kind == "close":
-            depth = max(0, depth + (1 if kind == "open" else -1))
-        elif depth:
+            comment_depth = max(0, comment_depth + (1 if kind == "open" else -1))
+        elif comment_depth:
             continue
         elif kind == "angle":
             angle_addresses.append(match[0][1:-1].strip())
@@ -70,11 +70,11 @@ def parse_mailboxes(value: str) -> list[str]:
         elif kind == "end":
             mailboxes += angle_addresses or [text.strip()]
             text, angle_addresses = "", []
-        elif kind == "quoted" and not _is_closed_quote(match[0]):
+        elif kind == "quoted" and not _is_complete_quoted_string(match[0]):
             raise ValueError(f"a quoted string is not closed: {match[0][:80]!r}")
         else:
             text += match[0]
-    if depth:
+    if comment_depth:
         raise ValueError(f"a parenthesized comment is not closed: {value[:80]!r}")
     mailboxes += angle_addresses or [text.strip()]
     return [mailbox for mailbox in mailboxes if mailbox]

@@ -51,7 +51,7 @@ _REPORT_TYPES = (
     b"message/global-disposition-notification", b"message/feedback-report",
 )  # fmt: skip
 
-_TYPE, _ENCODING = b"content-type", b"content-transfer-encoding"
+_TYPE_HEADER, _ENCODING_HEADER = b"content-type", b"content-transfer-encoding"
 #: Bytes that only some clients treat as a line break, or ignore.
 _AMBIGUOUS_BYTE = re.compile(rb"\r(?!\n)|\0")
 #: A line that is not a header; some clients start the body there.
@@ -172,23 +172,23 @@ class _Sanitizer:
     ) -> None:
         entity = self._parse_entity(start, end)
         self._part_count[0] += 1
-        types = entity.values(_TYPE)
-        media_types = [_normalize_media_type(value.partition(b";")[0]) for value in types]
+        content_types = entity.values(_TYPE_HEADER)
+        media_types = [_normalize_media_type(value.partition(b";")[0]) for value in content_types]
         ambiguous_part_offsets = tuple(offset for offset in ambiguous_offsets if start <= offset < end)
         if self._part_count[0] > MAX_PARTS or depth > MAX_DEPTH:
-            self._make_text(entity, ambiguous_part_offsets)
+            self._relabel_as_text(entity, ambiguous_part_offsets)
         elif any(media_type.startswith((b"multipart/", b"message/")) for media_type in media_types) or (
-            in_digest and not types
+            in_digest and not content_types
         ):
-            self._walk_composite(entity, types, depth, ambiguous_part_offsets)
+            self._walk_composite(entity, content_types, depth, ambiguous_part_offsets)
         elif any(b"html" in media_type or b"=?" in media_type for media_type in media_types):
-            self._make_text(entity, ambiguous_part_offsets) if self._has_junk(entity) else self._clean_part(
-                entity, types
-            )
+            self._relabel_as_text(entity, ambiguous_part_offsets) if self._has_invalid_header_line(
+                entity
+            ) else self._clean_part(entity, content_types)
         elif any(entity.body_start <= offset for offset in ambiguous_part_offsets):
-            self._make_base64(entity)
+            self._reencode_as_base64(entity)
         elif ambiguous_part_offsets:
-            self._make_text(entity, ambiguous_part_offsets)
+            self._relabel_as_text(entity, ambiguous_part_offsets)
 
     def _parse_entity(self, start: int, end: int) -> Entity:
         """Parse a part, replacing bare CR and NUL in its headers with spaces so that all clients agree."""
@@ -198,30 +198,34 @@ class _Sanitizer:
         self._content[start : entity.header_end] = _AMBIGUOUS_BYTE.sub(b" ", self._content[start : entity.header_end])
         return parse_entity(self._content, start, end)
 
-    def _has_junk(self, entity: Entity) -> bool:
+    def _has_invalid_header_line(self, entity: Entity) -> bool:
         """Return whether the headers contain an invalid line, which some clients treat as the start of the body."""
         start = entity.start
-        if mbox := _MBOX_LINE.match(self._content, start, entity.header_end):
-            start = mbox.end()
+        if mbox_match := _MBOX_LINE.match(self._content, start, entity.header_end):
+            start = mbox_match.end()
         return self._content.startswith((b" ", b"\t"), start, entity.header_end) or bool(
             _INVALID_HEADER_LINE.search(self._content, start, entity.header_end)
         )
 
     def _walk_composite(
-        self, entity: Entity, types: list[bytes], depth: int, ambiguous_offsets: tuple[int, ...]
+        self, entity: Entity, content_types: list[bytes], depth: int, ambiguous_offsets: tuple[int, ...]
     ) -> None:
-        media_type = types[0].partition(b";")[0].strip().lower() if types else b"message/rfc822"
-        if len(types) > 1 or any(offset < entity.body_start for offset in ambiguous_offsets) or self._has_junk(entity):
-            self._make_text(entity, ambiguous_offsets)
+        media_type = content_types[0].partition(b";")[0].strip().lower() if content_types else b"message/rfc822"
+        if (
+            len(content_types) > 1
+            or any(offset < entity.body_start for offset in ambiguous_offsets)
+            or self._has_invalid_header_line(entity)
+        ):
+            self._relabel_as_text(entity, ambiguous_offsets)
         elif media_type in _REPORT_TYPES:
             if ambiguous_offsets:
-                self._make_base64(entity)
+                self._reencode_as_base64(entity)
         elif media_type.startswith(b"message/") and b"partial" not in media_type:
             self._walk_message(entity, depth, ambiguous_offsets)
         else:
-            boundary = parse_boundary(types[0]) if media_type.startswith(b"multipart/") else None
+            boundary = parse_boundary(content_types[0]) if media_type.startswith(b"multipart/") else None
             if boundary is None:
-                self._make_text(entity, ambiguous_offsets)
+                self._relabel_as_text(entity, ambiguous_offsets)
             else:
                 self._walk_parts(
                     entity, boundary, depth, ambiguous_offsets, in_digest=media_type == b"multipart/digest"
@@ -230,41 +234,41 @@ class _Sanitizer:
     def _walk_parts(
         self, entity: Entity, boundary: bytes, depth: int, ambiguous_offsets: tuple[int, ...], *, in_digest: bool
     ) -> None:
-        boundaries = find_delimiters(self._content, boundary, entity.body_start, entity.end)
-        if len(boundaries.lines) > MAX_PARTS or len(boundaries.ambiguous) > MAX_PARTS:
-            self._make_text(entity, ambiguous_offsets)
+        delimiters = find_delimiters(self._content, boundary, entity.body_start, entity.end)
+        if len(delimiters.lines) > MAX_PARTS or len(delimiters.ambiguous) > MAX_PARTS:
+            self._relabel_as_text(entity, ambiguous_offsets)
             return
         if entity.encoding not in IDENTITY_ENCODINGS:  # forbidden by RFC 2045 §6.4, but some clients decode it
-            self._remove_headers(entity, _ENCODING)
-        ambiguous_offsets += tuple(boundaries.ambiguous)
-        for start, end in iter_part_spans(self._content, boundaries, entity.end):
+            self._remove_headers(entity, _ENCODING_HEADER)
+        ambiguous_offsets += tuple(delimiters.ambiguous)
+        for start, end in iter_part_spans(self._content, delimiters, entity.end):
             self._walk(start, end, depth + 1, ambiguous_offsets, in_digest=in_digest)
         for start, end in iter_preamble_and_epilogue_spans(
-            self._content, boundaries, entity
+            self._content, delimiters, entity
         ):  # preamble and epilogue, usually hidden
             self._walk(start, end, depth + 1, ambiguous_offsets)
 
     def _walk_message(self, entity: Entity, depth: int, ambiguous_offsets: tuple[int, ...]) -> None:
         encoding = entity.encoding
-        if len(entity.values(_ENCODING)) <= 1 and encoding in IDENTITY_ENCODINGS:
+        if len(entity.values(_ENCODING_HEADER)) <= 1 and encoding in IDENTITY_ENCODINGS:
             self._walk(entity.body_start, entity.end, depth + 1, ambiguous_offsets)
         elif encoding in ("base64", "quoted-printable"):
             inner_content = decode_body(bytes(self._content[entity.body_start : entity.end]), encoding)
             inner_content = _Sanitizer(
                 inner_content, self._get_html_cleaner, depth=depth + 1, part_count=self._part_count
             ).run()
-            self._put_base64(entity, inner_content)
+            self._replace_with_base64(entity, inner_content)
         else:
-            self._make_text(entity, ambiguous_offsets)
+            self._relabel_as_text(entity, ambiguous_offsets)
 
     # Rewriting parts
 
-    def _clean_part(self, entity: Entity, types: list[bytes]) -> None:
+    def _clean_part(self, entity: Entity, content_types: list[bytes]) -> None:
         newline = self._get_newline(entity)
         data = decode_body(bytes(self._content[entity.body_start : entity.end]), entity.encoding)
-        charset = parse_parameters(entity.text(_TYPE)).get("charset", "")
+        charset = parse_parameters(entity.text(_TYPE_HEADER)).get("charset", "")
         codec = find_codec(charset) if charset else None
-        is_unambiguous_html = len(types) == 1 and len(_CHARSET_WORD.findall(types[0])) == 1
+        is_unambiguous_html = len(content_types) == 1 and len(_CHARSET_WORD.findall(content_types[0])) == 1
         is_unambiguous_html = is_unambiguous_html and entity.media_type == "text/html"
         keeps_content_type = is_unambiguous_html and codec is not None and _is_ascii_compatible(codec) is not None
         text = _clean_or_escape(decode(data, charset or None), self._get_html_cleaner.clean)
@@ -273,12 +277,12 @@ class _Sanitizer:
         sanitized_body = text.encode(codec if keeps_content_type and codec else "utf-8", "xmlcharrefreplace")
         self._remove_headers(entity, b"content-md5", b"content-length")
         if not keeps_content_type:
-            self._remove_headers(entity, _TYPE)
+            self._remove_headers(entity, _TYPE_HEADER)
             self._add_header(entity, b"Content-Type: text/html; charset=utf-8")
-        self._put_body(entity, sanitized_body.replace(b"\n", newline), newline)
+        self._replace_body(entity, sanitized_body.replace(b"\n", newline), newline)
 
-    def _put_body(self, entity: Entity, data: bytes, newline: bytes) -> None:
-        encodings = entity.values(_ENCODING)
+    def _replace_body(self, entity: Entity, data: bytes, newline: bytes) -> None:
+        encodings = entity.values(_ENCODING_HEADER)
         encoding = entity.encoding if len(encodings) <= 1 else "?"
         if encoding == "base64":
             line_ending = newline if self._content.endswith(b"\n", entity.body_start, entity.end) else b""
@@ -287,26 +291,28 @@ class _Sanitizer:
             self._edits.append((entity.body_start, entity.end, data))
         else:
             if encoding != "quoted-printable":
-                self._remove_headers(entity, _ENCODING)
+                self._remove_headers(entity, _ENCODING_HEADER)
                 self._add_header(entity, b"Content-Transfer-Encoding: quoted-printable")
             self._edits.append((entity.body_start, entity.end, to_quoted_printable(data, newline)))
 
-    def _make_text(self, entity: Entity, ambiguous_offsets: tuple[int, ...]) -> None:
+    def _relabel_as_text(self, entity: Entity, ambiguous_offsets: tuple[int, ...]) -> None:
         """Relabel the part as plain text, so that every client shows its source."""
         body = bytes(self._content[entity.body_start : entity.end])
-        self._remove_headers(entity, _TYPE, _ENCODING, b"content-md5")
+        self._remove_headers(entity, _TYPE_HEADER, _ENCODING_HEADER, b"content-md5")
         self._add_header(entity, b"Content-Type: text/plain; charset=utf-8")
         if any(entity.body_start <= offset < entity.end for offset in ambiguous_offsets):
-            self._put_base64(entity, body)
+            self._replace_with_base64(entity, body)
         elif not body.isascii():
             self._add_header(entity, b"Content-Transfer-Encoding: 8bit")
 
-    def _make_base64(self, entity: Entity) -> None:
+    def _reencode_as_base64(self, entity: Entity) -> None:
         """Re-encode the part as base64, which cannot be mistaken for a delimiter."""
-        self._put_base64(entity, decode_body(bytes(self._content[entity.body_start : entity.end]), entity.encoding))
+        self._replace_with_base64(
+            entity, decode_body(bytes(self._content[entity.body_start : entity.end]), entity.encoding)
+        )
 
-    def _put_base64(self, entity: Entity, data: bytes) -> None:
-        self._remove_headers(entity, _ENCODING, b"content-md5", b"content-length")
+    def _replace_with_base64(self, entity: Entity, data: bytes) -> None:
+        self._remove_headers(entity, _ENCODING_HEADER, b"content-md5", b"content-length")
         self._add_header(entity, b"Content-Transfer-Encoding: base64")
         self._edits.append((entity.body_start, entity.end, to_base64(data, self._get_newline(entity))))
 
@@ -317,8 +323,10 @@ class _Sanitizer:
 
     def _add_header(self, entity: Entity, field: bytes) -> None:
         newline = self._get_newline(entity)
-        starts_line = entity.header_end == entity.start or self._content[entity.header_end - 1] == 0x0A
-        self._edits.append((entity.header_end, entity.header_end, (b"" if starts_line else newline) + field + newline))
+        is_at_line_start = entity.header_end == entity.start or self._content[entity.header_end - 1] == 0x0A
+        self._edits.append(
+            (entity.header_end, entity.header_end, (b"" if is_at_line_start else newline) + field + newline)
+        )
 
     def _get_newline(self, entity: Entity) -> bytes:
         return b"\r\n" if self._content.find(b"\r\n", entity.start, entity.body_start) >= 0 else b"\n"

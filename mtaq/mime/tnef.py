@@ -54,13 +54,13 @@ def unpack(data: bytes, depth: int = 0) -> tuple[list[TnefAttachment], bool]:
         return [], False
     codepage, raw_attachments, is_complete = "cp1252", list[dict[str, Any]](), True
     try:
-        for item in _iter_objects(data):
-            if item.name == TNEF.ATTOEMCODEPAGE:
-                codepage = Codepage(int.from_bytes(item.data[:4], "little")).best_guess() or codepage
-            elif item.name == TNEF.ATTATTACHRENDDATA:
+        for tnef_object in _iter_objects(data):
+            if tnef_object.name == TNEF.ATTOEMCODEPAGE:
+                codepage = Codepage(int.from_bytes(tnef_object.data[:4], "little")).best_guess() or codepage
+            elif tnef_object.name == TNEF.ATTATTACHRENDDATA:
                 raw_attachments.append({})
-            elif item.level == TNEF.LVL_ATTACHMENT and raw_attachments:
-                raw_attachments[-1] |= _read_attachment_properties(item, codepage)
+            elif tnef_object.level == TNEF.LVL_ATTACHMENT and raw_attachments:
+                raw_attachments[-1] |= _read_attachment_properties(tnef_object, codepage)
     except Exception:  # tnefparse raises arbitrary errors on malformed input
         is_complete = False
     attachments: list[TnefAttachment] = []
@@ -96,18 +96,18 @@ def _iter_objects(data: bytes) -> Iterator[TNEFObject]:
     raise ValueError("too many TNEF objects")
 
 
-def _read_attachment_properties(item: TNEFObject, codepage: str) -> dict[str, Any]:
+def _read_attachment_properties(tnef_object: TNEFObject, codepage: str) -> dict[str, Any]:
     """Return the attachment properties stored in one TNEF object."""
-    if item.name == TNEF.ATTATTACHTITLE:
-        return {"title": decode(item.data, codepage)}
-    if item.name == TNEF.ATTATTACHDATA:
-        return {"octets": item.data}
-    if item.name != TNEF.ATTATTACHMENT:
+    if tnef_object.name == TNEF.ATTATTACHTITLE:
+        return {"title": decode(tnef_object.data, codepage)}
+    if tnef_object.name == TNEF.ATTATTACHDATA:
+        return {"octets": tnef_object.data}
+    if tnef_object.name != TNEF.ATTATTACHMENT:
         return {}
-    if int.from_bytes(item.data[:4], "little") > _MAX_PROPERTIES:
+    if int.from_bytes(tnef_object.data[:4], "little") > _MAX_PROPERTIES:
         raise ValueError("too many attachment properties")
     properties: dict[str, Any] = {}
-    for attribute in decode_mapi(_GuardedBytes(item.data), codepage):
+    for attribute in decode_mapi(_GuardedBytes(tnef_object.data), codepage):
         if attribute.name in _PROPERTY_NAMES:
             properties[_PROPERTY_NAMES[attribute.name]] = attribute.data
         elif attribute.name == mapi.MAPI_ATTACH_DATA_OBJ:  # ``data`` would strip trailing NULs

@@ -31,9 +31,9 @@ def _decode_base64(body: bytes) -> bytes:
     """Decode base64, continuing after embedded padding as some clients do, so that no content is missed."""
     data = bytearray()
     for piece in body.split(b"=") if b"=" in body.rstrip(b"=\r\n\t ") else [body]:
-        digits = _NON_BASE64.sub(b"", piece)
-        digits = digits[: len(digits) - 1] if len(digits) % 4 == 1 else digits
-        data += base64.b64decode(digits + b"=" * (-len(digits) % 4))
+        base64_chars = _NON_BASE64.sub(b"", piece)
+        base64_chars = base64_chars[: len(base64_chars) - 1] if len(base64_chars) % 4 == 1 else base64_chars
+        data += base64.b64decode(base64_chars + b"=" * (-len(base64_chars) % 4))
     return bytes(data)
 
 

@@ -52,12 +52,12 @@ def _repair_big5(pair: bytes) -> tuple[str, int]:
 
 
 def _register_error_handler(codec: str, repair: Callable[[bytes], tuple[str, int]]) -> str:
-    def handle(error: UnicodeError) -> tuple[str, int]:
+    def handle_decode_error(error: UnicodeError) -> tuple[str, int]:
         assert isinstance(error, UnicodeDecodeError)
         text, length = repair(error.object[error.start : error.start + 2])
         return text, error.start + length
 
-    codecs.register_error(name := f"mtaq.{codec}", handle)
+    codecs.register_error(name := f"mtaq.{codec}", handle_decode_error)
     return name
 
 

@@ -45,10 +45,10 @@ def decode_words(text: str) -> str:
         if pending_word is not None and not gap_text and pending_word[0] == charset:
             pending_word = (charset, pending_word[1] + payload)
         else:
-            pieces += [_decode_pending(pending_word), gap_text]
+            pieces += [_decode_pending_word(pending_word), gap_text]
             pending_word = (charset, payload)
         position = match.end()
-    return "".join([*pieces, _decode_pending(pending_word), text[position:]])
+    return "".join([*pieces, _decode_pending_word(pending_word), text[position:]])
 
 
 def has_encoded_word(text: str) -> bool:
@@ -83,5 +83,5 @@ def _decode_payload(encoding: str, text: str) -> bytes | None:
         return None
 
 
-def _decode_pending(word: tuple[str, bytes] | None) -> str:
+def _decode_pending_word(word: tuple[str, bytes] | None) -> str:
     return "" if word is None else decode(word[1], word[0])

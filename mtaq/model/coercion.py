@@ -44,18 +44,18 @@ def coerce_properties(properties: Mapping[str, Any]) -> dict[str, Any]:
 def _make_object_coercer(coercers: Mapping[str, _Coercer]) -> _Coercer:
     """Return a function that coerces each known key of a JSON object, and turns a blank object into ``None``."""
 
-    def read(value: Any) -> Any:
+    def coerce(value: Any) -> Any:
         if not isinstance(value, Mapping):
             return None if _is_blank(value) else value
         result = {}
-        for name, part in value.items():
+        for name, member in value.items():
             coercer = coercers.get(name)
-            coerced_value = part if coercer is None or part is None else coercer(part)
-            if coerced_value is not None or part is None:
+            coerced_value = member if coercer is None or member is None else coercer(member)
+            if coerced_value is not None or member is None:
                 result[name] = coerced_value
         return result or None
 
-    return read
+    return coerce
 
 
 def _is_blank(value: Any) -> bool:
@@ -144,11 +144,11 @@ def _coerce_list(value: Any, separators: str) -> Any:
 
 
 def _make_array_coercer(coerce_item: _Coercer, separators: str = "") -> _Coercer:
-    def read(value: Any) -> Any:
+    def coerce(value: Any) -> Any:
         items = None if _is_blank(value) else _coerce_list(value, separators)
         return [coerce_item(item) for item in items] or None if isinstance(items, list) else items
 
-    return read
+    return coerce
 
 
 def _coerce_results(value: Any) -> Any:
@@ -167,7 +167,7 @@ def _coerce_queues(value: Any) -> Any:
     """Coerce queue overrides, where ``null`` or ``false`` disables a queue."""
     if not isinstance(value, Mapping):
         return None if _is_blank(value) else value
-    return {name: None if part is False else _coerce_string(part) or part for name, part in value.items()}
+    return {name: None if member is False else _coerce_string(member) or member for name, member in value.items()}
 
 
 def _coerce_smarthost(value: Any) -> Any:
@@ -213,13 +213,13 @@ def _coerce_header_values(value: Any) -> Any:
 def _make_headers_coercer(coerce_value: _Coercer) -> _Coercer:
     """Return a function that coerces a JSON object of headers, dropping headers whose value is null."""
 
-    def read(value: Any) -> Any:
+    def coerce(value: Any) -> Any:
         if not isinstance(value, Mapping):
             return None if _is_blank(value) else value
-        result = {name: coerce_value(part) for name, part in value.items()}
-        return {name: part for name, part in result.items() if part is not None} or None
+        result = {name: coerce_value(member) for name, member in value.items()}
+        return {name: member for name, member in result.items() if member is not None} or None
 
-    return read
+    return coerce
 
 
 def _coerce_dkim(value: Any) -> Any:

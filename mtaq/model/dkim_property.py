@@ -79,7 +79,7 @@ def decode_dkim(value: object) -> tuple[DkimRequest, ...]:
 def without_keys(value: Any) -> Any:
     """Return the ``dkim`` property with its private keys removed."""
     if isinstance(value, dict):
-        return {name: part for name, part in value.items() if name != "key"}
+        return {name: field_value for name, field_value in value.items() if name != "key"}
     return [without_keys(item) for item in value] if isinstance(value, list) else value
 
 

@@ -15,7 +15,7 @@ RANDOM_BYTES: Final = 16
 
 _DIGITS: Final = "0123456789abcdefghijklmnopqrstuv"
 #: Lookup table of base32 digit pairs; the standard encoder costs three times as much as the rest of the ID.
-_PAIRS: Final = [high + low for high in _DIGITS for low in _DIGITS]
+_DIGIT_PAIRS: Final = [high + low for high in _DIGITS for low in _DIGITS]
 #: Maps a random byte to a base32 digit.
 _BYTE_TO_DIGIT: Final = bytes(ord(_DIGITS[octet & 31]) for octet in range(256))
 
@@ -31,14 +31,19 @@ def transaction_id(server_id: str, *, now: datetime, random_bytes: bytes) -> str
         random_bytes: ``RANDOM_BYTES`` random bytes.
     """
     time_bits = int(now.timestamp() * 1000) << 2 & 0x3_FFFF_FFFF_FFFF
-    high, middle, low = _PAIRS[time_bits >> 40], _PAIRS[time_bits >> 30 & 1023], _PAIRS[time_bits >> 20 & 1023]
+    high, middle, low = (
+        _DIGIT_PAIRS[time_bits >> 40],
+        _DIGIT_PAIRS[time_bits >> 30 & 1023],
+        _DIGIT_PAIRS[time_bits >> 20 & 1023],
+    )
     entropy = random_bytes.translate(_BYTE_TO_DIGIT).decode("ascii")
-    return f"{server_id}.{high}{middle}{low}{_PAIRS[time_bits >> 10 & 1023]}{_PAIRS[time_bits & 1023]}{entropy}"
+    last_pair = _DIGIT_PAIRS[time_bits & 1023]
+    return f"{server_id}.{high}{middle}{low}{_DIGIT_PAIRS[time_bits >> 10 & 1023]}{last_pair}{entropy}"
 
 
-def recipient_id(transaction: str, recipient_number: int) -> str:
+def recipient_id(id_prefix: str, recipient_number: int) -> str:
     """Return the message ID for one recipient of a transaction. Recipients are numbered from 1."""
-    return f"{transaction}.{recipient_number}"
+    return f"{id_prefix}.{recipient_number}"
 
 
 #: Random bytes needed by ``make_traceparent``: 16 for the trace ID and 8 for the first span ID.

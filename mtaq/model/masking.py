@@ -17,14 +17,14 @@ _JSON_PASSWORD = re.compile(r"""(password["']?\s*:\s*)(?:"(?:[^"\\]|\\.)*"?|'[^'
 
 def mask_properties(properties: Mapping[str, Any]) -> dict[str, Any]:
     """Return *properties* with ``MASK`` in place of each credential."""
-    return {name: _mask(value) if name in _SECRET_PROPERTIES else value for name, value in properties.items()}
+    return {name: _mask_secrets(value) if name in _SECRET_PROPERTIES else value for name, value in properties.items()}
 
 
-def _mask(value: Any) -> Any:
+def _mask_secrets(value: Any) -> Any:
     if isinstance(value, Mapping):
         return {name: MASK if item and _SECRET_FIELD.search(name) else item for name, item in value.items()}
     if isinstance(value, list):
-        return [_mask(item) for item in value]
+        return [_mask_secrets(item) for item in value]
     if isinstance(value, str) and not _PLAIN_HOST.fullmatch(value):
         return MASK  # mistyped JSON, or a URL with credentials
     return value
@@ -42,13 +42,13 @@ def unmask_properties(properties: Mapping[str, Any], stored_properties: Mapping[
         ValueError: A property is new or was edited, but still contains the mask. Restoring the secret could then send
             it to another host.
     """
-    result = dict(properties)
+    unmasked_properties = dict(properties)
     for name in _SECRET_PROPERTIES:
-        if _contains_mask(result.get(name)):
-            if _mask(stored_properties.get(name)) != result[name]:
+        if _contains_mask(unmasked_properties.get(name)):
+            if _mask_secrets(stored_properties.get(name)) != unmasked_properties[name]:
                 raise ValueError(f"{name} is new or has changed; enter the real secret instead of {MASK}")
-            result[name] = stored_properties[name]
-    return result
+            unmasked_properties[name] = stored_properties[name]
+    return unmasked_properties
 
 
 def _contains_mask(value: Any) -> bool:

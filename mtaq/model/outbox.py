@@ -57,17 +57,17 @@ def decode_outbox(body: bytes) -> OutboxMessage:
     if not isinstance(properties, dict):
         raise BadMessage(f"expected a JSON object, not {describe_json_type(properties)}")
     mime = properties.get("mime")
-    structure = mime if isinstance(mime, dict) else None
+    mime_structure = mime if isinstance(mime, dict) else None
     key = None
     if isinstance(mime, str):
         content = mime.encode()
     elif is_stored(properties):
         content, key = _parse_stored_content(properties)
     else:
-        content = b"" if structure is not None else decode_content(properties)
+        content = b"" if mime_structure is not None else decode_content(properties)
     for name in CONTENT_PROPERTIES if key is None else content_property_names(properties):
         properties.pop(name, None)
-    return _parse_message(properties, content, structure, key)
+    return _parse_message(properties, content, mime_structure, key)
 
 
 def _parse_stored_content(properties: Mapping[str, Any]) -> tuple[bytes, StoredKey]:
@@ -162,9 +162,9 @@ def _parse_canonical_message(
         raise BadMessage("no recipient")
     fields: dict[str, Any] = {}
     for name, value in properties.items():
-        if value is None or name not in _FIELDS:
+        if value is None or name not in _PROPERTY_SPECS:
             continue
-        field, expected_type, parse = _FIELDS[name]
+        field, expected_type, parse = _PROPERTY_SPECS[name]
         if not isinstance(value, expected_type):
             raise BadMessage(f"{name}: expected {_TYPE_NAMES[expected_type]}, not {describe_json_type(value)}")
         fields[field] = value if parse is None else parse(name, value)
@@ -286,7 +286,7 @@ def _is_string_list(value: object) -> bool:
 
 def _parse_smarthost(_: str, smarthost: Mapping[str, Any]) -> Smarthost:
     hostname, port, security = smarthost.get("hostname"), smarthost.get("port", 25), smarthost.get("security")
-    if not isinstance(hostname, str) or not _is_host(hostname):
+    if not isinstance(hostname, str) or not _is_valid_host(hostname):
         raise BadMessage("smarthost.hostname: expected a hostname or IP address")
     if isinstance(port, bool) or not isinstance(port, int) or not 0 < port < 65536:
         raise BadMessage("smarthost.port: expected a number from 1 to 65535")
@@ -310,7 +310,7 @@ def _parse_credential(smarthost: Mapping[str, Any], name: str) -> str | None:
     return value
 
 
-_is_host: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.:-]{0,253}[A-Za-z0-9_.])?").fullmatch
+_is_valid_host: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.:-]{0,253}[A-Za-z0-9_.])?").fullmatch
 
 
 def _parse_dsn_property(_: str, parameters: Mapping[str, Any]) -> DsnRequest:
@@ -340,7 +340,7 @@ def _parse_queue_overrides(_: str, overrides: Mapping[str, Any]) -> dict[str, st
 
 _TYPE_NAMES: Final[Mapping[type, str]] = {str: "a string", dict: "an object", list: "an array", bool: "true or false"}
 
-_FIELDS: Final[Mapping[str, tuple[str, type, Callable[[str, Any], Any] | None]]] = {
+_PROPERTY_SPECS: Final[Mapping[str, tuple[str, type, Callable[[str, Any], Any] | None]]] = {
     "message-id": ("message_id", str, None),
     "envelope": ("envelope", str, None),
     "recipient": ("recipient", str, None),

@@ -39,12 +39,12 @@ def urgent_queue(outbox: str) -> str:
     return f"{outbox}.urgent"
 
 
-def host_queue(outbox: str, number: int) -> str:
+def host_queue(outbox: str, host_number: int) -> str:
     """Return the name of the queue for mail that must be sent from one cluster host's source IPs.
 
-    *number* identifies the host, counting from 1.
+    *host_number* identifies the host, counting from 1.
     """
-    return f"{outbox}.host.{number}"
+    return f"{outbox}.host.{host_number}"
 
 
 def get_parent_outbox(name: str) -> str | None:

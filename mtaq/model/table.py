@@ -176,11 +176,11 @@ class Table:
             yield Row(
                 skipped_line.number,
                 empty_cells,
-                f"{skipped_line.text!r} is neither data nor a known header; expected a column {self._key_name}",
+                f"{skipped_line.text!r} is neither data nor a known header; expected a column {self._key_column_name}",
             )
         while (line := self._next_line()) is not None:
             try:
-                cells = self._split(line.text)
+                cells = self._split_row(line.text)
                 if any(cell.strip() if self._all_columns else cell for cell in cells) and not self._repeats_header(
                     line, cells
                 ):
@@ -195,30 +195,30 @@ class Table:
         line = self._pending_lines.popleft() if self._pending_lines else next(self._lines, None)
         if line is None or not self._header or not _has_unclosed_quote(line.text):
             return line
-        continuation: list[_Line] = []
-        key_count = int(self._has_key(line.text + '"'))
-        while len(continuation) < _MAX_LINES_PER_CELL and (
+        continuation_lines: list[_Line] = []
+        key_count = int(self._has_key_cell(line.text + '"'))
+        while len(continuation_lines) < _MAX_LINES_PER_CELL and (
             next_line := self._pending_lines.popleft() if self._pending_lines else next(self._lines, None)
         ):
-            continuation.append(next_line)
-            key_count += self._has_key(next_line.text)
+            continuation_lines.append(next_line)
+            key_count += self._has_key_cell(next_line.text)
             if key_count > 1:  # a missing closing quote: these are separate rows
                 break
             if _has_unclosed_quote(next_line.text):
                 return _Line(
                     line.number,
-                    ("\n" if self._all_columns else " ").join(part.text for part in (line, *continuation)),
-                    any(segment.is_encoding_guessed for segment in (line, *continuation)),
+                    ("\n" if self._all_columns else " ").join(part.text for part in (line, *continuation_lines)),
+                    any(segment.is_encoding_guessed for segment in (line, *continuation_lines)),
                 )
-        self._pending_lines.extendleft(reversed(continuation))
+        self._pending_lines.extendleft(reversed(continuation_lines))
         return line
 
-    def _has_key(self, text: str) -> bool:
+    def _has_key_cell(self, text: str) -> bool:
         # Joining two rows would show one person's data to another, so quotes must not hide a key.
         return self._find_key(text.replace('"', "") if self._all_columns else text) is not None
 
     @property
-    def _key_name(self) -> str:
+    def _key_column_name(self) -> str:
         return self._columns[0].name
 
     def _reorder_cells(self, line: _Line, cells: list[str]) -> tuple[str, ...]:
@@ -240,7 +240,7 @@ class Table:
             if "@" in ordered_cells[1] and self._is_key(ordered_cells[1].strip()):
                 raise ValueError(
                     f"found {ordered_cells[1]!r} in the {names[1]} column; "
-                    f"put one {self._key_name} on each line, or add a header"
+                    f"put one {self._key_column_name} on each line, or add a header"
                 )
         if self._all_columns:
             _check_encoding(line)
@@ -269,10 +269,10 @@ class Table:
     # Lines
 
     def _read_lines(self, file: IO[bytes]) -> Iterator[_Line]:
-        for number, raw_line in enumerate(_split_lines(self._read_utf8_blocks(file)), 1):
+        for line_number, raw_line in enumerate(_split_lines(self._read_utf8_blocks(file)), 1):
             text, is_encoding_guessed = _decode_line(raw_line)
             text = text.strip("\r\n\ufeff")
-            if number == 1 and (match := re.fullmatch('"?sep=(.)"?', text, re.IGNORECASE)):
+            if line_number == 1 and (match := re.fullmatch('"?sep=(.)"?', text, re.IGNORECASE)):
                 self._separator = match[1]  # Excel's delimiter hint
                 continue
             stripped_text = text.strip()
@@ -282,11 +282,11 @@ class Table:
             if is_encoding_guessed and not self._warned_about_encoding:
                 self._warned_about_encoding = True
                 self.warnings.append(
-                    f"line {number} is not valid UTF-8 and was read as Windows-1252; use --encoding to override"
+                    f"line {line_number} is not valid UTF-8 and was read as Windows-1252; use --encoding to override"
                 )
             if not is_verbatim:
                 text = text.rstrip() if text.startswith("\t") else stripped_text
-            yield _Line(number, text, is_encoding_guessed)
+            yield _Line(line_number, text, is_encoding_guessed)
 
     _warned_about_encoding = False
 
@@ -305,7 +305,7 @@ class Table:
 
     # Cells
 
-    def _split(self, text: str) -> list[str]:
+    def _split_row(self, text: str) -> list[str]:
         if len(text) >= MAX_LINE_LENGTH:
             raise ValueError(f"the line is longer than {MAX_LINE_LENGTH} characters")
         if self._separator is None:
@@ -357,14 +357,14 @@ class Table:
         """Join the lines of a header whose names contain line breaks."""
         text = line.text
         while _has_unclosed_quote(text) and (next_line := next(self._lines, None)) is not None:
-            if self._has_key(next_line.text) or text.count("\n") == _MAX_LINES_PER_CELL:
+            if self._has_key_cell(next_line.text) or text.count("\n") == _MAX_LINES_PER_CELL:
                 raise TableError(line.number, "a closing quote is missing")
             text += f"\n{next_line.text}"
         return line._replace(text=text)
 
     def _check_header(self) -> None:
         if not self._header:
-            raise TableError(1, f"expected a header row with a column named {self._key_name}")
+            raise TableError(1, f"expected a header row with a column named {self._key_column_name}")
         names = [name.casefold() for name in self._header if name]
         if duplicate_names := [name for name in names if names.count(name) > 1]:
             raise TableError(1, f"there are several columns named {duplicate_names[0]!r}")
@@ -379,7 +379,7 @@ class Table:
             expected_names = ", ".join(column.name for column in self._columns)
             raise TableError(
                 line.number,
-                f"cannot identify the {self._key_name} column in {line.text!r}; "
+                f"cannot identify the {self._key_column_name} column in {line.text!r}; "
                 f"add a header with these names: {expected_names}",
             )
         self._preamble = preamble
@@ -387,9 +387,11 @@ class Table:
 
     def _try_parse_header(self, line: _Line) -> bool:
         """Return whether *line* is the header row, and if so, record the position of each column."""
-        headers = [(separator, _try_split_cells(line.text, separator)) for separator in self._separator or _SEPARATORS]
+        candidate_headers = [
+            (separator, _try_split_cells(line.text, separator)) for separator in self._separator or _SEPARATORS
+        ]
         separator, header = max(
-            headers,
+            candidate_headers,
             key=lambda candidate: sum(self._find_column(_normalize_name(cell)) is not None for cell in candidate[1]),
         )
         if not any(self._find_column(_normalize_name(cell)) is self._columns[0] for cell in header):

@@ -13,16 +13,16 @@ _MONTHS = (
     "january", "february", "march", "april", "may", "june",
     "july", "august", "september", "october", "november", "december",
 )  # fmt: skip
-_match_dotted = re.compile(
+_match_dotted_date = re.compile(
     r"(?P<day>\d{1,2})\. ?(?P<month>\d{1,2})\. ?(?P<year>\d{4}|\d{2})" + _TIME_OF_DAY, re.I
 ).fullmatch
-_match_year_first = re.compile(
+_match_year_first_date = re.compile(
     r"(?P<year>\d{4})[/.-](?P<month>\d{1,2})[/.-](?P<day>\d{1,2})" + _TIME_OF_DAY, re.I
 ).fullmatch
-_match_slashed = re.compile(
+_match_slashed_date = re.compile(
     r"(?P<first>\d{1,2})[/-](?P<other>\d{1,2})[/-](?P<year>\d{4})" + _TIME_OF_DAY, re.I
 ).fullmatch
-_match_named = re.compile(
+_match_month_name_date = re.compile(
     r"(?:(?P<day>\d{1,2})[. -]+(?P<month>[a-z]{3,9})|(?P<month2>[a-z]{3,9})[. ]+(?P<day2>\d{1,2})(?:st|nd|rd|th)?)"
     r"[., -]+(?P<year>\d{4}|\d{2})" + _TIME_OF_DAY,
     re.I,
@@ -40,13 +40,15 @@ def parse_human_date(text: str) -> datetime:
     if re.fullmatch(r"\d+([.,]\d+)?", text):
         raise ValueError(_describe_bare_number(text))
     try:
-        if match := _match_dotted(text) or _match_year_first(text):
+        if match := _match_dotted_date(text) or _match_year_first_date(text):
             return _build_datetime(match, match["month"], match["day"])
-        if match := _match_named(text):
+        if match := _match_month_name_date(text):
             name = (match["month"] or match["month2"]).lower()
-            month = next((number for number, month_name in enumerate(_MONTHS, 1) if month_name.startswith(name)), 0)
+            month = next(
+                (month_number for month_number, month_name in enumerate(_MONTHS, 1) if month_name.startswith(name)), 0
+            )
             return _build_datetime(match, month, match["day"] or match["day2"])
-        if match := _match_slashed(text):
+        if match := _match_slashed_date(text):
             first, second = int(match["first"]), int(match["other"])
             if first <= 12 and second <= 12 and first != second:
                 candidates = [

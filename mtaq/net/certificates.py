@@ -31,7 +31,7 @@ RELOAD_CHECK_INTERVAL_S = 1.0
 #: Longer names are skipped, to keep logs and JSON manageable.
 MAX_NAME_LENGTH = 255
 
-_SHORT_NAMES = {
+_ATTRIBUTE_ABBREVIATIONS = {
     "commonName": "CN", "countryName": "C", "localityName": "L", "stateOrProvinceName": "ST",
     "organizationName": "O", "organizationalUnitName": "OU",
 }  # fmt: skip
@@ -118,8 +118,10 @@ class ServerTls:
     def session_info(self, session: ssl.SSLObject) -> TlsInfo:
         """Describe an established TLS *session* for the message JSON and logs."""
         certificate = _get_peer_certificate(session)
-        client = None if certificate is None else ClientCertificate(subject=_format_subject(certificate), verified=True)
-        return replace(tls_info(session), client_cert=client)
+        client_certificate = (
+            None if certificate is None else ClientCertificate(subject=_format_subject(certificate), verified=True)
+        )
+        return replace(tls_info(session), client_cert=client_certificate)
 
     def peer_user(self, session: ssl.SSLObject) -> str | None:
         """Return the username from the client's certificate, or ``None`` if it presented none."""
@@ -152,7 +154,7 @@ def _get_peer_certificate(session: ssl.SSLObject) -> dict[str, Any] | None:
 
 def _format_subject(certificate: dict[str, Any]) -> str:
     parts = [
-        (_SHORT_NAMES.get(name, name), value)
+        (_ATTRIBUTE_ABBREVIATIONS.get(name, name), value)
         for name, value in _iter_subject_attributes(certificate)
         if _is_displayable(value)
     ]

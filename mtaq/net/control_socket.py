@@ -30,7 +30,7 @@ class ControlSocket:
         self._path = path
         self._handler = handler
         self._server: asyncio.Server | None = None
-        self._active_requests = 0
+        self._active_request_count = 0
 
     async def start(self) -> None:
         """Start listening. Raises ``OSError`` if the socket cannot be created."""
@@ -43,7 +43,7 @@ class ControlSocket:
             self._path.unlink(missing_ok=True)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._active_requests += 1
+        self._active_request_count += 1
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 writer.write(await self._handle_request(reader) + b"\n")
@@ -51,19 +51,19 @@ class ControlSocket:
         except (OSError, TimeoutError):  # the client disconnected or timed out
             pass
         finally:
-            self._active_requests -= 1
+            self._active_request_count -= 1
             writer.close()
 
     async def _handle_request(self, reader: asyncio.StreamReader) -> bytes:
-        if self._active_requests > MAX_CONCURRENT_REQUESTS:
-            return _encode({"error": "too many concurrent requests"})
+        if self._active_request_count > MAX_CONCURRENT_REQUESTS:
+            return _encode_response({"error": "too many concurrent requests"})
         try:
             request = json.loads(await reader.readline())
         except ValueError:  # invalid JSON or an overlong line
-            return _encode({"error": "the request is not a JSON object"})
+            return _encode_response({"error": "the request is not a JSON object"})
         if not isinstance(request, dict):
-            return _encode({"error": "the request is not a JSON object"})
-        return _encode(await self._handler(request))
+            return _encode_response({"error": "the request is not a JSON object"})
+        return _encode_response(await self._handler(request))
 
 
 async def start_private_server(
@@ -91,7 +91,7 @@ def short_path(path: Path) -> Iterator[str]:
         os.close(directory_fd)
 
 
-def _encode(response: dict[str, Any]) -> bytes:
+def _encode_response(response: dict[str, Any]) -> bytes:
     return json.dumps(response, ensure_ascii=False).encode()
 
 

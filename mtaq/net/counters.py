@@ -32,7 +32,7 @@ WAYS = 8
 
 _HEADER_BYTES = 4096
 _HEADER = struct.Struct("<8s36s")
-_SPARE_OFFSET = 64
+_CUSTOM_HEADER_OFFSET = 64
 _TAG_BYTES = 8
 _LAST_USED = struct.Struct("<d")
 _PAYLOAD_OFFSET = _TAG_BYTES + _LAST_USED.size
@@ -52,7 +52,7 @@ class SharedTable:
     """A shared hash table of fixed-size payloads, which start as zeros. *sets* must divide ``SETS``."""
 
     def __init__(self, path: Path, magic: bytes, payload_bytes: int, boot: bytes, *, sets: int = SETS) -> None:
-        self._sets = sets
+        self._set_count = sets
         self._entry_bytes = _PAYLOAD_OFFSET + payload_bytes
         self._set_bytes = self._entry_bytes * WAYS
         size = _HEADER_BYTES + self._set_bytes * sets
@@ -69,35 +69,35 @@ class SharedTable:
             TimeoutError: The lock's holder is stalled, and *must_lock* forbids bypassing it.
         """
         set_index, tag = _hash_key(key)
-        set_index %= self._sets
+        set_index %= self._set_count
         start = _HEADER_BYTES + set_index * self._set_bytes
         # Fails if the holder is stalled; one of the two updates may then be lost.
-        locked = self._file.lock(_HEADER_BYTES + set_index)
-        if must_lock and not locked:
+        is_locked = self._file.lock(_HEADER_BYTES + set_index)
+        if must_lock and not is_locked:
             raise TimeoutError
         try:
             set_data = self._file.memory[start : start + self._set_bytes]
-            offset = self._find(set_data, tag)
+            offset = self._find_entry(set_data, tag)
             old_payload = (
                 self._empty_payload
                 if offset is None
                 else set_data[offset + _PAYLOAD_OFFSET : offset + self._entry_bytes]
             )
-            offset = start + (self._find_oldest(set_data) if offset is None else offset)
+            offset = start + (self._find_oldest_entry(set_data) if offset is None else offset)
             new_payload, result = transform(old_payload)
             self._file.memory[offset : offset + self._entry_bytes] = tag + _LAST_USED.pack(now) + new_payload
             return result
         finally:
-            if locked:
+            if is_locked:
                 self._file.unlock(_HEADER_BYTES + set_index)
 
     def look_up(self, key: bytes) -> bytes:
         """Return the payload stored for *key*, or all zeros if the key is not in the table."""
         set_index, tag = _hash_key(key)
-        set_index %= self._sets
+        set_index %= self._set_count
         start = _HEADER_BYTES + set_index * self._set_bytes
         set_data = self._file.memory[start : start + self._set_bytes]
-        offset = self._find(set_data, tag)
+        offset = self._find_entry(set_data, tag)
         return (
             self._empty_payload if offset is None else set_data[offset + _PAYLOAD_OFFSET : offset + self._entry_bytes]
         )
@@ -108,20 +108,20 @@ class SharedTable:
         This works only if the table's payload size is a multiple of 8 bytes.
         """
         memory, entry_bytes = self._file.memory, self._entry_bytes
-        entries = slice(_HEADER_BYTES + _TAG_BYTES, _HEADER_BYTES + self._set_bytes * self._sets)
-        used_at = memoryview(memory)[entries].cast("d")[:: entry_bytes // _LAST_USED.size].tolist()
-        for number in itertools.compress(itertools.count(), used_at):
-            if used_at[number] > used_since:
-                start = _HEADER_BYTES + number * entry_bytes
+        entries_slice = slice(_HEADER_BYTES + _TAG_BYTES, _HEADER_BYTES + self._set_bytes * self._set_count)
+        used_at = memoryview(memory)[entries_slice].cast("d")[:: entry_bytes // _LAST_USED.size].tolist()
+        for entry_index in itertools.compress(itertools.count(), used_at):
+            if used_at[entry_index] > used_since:
+                start = _HEADER_BYTES + entry_index * entry_bytes
                 yield memory[start + _PAYLOAD_OFFSET : start + entry_bytes]
 
     def read_header(self, offset: int, size: int) -> bytes:
         """Read caller-defined data from the file header. This data is cleared whenever the table is reset."""
-        return self._file.memory[_SPARE_OFFSET + offset : _SPARE_OFFSET + offset + size]
+        return self._file.memory[_CUSTOM_HEADER_OFFSET + offset : _CUSTOM_HEADER_OFFSET + offset + size]
 
     def write_header(self, offset: int, data: bytes) -> None:
         """Write caller-defined data to the unused part of the file header."""
-        self._file.memory[_SPARE_OFFSET + offset : _SPARE_OFFSET + offset + len(data)] = data
+        self._file.memory[_CUSTOM_HEADER_OFFSET + offset : _CUSTOM_HEADER_OFFSET + offset + len(data)] = data
 
     def close(self) -> None:
         """Close the file, keeping its contents."""
@@ -129,22 +129,22 @@ class SharedTable:
 
     def _reset_if_stale(self, header: bytes, size: int) -> None:
         """Reset the table if it has a different type or is from an earlier boot."""
-        locked = self._file.lock(0)
+        is_locked = self._file.lock(0)
         try:
             if self._file.memory[: len(header)] != header:
-                self._file.memory[_SPARE_OFFSET:size] = bytes(size - _SPARE_OFFSET)
+                self._file.memory[_CUSTOM_HEADER_OFFSET:size] = bytes(size - _CUSTOM_HEADER_OFFSET)
                 self._file.memory[: len(header)] = header
         finally:
-            if locked:
+            if is_locked:
                 self._file.unlock(0)
 
-    def _find(self, set_data: bytes, tag: bytes) -> int | None:
+    def _find_entry(self, set_data: bytes, tag: bytes) -> int | None:
         for offset in range(0, self._set_bytes, self._entry_bytes):
             if set_data.startswith(tag, offset):
                 return offset
         return None
 
-    def _find_oldest(self, set_data: bytes) -> int:
+    def _find_oldest_entry(self, set_data: bytes) -> int:
         return min(
             range(0, self._set_bytes, self._entry_bytes),
             key=lambda offset: float(_LAST_USED.unpack_from(set_data, offset + _TAG_BYTES)[0]),
@@ -259,11 +259,11 @@ class CountTable:
             wait_buckets = window.buckets_until_allowed(limit, count)
             return self._pack_window(window if wait_buckets else window.add(count)), wait_buckets
 
-        return self._wait_seconds(self._table.update(key, now, transform), now)
+        return self._buckets_to_seconds(self._table.update(key, now, transform), now)
 
     def peek(self, key: bytes, *, limit: int, now: float, count: int = 1) -> float:
         """Return the wait in seconds that ``acquire`` would return, without changing the count."""
-        return self._wait_seconds(
+        return self._buckets_to_seconds(
             self._unpack_window(self._table.look_up(key), now).buckets_until_allowed(limit, count), now
         )
 
@@ -284,7 +284,7 @@ class CountTable:
         """Close the file, keeping its contents."""
         self._table.close()
 
-    def _wait_seconds(self, wait_buckets: int, now: float) -> float:
+    def _buckets_to_seconds(self, wait_buckets: int, now: float) -> float:
         return wait_buckets * self._bucket_s - now % self._bucket_s if wait_buckets else 0.0
 
     def _unpack_window(self, packed_window: bytes, now: float) -> SlidingWindow:

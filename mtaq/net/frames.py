@@ -99,8 +99,8 @@ class FrameServer:
 
     async def start(self) -> None:
         """Start listening. Raises ``OSError`` if the socket cannot be created or another console is using it."""
-        if (other_socket := await _try_connect(self._path)) is not None:
-            other_socket.close()
+        if (existing_connection := await _try_connect(self._path)) is not None:
+            existing_connection.close()
             raise OSError(f"another console is already running for this instance, listening on {self._path}")
         self._server = await start_private_server(self._serve, self._path, limit=MAX_FRAME_BYTES)
 

@@ -72,11 +72,11 @@ async def request(
     if parts.scheme not in _DEFAULT_PORTS or not parts.hostname:
         raise ValueError("expected a URL like https://host/path")
     http = h11.Connection(h11.CLIENT, max_incomplete_event_size=_MAX_HEADER_BYTES)
-    message = _encode_request(http, method, parts, headers or {}, body)
+    request_bytes = _encode_request(http, method, parts, headers or {}, body)
     port = parts.port or _DEFAULT_PORTS[parts.scheme]
     tls = _choose_tls_setting(parts, verify)
     async with open_stream(parts.hostname, port, tls=tls, timeout_s=timeout_s, address=address) as (reader, writer):
-        writer.write(message)
+        writer.write(request_bytes)
         with contextlib.suppress(ConnectionError):  # a server may answer and close before it has read everything
             await writer.drain()
         return await read_response(reader, http, max_bytes=max_response_bytes)
@@ -104,8 +104,8 @@ def _encode_request(
     fields |= headers
     target = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
     try:
-        lines = [(name.encode("ascii"), value.encode("latin-1")) for name, value in fields.items()]
-        request_head = http.send(h11.Request(method=method, target=target, headers=lines))
+        encoded_headers = [(name.encode("ascii"), value.encode("latin-1")) for name, value in fields.items()]
+        request_head = http.send(h11.Request(method=method, target=target, headers=encoded_headers))
         return (request_head or b"") + (http.send(h11.Data(data=body)) or b"") + (http.send(h11.EndOfMessage()) or b"")
     except (h11.LocalProtocolError, UnicodeEncodeError) as error:
         raise ValueError(f"invalid URL or header: {error}") from error

@@ -55,8 +55,8 @@ class Listener:
     @classmethod
     def _from_socket(cls, sock: socket.socket, implicit_tls: bool) -> Self:
         sock.setblocking(False)
-        name = sock.getsockname()
-        return cls(sock, name[0], name[1], implicit_tls)
+        local_address = sock.getsockname()
+        return cls(sock, local_address[0], local_address[1], implicit_tls)
 
     def listen(self) -> None:
         """Start listening; harmless if another process sharing the socket already has.

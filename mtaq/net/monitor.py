@@ -32,10 +32,10 @@ class MonitorServer:
     """
 
     def __init__(self, host: str, port: int, pages: Mapping[str, Callable[[], MonitorResponse]]) -> None:
-        handler = type("Handler", (_Handler,), {"pages": pages})
-        server_class = _Server6 if ":" in host else _Server
+        handler_class = type("Handler", (_Handler,), {"pages": pages})
+        server_class = _IPv6Server if ":" in host else _Server
         try:
-            self._server = server_class((host, port), handler)
+            self._server = server_class((host, port), handler_class)
         except OSError as error:
             endpoint = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
             raise OSError(error.errno, f"cannot listen on {endpoint}: {error.strerror or error}") from error
@@ -67,7 +67,7 @@ class _Server(ThreadingHTTPServer):
             super().handle_error(request, client_address)
 
 
-class _Server6(_Server):
+class _IPv6Server(_Server):
     address_family = socket.AF_INET6
 
 
@@ -78,9 +78,9 @@ class _Handler(BaseHTTPRequestHandler):
     sys_version = ""
 
     def do_GET(self) -> None:
-        page = self.pages.get(self.path.partition("?")[0], _make_not_found_response)
+        render_page = self.pages.get(self.path.partition("?")[0], _make_not_found_response)
         try:
-            response = page()
+            response = render_page()
         except OSError:  # an exited worker's metrics file was removed during the read
             response = MonitorResponse(HTTPStatus.INTERNAL_SERVER_ERROR, "text/plain; charset=utf-8", b"try again\n")
         self.send_response(response.status)

@@ -53,8 +53,8 @@ def register_supervisor(run_directory: Path, command: str) -> Iterator[str]:
     Raises:
         OSError: The file cannot be written, or this would be a second ``mtaq run``.
     """
-    for number in itertools.count(1):
-        name = command if number == 1 else f"{command}-{number}"
+    for instance_number in itertools.count(1):
+        name = command if instance_number == 1 else f"{command}-{instance_number}"
         path = run_directory / f"{name}.pid"
         descriptor = _lock_pid_file(path)
         if descriptor is not None:

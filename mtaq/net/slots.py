@@ -73,7 +73,7 @@ class ConnectionSlots:
         self._file = SharedFile(
             path, _FILE_BYTES, used_ranges=[*used_ranges, (_TAGS_OFFSET, _TAG_BYTES * max(total, 1))]
         )
-        self._owners = _Owners(self._file)
+        self._owners = _SlotOwners(self._file)
         self._total_pool = _SlotPool(self._file, self._owners, _TOTAL_OFFSET, total)
         self._direction_pool = None
         if limit is not None and limit < total:
@@ -143,17 +143,17 @@ class ConnectionSlots:
 
         Without the lock, concurrent claims could count each other and all be rejected.
         """
-        lock = _CLAIM_LOCKS_OFFSET + int.from_bytes(tag, "big") % _CLAIM_LOCK_COUNT
+        lock_offset = _CLAIM_LOCKS_OFFSET + int.from_bytes(tag, "big") % _CLAIM_LOCK_COUNT
         # Fails only if the holder is stalled. Concurrent claims may then both be rejected, but never both admitted.
-        locked = self._file.lock(lock)
+        has_lock = self._file.lock(lock_offset)
         try:
             is_within_limit = self._read_tags().count(tag) <= limit or self.count_tagged(tag) <= limit
             if not is_within_limit:
                 self._set_tag(slot, _NO_TAG)
             return is_within_limit
         finally:
-            if locked:
-                self._file.unlock(lock)
+            if has_lock:
+                self._file.unlock(lock_offset)
 
     def count_claimed(self, counter: bytes) -> int:
         """Return the number of slots assigned to *counter* across all processes."""
@@ -165,9 +165,11 @@ class ConnectionSlots:
         slots = [
             slot
             for owner_id in self._owners.find_live_owners(owner_marks)
-            for slot in _find_all(owner_marks, owner_id, 0, len(owner_marks))
+            for slot in _find_marked_slots(owner_marks, owner_id, 0, len(owner_marks))
         ]
-        slots += filter(self._total_pool.is_taken, _find_all(owner_marks, _OVERFLOW_OWNER, 0, len(owner_marks)))
+        slots += filter(
+            self._total_pool.is_taken, _find_marked_slots(owner_marks, _OVERFLOW_OWNER, 0, len(owner_marks))
+        )
         return Counter(tags[slot * _TAG_BYTES : (slot + 1) * _TAG_BYTES] for slot in slots)
 
     def in_use(self, direction: SlotDirection | None = None) -> int:
@@ -178,7 +180,7 @@ class ConnectionSlots:
         base = _TOTAL_OFFSET if direction is None else _DIRECTION_OFFSETS[direction]
         pool = _SlotPool(self._file, self._owners, base, (self._tags_end - _TAGS_OFFSET) // _TAG_BYTES)
         owner_marks = pool.read_owner_marks()
-        overflow_slots = _find_all(owner_marks, _OVERFLOW_OWNER, 0, len(owner_marks))
+        overflow_slots = _find_marked_slots(owner_marks, _OVERFLOW_OWNER, 0, len(owner_marks))
         return sum(map(owner_marks.count, self._owners.find_live_owners(owner_marks))) + sum(
             map(pool.is_taken, overflow_slots)
         )
@@ -211,7 +213,7 @@ class ConnectionSlots:
         return count
 
 
-class _Owners:
+class _SlotOwners:
     """Tracks live processes. Each one locks an owner ID and marks its slots with it.
 
     Attributes:
@@ -274,34 +276,36 @@ class _SlotPool:
         held: The slots held by this process.
     """
 
-    def __init__(self, file: SharedFile, owners: _Owners, base: int, count: int) -> None:
+    def __init__(self, file: SharedFile, owners: _SlotOwners, base: int, count: int) -> None:
         self.held: set[int] = set()
         self._file = file
         self._owners = owners
-        self._base = base
-        self._count = count
+        self._base_offset = base
+        self._slot_count = count
         # Processes begin far from each other, so that the first try usually succeeds.
         self._next_slot = os.getpid() * 0x9E3779B1 % count if count else 0
 
     def read_owner_marks(self) -> bytes:
         """Return each slot's owner ID, or 0 if it is free."""
-        return self._file.memory[self._base : self._base + self._count]
+        return self._file.memory[self._base_offset : self._base_offset + self._slot_count]
 
     def is_taken(self, slot: int) -> bool:
         """Return whether a live process holds *slot*."""
-        return slot in self.held or self._file.is_locked(self._base + slot)
+        return slot in self.held or self._file.is_locked(self._base_offset + slot)
 
     def acquire(self) -> int | None:
         """Acquire a slot that is free or whose owner has died."""
-        end = self._base + self._count
-        candidate = self._file.memory.find(_FREE_MARK, self._base + self._next_slot, end) - self._base
+        end = self._base_offset + self._slot_count
+        candidate = self._file.memory.find(_FREE_MARK, self._base_offset + self._next_slot, end) - self._base_offset
         if candidate >= 0 and self._try_acquire(candidate):
             return candidate
-        return next((slot for slot in self._candidates(self.read_owner_marks()) if self._try_acquire(slot)), None)
+        return next(
+            (slot for slot in self._iter_candidate_slots(self.read_owner_marks()) if self._try_acquire(slot)), None
+        )
 
     def _try_acquire(self, slot: int) -> bool:
         # try_lock also succeeds for this process's own locks.
-        if slot in self.held or not self._file.try_lock(self._base + slot):
+        if slot in self.held or not self._file.try_lock(self._base_offset + slot):
             return False
         self._mark_slot(slot)
         return True
@@ -309,23 +313,23 @@ class _SlotPool:
     def release(self, slot: int) -> None:
         """Release a held slot."""
         self.held.discard(slot)
-        self._file.memory[self._base + slot] = _FREE
-        self._file.unlock(self._base + slot)
+        self._file.memory[self._base_offset + slot] = _FREE
+        self._file.unlock(self._base_offset + slot)
         self._next_slot = slot
 
     def _mark_slot(self, slot: int) -> None:
         memory = self._file.memory
-        if self._base == _TOTAL_OFFSET:  # clear any tag left by a dead process
+        if self._base_offset == _TOTAL_OFFSET:  # clear any tag left by a dead process
             memory[_TAGS_OFFSET + _TAG_BYTES * slot : _TAGS_OFFSET + _TAG_BYTES * (slot + 1)] = _NO_TAG
-        memory[self._base + slot] = self._owners.own_id
+        memory[self._base_offset + slot] = self._owners.own_id
         self.held.add(slot)
-        self._next_slot = (slot + 1) % self._count
+        self._next_slot = (slot + 1) % self._slot_count
 
-    def _candidates(self, owner_marks: bytes) -> Iterator[int]:
-        yield from _find_all(owner_marks, _FREE, self._next_slot, self._count)
-        yield from _find_all(owner_marks, _FREE, 0, self._next_slot)
+    def _iter_candidate_slots(self, owner_marks: bytes) -> Iterator[int]:
+        yield from _find_marked_slots(owner_marks, _FREE, self._next_slot, self._slot_count)
+        yield from _find_marked_slots(owner_marks, _FREE, 0, self._next_slot)
         for owner_id in self._owners.list_uncertain_owners(owner_marks):
-            yield from _find_all(owner_marks, owner_id, 0, self._count)
+            yield from _find_marked_slots(owner_marks, owner_id, 0, self._slot_count)
 
 
 @lru_cache(maxsize=1024)
@@ -335,7 +339,7 @@ def make_tag(name: bytes) -> bytes:
     return (int.from_bytes(digest, "big") | _NONZERO_MASK).to_bytes(_TAG_BYTES, "big")
 
 
-def _find_all(owner_marks: bytes, mark: int, start: int, end: int) -> Iterator[int]:
+def _find_marked_slots(owner_marks: bytes, mark: int, start: int, end: int) -> Iterator[int]:
     offset = owner_marks.find(mark, start, end)
     while offset >= 0:
         yield offset
@@ -344,8 +348,11 @@ def _find_all(owner_marks: bytes, mark: int, start: int, end: int) -> Iterator[i
 
 def open_slots(settings: Settings, direction: SlotDirection) -> ConnectionSlots:
     """Open the instance's connection slots for inbound or outbound use. Call this once per process."""
-    listen = settings.listen
-    limit = listen.smtp_connections_in if direction == "in" else listen.smtp_connections_out
+    listen_options = settings.listen
+    limit = listen_options.smtp_connections_in if direction == "in" else listen_options.smtp_connections_out
     return ConnectionSlots(
-        Path(settings.process.run_directory) / SLOTS_FILE, listen.smtp_connections, direction=direction, limit=limit
+        Path(settings.process.run_directory) / SLOTS_FILE,
+        listen_options.smtp_connections,
+        direction=direction,
+        limit=limit,
     )

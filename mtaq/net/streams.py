@@ -39,19 +39,21 @@ async def open_stream(
         OSError: The connection or TLS failed, or the timeout expired.
     """
     async with asyncio.timeout(timeout_s):
-        reader, writer = await _open(host, port, await _resolve_tls_context(tls), address or host)
+        reader, writer = await _open_connection(host, port, await _resolve_tls_context(tls), address or host)
         try:
             yield reader, writer
         finally:
             writer.transport.abort()  # a graceful close would wait for the peer
 
 
-async def _open(
+async def _open_connection(
     host: str, port: int, context: ssl.SSLContext | None, address: str
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     try:
-        name = host if context is not None else None
-        return await asyncio.open_connection(address, port, ssl=context, server_hostname=name, limit=READ_LIMIT)
+        server_hostname = host if context is not None else None
+        return await asyncio.open_connection(
+            address, port, ssl=context, server_hostname=server_hostname, limit=READ_LIMIT
+        )
     except ValueError as error:
         raise _make_invalid_hostname_error(host, error) from error
 
@@ -119,7 +121,7 @@ async def _connect_udp(host: str, port: int) -> socket.socket:
         address_infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_DGRAM)
     except ValueError as error:
         raise _make_invalid_hostname_error(host, error) from error
-    failure = OSError(errno.EADDRNOTAVAIL, f"{host} has no address")
+    last_error = OSError(errno.EADDRNOTAVAIL, f"{host} has no address")
     for family, socket_type, protocol, _, address in address_infos:
         sock = socket.socket(family, socket_type, protocol)
         try:
@@ -127,10 +129,10 @@ async def _connect_udp(host: str, port: int) -> socket.socket:
             sock.connect(address)
         except OSError as error:  # no route for this address family
             sock.close()
-            failure = error
+            last_error = error
         else:
             return sock
-    raise failure
+    raise last_error
 
 
 async def _receive_response(

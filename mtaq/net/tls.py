@@ -80,8 +80,8 @@ def server_context(
     try:
         context.load_cert_chain(certificate, key, password=lambda: "")  # never prompt for a passphrase
     except (OSError, ValueError) as error:
-        files = f"{certificate} and {key}" if key else f"{certificate}"
-        raise ConfigError(f"no usable certificate and key in {files}: {_describe_error(error)}") from error
+        file_names = f"{certificate} and {key}" if key else f"{certificate}"
+        raise ConfigError(f"no usable certificate and key in {file_names}: {_describe_error(error)}") from error
     # Python's default list omits ciphers that old mail servers need, which would make them fall back to plaintext.
     cipher_string = "DEFAULT" if ciphers is None else ciphers
     if min_version in ("1.0", "1.1"):

@@ -33,9 +33,9 @@ def find_check_rejection(
         rejection = _find_rejection(report.results.get(check))
         if rejection is not None:
             return rejection
-    spam = report.results.get("spam") if "spam" in enforced_checks else None
-    if isinstance(spam, SpamResult) and spam.action == "soft reject":
-        return codes.SPAM_DEFERRED, f"spam: soft reject from {spam.engine}"
+    spam_result = report.results.get("spam") if "spam" in enforced_checks else None
+    if isinstance(spam_result, SpamResult) and spam_result.action == "soft reject":
+        return codes.SPAM_DEFERRED, f"spam: soft reject from {spam_result.engine}"
     return None
 
 

@@ -53,8 +53,8 @@ CHECK_RESULTS = counter("mtaq_checks", "Check results; DKIM counts each signatur
 CHECK_SECONDS = histogram("mtaq_check_seconds", "Duration of checks in seconds, including DNS lookups.", ("check",))
 
 # Looking up a label costs as much as updating the metric.
-_result_counter = cache(CHECK_RESULTS.labels)
-_duration_histogram = cache(CHECK_SECONDS.labels)
+_get_result_counter = cache(CHECK_RESULTS.labels)
+_get_duration_histogram = cache(CHECK_SECONDS.labels)
 
 
 class CheckRunner:
@@ -110,7 +110,7 @@ class CheckRunner:
         for check, check_items in report.items.items():
             for item in check_items:
                 result = item[check]
-                _result_counter(check, result if result in _KNOWN_RESULTS else "other").inc()
+                _get_result_counter(check, result if result in _KNOWN_RESULTS else "other").inc()
                 if result == "temperror":
                     self._events.write(
                         CHECK_UNDECIDED,
@@ -132,7 +132,7 @@ class CheckRunner:
             self._events.bug(error, message_id=origin.queue_id)
             return InconclusiveResult(check, "internal error")
         finally:
-            _duration_histogram(check).observe(loop.time() - started_at)
+            _get_duration_histogram(check).observe(loop.time() - started_at)
 
     async def run_in_thread(self, function: Callable[[], T]) -> T:
         """Run *function* in a thread.
@@ -145,9 +145,9 @@ class CheckRunner:
         return await asyncio.shield(future)
 
 
-def _is_applicable(check: Check, origin: Origin, spam: SpamFilter | None) -> bool:
+def _is_applicable(check: Check, origin: Origin, spam_filter: SpamFilter | None) -> bool:
     """Return whether *check* can run: some checks need an SMTP client, and the spam check needs a filter."""
-    return spam is not None if check == "spam" else origin.client_ip is not None or check not in _CLIENT_CHECKS
+    return spam_filter is not None if check == "spam" else origin.client_ip is not None or check not in _CLIENT_CHECKS
 
 
 class _MessageChecks:
@@ -166,7 +166,7 @@ class _MessageChecks:
         self._content = content
         self._origin = origin
         self._make_lookup = make_lookup
-        self._spam = spam
+        self._spam_filter = spam
         self._stored_body = stored_body
         self._tasks: dict[Check, asyncio.Task[CheckResult]] = {}
         self._parse_task: asyncio.Task[_ParsedSignatures] | None = None
@@ -182,27 +182,29 @@ class _MessageChecks:
             "dmarc": self._check_dmarc,
         }
         if "dkim" in needed_checks or "arc" in needed_checks:
-            self._parse_task = asyncio.create_task(self._parse("dkim" in needed_checks, "arc" in needed_checks))
+            self._parse_task = asyncio.create_task(
+                self._load_signatures("dkim" in needed_checks, "arc" in needed_checks)
+            )
         for check, function in check_functions.items():
             if check in needed_checks:
                 self._tasks[check] = asyncio.create_task(self._runner.run_guarded(check, self._origin, function()))
         return self._tasks
 
-    async def _parse(self, dkim: bool, arc: bool) -> _ParsedSignatures:
-        function = partial(_parse_signatures, self._content, self._stored_body, dkim=dkim, arc=arc)
+    async def _load_signatures(self, needs_dkim: bool, needs_arc: bool) -> _ParsedSignatures:
+        function = partial(_parse_signatures, self._content, self._stored_body, dkim=needs_dkim, arc=needs_arc)
         needs_thread = self._stored_body is not None or is_large(self._content)
         return await self._runner.run_in_thread(function) if needs_thread else function()
 
     async def _check_spf(self) -> SpfResult:
         origin = self._origin
-        steps = check_spf(
+        dns_steps = check_spf(
             client_ip=origin.client_ip or "",
             helo=origin.helo,
             envelope=origin.envelope,
             receiver=origin.receiver,
             now=origin.received_at,
         )
-        return await run_dns_steps(steps, self._make_lookup())
+        return await run_dns_steps(dns_steps, self._make_lookup())
 
     async def _check_iprev(self) -> CheckResult:
         return await run_dns_steps(check_iprev(self._origin.client_ip or ""), self._make_lookup())
@@ -220,10 +222,10 @@ class _MessageChecks:
         return await run_dns_steps(check_arc(chain, now=self._origin.received_at), lookup)
 
     async def _check_spam(self) -> CheckResult:
-        assert self._spam is not None
+        assert self._spam_filter is not None
         if self._stored_body is None:
-            return await self._spam.scan(self._content, self._origin)
-        return await self._spam.scan_stored(self._content, self._stored_body, self._origin)
+            return await self._spam_filter.scan(self._content, self._origin)
+        return await self._spam_filter.scan_stored(self._content, self._stored_body, self._origin)
 
     async def _check_dmarc(self) -> CheckResult:
         author_domains = find_author_domains(self._content)
@@ -235,13 +237,13 @@ class _MessageChecks:
         policies = await asyncio.gather(
             *(run_dns_steps(find_policy(author, DmarcTree()), self._make_lookup()) for author in author_domains.domains)
         )
-        spf, dkim = self._tasks["spf"], self._tasks["dkim"]
-        await asyncio.wait((spf, dkim))
-        dkim_result = dkim.result()
+        spf_task, dkim_task = self._tasks["spf"], self._tasks["dkim"]
+        await asyncio.wait((spf_task, dkim_task))
+        dkim_result = dkim_task.result()
         if not isinstance(dkim_result, DkimResult):
             return InconclusiveResult("dmarc", "the DKIM check did not complete")
         return await run_dns_steps(
-            evaluate_dmarc(policies, spf=self._get_spf_identity(spf.result()), dkim=dkim_result.domains()), lookup
+            evaluate_dmarc(policies, spf=self._get_spf_identity(spf_task.result()), dkim=dkim_result.domains()), lookup
         )
 
     def _get_spf_identity(self, result: CheckResult) -> tuple[str, str]:

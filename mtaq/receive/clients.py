@@ -77,17 +77,17 @@ class AbuseTracker:
         """
         now, user_key = self._now(), _make_user_key(ip, user)
         self._counts.add(user_key, now=now)
-        is_new = self._counts.add(b"attempt " + password_digest + user_key, now=now) == 1
-        count = self._counts.add(_make_counter_key(b"login ", ip), now=now) if is_new else 0
-        shared = (
+        is_new_credential = self._counts.add(b"attempt " + password_digest + user_key, now=now) == 1
+        failure_count = self._counts.add(_make_counter_key(b"login ", ip), now=now) if is_new_credential else 0
+        cluster_counts = (
             FailureCounts()
             if self._shared_failures is None
             else await self._shared_failures.add(client_key(ip), user, password)
         )
-        count = max(count, shared.distinct)
-        if count >= max_failures and block:
-            await self._block_client(ip, f"{count} failed logins")
-        return max(shared) >= max_failures or self.is_locked_out(ip, user, max_failures=max_failures)
+        failure_count = max(failure_count, cluster_counts.distinct)
+        if failure_count >= max_failures and block:
+            await self._block_client(ip, f"{failure_count} failed logins")
+        return max(cluster_counts) >= max_failures or self.is_locked_out(ip, user, max_failures=max_failures)
 
     async def record_abuse(self, ip: str, *, block: bool) -> None:
         """Count a session closed for protocol abuse, and block the client once it reaches the limit."""

@@ -90,13 +90,13 @@ class SmtpConnection(asyncio.Protocol):
         self._service = service
         self._slot = slot
         self._proxy_header = proxy_header
-        self._early_talker = early_talker
+        self._is_early_talker = early_talker
         self._greeting_timer: asyncio.TimerHandle | None = None
         self._endpoints: Endpoints | None = None
         self._context: SessionContext | None = None
         self._context_key: tuple[Any, ...] = ()  # inputs of the cached context
         self._hook = policy.hook.for_session() if policy.hook is not None else None
-        self._lease = MemoryLease(service.memory)
+        self._memory_lease = MemoryLease(service.memory)
         self._incoming_message: StreamedMessage | None = None  # content being streamed to the message store
         self._task: asyncio.Task[None] | None = None
         self._final_reply: Reply | None = None  # sent when the running task finishes
@@ -122,7 +122,7 @@ class SmtpConnection(asyncio.Protocol):
         self._service.on_opened(self)
         is_proxy = self._proxy_header is not None and self._proxy_header.is_local
         rejection = self._service.check_connection(self.policy, endpoints.remote[0], self._slot, is_proxy=is_proxy)
-        if rejection is not None or self._early_talker:
+        if rejection is not None or self._is_early_talker:
             self._reject_connection(rejection or codes.EARLY_TALKER)
         elif self.policy.options.smtp_greeting_delay and endpoints.tls is None and self._proxy_header is None:
             self._greeting_timer = self._loop.call_later(self.policy.options.smtp_greeting_delay, self._greet)
@@ -172,16 +172,18 @@ class SmtpConnection(asyncio.Protocol):
                 break
         if session.has_replies:
             self._service.send_replies(self)
-        if self._task is None and (session.content is not None or self._lease.held_bytes):
+        if self._task is None and (session.content is not None or self._memory_lease.held_bytes):
             self._reserve_memory()
         if self._task is None and (session.state == "finished" or (self._half_closed and not self._write_paused)):
             self.send_replies()
             transport.close()
             return
-        is_full = (self._task is not None or self._write_paused) and session.buffered_bytes > MAX_BUFFERED_BYTES
-        if is_full != self._read_paused:
-            self._read_paused = is_full
-            (transport.pause_reading if is_full else transport.resume_reading)()
+        should_pause_reading = (
+            self._task is not None or self._write_paused
+        ) and session.buffered_bytes > MAX_BUFFERED_BYTES
+        if should_pause_reading != self._read_paused:
+            self._read_paused = should_pause_reading
+            (transport.pause_reading if should_pause_reading else transport.resume_reading)()
 
     def _handle_event(self, event: Event) -> None:
         """Answer a session event immediately, or start a task that will."""
@@ -249,7 +251,7 @@ class SmtpConnection(asyncio.Protocol):
             return await self._accept_stored_message(event, context)
         size_bytes = len(event.content)
         try:
-            if not self._lease.try_reserve(size_bytes) and not await self._lease.reserve(
+            if not self._memory_lease.try_reserve(size_bytes) and not await self._memory_lease.reserve(
                 size_bytes, timeout_s=MEMORY_WAIT_S
             ):
                 return codes.NO_MEMORY
@@ -257,7 +259,7 @@ class SmtpConnection(asyncio.Protocol):
             self.messages += reply.is_positive
             return reply
         finally:
-            self._lease.release()
+            self._memory_lease.release()
 
     # Streaming to the message store (``storage-threshold``). Input is not processed during a write.
 
@@ -288,7 +290,7 @@ class SmtpConnection(asyncio.Protocol):
         self._incoming_message = None
         reply = await self._service.intake.accept(event.transaction, store_result.header, context, store_result.key)
         self.messages += reply.is_positive
-        self._lease.release()
+        self._memory_lease.release()
         return reply
 
     def _abort_incoming(self) -> None:
@@ -348,14 +350,14 @@ class SmtpConnection(asyncio.Protocol):
         session, transaction = self.session, self.session.transaction
         if transaction is None or not transaction.forward_paths or transaction.rejection is not None:
             return False
-        return session.state != "content" and not self._lease.held_bytes
+        return session.state != "content" and not self._memory_lease.held_bytes
 
     def _reserve_memory(self) -> None:
         """Adjust the memory reservation to the size of the buffered content.
 
         Content above the size threshold is moved to the message store.
         """
-        session, lease = self.session, self._lease
+        session, lease = self.session, self._memory_lease
         if self._incoming_message is not None and self._incoming_message.transaction is not session.transaction:
             self._abort_incoming()  # the transaction was rejected or reset
         size_bytes = 0 if session.content is None else session.content.size_bytes
@@ -372,7 +374,7 @@ class SmtpConnection(asyncio.Protocol):
             lease.release()
 
     async def _wait_for_memory(self, size_bytes: int) -> None:
-        if not await self._lease.reserve(size_bytes, timeout_s=MEMORY_WAIT_S):
+        if not await self._memory_lease.reserve(size_bytes, timeout_s=MEMORY_WAIT_S):
             self.session.abandon_content(codes.NO_MEMORY)
 
     # Flow control and disconnection.
@@ -405,7 +407,7 @@ class SmtpConnection(asyncio.Protocol):
     def _release_resources(self) -> None:
         """Release the memory and connection slot once both the transport and the task are gone."""
         if self._task is None and self.transport is None:
-            self._lease.release()
+            self._memory_lease.release()
             self._abort_incoming()
             if self._slot is not None:
                 self._service.release_slot(self._slot)
@@ -467,10 +469,10 @@ class SmtpConnection(asyncio.Protocol):
         """Return the session context, rebuilding it if the session state has changed."""
         session, endpoints = self.session, self._endpoints
         assert endpoints is not None
-        key = session.helo, session.esmtp, session.options, endpoints.tls, endpoints.user
+        context_key = session.helo, session.esmtp, session.options, endpoints.tls, endpoints.user
         context = self._context
-        if context is None or key != self._context_key:
-            self._context_key = key
+        if context is None or context_key != self._context_key:
+            self._context_key = context_key
             context = self._context = SessionContext(
                 session_id=self.session_id,
                 connection=self.info(),

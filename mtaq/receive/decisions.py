@@ -69,13 +69,14 @@ def _apply_decision(decision: Decision, message: ReceivedMessage, point: Literal
         raise MessageDropped(decision.decided_by, point)
     rejection = _build_rejection_reply(decision)
     if rejection is not None:
-        key = "smtp-hook" if point == "message" else "smtp-pipeline"
-        raise MessageRejected(rejection, stage="hook", reason=f"{key}: {rejection.text}")
+        option_name = "smtp-hook" if point == "message" else "smtp-pipeline"
+        raise MessageRejected(rejection, stage="hook", reason=f"{option_name}: {rejection.text}")
     if decision.message is not None:
         # The hook layer has already validated the addresses and content.
-        texts = decision.message["recipients"]
+        recipient_addresses = decision.message["recipients"]
         recipients = [
-            parse_forward_path(text.encode(), strict=False, smtputf8=True, allow_unqualified=True) for text in texts
+            parse_forward_path(text.encode(), strict=False, smtputf8=True, allow_unqualified=True)
+            for text in recipient_addresses
         ]
         message.apply_changes(decision.message, recipients)
 

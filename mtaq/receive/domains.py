@@ -35,13 +35,15 @@ class DomainCheck:
 
     async def check_sender(self, address: Address | None, options: ReceiveOptions) -> Reply | None:
         """Return a rejection if the sender's domain is invalid, otherwise ``None``. The null sender passes."""
-        return await self._check(address, options.smtp_sender_domain, codes.BAD_SENDER_DOMAIN)
+        return await self._check_domain(address, options.smtp_sender_domain, codes.BAD_SENDER_DOMAIN)
 
     async def check_recipient(self, address: Address, options: ReceiveOptions) -> Reply | None:
         """Return a rejection if the recipient's domain is invalid, otherwise ``None``."""
-        return await self._check(address, options.smtp_recipient_domain, codes.BAD_RECIPIENT_DOMAIN)
+        return await self._check_domain(address, options.smtp_recipient_domain, codes.BAD_RECIPIENT_DOMAIN)
 
-    async def _check(self, address: Address | None, requirement: DomainRequirement, rejection: Reply) -> Reply | None:
+    async def _check_domain(
+        self, address: Address | None, requirement: DomainRequirement, rejection: Reply
+    ) -> Reply | None:
         if address is None or requirement == "any" or address.domain.startswith("["):
             return None
         if not address.domain:  # ``postmaster`` needs no domain (RFC 5321 §4.1.1.3)

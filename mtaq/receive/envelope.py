@@ -49,9 +49,9 @@ class EnvelopeHandler:
         """Create a handler. *now* returns the current time in seconds, for rate limiting."""
         self._state = state
         self._rates = rates
-        self._domains = domains
-        self._rejected_mail = rejected_mail
-        self._senders = senders
+        self._domain_check = domains
+        self._rejected_mail_saver = rejected_mail
+        self._sender_guard = senders
         self._events = events
         self._now = now
 
@@ -60,8 +60,8 @@ class EnvelopeHandler:
         policy, user = context.policy, context.connection.user
         if policy.options.smtp_auth_required and user is None:
             return self._reject(codes.AUTH_REQUIRED, context, mail_command.reverse_path)
-        if user is not None and self._senders is not None:
-            sender_rejection = self._senders.check_sender(user, mail_command.reverse_path)
+        if user is not None and self._sender_guard is not None:
+            sender_rejection = self._sender_guard.check_sender(user, mail_command.reverse_path)
             if sender_rejection is not None:
                 return self._reject(sender_rejection.reply, context, mail_command.reverse_path)
         limit = policy.options.smtp_rate_per_ip
@@ -80,7 +80,7 @@ class EnvelopeHandler:
             return self._reject(rejection, context, transaction.reverse_path, address)
         if policy.options.smtp_probe_senders and is_probe(transaction.reverse_path, policy.options):
             transaction.rejection = codes.PROBES_ONLY
-        quota = None if user is None or self._senders is None else self._senders.quota(user)
+        quota = None if user is None or self._sender_guard is None else self._sender_guard.quota(user)
         if quota is not None:
             return self._check_quota(quota, rcpt, transaction, context, is_local=is_local)
         if policy.hook is None and (is_local or _passes_without_lookup(address, policy.options.smtp_recipient_domain)):
@@ -91,15 +91,15 @@ class EnvelopeHandler:
         return self._rates.acquire(b"rate " + client_key(ip), limit=limit, now=self._now()) > 0
 
     async def _check_sender(self, mail_command: Mail, context: SessionContext) -> Reply:
-        rejection = await self._domains.check_sender(mail_command.reverse_path, context.policy.options)
+        rejection = await self._domain_check.check_sender(mail_command.reverse_path, context.policy.options)
         rejection = rejection or await call_sender_hook(mail_command, context)
         return codes.SENDER_OK if rejection is None else self._reject(rejection, context, mail_command.reverse_path)
 
     async def _check_quota(
         self, quota: Quota, rcpt: Rcpt, transaction: MailTransaction, context: SessionContext, *, is_local: bool
     ) -> Reply:
-        assert self._senders is not None
-        rejection = await self._senders.check_recipient(quota, transaction.forward_paths, rcpt.forward_path)
+        assert self._sender_guard is not None
+        rejection = await self._sender_guard.check_recipient(quota, transaction.forward_paths, rcpt.forward_path)
         if rejection is None:
             return await self._check_recipient(rcpt, transaction, context, is_local=is_local)
         return self._reject(rejection.reply, context, transaction.reverse_path, rcpt.forward_path, rejection.reason)
@@ -109,7 +109,7 @@ class EnvelopeHandler:
     ) -> Reply:
         rejection = None
         if not is_local:
-            rejection = await self._domains.check_recipient(rcpt.forward_path, context.policy.options)
+            rejection = await self._domain_check.check_recipient(rcpt.forward_path, context.policy.options)
         rejection = rejection or await call_recipient_hook(rcpt, transaction, context)
         if rejection is None:
             return codes.RECIPIENT_OK
@@ -136,7 +136,7 @@ class EnvelopeHandler:
             reason=reason or reply.text,
         )
         stage: Stage = "mail" if recipient is None else "rcpt"
-        self._rejected_mail.save_envelope(MessageRejected(reply, stage=stage), context, sender, recipient)
+        self._rejected_mail_saver.save_envelope(MessageRejected(reply, stage=stage), context, sender, recipient)
         return reply
 
 

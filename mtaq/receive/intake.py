@@ -139,13 +139,13 @@ class Intake:
         self._options = options
         self._broker = broker
         self._state = state
-        self._rejected_mail = rejected_mail
+        self._rejected_mail_saver = rejected_mail
         self._store = store
-        self._senders = senders
+        self._sender_guard = senders
         self._events = events
         self._clock = clock
         self._accepted_counter = BatchedCounter(ACCEPTED)
-        self._reports = ReportReader(events=events, broker_max_bytes=options.broker_max_bytes)
+        self._report_reader = ReportReader(events=events, broker_max_bytes=options.broker_max_bytes)
 
     async def accept(
         self, transaction: MailTransaction, content: bytes, context: SessionContext, key: StoredKey | None = None
@@ -163,7 +163,7 @@ class Intake:
             self._attach_stored_body(message, key)
         reply = build_accepted_reply(message, smtputf8=transaction.smtputf8)
         user, recipient_count = context.connection.user, len(message.recipients)
-        senders = None if user is None else self._senders
+        senders = None if user is None else self._sender_guard
         charge: QuotaCharge | None = None
         try:
             header_names = find_special_headers(message.content)  # used to skip steps that have nothing to do
@@ -199,20 +199,20 @@ class Intake:
             self._log_accepted(message, destinations, context, headers)
             return reply
         except BrokerError as error:  # keep the stored content: some copies may have been published
-            self._refund(charge)
+            self._refund_quota(charge)
             return self._reject(error, message, context)
         except MessageRejected as rejection:
-            self._refund(charge)
+            self._refund_quota(charge)
             reply = self._reject(rejection, message, context)
         except MessageDropped as drop:
             self._log_dropped(drop, message, context)
         await self._discard_stored(key)
         return reply
 
-    def _refund(self, charge: QuotaCharge | None) -> None:
+    def _refund_quota(self, charge: QuotaCharge | None) -> None:
         """Give back the quota for a rejected message, so that retries during an outage do not use it up."""
-        if charge is not None and self._senders is not None:
-            self._senders.refund(charge)
+        if charge is not None and self._sender_guard is not None:
+            self._sender_guard.refund(charge)
 
     def _attach_stored_body(self, message: ReceivedMessage, key: StoredKey) -> None:
         """Link *message* to its content in the store."""
@@ -223,8 +223,8 @@ class Intake:
 
     async def _store_content(self, message: ReceivedMessage, destinations: Sequence[QueueRoute]) -> None:
         """Write the content to the message store, and record in its key how many queue messages will refer to it."""
-        copies = sum(len(destination.recipients) for destination in destinations)
-        if not copies:  # no queue is configured for this message
+        copy_count = sum(len(destination.recipients) for destination in destinations)
+        if not copy_count:  # no queue is configured for this message
             await self._discard_stored(message.key)
             return
         if message.key is None:
@@ -238,7 +238,7 @@ class Intake:
             message.content = content[: message.key.header_bytes]
             for name in STORED_PROPERTIES:  # discard any key that a hook set
                 message.properties.pop(name, None)
-        message.key = message.key._replace(copies=copies)
+        message.key = message.key._replace(copies=copy_count)
 
     async def _discard_stored(self, key: StoredKey | None) -> None:
         if key is not None and self._store is not None:
@@ -248,13 +248,13 @@ class Intake:
         """Group the recipients by queue. Recipients whose queue is disabled are discarded."""
         options, archive = self._options, context.policy.options.smtp_archive
         recipients = message.recipients if archive is None else message.recipients_with_bcc(archive.address)
-        local: list[InboxRecipient] = []
+        local_recipients: list[InboxRecipient] = []
         nonlocal_recipients: list[InboxRecipient] = []
         for recipient in recipients:
-            (local if self._state.is_local(recipient.address) else nonlocal_recipients).append(recipient)
+            (local_recipients if self._state.is_local(recipient.address) else nonlocal_recipients).append(recipient)
         destinations = []
-        if local:
-            destinations += await self._route_local(local, message, context)
+        if local_recipients:
+            destinations += await self._route_local(local_recipients, message, context)
         if nonlocal_recipients and options.inbox:
             destinations.append(QueueRoute(options.inbox, nonlocal_recipients))
         if archive is not None and archive.queue and message.recipients:
@@ -265,16 +265,16 @@ class Intake:
         self, recipients: Sequence[InboxRecipient], message: ReceivedMessage, context: SessionContext
     ) -> list[QueueRoute]:
         """Route mail for local recipients. An archive copy is never treated as a report."""
-        local, reports = self._options.local or self._options.inbox or "", self._options.reports
+        local_queue, reports = self._options.local or self._options.inbox or "", self._options.reports
         original_recipients = [recipient for recipient in recipients if recipient in message.recipients]
-        report = await self._reports.read(message, original_recipients, context)
+        report = await self._report_reader.read(message, original_recipients, context)
         if report is None or not reports:
-            routes = [QueueRoute(local, recipients, True, report)]
+            routes = [QueueRoute(local_queue, recipients, True, report)]
         else:
             archive_recipients = [recipient for recipient in recipients if recipient not in original_recipients]
             routes = [
                 QueueRoute(reports, original_recipients, True, report, REPORT_TYPE),
-                QueueRoute(local, archive_recipients, True),
+                QueueRoute(local_queue, archive_recipients, True),
             ]
         return [destination for destination in routes if destination.queue and destination.recipients]
 
@@ -294,9 +294,9 @@ class Intake:
             if destination is destinations[-1]:
                 message.content = b""  # free large content before publishing
             properties = message.properties if report is None else message.properties | {"report": report}
-            encoded_message = encode_inbox(properties, destination.recipients, content, message.key)
+            encoded_copies = encode_inbox(properties, destination.recipients, content, message.key)
             del content
-            for recipient, body in encoded_message:
+            for recipient, body in encoded_copies:
                 if max_bytes is not None and len(body) > max_bytes:
                     raise TooLarge(f"the message JSON is {len(body)} bytes; the broker's limit is {max_bytes}")
                 queue_message = QueueMessage(
@@ -324,8 +324,11 @@ class Intake:
         fields["duration_ms"] = int((self._clock() - message.received_at).total_seconds() * 10_000 + 0.5) / 10
         detail = EventDetail(headers, message.properties, message.published_bytes)
         if isinstance(extracted := message.properties.pop("extracted", None), dict):  # too large for the history buffer
-            names = extracted.get("headers")
-            detail.fields, detail.subject = list(names) if isinstance(names, dict) else None, extracted.get("subject")
+            extracted_headers = extracted.get("headers")
+            detail.fields, detail.subject = (
+                list(extracted_headers) if isinstance(extracted_headers, dict) else None,
+                extracted.get("subject"),
+            )
             detail.header_id = extracted.get("message-id")
         self._events.write(MESSAGE_ACCEPTED, detail, **fields)
 
@@ -345,7 +348,7 @@ class Intake:
         fields = message_log_fields(message, context)
         fields |= {"reply_code": reply.code, "enhanced_code": reply.status, "reason": rejection.reason}
         self._events.write(MESSAGE_REFUSED, **fields)
-        self._rejected_mail.save(message, rejection)
+        self._rejected_mail_saver.save(message, rejection)
         return reply
 
 
@@ -381,15 +384,15 @@ def build_accepted_reply(message: ReceivedMessage, *, smtputf8: bool) -> Reply:
     Without SMTPUTF8 the reply must be ASCII (RFC 6531 §3.7.4.2), so domains are converted to A-labels.
     """
     lines = ["accepted"]
-    length = 0
+    total_bytes = 0
     for recipient in message.recipients:
         address = recipient.address
         if not smtputf8 and not address.domain.isascii():
             address = address._replace(domain=to_a_label_domain(address.domain))
         line = f"{recipient.message_id} for {address}"
         line_bytes = len(line.encode()) + REPLY_LINE_OVERHEAD_BYTES
-        length += line_bytes
-        if length > MAX_ID_LIST_BYTES - 24 or line_bytes > MAX_REPLY_LINE_BYTES:
+        total_bytes += line_bytes
+        if total_bytes > MAX_ID_LIST_BYTES - 24 or line_bytes > MAX_REPLY_LINE_BYTES:
             return Reply(250, "2.6.0", (f"{message.transaction_id}.1-{len(message.recipients)} accepted",))
         lines.append(line)
     return Reply(250, "2.6.0", tuple(lines))

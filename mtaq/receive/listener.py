@@ -82,8 +82,8 @@ def discard_early_input(client: socket.socket) -> bool:
 def connection_age_s(client: socket.socket) -> float:
     """Return how long a client has been waiting for the greeting, including time in the listen backlog."""
     tcp_info = client.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_SENT.size)
-    milliseconds: int = _LAST_DATA_SENT.unpack(tcp_info)[0]
-    return milliseconds / 1000
+    age_ms: int = _LAST_DATA_SENT.unpack(tcp_info)[0]
+    return age_ms / 1000
 
 
 def backlog_length(sock: socket.socket) -> int:
@@ -134,8 +134,8 @@ class Acceptor:
         self._is_proxy = is_proxy
         self._is_allowed = is_allowed
         self._on_bad_header = on_bad_header
-        self._handshake = handshake
-        self._wait_s = wait_s
+        self._get_handshake_options = handshake
+        self._slot_wait_s = wait_s
         self._close_idle = close_idle
         self._waiting_client: WaitingClient | None = None
         self._retry_timer: asyncio.TimerHandle | None = None
@@ -181,7 +181,7 @@ class Acceptor:
             self._pause()
             return False
         peer = address[0], address[1]  # IPv6 has two more parts
-        if slot is None and (remaining_s := self._wait_s - connection_age_s(client)) > 0:
+        if slot is None and (remaining_s := self._slot_wait_s - connection_age_s(client)) > 0:
             self._waiting_client = WaitingClient(client, peer, self._loop.time() + remaining_s)
             self._pause()
             return False
@@ -190,9 +190,9 @@ class Acceptor:
 
     def _serve(self, client: socket.socket, address: tuple[str, int], slot: int | None) -> None:
         if self._is_proxy(address[0]):
-            self._start_task(self._open_proxied(client, address, slot))
+            self._start_task(self._open_proxied_session(client, address, slot))
         elif self._may_open_session(address[0], slot):
-            self._start_task(self._open(client, slot, None))
+            self._start_task(self._open_session(client, slot, None))
         else:
             self._close_client(client, slot)
 
@@ -221,14 +221,14 @@ class Acceptor:
 
     def _may_open_session(self, client_ip: str, slot: int | None) -> bool:
         """Return whether to set up this connection. With implicit TLS, access is checked before the handshake."""
-        return self._handshake is None or (slot is not None and self._is_allowed(client_ip, slot))
+        return self._get_handshake_options is None or (slot is not None and self._is_allowed(client_ip, slot))
 
     def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
         task = self._loop.create_task(coroutine)
         self._setup_tasks.add(task)
         task.add_done_callback(self._setup_tasks.discard)
 
-    async def _open_proxied(self, client: socket.socket, peer: tuple[str, int], slot: int | None) -> None:
+    async def _open_proxied_session(self, client: socket.socket, peer: tuple[str, int], slot: int | None) -> None:
         client.setblocking(False)
         try:
             header = await read_header(
@@ -244,22 +244,22 @@ class Acceptor:
         client_ip = header.source[0] if header.source else peer[0]
         # A proxy's health check is exempt from the client IP range.
         if (header.is_local and slot is not None) or self._may_open_session(client_ip, slot):
-            await self._open(client, slot, header)
+            await self._open_session(client, slot, header)
         else:
             self._close_client(client, slot)
 
-    async def _open(self, client: socket.socket, slot: int | None, header: ProxyHeader | None) -> None:
-        early_talker = self._handshake is None and header is None and discard_early_input(client)
+    async def _open_session(self, client: socket.socket, slot: int | None, header: ProxyHeader | None) -> None:
+        is_early_talker = self._get_handshake_options is None and header is None and discard_early_input(client)
         try:
-            protocol = self._make_protocol(slot, header, early_talker)
+            protocol = self._make_protocol(slot, header, is_early_talker)
         except Exception:  # don't leak the socket or slot
             self._close_client(client, slot)
             raise
         try:
-            if self._handshake is None:
+            if self._get_handshake_options is None:
                 await self._loop.connect_accepted_socket(lambda: protocol, client)
                 return
-            context, timeout_s = self._handshake()
+            context, timeout_s = self._get_handshake_options()
             transport, _ = await self._loop.connect_accepted_socket(
                 lambda: protocol, client, ssl=context, ssl_handshake_timeout=timeout_s
             )

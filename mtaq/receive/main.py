@@ -70,7 +70,7 @@ class ReceiveWorker:
         self._events = events
         self._secret = secret
         self._broker = create_broker(settings, f"receive {number}")
-        self._broker_watch = BrokerHealth(self._broker)
+        self._broker_health = BrokerHealth(self._broker)
         self._state = create_state(settings, self._broker, events, for_delivery=False)
         self._hostnames = Hostnames(self._state)
         self._resolver = create_resolver(settings)
@@ -91,14 +91,14 @@ class ReceiveWorker:
         uses_store = settings.storage.storage_policy in ("in", "all")
         self._store = open_message_store(settings.storage) if uses_store else None
         self._hooks: HookRegistry | None = None
-        self._checks: CheckRunner | None = None
+        self._check_runner: CheckRunner | None = None
         self._spam_filters: dict[tuple[str, int] | str, SpamFilter] = {}
-        self._tls: dict[TlsOptions, ServerTls] = {}
+        self._tls_by_options: dict[TlsOptions, ServerTls] = {}
         self._authenticators: dict[tuple[AuthBackendConfig, ...], Authenticator] = {}
         self._service: SmtpServer | None = None
         self._ports: list[ListeningPort] = []
         self._spool_intake: SpoolIntake | None = None
-        self._spool: SpoolWatcher | None = None
+        self._spool_watcher: SpoolWatcher | None = None
         self._hostname_task: asyncio.Task[None] | None = None
         self._broker_watch_task: asyncio.Task[None] | None = None
         self._login_expiry_task: asyncio.Task[None] | None = None
@@ -111,13 +111,13 @@ class ReceiveWorker:
     @property
     def broker_state(self) -> BrokerState:
         """The state of the broker connection."""
-        return self._broker_watch.state
+        return self._broker_health.state
 
     async def start(self) -> None:
         """Load certificates, hooks and authentication backends. The ports open once the queues are ready."""
         settings, queues = self._settings, self._settings.queues
         self._hooks = HookRegistry(events=self._events)
-        self._checks = CheckRunner(self._resolver, events=self._events)
+        self._check_runner = CheckRunner(self._resolver, events=self._events)
         service = SmtpServer(
             IntakeOptions(
                 inbox=queues.rabbitmq_inbox,
@@ -126,12 +126,12 @@ class ReceiveWorker:
                 refused=queues.rabbitmq_refused,
                 server_id=settings.process.server_id,
                 broker_max_bytes=broker_max_bytes(settings),
-                store_threshold=self._store_threshold(settings),
+                store_threshold=self._get_store_threshold(settings),
                 trace_share=round(settings.log.traces_percent * 2.56) if settings.log.traces_endpoint else 0,
             ),
             ServerResources(
                 broker=self._broker,
-                broker_watch=self._broker_watch,
+                broker_watch=self._broker_health,
                 slots=self._slots,
                 state=self._state,
                 rates=self._rates,
@@ -165,8 +165,8 @@ class ReceiveWorker:
         self._quotas.start()
         if self._login_failures is not None:
             self._login_expiry_task = asyncio.create_task(self._login_failures.run())
-        await self._broker_watch.open()
-        self._broker_watch_task = asyncio.create_task(self._broker_watch.watch())
+        await self._broker_health.open()
+        self._broker_watch_task = asyncio.create_task(self._broker_health.watch())
         assert self._service is not None
         for listener in self._listeners:
             listener.listen()
@@ -194,7 +194,7 @@ class ReceiveWorker:
         for task in (self._hostname_task, self._broker_watch_task, self._login_expiry_task):
             if task is not None:
                 task.cancel()
-        services = [service for service in (self._spool, self._service) if service is not None]
+        services = [service for service in (self._spool_watcher, self._service) if service is not None]
         await asyncio.gather(*(service.stop(GRACE_S) for service in services))
         if self._hooks is not None:
             await self._hooks.close()
@@ -220,7 +220,7 @@ class ReceiveWorker:
             sock=listener.sock, number=listener.port, policy=policy, tls=tls, implicit_tls=listener.implicit_tls
         )
 
-    def _store_threshold(self, settings: Settings) -> float:
+    def _get_store_threshold(self, settings: Settings) -> float:
         """Return the size above which content goes to the message store.
 
         The threshold is low enough that smaller content fits the broker's size limit in any encoding.
@@ -238,10 +238,10 @@ class ReceiveWorker:
             hostnames=self._hostnames,
             broker_max_bytes=broker_max_bytes(self._settings) if self._store is None else None,
             starttls=starttls,
-            authenticator=self._authenticator(options.smtp_auth),
+            authenticator=self._get_authenticator(options.smtp_auth),
             hook=hooks.hook(options.smtp_hook, timeout_s=options.smtp_hook_timeout),
             pipeline=hooks.pipeline(options.smtp_pipeline, timeout_s=options.smtp_hook_timeout),
-            checks=self._checks,
+            checks=self._check_runner,
             spam=self._get_spam_filter(options) if "spam" in options.smtp_check else None,
             local_authserv_ids=local_authserv_ids(settings),
             scram_secret=self._secret,
@@ -253,17 +253,17 @@ class ReceiveWorker:
         if directory is None:
             return
         self._spool_intake = SpoolIntake(service.intake, self._build_spool_policy(settings))
-        self._spool = SpoolWatcher(
+        self._spool_watcher = SpoolWatcher(
             settings.spool,
             directory,
             accept=self._spool_intake.accept,
-            is_ready=lambda: self._broker_watch.state is BrokerState.UP,
+            is_ready=lambda: self._broker_health.state is BrokerState.UP,
             max_bytes=settings.reception.smtp_maxsize,
             strict=settings.reception.smtp_validate_address == "strict",
             events=self._events,
             clock=utc_now,
         )
-        self._spool.start()
+        self._spool_watcher.start()
 
     def _build_spool_policy(self, settings: Settings) -> PortPolicy:
         options = spool_receive_options(settings.reception, settings.spool)
@@ -271,9 +271,9 @@ class ReceiveWorker:
 
     def _get_server_tls(self, options: TlsOptions | None) -> ServerTls | None:
         """Return the TLS setup for *options*, cached across ports and reloads."""
-        if options is not None and options not in self._tls:
-            self._tls[options] = ServerTls(options, events=self._events)
-        return None if options is None else self._tls[options]
+        if options is not None and options not in self._tls_by_options:
+            self._tls_by_options[options] = ServerTls(options, events=self._events)
+        return None if options is None else self._tls_by_options[options]
 
     def _get_spam_filter(self, options: ReceiveOptions) -> SpamFilter:
         """Return the spam filter client; ports with the same filter share its concurrency limit."""
@@ -284,7 +284,7 @@ class ReceiveWorker:
             )
         return self._spam_filters[address]
 
-    def _authenticator(self, backend_configs: tuple[AuthBackendConfig, ...]) -> Authenticator | None:
+    def _get_authenticator(self, backend_configs: tuple[AuthBackendConfig, ...]) -> Authenticator | None:
         """Return the authenticator; ports with the same backends share its cache."""
         if backend_configs and backend_configs not in self._authenticators:
             self._authenticators[backend_configs] = build_authenticator(

@@ -207,8 +207,8 @@ class ReceivedMessage:
                 recipient._replace(properties={"dsn": shared_dsn, **recipient.properties})
                 for recipient in self.recipients
             ]
-        copy = InboxRecipient(self._next_id(), address, {"dsn": {"notify": "NEVER"}})
-        return [*self.recipients, copy]
+        bcc_recipient = InboxRecipient(self._next_id(), address, {"dsn": {"notify": "NEVER"}})
+        return [*self.recipients, bcc_recipient]
 
     def _next_id(self) -> str:
         self.highest_number += 1
@@ -248,13 +248,13 @@ class ReceivedMessage:
     def _assign_ids(self, recipients: Sequence[Address]) -> list[InboxRecipient]:
         """Keep the IDs of existing recipients and assign unused ones to new recipients."""
         existing_recipients = {recipient.address: recipient for recipient in self.recipients[::-1]}
-        result = []
+        assigned_recipients = []
         for address in recipients:
             recipient = existing_recipients.pop(address, None)
             if recipient is None:
                 recipient = InboxRecipient(self._next_id(), address)
-            result.append(recipient)
-        return result
+            assigned_recipients.append(recipient)
+        return assigned_recipients
 
 
 _UNSHARED_PROPERTIES: Final = frozenset(("message-id", "recipient", "recipients", *CONTENT_PROPERTIES))
@@ -263,13 +263,15 @@ _UNSHARED_PROPERTIES: Final = frozenset(("message-id", "recipient", "recipients"
 def merge_recipients(transaction: MailTransaction) -> None:
     """Remove duplicate recipients, ignoring case and keeping the first one's DSN parameters."""
     addresses, dsn = transaction.forward_paths, transaction.dsn
-    first_index: dict[tuple[str, str], int] = {}
+    first_index_by_address: dict[tuple[str, str], int] = {}
     for index, address in enumerate(addresses):
-        first_index.setdefault((address.local_part.lower(), address.domain), index)
-    if len(first_index) == len(addresses):
+        first_index_by_address.setdefault((address.local_part.lower(), address.domain), index)
+    if len(first_index_by_address) == len(addresses):
         return
-    transaction.forward_paths = [addresses[index] for index in first_index.values()]
-    transaction.dsn = {position: dsn[index] for position, index in enumerate(first_index.values()) if index in dsn}
+    transaction.forward_paths = [addresses[index] for index in first_index_by_address.values()]
+    transaction.dsn = {
+        position: dsn[index] for position, index in enumerate(first_index_by_address.values()) if index in dsn
+    }
 
 
 def _build_origin_json(context: SessionContext) -> dict[str, Any]:

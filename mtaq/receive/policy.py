@@ -88,7 +88,7 @@ class PortPolicy:
         self._local_authserv_ids = frozenset(local_authserv_ids)
         self.scram_secret = scram_secret
         self._hostnames = hostnames
-        self._starttls = starttls
+        self._offers_starttls = starttls
         self._has_plaintext_auth = bool(options.smtp_auth_plaintext_range)
         self._max_size_bytes = advertised_size(options.smtp_maxsize, broker_max_bytes)
         self._range_is_trusted = not options.smtp_range.covers_internet and self.may_relay(authenticated=False)
@@ -168,19 +168,23 @@ class PortPolicy:
     def session_options(self, local_ip: str, remote_ip: str, *, authenticated: bool) -> SessionOptions:
         """Return the extensions and limits for a session with this client."""
         plaintext_auth = self._has_plaintext_auth and self.options.smtp_auth_plaintext_range.contains(remote_ip)
-        key = self.hostname(local_ip), self.is_internal_client(remote_ip, authenticated=authenticated), plaintext_auth
-        cached_options = self._session_options.get(key)
+        cache_key = (
+            self.hostname(local_ip),
+            self.is_internal_client(remote_ip, authenticated=authenticated),
+            plaintext_auth,
+        )
+        cached_options = self._session_options.get(cache_key)
         if cached_options is None:
-            hostname, is_internal_client, _ = key
+            hostname, is_internal_client, _ = cache_key
             options = self.options
-            cached_options = self._session_options[key] = SessionOptions(
+            cached_options = self._session_options[cache_key] = SessionOptions(
                 hostname=hostname,
                 max_size_bytes=self._max_size_bytes,
                 max_recipients=self.options.smtp_max_recipients,
                 strict_addresses=self.options.smtp_validate_address == "strict",
                 bare_senders=self.options.smtp_sender_domain == "any",
                 bare_recipients=self.options.smtp_recipient_domain == "any",
-                starttls=self._starttls,
+                starttls=self._offers_starttls,
                 timeout_s=self.options.smtp_timeout,
                 auth_mechanisms=self._list_auth_mechanisms(),
                 plaintext_auth=plaintext_auth,

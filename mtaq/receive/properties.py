@@ -52,13 +52,13 @@ _INDIRECT_PROPERTIES = {
 }
 """Non-string properties that are set through other headers, with the error message for each."""
 
-_is_name = re.compile(r"[a-z0-9]+(?:-[a-z0-9]+)*").fullmatch
+_is_property_name = re.compile(r"[a-z0-9]+(?:-[a-z0-9]+)*").fullmatch
 # Control characters, Unicode line separators, and surrogates.
-_find_control = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]").search
-_is_time = re.compile(
+_find_control_char = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]").search
+_is_timestamp = re.compile(
     r"[0-9]{4}-[0-9]{2}-[0-9]{2}[ T][0-9]{2}:[0-9]{2}:[0-9]{2}(?:\.[0-9]{1,6})?(?:Z|[+-][0-9]{2}:[0-9]{2})?"
 ).fullmatch
-_is_host = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_.:-]{0,253}[A-Za-z0-9_.])?").fullmatch
+_is_valid_host = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_.:-]{0,253}[A-Za-z0-9_.])?").fullmatch
 _is_orcpt = re.compile(r"[A-Za-z0-9-]{1,32};[^ ].*").fullmatch
 _NOTIFY_KEYWORDS = ("FAILURE", "DELAY", "SUCCESS")
 
@@ -172,7 +172,7 @@ class _PropertyBuilder:
         name, safe_name = field.name, _sanitize_header_name(lines)
         if name is None:
             raise BadField(safe_name, "not a header field")
-        if not _is_name(name) or len(name) > MAX_NAME_LENGTH:
+        if not _is_property_name(name) or len(name) > MAX_NAME_LENGTH:
             raise BadField(safe_name, f"expected a name of 1 to {MAX_NAME_LENGTH} letters, digits and single dashes")
         if name in RESERVED:
             self.ignored.append(name)
@@ -190,7 +190,7 @@ class _PropertyBuilder:
             text = decode_words(value.decode("utf-8")).replace("\t", " ").strip(" ")
         except UnicodeDecodeError:
             raise BadField(safe_name, "expected UTF-8 or encoded-words") from None
-        if _find_control(text):
+        if _find_control_char(text):
             raise BadField(safe_name, "control characters are not allowed")
         try:
             return spec.parse(text, self)
@@ -266,7 +266,7 @@ def _make_pattern_parser(pattern: Callable[[str], object]) -> Callable[[str, _Pr
 
 
 def _parse_time(text: str) -> str:
-    if not _is_time(text):
+    if not _is_timestamp(text):
         raise ValueError
     return format_time(parse_time(text))
 
@@ -334,7 +334,7 @@ HEADER_SPECS: Mapping[str, _HeaderSpec] = {
     "retry-queue": _HeaderSpec(("queues", "retry"), _make_stateless_parser(queue_name), _EXPECTED_QUEUE),
     "dsn-queue": _HeaderSpec(("queues", "dsn"), _make_stateless_parser(queue_name), _EXPECTED_QUEUE),
     "smarthost-hostname": _HeaderSpec(
-        ("smarthost", "hostname"), _make_pattern_parser(_is_host), "a host name or an IP address"
+        ("smarthost", "hostname"), _make_pattern_parser(_is_valid_host), "a host name or an IP address"
     ),
     "smarthost-port": _HeaderSpec(
         ("smarthost", "port"), _make_stateless_parser(integer(1, 65535)), "a whole number from 1 to 65535"

@@ -135,9 +135,9 @@ def _parse_v1_header(line: bytes) -> ProxyHeader:
         raise MalformedHeader("malformed PROXY version 1 header")
     if match[1]:  # the rest of an UNKNOWN line must be ignored
         return ProxyHeader()
-    family = IPv4Address if match[2] == b"TCP4" else IPv6Address
+    address_class = IPv4Address if match[2] == b"TCP4" else IPv6Address
     try:
-        source, destination = (str(parse_unmapped_ip(family(ip.decode("ascii")))) for ip in (match[3], match[4]))
+        source, destination = (str(parse_unmapped_ip(address_class(ip.decode("ascii")))) for ip in (match[3], match[4]))
     except ValueError:
         raise MalformedHeader("invalid address for the address family") from None
     source_port, destination_port = int(match[5]), int(match[6])
@@ -170,11 +170,11 @@ def _parse_v2_header(header: bytes) -> ProxyHeader:
 def _parse_endpoints(family: int, block: bytes) -> tuple[tuple[str, int] | None, tuple[str, int] | None]:
     if family == _UNIX:
         return None, None
-    ip = IPv4Address if family == _TCP4 else IPv6Address
-    size = (len(block) - 4) // 2
-    source_port, destination_port = struct.unpack("!HH", block[2 * size :])
-    return (str(parse_unmapped_ip(ip(block[:size]))), source_port), (
-        str(parse_unmapped_ip(ip(block[size : 2 * size]))),
+    address_class = IPv4Address if family == _TCP4 else IPv6Address
+    address_bytes = (len(block) - 4) // 2
+    source_port, destination_port = struct.unpack("!HH", block[2 * address_bytes :])
+    return (str(parse_unmapped_ip(address_class(block[:address_bytes]))), source_port), (
+        str(parse_unmapped_ip(address_class(block[address_bytes : 2 * address_bytes]))),
         destination_port,
     )
 
@@ -196,19 +196,19 @@ def _parse_tls_tlv(block: bytes) -> tuple[TlsInfo | None, str | None]:
     if len(block) < 5:
         raise MalformedHeader("truncated TLS TLV")
     client_flags, verify_result = struct.unpack_from("!BI", block)
-    values = {
+    values_by_type = {
         tlv_type: _decode_text(value)
         for tlv_type, _, value in _iter_tlvs(block, 5)
         if tlv_type in (_SSL_VERSION, _SSL_CN, _SSL_CIPHER)
     }
     if not client_flags & _CLIENT_SSL:
         return None, None
-    version, cipher = values.get(_SSL_VERSION, ""), values.get(_SSL_CIPHER, "")
+    version, cipher = values_by_type.get(_SSL_VERSION, ""), values_by_type.get(_SSL_CIPHER, "")
     if not _is_token(version) or (cipher and not _is_token(cipher)):
         raise MalformedHeader("invalid TLS version or cipher")
     # ``verify`` is also 0 when the client sent no certificate.
     is_verified = client_flags & _CLIENT_CERT and verify_result == 0
-    return TlsInfo(version=version, cipher=cipher), values.get(_SSL_CN) if is_verified else None
+    return TlsInfo(version=version, cipher=cipher), values_by_type.get(_SSL_CN) if is_verified else None
 
 
 def _decode_text(value: bytes) -> str:

@@ -92,13 +92,13 @@ class RejectedMailSaver:
             "stage": rejection.stage,
         }
         # For content in the message store, only the headers are saved.
-        encoded_message = encode_inbox(message.properties | {"refused": details}, message.recipients, message.content)
+        encoded_copies = encode_inbox(message.properties | {"refused": details}, message.recipients, message.content)
         try:
             await publish_all(
                 self._broker,
                 (
                     (queue, QueueMessage(body=body, type=INBOX_TYPE, correlation_id=recipient.message_id))
-                    for recipient, body in encoded_message
+                    for recipient, body in encoded_copies
                 ),
             )
         except BrokerError:

@@ -147,7 +147,7 @@ class SmtpServer:
         self.memory = shared_resources.memory
         self.store_threshold = options.store_threshold
         self._store = shared_resources.store
-        self._broker_watch = shared_resources.broker_watch
+        self._broker_health = shared_resources.broker_watch
         self._slots = shared_resources.slots
         self._state = shared_resources.state
         self._slot_wait_s = slot_wait_s
@@ -184,14 +184,14 @@ class SmtpServer:
         )
         self._acceptors: list[Acceptor] = []
         self._policies: dict[int, PortPolicy] = {}
-        self._tls: dict[int, ServerTls] = {}
+        self._tls_by_port: dict[int, ServerTls] = {}
         self._connections: set[SmtpConnection] = set()
         self.tasks: set[asyncio.Task[Any]] = set()
         self._session_numbers = itertools.count(1)
         self._session_prefix = f"{int(shared_resources.clock().timestamp()):x}"
         self._sweep_timer: asyncio.TimerHandle | None = None
-        self._new_sessions = 0
-        self._pending_replies: list[SmtpConnection] = []
+        self._new_session_count = 0
+        self._connections_with_replies: list[SmtpConnection] = []
 
     # Lifecycle.
 
@@ -210,16 +210,16 @@ class SmtpServer:
                 on_bad_header=self._on_bad_proxy_header,
                 handshake=partial(self._get_handshake_options, port.number) if port.implicit_tls else None,
                 wait_s=self._slot_wait_s,
-                close_idle=self._close_idle,
+                close_idle=self._close_idle_connections,
             )
             acceptor.start()
             self._acceptors.append(acceptor)
-        self._sweep()
+        self._sweep_connections()
 
     def configure(self, policies: Mapping[int, PortPolicy], tls: Mapping[int, ServerTls]) -> None:
         """Apply new policies and certificates to future connections."""
         self._policies.update(policies)
-        self._tls.update(tls)
+        self._tls_by_port.update(tls)
 
     async def stop(self, grace_s: float) -> None:
         """Stop accepting, give running transactions *grace_s* seconds to finish, and send other clients a 421."""
@@ -263,7 +263,7 @@ class SmtpServer:
         """Return whether the client may start an implicit TLS handshake."""
         return self.check_connection(self._policies[port], normalize_ip(remote_ip), slot) is None
 
-    def _close_idle(self) -> None:
+    def _close_idle_connections(self) -> None:
         """Close the longest-idle connections to free file descriptors."""
         cutoff = self.loop.time() - MIN_IDLE_S
         idle_connections = [
@@ -278,7 +278,7 @@ class SmtpServer:
             connection.finish(codes.TIMEOUT)
 
     def _get_handshake_options(self, port: int) -> HandshakeOptions:
-        return HandshakeOptions(self._tls[port].context, self._policies[port].handshake_timeout_s)
+        return HandshakeOptions(self._tls_by_port[port].context, self._policies[port].handshake_timeout_s)
 
     def _create_connection(
         self, port: int, slot: int | None, header: ProxyHeader | None, early_talker: bool
@@ -290,18 +290,18 @@ class SmtpServer:
         PROXY_HEADERS_REJECTED.inc()
         self.events.write(PROXY_REFUSED, peer_ip=normalize_ip(peer_ip), peer_port=peer_port, reason=reason)
 
-    def _sweep(self) -> None:
+    def _sweep_connections(self) -> None:
         now = self.loop.time()
         for connection in list(self._connections):
             connection.check_deadlines(now)
         self._update_metrics()
-        self._sweep_timer = self.loop.call_later(SWEEP_INTERVAL_S, self._sweep)
+        self._sweep_timer = self.loop.call_later(SWEEP_INTERVAL_S, self._sweep_connections)
 
     def _update_metrics(self) -> None:
         """Update the session metrics in a batch, which is cheaper than once per session."""
-        if self._new_sessions:
-            SESSIONS.inc(self._new_sessions)
-            self._new_sessions = 0
+        if self._new_session_count:
+            SESSIONS.inc(self._new_session_count)
+            self._new_session_count = 0
         SESSIONS_OPEN.set(len(self._connections))
 
     # Services for connections.
@@ -326,11 +326,11 @@ class SmtpServer:
         if not self._slots.claim(slot, remote_ip, policy.options.smtp_connections_per_ip):
             return codes.TOO_MANY_FROM_CLIENT
         block = self._state.find_block(remote_ip)
-        return policy.check_connection(remote_ip, self._broker_watch.state, block=block, skip_range_check=is_proxy)
+        return policy.check_connection(remote_ip, self._broker_health.state, block=block, skip_range_check=is_proxy)
 
     def tls(self, policy: PortPolicy) -> ServerTls:
         """Return the TLS setup of a port that has a certificate."""
-        return self._tls[policy.port]
+        return self._tls_by_port[policy.port]
 
     def start_streaming(
         self, session: ServerSession, content: IncomingContent, transaction: MailTransaction
@@ -359,12 +359,12 @@ class SmtpServer:
         if len(self._connections) <= REPLY_BATCHING_THRESHOLD:
             connection.send_replies()
             return
-        if not self._pending_replies:
+        if not self._connections_with_replies:
             self.loop.call_soon(self._send_all_replies)
-        self._pending_replies.append(connection)
+        self._connections_with_replies.append(connection)
 
     def _send_all_replies(self) -> None:
-        connections, self._pending_replies = self._pending_replies, []
+        connections, self._connections_with_replies = self._connections_with_replies, []
         for connection in connections:
             connection.send_replies()
 
@@ -381,7 +381,7 @@ class SmtpServer:
 
     def on_opened(self, connection: SmtpConnection) -> None:
         """Register a new connection."""
-        self._new_sessions += 1
+        self._new_session_count += 1
         self._connections.add(connection)
 
     def on_rejected(self, connection: SmtpConnection, reply: Reply) -> None:

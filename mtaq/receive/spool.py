@@ -73,7 +73,7 @@ class SpoolWatcher:
         self._task: asyncio.Task[None] | None = None
         self._stopping = asyncio.Event()
         self._last_error: str | None = None
-        self._retries: dict[Path, tuple[float, float]] = {}  # retry time and current delay
+        self._retry_schedule: dict[Path, tuple[float, float]] = {}  # retry time and current delay
 
     def start(self) -> None:
         """Start watching."""
@@ -124,18 +124,20 @@ class SpoolWatcher:
             return False
         now = self._clock().timestamp()
         files = await asyncio.to_thread(
-            self._spool_directory.list_pending, now, MAX_FILES_PER_SCAN + len(self._retries)
+            self._spool_directory.list_pending, now, MAX_FILES_PER_SCAN + len(self._retry_schedule)
         )
         present_paths = {file.path for file in files}
-        self._retries = {path: retry for path, retry in self._retries.items() if path in present_paths}
+        self._retry_schedule = {path: retry for path, retry in self._retry_schedule.items() if path in present_paths}
         due_files = [file for file in files if self._is_due(file, now)]
         await self._process_files(due_files)
         return bool(due_files)
 
     def _is_due(self, file: SpoolFile, now: float) -> bool:
-        retry_at, delay_s = self._retries.get(file.path, (now, 0.0))
+        retry_at, delay_s = self._retry_schedule.get(file.path, (now, 0.0))
         # While the retry table is full, new files would probably fail too.
-        return not now < retry_at <= now + delay_s and (file.is_claimed or len(self._retries) < MAX_FILES_PER_SCAN)
+        return not now < retry_at <= now + delay_s and (
+            file.is_claimed or len(self._retry_schedule) < MAX_FILES_PER_SCAN
+        )
 
     async def _process_files(self, files: list[SpoolFile]) -> None:
         tasks: dict[asyncio.Task[None], int] = {}
@@ -182,7 +184,7 @@ class SpoolWatcher:
         del message
         if reply.is_positive:
             await asyncio.to_thread(self._spool_directory.finish, claimed_file)
-            self._retries.pop(claimed_file.path, None)
+            self._retry_schedule.pop(claimed_file.path, None)
             FILES_PROCESSED.labels("taken").inc()
         elif reply.is_permanent:
             await self._reject(claimed_file, str(reply))
@@ -191,10 +193,10 @@ class SpoolWatcher:
 
     async def _reject(self, claimed_file: SpoolFile, reason: str) -> None:
         await asyncio.to_thread(self._spool_directory.reject, claimed_file, reason)
-        self._retries.pop(claimed_file.path, None)
+        self._retry_schedule.pop(claimed_file.path, None)
         FILES_PROCESSED.labels("refused").inc()
 
     def _schedule_retry(self, path: Path) -> None:
-        _, previous_delay_s = self._retries.get(path, (0.0, 0.0))
+        _, previous_delay_s = self._retry_schedule.get(path, (0.0, 0.0))
         delay_s = min(max(MIN_RETRY_DELAY_S, previous_delay_s * 2), MAX_RETRY_DELAY_S)
-        self._retries[path] = (self._clock().timestamp() + delay_s, delay_s)
+        self._retry_schedule[path] = (self._clock().timestamp() + delay_s, delay_s)

@@ -103,15 +103,15 @@ class SpoolDirectory:
             self.release()
         if self._lock_fd is None:
             self._claimed_directory.mkdir(mode=0o700, exist_ok=True)
-            lock = os.open(
+            lock_fd = os.open(
                 self._claimed_directory / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600
             )
             try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                os.close(lock)
+                os.close(lock_fd)
                 return False
-            self._lock_fd = lock
+            self._lock_fd = lock_fd
         return True
 
     def release(self) -> None:
@@ -229,7 +229,7 @@ class SpoolDirectory:
         else:
             done_directory = self._directory / DONE_DIRECTORY
             done_directory.mkdir(exist_ok=True)
-            _move(claimed_file.path, done_directory, claimed_file.name)
+            _move_file(claimed_file.path, done_directory, claimed_file.name)
 
     def reject(self, claimed_file: SpoolFile, reason: str) -> None:
         """Move a rejected file to the failure directory with a ``.reason`` file.
@@ -237,10 +237,10 @@ class SpoolDirectory:
         If there is no failure directory, the file is moved back to the spool directory.
         """
         if self._options.spool_fail_directory is None:
-            path = _move(claimed_file.path, self._directory, claimed_file.name)
+            path = _move_file(claimed_file.path, self._directory, claimed_file.name)
             self._ignore_file(path, path.lstat(), reason)
             return
-        path = _move(claimed_file.path, Path(self._options.spool_fail_directory), claimed_file.name)
+        path = _move_file(claimed_file.path, Path(self._options.spool_fail_directory), claimed_file.name)
         self._on_rejected(_to_display_name(str(path)), reason)
         reason_file = path.with_name(os.fsdecode(os.fsencode(path.name)[:240]) + ".reason")
         reason_file.write_text(f"{reason}\n", "utf-8", errors="replace")
@@ -268,7 +268,7 @@ def _lookup_username(uid: int) -> str:
         return str(uid)
 
 
-def _move(source: Path, directory: Path, name: str) -> Path:
+def _move_file(source: Path, directory: Path, name: str) -> Path:
     """Move a file into a directory under the given name, adding a numeric suffix if that name is taken."""
     target = _reserve_name(directory, name)
     try:

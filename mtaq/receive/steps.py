@@ -106,7 +106,7 @@ async def update_extracted(message: ReceivedMessage, parse_mode: str) -> None:
     message.properties["extracted"] = extracted
 
 
-def add_missing_headers(message: ReceivedMessage, context: SessionContext, names: Collection[bytes]) -> None:
+def add_missing_headers(message: ReceivedMessage, context: SessionContext, header_names: Collection[bytes]) -> None:
     """Add missing Date and Message-ID headers to mail from trusted clients (RFC 6409 §8).
 
     Large mailbox providers require these headers.
@@ -117,7 +117,9 @@ def add_missing_headers(message: ReceivedMessage, context: SessionContext, names
     ):
         return
     message_id = f"{message.transaction_id}@{context.hostname}"
-    missing_headers = build_missing_headers(message.content, names, now=message.received_at, message_id=message_id)
+    missing_headers = build_missing_headers(
+        message.content, header_names, now=message.received_at, message_id=message_id
+    )
     for name, line in missing_headers.items():
         if name in policy.options.smtp_repair:
             message.added_headers += line
@@ -132,7 +134,7 @@ def build_trace_headers(message: ReceivedMessage, context: SessionContext, *, is
     """
     policy, connection, recipients = context.policy, context.connection, message.recipients
     smtputf8 = bool(message.properties.get("smtputf8"))
-    fields = build_received_header(
+    trace_headers = build_received_header(
         helo=connection.helo,
         remote_ip=connection.remote_ip,
         hostname=context.hostname,
@@ -145,12 +147,12 @@ def build_trace_headers(message: ReceivedMessage, context: SessionContext, *, is
         now=message.received_at,
     )
     if message.checks is not None and ("local" if is_final else "nonlocal") in policy.options.smtp_auth_results:
-        results = format_authres(policy.authserv_id(context.hostname), message.checks.verdicts(), utf8=smtputf8)
-        spf = message.checks.results.get("spf")
-        if policy.options.smtp_received_spf and isinstance(spf, SpfResult):
-            results += format_received_spf(spf)
-        fields = results + fields
+        result_headers = format_authres(policy.authserv_id(context.hostname), message.checks.verdicts(), utf8=smtputf8)
+        spf_result = message.checks.results.get("spf")
+        if policy.options.smtp_received_spf and isinstance(spf_result, SpfResult):
+            result_headers += format_received_spf(spf_result)
+        trace_headers = result_headers + trace_headers
     if is_final:
-        fields = build_return_path_header(message.envelope) + fields
+        trace_headers = build_return_path_header(message.envelope) + trace_headers
     # Content that starts with whitespace would otherwise continue our last header.
-    return fields + message.added_headers + (b"\r\n" if message.content.startswith((b" ", b"\t")) else b"")
+    return trace_headers + message.added_headers + (b"\r\n" if message.content.startswith((b" ", b"\t")) else b"")

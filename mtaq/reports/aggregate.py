@@ -75,24 +75,24 @@ class _FeedbackHandler:
         self.feedback: dict[str, Any] = {}
         self.truncated = False
         self._stack: list[_Element] = []
-        self._elements = 0
-        self._records = 0
+        self._element_count = 0
+        self._record_count = 0
 
     def start(self, qualified_name: str, _: Any) -> None:
         name = qualified_name.rpartition(" ")[2]
-        self._elements += 1
+        self._element_count += 1
         if len(self._stack) == MAX_DEPTH or len(name) > _MAX_NAME_CHARS:
             raise NotAReport("elements are nested too deeply")
         if not self._stack and name not in ("feedback", "schema"):  # some reporters wrap it in a schema element
             raise NotAReport("unexpected root element")
-        if self._elements > MAX_ELEMENTS or self._records == MAX_RECORDS:
+        if self._element_count > MAX_ELEMENTS or self._record_count == MAX_RECORDS:
             self._truncate()
         self._stack.append(_Element(name))
 
     def end(self, _: str) -> None:
         element = self._stack.pop()
         value = element.value
-        self._records += element.name == "record"
+        self._record_count += element.name == "record"
         if element.name == "feedback":
             if isinstance(value, dict):
                 self.feedback = value

@@ -35,22 +35,22 @@ _RESERVED_NAMES = frozenset(
 )  # fmt: skip
 
 
-def parse_arf(feedback: ReportPart, parts: Sequence[ReportPart]) -> Report:
-    """Parse an ARF report. *feedback* is its machine-readable part, and *parts* lists all its MIME parts.
+def parse_arf(feedback_part: ReportPart, parts: Sequence[ReportPart]) -> Report:
+    """Parse an ARF report. *feedback_part* is its machine-readable part, and *parts* lists all its MIME parts.
 
     Raises:
         NotAReport: It has none of the identifying fields.
     """
-    field_groups = parse_groups(feedback.decode_body())
-    group: FieldGroup = {}
+    field_groups = parse_groups(feedback_part.decode_body())
+    merged_fields: FieldGroup = {}
     for field_group in field_groups:  # some reporters put blank lines between fields
         for name, values in field_group.items():
-            group.setdefault(name, values)
-    if not {"feedback-type", "auth-failure", "source-ip", "original-mail-from"} & group.keys():
+            merged_fields.setdefault(name, values)
+    if not {"feedback-type", "auth-failure", "source-ip", "original-mail-from"} & merged_fields.keys():
         raise NotAReport("feedback report has no identifying fields")
     properties = {
         name: _parse_field_value(name, values)
-        for name, values in islice(group.items(), _MAX_FIELDS)
+        for name, values in islice(merged_fields.items(), _MAX_FIELDS)
         if name not in _RESERVED_NAMES
     }
     original_summary = summarize_original(parts)

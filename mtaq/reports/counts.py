@@ -32,18 +32,18 @@ def count_by_domain(report: Mapping[str, Any]) -> list[DomainCount]:
     """Summarize a DMARC or TLS ``report`` property; other or malformed reports give an empty list."""
     iter_rows = {"dmarc": _iter_dmarc_rows, "tlsrpt": _iter_tls_rows}.get(str(report.get("type")))
     totals: defaultdict[str, list[int]] = defaultdict(lambda: [0, 0])
-    reasons: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    causes_by_domain: defaultdict[str, Counter[str]] = defaultdict(Counter)
     try:
         for domain, passed, failed, cause in iter_rows(report) if iter_rows else ():
             domain = domain.lower()[:_MAX_TEXT_CHARS]
             totals[domain][0] += min(passed, _MAX_COUNT)
             totals[domain][1] += min(failed, _MAX_COUNT)
             if failed and cause:
-                reasons[domain][cause[:_MAX_TEXT_CHARS]] += failed
+                causes_by_domain[domain][cause[:_MAX_TEXT_CHARS]] += failed
     except (KeyError, TypeError, ValueError, AttributeError):  # reports are untrusted input
         return []
     counts = [
-        DomainCount(domain, passed, failed, next((cause for cause, _ in reasons[domain].most_common(1)), ""))
+        DomainCount(domain, passed, failed, next((cause for cause, _ in causes_by_domain[domain].most_common(1)), ""))
         for domain, (passed, failed) in totals.items()
     ]
     return sorted(counts, key=lambda item: (-item.failed, -item.passed, item.domain))[:MAX_DOMAINS]

@@ -46,14 +46,14 @@ _RECIPIENT_FIELDS = {
 _RECIPIENT_MARKERS = ("final-recipient", "original-recipient", "action")
 
 
-def parse_dsn(status: ReportPart, parts: Sequence[ReportPart], *, allow_no_recipients: bool = False) -> Report:
-    """Parse a DSN. *status* is its delivery-status part, and *parts* lists all its MIME parts.
+def parse_dsn(status_part: ReportPart, parts: Sequence[ReportPart], *, allow_no_recipients: bool = False) -> Report:
+    """Parse a DSN. *status_part* is its delivery-status part, and *parts* lists all its MIME parts.
 
     Raises:
         NotAReport: The DSN names no recipient. If *allow_no_recipients* is true, this is raised only if it has no known
             fields.
     """
-    data = status.decode_body()
+    data = status_part.decode_body()
     field_groups = parse_groups(data)
     recipients = [
         _parse_fields(group, _RECIPIENT_FIELDS)

@@ -41,7 +41,7 @@ _INVALID_LINE = re.compile(rb"\r(?!\n)|\0|[^\r\n]{999}")
 _NON_QCHAR = re.compile(r"[^!-*,-<>-\[\]-~]")
 
 
-class _Part(NamedTuple):
+class _MimePart(NamedTuple):
     """A MIME part of the DSN."""
 
     content_type: str
@@ -113,10 +113,10 @@ def _build_headers(
     yield _format_field("Subject", subject)
     yield _format_field("Date", format_datetime(now.replace(microsecond=0)))
     yield _format_field("Message-ID", f"<{sanitize_text(unique_id)}@{sanitize_text(hostname)}>")
-    original_id = get_first_value(parse_group(original.content), "message-id")
-    if original_id is not None and _is_message_id(original_id):
-        yield _format_field("In-Reply-To", original_id)
-        yield _format_field("References", original_id)
+    original_message_id = get_first_value(parse_group(original.content), "message-id")
+    if original_message_id is not None and _is_message_id(original_message_id):
+        yield _format_field("In-Reply-To", original_message_id)
+        yield _format_field("References", original_message_id)
     yield _format_field("Auto-Submitted", "auto-replied")  # RFC 3834 §5
     yield _format_field("MIME-Version", "1.0")
 
@@ -128,7 +128,7 @@ def _render_multipart_headers(boundary: str, *, eight_bit: bool) -> Iterator[byt
     yield b"\r\n"
 
 
-def _render_multipart_body(boundary: str, parts: Sequence[_Part]) -> Iterator[bytes]:
+def _render_multipart_body(boundary: str, parts: Sequence[_MimePart]) -> Iterator[bytes]:
     for part in parts:
         yield f"--{boundary}\r\nContent-Type: {part.content_type}\r\n".encode()
         if part.encoding:
@@ -137,25 +137,25 @@ def _render_multipart_body(boundary: str, parts: Sequence[_Part]) -> Iterator[by
     yield f"--{boundary}--\r\n".encode()
 
 
-def _choose_boundary(unique_id: str, parts: Sequence[_Part]) -> str:
+def _choose_boundary(unique_id: str, parts: Sequence[_MimePart]) -> str:
     """Return a boundary that occurs in no part (RFC 2046 §5.1.1)."""
     stem = re.sub(r"[^A-Za-z0-9.-]", "-", unique_id)[:50]
-    number = 0
-    while any(f"--=_{number}.{stem}".encode() in part.body for part in parts):
-        number += 1
-    return f"=_{number}.{stem}"
+    collision_count = 0
+    while any(f"--=_{collision_count}.{stem}".encode() in part.body for part in parts):
+        collision_count += 1
+    return f"=_{collision_count}.{stem}"
 
 
-def _build_text_part(text: str) -> _Part:
+def _build_text_part(text: str) -> _MimePart:
     data = text.encode("utf-8", "replace").replace(b"\n", b"\r\n")
     if data.isascii():
-        return _Part("text/plain; charset=us-ascii", data)
-    return _Part("text/plain; charset=utf-8", to_quoted_printable(data, b"\r\n"), "quoted-printable")
+        return _MimePart("text/plain; charset=us-ascii", data)
+    return _MimePart("text/plain; charset=utf-8", to_quoted_printable(data, b"\r\n"), "quoted-printable")
 
 
 def _build_status_part(
     original: OriginalMessage, recipients: Sequence[RecipientStatus], hostname: str, *, utf8: bool
-) -> _Part:
+) -> _MimePart:
     """Build the machine-readable part: per-message fields, then per-recipient fields (RFC 3464 §2.1)."""
     groups = [
         _iter_per_message_fields(original, hostname),
@@ -166,7 +166,7 @@ def _build_status_part(
         for group in groups
     )
     media_type = "message/global-delivery-status" if utf8 else "message/delivery-status"
-    return _Part(media_type, data, "" if data.isascii() else "8bit")
+    return _MimePart(media_type, data, "" if data.isascii() else "8bit")
 
 
 def _iter_per_message_fields(original: OriginalMessage, hostname: str) -> Iterator[tuple[str, str]]:
@@ -206,7 +206,7 @@ def _format_typed_address(address_type: str, address: str, *, utf8: bool) -> str
     return f"{address_type}; {address}"
 
 
-def _build_returned_part(dsn_type: DsnType, original: OriginalMessage, max_bytes: int, *, utf8: bool) -> _Part:
+def _build_returned_part(dsn_type: DsnType, original: OriginalMessage, max_bytes: int, *, utf8: bool) -> _MimePart:
     """Build the returned message part. Only failure DSNs can include the body (RFC 3461 §4.3)."""
     content = original.content
     if (
@@ -219,7 +219,7 @@ def _build_returned_part(dsn_type: DsnType, original: OriginalMessage, max_bytes
     else:
         data, media_type = _extract_header_section(content), "message/global-headers" if utf8 else "text/rfc822-headers"
     data = _LINE_END.sub(b"\r\n", data)
-    return _Part(media_type, data, "" if data.isascii() else "8bit")
+    return _MimePart(media_type, data, "" if data.isascii() else "8bit")
 
 
 def _extract_header_section(content: bytes) -> bytes:

@@ -15,7 +15,7 @@ from mtaq.mime.words import decode_words
 from mtaq.reports.dsn_input import DsnType, OriginalMessage, RecipientStatus
 from mtaq.reports.fields import get_first_value, parse_group
 
-_WIDTH = 72
+_LINE_WIDTH = 72
 _MAX_QUOTED_CHARS = 600
 _MAX_SUBJECT_CHARS = 150
 
@@ -117,8 +117,8 @@ def _describe_status(recipient: RecipientStatus) -> Iterator[str]:
 def _describe_original(original: OriginalMessage) -> Iterator[str]:
     """Identify the original message by the headers that its sender will recognize."""
     header = parse_group(original.content)
-    rows = [("Subject", "subject"), ("Date", "date"), ("Message-ID", "message-id"), ("To", "to")]
-    values = [(label, get_first_value(header, name)) for label, name in rows]
+    labeled_headers = [("Subject", "subject"), ("Date", "date"), ("Message-ID", "message-id"), ("To", "to")]
+    values = [(label, get_first_value(header, name)) for label, name in labeled_headers]
     lines = [f"  {label}: {sanitize_text(decode_words(value), _MAX_SUBJECT_CHARS)}" for label, value in values if value]
     if original.arrived_at is not None:
         lines.append(f"  Received: {_format_time(original.arrived_at)}")
@@ -134,5 +134,10 @@ def _format_time(timestamp: datetime) -> str:
 
 def _wrap(text: str, indent: str = "") -> str:
     return textwrap.fill(
-        text, _WIDTH, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False, break_long_words=True
+        text,
+        _LINE_WIDTH,
+        initial_indent=indent,
+        subsequent_indent=indent,
+        break_on_hyphens=False,
+        break_long_words=True,
     )

@@ -27,8 +27,8 @@ _COMMENT = re.compile(r"\([^()]*\)")
 
 def parse_groups(data: bytes) -> list[FieldGroup]:
     """Parse groups separated by blank lines, up to the size and count limits."""
-    texts = _GROUP_SEPARATOR.split(data[:MAX_GROUPS_BYTES].lstrip(b"\r\n \t"), MAX_GROUPS)
-    parsed_groups = (parse_group(text) for text in texts[:MAX_GROUPS])
+    raw_groups = _GROUP_SEPARATOR.split(data[:MAX_GROUPS_BYTES].lstrip(b"\r\n \t"), MAX_GROUPS)
+    parsed_groups = (parse_group(text) for text in raw_groups[:MAX_GROUPS])
     return [
         {name: list(map(_collapse_whitespace, values)) for name, values in group.items()}
         for group in parsed_groups

@@ -25,13 +25,13 @@ _DISPOSITION_PATTERN = re.compile(r"([^;/]{1,60})/([^;]{1,60});([^;/]{1,60})(?:/
 _ERROR_FIELDS = ("failure", "error", "warning")
 
 
-def parse_mdn(disposition: ReportPart, parts: Sequence[ReportPart]) -> Report:
-    """Parse an MDN. *disposition* is its machine-readable part, and *parts* lists all its MIME parts.
+def parse_mdn(disposition_part: ReportPart, parts: Sequence[ReportPart]) -> Report:
+    """Parse an MDN. *disposition_part* is its machine-readable part, and *parts* lists all its MIME parts.
 
     Raises:
         NotAReport: It has neither a disposition nor a recipient.
     """
-    group = next(iter(parse_groups(disposition.decode_body())), {})
+    group = next(iter(parse_groups(disposition_part.decode_body())), {})
     properties: dict[str, Any] = {}
     for name, parse in _FIELD_PARSERS.items():
         value = get_first_value(group, name)

@@ -105,5 +105,5 @@ def _scan_failures(content: bytes) -> tuple[list[str], list[str]]:
 
 
 def _filter_valid_addresses(candidates: Iterable[bytes]) -> list[str]:
-    texts = sorted(address.decode("ascii", "replace") for address in candidates)
-    return [text for text in texts if _is_address(text)][:MAX_RECIPIENTS]
+    decoded_addresses = sorted(address.decode("ascii", "replace") for address in candidates)
+    return [text for text in decoded_addresses if _is_address(text)][:MAX_RECIPIENTS]

@@ -60,11 +60,11 @@ def may_be_report(content: bytes, envelope: str) -> bool:
     if media_type == "multipart/report":
         return True
     if not media_type.startswith("multipart/"):
-        return _is_candidate(ReportPart(content, root, media_type))
+        return _may_be_report_attachment(ReportPart(content, root, media_type))
     if len(content) > MAX_INLINE_BYTES:
         return True
     try:
-        return any(_is_candidate(part) for part in walk_parts(content))
+        return any(_may_be_report_attachment(part) for part in walk_parts(content))
     except NotAReport:
         return False
 
@@ -97,7 +97,7 @@ def _parse_parts(content: bytes, all_parts: list[ReportPart], envelope: str, rec
             except NotAReport:
                 continue
     budget = UnpackBudget()
-    for part in [part for part in all_parts if _is_candidate(part)][:MAX_ATTACHMENTS]:
+    for part in [part for part in all_parts if _may_be_report_attachment(part)][:MAX_ATTACHMENTS]:
         try:
             return _parse_attachment(part, budget)
         except NotAReport:
@@ -123,12 +123,12 @@ def _parse_wrapped_dsn(all_parts: list[ReportPart]) -> Report | None:
     """Parse a DSN inside an attached message, as some content filters forward bounces."""
     for part in [part for part in all_parts if part.media_type == "message/rfc822"][:MAX_ATTACHMENTS]:
         inner_parts = list(walk_parts(part.decode_body()))
-        for status in [inner_part for inner_part in inner_parts if inner_part.media_type in STATUS_TYPES]:
-            return parse_dsn(status, inner_parts)
+        for status_part in [inner_part for inner_part in inner_parts if inner_part.media_type in STATUS_TYPES]:
+            return parse_dsn(status_part, inner_parts)
     return None
 
 
-def _is_candidate(part: ReportPart) -> bool:
+def _may_be_report_attachment(part: ReportPart) -> bool:
     """Return whether *part* is machine-readable or may contain a report document."""
     if part.media_type in _MACHINE_READABLE_TYPES:
         return True
@@ -150,10 +150,10 @@ def _parse_attachment(part: ReportPart, budget: UnpackBudget) -> Report:
     chunks: Any = decompress(part.decode_body(), budget)
     head = next(chunks, b"")
     return (parse_tlsrpt if head.lstrip(_WHITESPACE_AND_BOM).startswith(b"{") else parse_aggregate)(
-        _prepend(head, chunks)
+        _prepend_chunk(head, chunks)
     )
 
 
-def _prepend(head: bytes, chunks: Any) -> Any:
+def _prepend_chunk(head: bytes, chunks: Any) -> Any:
     yield head
     yield from chunks

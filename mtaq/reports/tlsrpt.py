@@ -60,14 +60,14 @@ def _parse_json(data: bytes) -> dict[str, Any]:
 
 
 def _is_too_deep(document: Any) -> bool:
-    level = [document]
+    values_at_depth = [document]
     for _ in range(MAX_DEPTH):
-        level = [
+        values_at_depth = [
             child
-            for value in level
+            for value in values_at_depth
             for child in (value.values() if isinstance(value, dict) else value)
             if isinstance(child, dict | list)
         ]
-        if not level:
+        if not values_at_depth:
             return False
     return True

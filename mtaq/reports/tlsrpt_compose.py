@@ -22,7 +22,7 @@ MAX_DESTINATIONS = 5
 #: Server names and failure reasons are truncated to this length.
 MAX_TEXT_CHARS = 250
 
-_RECORD = re.compile(rb"v=TLSRPTv1[ \t]*;", re.ASCII)
+_RECORD_PREFIX = re.compile(rb"v=TLSRPTv1[ \t]*;", re.ASCII)
 _RUA_PATTERN = re.compile(rb"[ \t]*rua[ \t]*=[ \t]*(.*?)[ \t]*", re.ASCII)
 _MAILBOX = re.compile(r"[A-Za-z0-9!#$%&'*+/=?^_`{|}~.-]{1,64}@(?=.{1,253}$)[A-Za-z0-9-]+(\.[A-Za-z0-9-]+)*", re.ASCII)
 _HTTPS_URI_PATTERN = re.compile(r"https://[!-~]{1,500}", re.ASCII | re.IGNORECASE)
@@ -44,10 +44,10 @@ class FailureDetail(NamedTuple):
             "result-type": self.result_type,
             "sending-mta-ip": self.sending_ip,
             "receiving-mx-hostname": self.mx_host,
-            "receiving-mx-helo": _sanitize(self.mx_helo),
+            "receiving-mx-helo": _sanitize_text(self.mx_helo),
             "receiving-ip": self.receiving_ip,
             "failed-session-count": count,
-            "failure-reason-code": _sanitize(self.reason),
+            "failure-reason-code": _sanitize_text(self.reason),
         }
         return {name: value for name, value in item.items() if value != ""}
 
@@ -105,11 +105,11 @@ def parse_destinations(records: Iterable[Sequence[bytes]]) -> tuple[str, ...]:
 
     Each is an email address or an ``https://`` URL; unsupported schemes are ignored.
     """
-    texts = [text for strings in records if _RECORD.match(text := b"".join(strings))]
-    if len(texts) != 1:
+    tlsrpt_records = [text for strings in records if _RECORD_PREFIX.match(text := b"".join(strings))]
+    if len(tlsrpt_records) != 1:
         return ()
-    values = [match[1] for part in texts[0].split(b";")[1:] if (match := _RUA_PATTERN.fullmatch(part))]
-    uris = values[0].decode("ascii", "replace").split(",") if values else []
+    rua_values = [match[1] for part in tlsrpt_records[0].split(b";")[1:] if (match := _RUA_PATTERN.fullmatch(part))]
+    uris = rua_values[0].decode("ascii", "replace").split(",") if rua_values else []
     parsed_destinations = [_parse_destination(uri.strip(" \t")) for uri in uris[:MAX_DESTINATIONS]]
     return tuple(dict.fromkeys(destination for destination in parsed_destinations if destination))
 
@@ -195,5 +195,5 @@ def _to_timestamp(day: datetime, offset_s: int) -> int:
     return int(day.timestamp()) + offset_s
 
 
-def _sanitize(text: str) -> str:
+def _sanitize_text(text: str) -> str:
     return "".join(char if char.isprintable() else "?" for char in text[:MAX_TEXT_CHARS])

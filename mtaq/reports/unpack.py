@@ -82,20 +82,20 @@ def _gunzip(data: bytes) -> Iterator[bytes]:
     raise NotAReport("too many gzip members")
 
 
-def _inflate(stream: zlib._Decompress, data: bytes, start: int) -> Generator[bytes, None, int]:
+def _inflate(decompressor: zlib._Decompress, data: bytes, start: int) -> Generator[bytes, None, int]:
     """Decompress the stream that begins at offset *start*, yielding chunks; return the offset of its end."""
     try:
-        while not stream.eof:
+        while not decompressor.eof:
             pending_input = data[start : start + _CHUNK_BYTES]
             if not pending_input:
                 raise NotAReport("truncated compressed stream")
             start += len(pending_input)
-            while pending_input and not stream.eof:
-                yield stream.decompress(pending_input, _CHUNK_BYTES)
-                pending_input = stream.unconsumed_tail
+            while pending_input and not decompressor.eof:
+                yield decompressor.decompress(pending_input, _CHUNK_BYTES)
+                pending_input = decompressor.unconsumed_tail
     except zlib.error as error:
         raise NotAReport(f"corrupt compressed stream: {error}") from error
-    return start - len(stream.unused_data)
+    return start - len(decompressor.unused_data)
 
 
 class _ZipEntry(NamedTuple):
@@ -140,11 +140,13 @@ def _select_entry(entries: list[_ZipEntry]) -> _ZipEntry:
 def _read_central_directory(data: bytes) -> list[_ZipEntry]:
     end = data.rfind(_END_MAGIC, max(0, len(data) - _END_RECORD.size - _MAX_COMMENT_BYTES))
     try:
-        _, disk, first_disk, _, count, _, position, _ = _END_RECORD.unpack_from(data, end) if end >= 0 else (0,) * 8
-        if end < 0 or disk or first_disk or not 0 < count <= MAX_ZIP_ENTRIES:
+        _, disk, first_disk, _, entry_count, _, position, _ = (
+            _END_RECORD.unpack_from(data, end) if end >= 0 else (0,) * 8
+        )
+        if end < 0 or disk or first_disk or not 0 < entry_count <= MAX_ZIP_ENTRIES:
             raise NotAReport("the archive is empty or has too many files")
         entries = []
-        for _ in range(count):
+        for _ in range(entry_count):
             entry, position = _parse_entry(data, position)
             entries.append(entry)
     except struct.error as error:

@@ -38,13 +38,15 @@ def start_history(
 ) -> HistoryWriter:
     """Start writing this process's events to the message history. The caller must close the returned writer."""
     options = settings.log
-    history = HistoryWriter(history_directory(settings), process, history_limits(settings), clock)
+    history_writer = HistoryWriter(history_directory(settings), process, history_limits(settings), clock)
     if options.traces_endpoint is not None:
-        history.listeners.append(_create_trace_exporter(options.traces_endpoint, node=settings.process.server_id))
-    if options.history_size or history.listeners:
-        events.history = history.pending
-    history.start()
-    return history
+        history_writer.listeners.append(
+            _create_trace_exporter(options.traces_endpoint, node=settings.process.server_id)
+        )
+    if options.history_size or history_writer.listeners:
+        events.history = history_writer.pending
+    history_writer.start()
+    return history_writer
 
 
 def _create_trace_exporter(endpoint: str, *, node: str) -> Callable[[Sequence[Record]], None]:
@@ -52,6 +54,6 @@ def _create_trace_exporter(endpoint: str, *, node: str) -> Callable[[Sequence[Re
         from mtaq.telemetry.traces import TraceExporter
     except ImportError as error:
         raise ConfigError(f"traces-endpoint: {describe_missing_extra('traces')}") from error
-    traces = TraceExporter(endpoint, node=node)
-    atexit.register(traces.close)
-    return traces.export
+    exporter = TraceExporter(endpoint, node=node)
+    atexit.register(exporter.close)
+    return exporter.export

@@ -126,7 +126,7 @@ class Supervisor:
         self._settings = settings
         self._listeners = {"receive": listeners, "console": console}
         self._events = events
-        self._reload = reload
+        self._load_settings = reload
         self._prepare_queues = prepare_queues
         self._metrics_directory = metrics_directory
         self._stats_relay = stats_relay
@@ -252,7 +252,7 @@ class Supervisor:
     def _on_reload(self) -> dict[str, Any]:
         """Read the configuration and pass it to the workers; return the reply for ``mtaq reload``."""
         try:
-            new_settings = self._reload()
+            new_settings = self._load_settings()
         except ConfigErrors as errors:
             return self._reject_reload(str(errors))
         changes, merged_settings = changed_keys(self._settings, new_settings), merge_live(self._settings, new_settings)
@@ -277,9 +277,9 @@ class Supervisor:
             if worker.control is not None:
                 worker.control.send(settings=settings.to_raw(), reload=self._reload_count)
 
-    def _roll_back_reload(self, reload: int) -> None:
+    def _roll_back_reload(self, reload_number: int) -> None:
         """Restore the previous settings in all workers after one rejects a reload, unless a newer reload began."""
-        if reload == self._reload_count and self._previous_settings is not None:
+        if reload_number == self._reload_count and self._previous_settings is not None:
             previous_settings, self._previous_settings = self._previous_settings, None
             self._apply_settings(previous_settings)
 
@@ -331,7 +331,7 @@ class Supervisor:
         while not self._stopping.is_set():
             started_at = loop.time()
             try:
-                process = await self._start(worker)
+                process = await self._start_worker(worker)
             except OSError as error:  # memory or file descriptors may become available again
                 if isinstance(error, PermissionError) and all(other.process is None for other in self.workers):
                     user = self._settings.process.user or os.getuid()
@@ -375,7 +375,7 @@ class Supervisor:
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._stopping.wait(), seconds)
 
-    async def _start(self, worker: Worker) -> asyncio.subprocess.Process:
+    async def _start_worker(self, worker: Worker) -> asyncio.subprocess.Process:
         parent_fd, child_fd = ControlChannel.pair()
         listeners = self._listeners.get(worker.role, ())
         inherited_fds = {listener.sock.fileno(): listener.implicit_tls for listener in listeners}
@@ -443,7 +443,7 @@ async def supervise(
     events = open_log(settings, clock=utc_now)
     run_directory = Path(settings.process.run_directory)
     registries = {role: WorkerNumbers(run_directory, role) for role in roles}
-    history = HistorySharing(settings, events) if is_clustered(settings) else None
+    history_sharing = HistorySharing(settings, events) if is_clustered(settings) else None
     stats_relay = start_stats_relay(settings)
     supervisor = Supervisor(
         settings,
@@ -457,26 +457,26 @@ async def supervise(
         stats_relay=stats_relay,
     )
     monitor = open_monitor(settings, supervisor)
-    socket = ControlSocket(run_directory / f"{name}.sock", supervisor.handle_request)
-    await socket.start()
+    control_socket = ControlSocket(run_directory / f"{name}.sock", supervisor.handle_request)
+    await control_socket.start()
     events.write(SERVICE_STARTED, role="+".join(roles), pid=os.getpid(), version=__version__)
     for warning in startup_warnings(settings, roles):
         events.write(CONFIG_LOADED, warnings=warning)
     relay = None if stats_relay is None else stats_relay.add
     stats_task = asyncio.create_task(stream_stats(events, run_directory, name, relay=relay))
-    if history is not None:
-        history.start()
+    if history_sharing is not None:
+        history_sharing.start()
     status = None
     try:
         status = await supervisor.run()
         return status
     finally:
         stats_task.cancel()
-        if history is not None:
-            await asyncio.to_thread(history.close)
+        if history_sharing is not None:
+            await asyncio.to_thread(history_sharing.close)
         if stats_relay is not None:
             await stats_relay.close(is_clean=status == exits.OK)
-        await socket.close()
+        await control_socket.close()
         for registry in registries.values():
             registry.close()
         if monitor is not None:
@@ -498,9 +498,9 @@ def startup_warnings(settings: Settings, roles: Sequence[str]) -> Iterator[str]:
     if settings.queues.rabbitmq_inbox is None:
         affected_mail = "received mail" if settings.queues.rabbitmq_local is None else "mail for non-local addresses"
         yield f"rabbitmq-inbox is empty: {affected_mail} is discarded"
-    descriptors, connections = resource.getrlimit(resource.RLIMIT_NOFILE)[0], settings.listen.smtp_connections
-    if descriptors != resource.RLIM_INFINITY and descriptors < connections + SPARE_DESCRIPTORS:
-        yield f"smtp-connections is {connections}, but a process may open only {descriptors} files (ulimit -n)"
+    max_descriptors, max_connections = resource.getrlimit(resource.RLIMIT_NOFILE)[0], settings.listen.smtp_connections
+    if max_descriptors != resource.RLIM_INFINITY and max_descriptors < max_connections + SPARE_DESCRIPTORS:
+        yield f"smtp-connections is {max_connections}, but a process may open only {max_descriptors} files (ulimit -n)"
 
 
 def open_monitor(settings: Settings, supervisor: Supervisor) -> MonitorServer | None:

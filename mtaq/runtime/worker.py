@@ -145,12 +145,14 @@ async def handle_control_messages(
 ) -> None:
     """Handle messages from the supervisor until the control channel closes."""
     message: dict[str, Any] | None = startup_message
-    open_task: asyncio.Task[None] | None = None
+    queues_ready_task: asyncio.Task[None] | None = None
     try:
         while message is not None:
-            if message.get("queues") == "ready" and open_task is None:
-                open_task = asyncio.create_task(service.queues_ready())
-                open_task.add_done_callback(lambda task: stop_event.set() if log_task_failure(task, events) else None)
+            if message.get("queues") == "ready" and queues_ready_task is None:
+                queues_ready_task = asyncio.create_task(service.queues_ready())
+                queues_ready_task.add_done_callback(
+                    lambda task: stop_event.set() if log_task_failure(task, events) else None
+                )
             if "ask" in message:
                 control_channel.send(answer=message["id"], rows=list(service.show(message["ask"])))
             if "settings" in message and message is not startup_message:
@@ -166,8 +168,8 @@ async def handle_control_messages(
             message = await control_channel.receive()
         stop_event.set()
     finally:
-        if open_task is not None:
-            open_task.cancel()
+        if queues_ready_task is not None:
+            queues_ready_task.cancel()
 
 
 def log_task_failure(task: asyncio.Task[None], events: EventLog) -> bool:
@@ -188,11 +190,11 @@ async def watch_broker(
 
     last_state: BrokerState | None = None
     outage_log = OutageLog(events)
-    report_at = 0.0
+    next_report_at = 0.0
     while True:
         state = service.broker_state
         if state is not last_state:
-            report_at = 0.0
+            next_report_at = 0.0
             if state is BrokerState.UP:
                 outage_log.record_up(service.broker)
             elif last_state is not None and service.broker.failure_reason:
@@ -203,11 +205,11 @@ async def watch_broker(
                     "no publisher confirms: the cluster may have lost its quorum, or the host may be hung",
                 )
             last_state = state
-        if time.monotonic() >= report_at:
+        if time.monotonic() >= next_report_at:
             control_channel.send(
                 ready=state is BrokerState.UP, broker=state.value, incidents=events.incidents.snapshot()
             )
-            report_at = time.monotonic() + REPORT_INTERVAL_S
+            next_report_at = time.monotonic() + REPORT_INTERVAL_S
         await asyncio.sleep(POLL_INTERVAL_S)
 
 

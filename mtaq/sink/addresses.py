@@ -28,9 +28,9 @@ def parse_listen_addresses(text: str) -> list[SinkAddress]:
     Raises:
         ValueError: *text* has none of these formats.
     """
-    ips, _, port = text.rpartition(":")
+    ip_range, _, port = text.rpartition(":")
     try:
-        first, last = _parse_ip_range(ips)
+        first, last = _parse_ip_range(ip_range)
         return [SinkAddress(str(first + offset), _parse_port(port)) for offset in range(int(last) - int(first) + 1)]
     except ValueError as error:
         raise ValueError(f"{text!r}: expected {ADDRESS_FORMAT}") from error
@@ -62,9 +62,9 @@ class SinkAddressRange(NamedTuple):
                 return cls(ip, ip, None)
         except ValueError:
             pass  # the address may include a port
-        ips, colon, port = text.rpartition(":")
+        ip_range, colon, port = text.rpartition(":")
         try:
-            return cls(*_parse_ip_range(ips if colon else text), _parse_port(port) if colon else None)
+            return cls(*_parse_ip_range(ip_range if colon else text), _parse_port(port) if colon else None)
         except ValueError as error:
             raise ValueError(f"{text!r}: expected IP, IP:PORT or 127.0.0.2-9") from error
 

@@ -52,14 +52,14 @@ class SinkAuthority:
         """Return a PEM certificate and its private key. *kind* is a key of ``profile.CERTIFICATES``."""
         key = ec.generate_private_key(ec.SECP256R1())
         name = WRONG_NAME if kind == "wrong-name" else hostname
-        issuer, signer = (_make_x509_name(name), key) if kind == "self-signed" else (self._name, self._key)
+        issuer, signing_key = (_make_x509_name(name), key) if kind == "self-signed" else (self._name, self._key)
         not_after = self._now + timedelta(days=-1 if kind == "expired" else 365)
         certificate = (
             _make_certificate_builder(
                 _make_x509_name(name), issuer, key.public_key(), self._now - timedelta(days=10), not_after
             )
             .add_extension(x509.SubjectAlternativeName([x509.DNSName(name)]), critical=False)
-            .sign(signer, hashes.SHA256())
+            .sign(signing_key, hashes.SHA256())
         )
         private_key_pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
         return certificate.public_bytes(Encoding.PEM) + private_key_pem

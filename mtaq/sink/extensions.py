@@ -27,8 +27,8 @@ EXTENSIONS: dict[str, tuple[bytes, ...]] = {
 }
 PIPELINING_NOT_OFFERED = reply(503, "5.5.0", "PIPELINING was not announced: wait for each reply")
 
-_split_path = re.compile(rb"(?i:MAIL FROM|RCPT TO): ?<[^>]*>(.*)", re.DOTALL).match
-_find_auth = re.compile(rb"(?i: AUTH)=(\S+)").search
+_match_parameters = re.compile(rb"(?i:MAIL FROM|RCPT TO): ?<[^>]*>(.*)", re.DOTALL).match
+_find_auth_parameter = re.compile(rb"(?i: AUTH)=(\S+)").search
 
 
 def filter_ehlo_reply(ehlo_reply: bytes, disabled_extensions: frozenset[str]) -> bytes:
@@ -69,7 +69,7 @@ def _add_dependent_extensions(disabled_extensions: frozenset[str]) -> frozenset[
 
 
 def _split_parameters(line: bytes) -> list[bytes]:
-    match = _split_path(line)
+    match = _match_parameters(line)
     return match[1].split() if match is not None else []
 
 
@@ -83,7 +83,7 @@ def _find_extension(parameter: bytes) -> str:
 
 def parse_auth_parameter(line: bytes) -> str | None:
     """Return the AUTH= parameter of a MAIL command (RFC 4954 §5), which may be ``<>``, or ``None`` if absent."""
-    match = _find_auth(line)
+    match = _find_auth_parameter(line)
     if match is None:
         return None
     try:

@@ -140,9 +140,9 @@ class FaultInjector:
 
     def next_fault(self, stage: str, context: FaultContext) -> Fault | None:
         """Return the fault to inject at this stage of the SMTP session, or ``None`` to respond normally."""
-        for counted_rule in self._rules.get(stage, ()):
-            if all(condition(context) for condition in counted_rule.rule.conditions) and counted_rule.is_due(self._rng):
-                return counted_rule.rule.fault
+        for rule_counter in self._rules.get(stage, ()):
+            if all(condition(context) for condition in rule_counter.rule.conditions) and rule_counter.is_due(self._rng):
+                return rule_counter.rule.fault
         return None
 
 

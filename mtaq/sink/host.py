@@ -139,6 +139,6 @@ def build_session_info(connection: str, sockname: Any, peername: Any) -> SinkSes
     )
 
 
-def to_socket_address(name: Any) -> SinkAddress:
+def to_socket_address(sockaddr: Any) -> SinkAddress:
     """Convert a socket name to an address, unwrapping IPv4-mapped IPv6 addresses."""
-    return SinkAddress(str(parse_unmapped_ip(name[0])), name[1]) if name else SinkAddress("", 0)
+    return SinkAddress(str(parse_unmapped_ip(sockaddr[0])), sockaddr[1]) if sockaddr else SinkAddress("", 0)

@@ -65,8 +65,8 @@ def _add_basic_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _add_fault_arguments(faults: argparse._ArgumentGroup) -> None:
-    add_argument = faults.add_argument
+def _add_fault_arguments(argument_group: argparse._ArgumentGroup) -> None:
+    add_argument = argument_group.add_argument
     summary = "a file of rules and settings, one per line; may be repeated"
     add_argument("--script", metavar="FILE", type=Path, action="append", default=[], help=summary)
     add_argument(
@@ -108,7 +108,7 @@ def _add_fault_arguments(faults: argparse._ArgumentGroup) -> None:
 def _run_sink(args: argparse.Namespace) -> int:
     try:
         _validate_arguments(args)
-        plain_addresses, secure_addresses = (
+        plain_addresses, tls_addresses = (
             _parse_listen_option("--listen", args.listen),
             _parse_listen_option("--listen-tls", args.listen_tls),
         )
@@ -126,7 +126,7 @@ def _run_sink(args: argparse.Namespace) -> int:
             script = parse_script(decode(path.read_bytes()), str(path)) + script
     except (OSError, ValueError) as error:
         return _print_error(error, exits.CONFIG)
-    addresses = [(address, False) for address in plain_addresses] + [(address, True) for address in secure_addresses]
+    addresses = [(address, False) for address in plain_addresses] + [(address, True) for address in tls_addresses]
     return _listen_and_run(args, addresses or [(SinkAddress("127.0.0.1", 2526), False)], profile, script)
 
 
@@ -169,8 +169,8 @@ def _listen_and_run(
     args: argparse.Namespace, addresses: Sequence[tuple[SinkAddress, bool]], profile: Profile, script: Script
 ) -> int:
     try:
-        record = SinkRecorder(maildir=args.maildir, log=args.log, verbose=not args.discard, log_all=args.log_all)
-        builder = SinkBuilder(record, script, profile, percent=args.percent, seed=args.seed)
+        recorder = SinkRecorder(maildir=args.maildir, log=args.log, verbose=not args.discard, log_all=args.log_all)
+        builder = SinkBuilder(recorder, script, profile, percent=args.percent, seed=args.seed)
         endpoints = [
             (sink, listener)
             for address, implicit_tls in addresses
@@ -185,7 +185,7 @@ def _listen_and_run(
         print(f"mtaq sink: {error}", file=sys.stderr)
         return exits.CANNOT_CREATE if error.filename else exits.OS_ERROR
     run_in_loop(_serve(endpoints))
-    print(f"{record.count} messages taken", flush=True)
+    print(f"{recorder.count} messages taken", flush=True)
     return exits.OK
 
 

@@ -136,7 +136,7 @@ def _parse_size(text: str) -> int:
     return size_bytes
 
 
-def _parse_without(text: str) -> Callable[[Profile], Profile]:
+def _parse_disabled_extensions(text: str) -> Callable[[Profile], Profile]:
     names = [name.strip().upper() for name in text.split(",")]
     for name in names:
         if name not in EXTENSIONS:
@@ -162,7 +162,7 @@ SETTINGS: Mapping[str, Callable[[str], Callable[[Profile], Profile]]] = {
     "key": _make_field_setter("key", Path),
     "tls-min": _make_field_setter("tls_min", _parse_tls_version),
     "tls-max": _make_field_setter("tls_max", _parse_tls_version),
-    "without": _parse_without,
+    "without": _parse_disabled_extensions,
     "login": _parse_login,
     "connections": _make_field_setter("connections", _parse_count),
     "messages": _make_field_setter("messages", _parse_count),

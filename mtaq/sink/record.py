@@ -56,12 +56,12 @@ class Maildir:
             (path / directory).mkdir(parents=True, exist_ok=True)
         self._prefix = f"{time.time():.6f}.{os.getpid()}"
         self._host = platform.node().replace("/", "_").replace(":", "_")
-        self._count = 0
+        self._message_count = 0
 
     def store(self, content: bytes) -> str:
         """Store *content*, byte for byte, and return the file's name. Names sort in the order of arrival."""
-        self._count += 1
-        name = f"{self._prefix}_{self._count:09d}.{self._host}"
+        self._message_count += 1
+        name = f"{self._prefix}_{self._message_count:09d}.{self._host}"
         (self._path / "tmp" / name).write_bytes(content)
         os.rename(self._path / "tmp" / name, self._path / "new" / name)
         return name
@@ -84,25 +84,25 @@ class SinkRecorder:
     def __init__(self, *, maildir: Path | None, log: Path | None, verbose: bool, log_all: bool = False) -> None:
         self._maildir = Maildir(maildir) if maildir is not None else None
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
-        self._log = os.open(log, flags, 0o644) if log is not None else None
+        self._log_fd = os.open(log, flags, 0o644) if log is not None else None
         self._verbose = verbose
         self._run_id = f"{time.time_ns() // 1000:x}"
-        self._connections = 0
+        self._connection_count = 0
         self.log_all = log_all and log is not None
         self.count = 0
 
     def next_connection_id(self) -> str:
         """Allocate an ID for a new connection."""
-        self._connections += 1
-        return f"{self._run_id}.{self._connections}"
+        self._connection_count += 1
+        return f"{self._run_id}.{self._connection_count}"
 
     def store_message(
         self, get_info: Callable[[], SinkSessionInfo], transaction: MailTransaction, content: bytes
     ) -> None:
         """Store and log one message. Other processes can read it once this returns."""
-        name = self._maildir.store(content) if self._maildir is not None else None
-        if self._log is not None:
-            self._write("message", get_info(), _build_message_fields(transaction, content, name))
+        file_name = self._maildir.store(content) if self._maildir is not None else None
+        if self._log_fd is not None:
+            self._write("message", get_info(), _build_message_fields(transaction, content, file_name))
         self.count += 1
         if self._verbose:
             self._print_transaction(transaction, len(content))
@@ -113,8 +113,8 @@ class SinkRecorder:
             self._write(event, info, fields)
 
     def _write(self, event: str, info: SinkSessionInfo, fields: dict[str, Any]) -> None:
-        if self._log is not None:
-            os.write(self._log, orjson.dumps({"event": event, **_build_session_fields(info), **fields}) + b"\n")
+        if self._log_fd is not None:
+            os.write(self._log_fd, orjson.dumps({"event": event, **_build_session_fields(info), **fields}) + b"\n")
 
     def _print_transaction(self, transaction: MailTransaction, size_bytes: int) -> None:
         paths = ", ".join(f"<{path}>" for path in transaction.forward_paths[:10])
@@ -148,7 +148,7 @@ def _build_session_fields(info: SinkSessionInfo) -> dict[str, Any]:
     return fields
 
 
-def _build_message_fields(transaction: MailTransaction, content: bytes, name: str | None) -> dict[str, Any]:
+def _build_message_fields(transaction: MailTransaction, content: bytes, file_name: str | None) -> dict[str, Any]:
     fields: dict[str, Any] = {
         "reverse-path": format_address(transaction.reverse_path),
         "forward-paths": [str(path) for path in transaction.forward_paths],
@@ -158,7 +158,7 @@ def _build_message_fields(transaction: MailTransaction, content: bytes, name: st
         "requiretls": transaction.requiretls,
         "size": len(content),
         "sha256": hashlib.sha256(content).hexdigest(),
-        "file": name,
+        "file": file_name,
     }
     dsn = _build_dsn_fields(transaction)
     return {**fields, "dsn": dsn} if dsn else fields

@@ -40,7 +40,7 @@ for _line in (Path(__file__).parent / "texts.txt").read_text(encoding="utf-8").s
 _TRANSACTION_STAGES = STAGES[STAGES.index("mail") :]
 _RECIPIENT_STAGES = ("rcpt", "data", "content", "message", "idle")
 _ACTIONS = ("drop", "reset", "stall", *GARBAGE)
-_split_modifier = re.compile(r"(\w+)(?: +([^,]+?))? *(?:,|$) *").match
+_match_modifier = re.compile(r"(\w+)(?: +([^,]+?))? *(?:,|$) *").match
 _parse_count = integer(1, 1_000_000_000)
 
 
@@ -173,7 +173,7 @@ def _parse_percent(token: str) -> float:
     return percent
 
 
-def _parse_at_condition(text: str) -> Condition:
+def _parse_listen_address_condition(text: str) -> Condition:
     addresses = SinkAddressRange.parse(text)
     return lambda context: context.address in addresses
 
@@ -196,7 +196,7 @@ def _parse_from_condition(text: str) -> Condition:
     return lambda context: match(context.sender)
 
 
-def _to_condition(text: str) -> Condition:
+def _parse_any_recipient_condition(text: str) -> Condition:
     """Build a condition that is true if any recipient of the transaction matches the address pattern."""
     match = make_address_matcher(text)
     return lambda context: any(match(recipient) for recipient in context.recipients)
@@ -224,25 +224,25 @@ def _parse_range(text: str) -> CountRange:
 
 
 def _parse_message_condition(text: str) -> Condition:
-    span = _parse_range(text)
-    return lambda context: context.message in span
+    count_range = _parse_range(text)
+    return lambda context: context.message in count_range
 
 
 def _parse_connection_condition(text: str) -> Condition:
-    span = _parse_range(text)
-    return lambda context: context.connection in span
+    count_range = _parse_range(text)
+    return lambda context: context.connection in count_range
 
 
 #: For each condition keyword, the stages at which it is available and its parser.
 CONDITIONS: Mapping[str, tuple[tuple[str, ...], Callable[[str], Condition]]] = {
-    "at": (STAGES, _parse_at_condition),
+    "at": (STAGES, _parse_listen_address_condition),
     "client": (STAGES, _parse_client_condition),
     "connection": (STAGES, _parse_connection_condition),
     "tls": (STAGES, _parse_tls_condition),
     "helo": (STAGES[STAGES.index("starttls") :], _parse_helo_condition),
     "message": (_TRANSACTION_STAGES, _parse_message_condition),
     "from": (_TRANSACTION_STAGES[: _TRANSACTION_STAGES.index("rset")], _parse_from_condition),
-    "to": (_RECIPIENT_STAGES, _to_condition),
+    "to": (_RECIPIENT_STAGES, _parse_any_recipient_condition),
 }
 
 
@@ -251,19 +251,19 @@ CONDITIONS: Mapping[str, tuple[tuple[str, ...], Callable[[str], Condition]]] = {
 
 def _parse_fault(stage: str, text: str) -> Fault:
     fields: dict[str, Any] = {}
-    while (match := _split_modifier(text)) is not None and match[1] in MODIFIERS:
-        stages, value = MODIFIERS[match[1]]
+    while (match := _match_modifier(text)) is not None and match[1] in MODIFIERS:
+        stages, parse_modifier = MODIFIERS[match[1]]
         if stages and stage not in stages:
             raise ValueError(f"{match[1]!r} is only valid at {', '.join(stages)}")
-        fields |= value(match[2] or "")
+        fields |= parse_modifier(match[2] or "")
         text = text[match.end() :]
-    fields |= _parse_answer(stage, text, bool(fields))
+    fields |= _parse_reply_or_action(stage, text, bool(fields))
     if stage == "content" and fields.get("reply") and fields["reply"].is_positive:
         raise ValueError("expected a 4xx or 5xx reply at the content stage")
     return Fault(**fields)
 
 
-def _parse_answer(stage: str, text: str, has_modifier: bool) -> dict[str, Any]:
+def _parse_reply_or_action(stage: str, text: str, has_modifier: bool) -> dict[str, Any]:
     if text in _ACTIONS:
         return {"act": text}
     if text in PROVIDER_REPLIES:
@@ -273,8 +273,8 @@ def _parse_answer(stage: str, text: str, has_modifier: bool) -> dict[str, Any]:
             raise ValueError("expected an SMTP reply, 'drop' or 'reset' at the idle stage")
         return {}
     if not text[:1].isdigit():
-        names = ", ".join(_ACTIONS)
-        expected_text = f"a reply such as 450 4.2.0 later, ok, {names}, or a provider reply such as gmail:rate"
+        action_names = ", ".join(_ACTIONS)
+        expected_text = f"a reply such as 450 4.2.0 later, ok, {action_names}, or a provider reply such as gmail:rate"
         raise ValueError(f"{text!r}: expected {expected_text}; optional modifiers: {', '.join(MODIFIERS)}")
     return {"reply": parse_reply(text)}
 

@@ -39,7 +39,7 @@ _VERBS = (b"EHLO", b"BDAT", b"STARTTLS", b"AUTH", b"MAIL", b"RCPT", b"DATA", b"R
 _STAGES = {verb: verb.decode("ascii").lower() for verb in _VERBS} | {b"HELO": "ehlo"}
 #: Commands that the session replies to itself. A scripted reply with the code given here still passes the command on.
 _SUCCESS_CODES = {"ehlo": 250, "auth": 0, "data": 354, "rset": 250, "noop": 250, "quit": 221}
-_match_chunk = re.compile(rb"(?i:BDAT) +([0-9]{1,20})").match
+_match_bdat = re.compile(rb"(?i:BDAT) +([0-9]{1,20})").match
 
 
 def measure_content_size(buffer: bytes | bytearray, *, at_start: bool) -> int:
@@ -86,9 +86,9 @@ class ScriptedConnection:
         session_end = SessionEnded("client")
         self._sink.connections.add(self.shut_down)
         try:
-            await self._open()
+            await self._open_session()
             while self._session.state != "finished":
-                await self._step()
+                await self._process_next_input()
             await self._wire.flush()
             session_end = SessionEnded("quit" if self._session.final_reply is codes.GOODBYE else "refused")
         except SessionEnded as error:
@@ -101,7 +101,7 @@ class ScriptedConnection:
             self._log_event("closed", how=session_end.reason, messages=self._context.message)
         await self._wire.close(abort=session_end.abort)
 
-    async def _open(self) -> None:
+    async def _open_session(self) -> None:
         rejection = self._sink.limits.on_connect(self._info.remote_ip)
         self._context.connection = self._sink.limits.accepted
         self._log_event("opened")
@@ -121,7 +121,7 @@ class ScriptedConnection:
         if reply is not None:
             self._replace_reply("connect", reply)
 
-    async def _step(self) -> None:
+    async def _process_next_input(self) -> None:
         if self._session.state == "content":
             await self._feed(await self._read_content())
             self._queue_replies("message")
@@ -135,13 +135,13 @@ class ScriptedConnection:
     async def _read_line(self) -> bytes:
         """Return the next line. An overlong line is returned in pieces, and the session enforces its length limit."""
         while not (end := self._wire.buffer.find(b"\n") + 1) and len(self._wire.buffer) < READ_BYTES:
-            await self._receive()
+            await self._fill_buffer()
         return self._wire.consume(end or len(self._wire.buffer))
 
     async def _read_content(self) -> bytes:
         """Return the next bytes of message data, without reading past its end."""
         while not (size := self._get_content_size()):
-            await self._receive()
+            await self._fill_buffer()
         if self._chunk_remaining is not None:
             self._chunk_remaining -= size
         self._content_bytes += size
@@ -156,17 +156,17 @@ class ScriptedConnection:
             return min(self._chunk_remaining, len(self._wire.buffer))
         return measure_content_size(self._wire.buffer, at_start=not self._content_bytes)
 
-    async def _receive(self) -> None:
+    async def _fill_buffer(self) -> None:
         """Flush pending replies and wait for more input. A fault may limit the read rate of message data."""
         await self._wire.flush()
-        rate = (
+        read_bytes_per_s = (
             self._content_fault.bytes_per_s
             if self._content_fault is not None and self._session.state == "content"
             else 0
         )
         try:
             async with asyncio.timeout(self._session.options.timeout_s):
-                data = await (self._wire.read_slowly(rate) if rate else self._read())
+                data = await (self._wire.read_slowly(read_bytes_per_s) if read_bytes_per_s else self._read())
         except TimeoutError:
             self._session.reject(codes.TIMEOUT)
             self._queue_replies("")
@@ -208,7 +208,7 @@ class ScriptedConnection:
 
     def _check_extensions(self, line: bytes) -> Reply | None:
         disabled_extensions = self._sink.profile.without
-        if "PIPELINING" in disabled_extensions and self._wire.buffer and _match_chunk(line) is None:
+        if "PIPELINING" in disabled_extensions and self._wire.buffer and _match_bdat(line) is None:
             self._wire.buffer.clear()
             return PIPELINING_NOT_OFFERED
         return check_disabled_extensions(line, disabled_extensions)
@@ -228,8 +228,8 @@ class ScriptedConnection:
             self._wire.write(self._log_rejection(stage, reply.wire))
 
     def _begin_content(self, line: bytes) -> None:
-        chunk = _match_chunk(line)
-        self._chunk_remaining = int(chunk[1]) if chunk is not None else None
+        bdat_match = _match_bdat(line)
+        self._chunk_remaining = int(bdat_match[1]) if bdat_match is not None else None
         if not self._content_bytes:
             self._content_fault = self._next_fault("content")
 

@@ -31,7 +31,7 @@ class SinkBuilder:
         self, record: SinkRecorder, script: Script, profile: Profile, *, percent: float = 100.0, seed: int | None = None
     ) -> None:
         self.authority = SinkAuthority()
-        self._record = record
+        self._recorder = record
         self._script = script
         self._profile = profile
         # All addresses share the fault counters.
@@ -47,7 +47,7 @@ class SinkBuilder:
         if profile.certificate is None and (implicit_tls or self._faults.has_rules_for("starttls", "handshake")):
             profile = replace(profile, certificate="self-signed")
         context = build_tls_context(profile, self.authority)
-        return SinkHost(self._record, profile, self._faults, context, implicit_tls=implicit_tls)
+        return SinkHost(self._recorder, profile, self._faults, context, implicit_tls=implicit_tls)
 
 
 async def start(sink: SinkHost, sock: socket.socket) -> asyncio.Server:

@@ -208,11 +208,11 @@ def build_envelope_commands(transaction: Transaction, peer: PeerExtensions) -> t
     """Build the MAIL and RCPT commands for a transaction that passed ``find_incompatibility``."""
     utf8 = peer.smtputf8 and _needs_smtputf8(transaction)
     dsn_parameters = iter(transaction.dsn if peer.dsn else ())
-    recipients = [
+    rcpt_commands = [
         b"RCPT TO:<%b>%b\r\n" % (_encode_path(path, utf8), _format_rcpt_dsn(next(dsn_parameters, _NO_DSN_PARAMETERS)))
         for path in transaction.forward_paths
     ]
-    return _build_mail_command(transaction, peer, utf8), recipients
+    return _build_mail_command(transaction, peer, utf8), rcpt_commands
 
 
 def _format_rcpt_dsn(dsn: RecipientDsn) -> bytes:
@@ -256,8 +256,8 @@ def _needs_smtputf8(transaction: Transaction) -> bool:
             return True
     if not transaction.smtputf8 or transaction.content.isascii():
         return False
-    end = transaction.content.find(b"\r\n\r\n")
-    return not (transaction.content[:end] if end >= 0 else transaction.content).isascii()
+    header_end = transaction.content.find(b"\r\n\r\n")
+    return not (transaction.content[:header_end] if header_end >= 0 else transaction.content).isascii()
 
 
 def _has_ascii_form(path: Address) -> bool:

@@ -100,7 +100,7 @@ _RSET: Final = PendingCommand("RSET", "mail", "mailfrom")
 _MAIL: Final = PendingCommand("MAIL", "mail", "mailfrom")
 _RCPT: Final = PendingCommand("RCPT", "rcpt", "rcptto")
 _DATA: Final = PendingCommand("DATA", "data", "data")
-_BLOCK: Final = PendingCommand("a part of the content", "block", "data")
+_CONTENT_BLOCK: Final = PendingCommand("a part of the content", "block", "data")
 _CONTENT: Final = PendingCommand("the content", "dot", "message")
 _QUIT: Final = PendingCommand("QUIT", "mail", "message")
 
@@ -144,7 +144,7 @@ class ClientSession:
         self._parser = ReplyParser()
         self._unsent_commands: deque[tuple[PendingCommand, bytes]] = deque()
         self._greeted = False
-        self._login_lines: deque[bytes] = deque()
+        self._pending_auth_lines: deque[bytes] = deque()
         self._transaction: Transaction | None = None
         self._recipients_answered = 0
         self._recipients_accepted = 0
@@ -152,9 +152,9 @@ class ClientSession:
         self._use_bdat = False
         self._needs_reset = False
         self._content = b""
-        self._position = 0  # offset of the next block in _content
+        self._content_offset = 0  # offset of the next block in _content
         self._has_more_content = False
-        self._stuffer: DotStuffer | None = None
+        self._dot_stuffer: DotStuffer | None = None
 
     @property
     def ready(self) -> bool:
@@ -178,13 +178,13 @@ class ClientSession:
         self._recipients_answered = self._recipients_accepted = 0
         self._recipients_queued = len(self.replies)
         self.content_bytes_sent = 0
-        self._has_more_content, self._stuffer = False, None
+        self._has_more_content, self._dot_stuffer = False, None
         if self._needs_reset:
             self._unsent_commands.append((_RSET, b"RSET\r\n"))
         self._needs_reset = True
-        mail_command, recipients = build_envelope_commands(transaction, self.extensions)
+        mail_command, rcpt_commands = build_envelope_commands(transaction, self.extensions)
         self._unsent_commands.append((_MAIL, mail_command))
-        self._unsent_commands.extend(zip(repeat(_RCPT), recipients))
+        self._unsent_commands.extend(zip(repeat(_RCPT), rcpt_commands))
         self._use_bdat = should_use_bdat(transaction, self.extensions)
         if not self._use_bdat:
             self._unsent_commands.append((_DATA, b"DATA\r\n"))
@@ -208,8 +208,8 @@ class ClientSession:
         if commands is None:
             return False
         self.mechanism = commands.mechanism
-        self._login_lines = deque(commands.lines)
-        self._unsent_commands.append((_AUTH, self._login_lines.popleft()))
+        self._pending_auth_lines = deque(commands.lines)
+        self._unsent_commands.append((_AUTH, self._pending_auth_lines.popleft()))
         return True
 
     def quit(self) -> None:
@@ -224,10 +224,10 @@ class ClientSession:
         keep calling until ``sending_content`` is false.
         """
         if self.sending_content:
-            block = self._content[self._position : self._position + BLOCK_BYTES]
-            self._position += len(block)
+            block = self._content[self._content_offset : self._content_offset + BLOCK_BYTES]
+            self._content_offset += len(block)
             self.content_bytes_sent += len(block)
-            if self._position == len(self._content):
+            if self._content_offset == len(self._content):
                 self._content = b""
                 if self._has_more_content:
                     self.needs_content = True
@@ -247,12 +247,12 @@ class ClientSession:
 
     def add_content(self, block: bytes | None) -> None:
         """Supply the next block of ``Transaction.stored``, or ``None`` at the end."""
-        self.needs_content, self._position = False, 0
+        self.needs_content, self._content_offset = False, 0
         if block is None:
             self._has_more_content = False
-            self._content = b"" if self._stuffer is None else self._stuffer.finish()
+            self._content = b"" if self._dot_stuffer is None else self._dot_stuffer.finish()
         else:
-            self._content = block if self._stuffer is None else self._stuffer.feed(block)
+            self._content = block if self._dot_stuffer is None else self._dot_stuffer.feed(block)
 
     # Handling replies
 
@@ -333,12 +333,12 @@ class ClientSession:
         self.tls_reply = reply
 
     def _on_auth(self, reply: Reply) -> None:
-        if reply.code == 334 and self._login_lines:
-            self._unsent_commands.append((_AUTH, self._login_lines.popleft()))
+        if reply.code == 334 and self._pending_auth_lines:
+            self._unsent_commands.append((_AUTH, self._pending_auth_lines.popleft()))
         elif 300 <= reply.code < 400:
             raise RemoteProtocolError(f"unexpected {reply.code} reply to AUTH")
         else:
-            self._login_lines.clear()
+            self._pending_auth_lines.clear()
             self.login_reply = reply
 
     def _on_quit(self, reply: Reply) -> None:
@@ -389,18 +389,18 @@ class ClientSession:
             if transaction.stored is None:
                 self._send_content(stuff_dots(transaction.content))
             else:
-                self._has_more_content, self._stuffer = True, DotStuffer()
-                self._send_content(self._stuffer.feed(transaction.content))
+                self._has_more_content, self._dot_stuffer = True, DotStuffer()
+                self._send_content(self._dot_stuffer.feed(transaction.content))
         else:
             # RFC 2920 §3.1: DATA was pipelined, but every recipient was rejected.
             self._send_content(b".\r\n")
 
-    def _send_content(self, wire: bytes) -> None:
-        self._content, self._position, self.sending_content = wire, 0, True
-        self.content_bytes = len(wire) + (0 if self._transaction is None else self._transaction.stored_bytes)
-        self.pending.append(_BLOCK)
+    def _send_content(self, wire_content: bytes) -> None:
+        self._content, self._content_offset, self.sending_content = wire_content, 0, True
+        self.content_bytes = len(wire_content) + (0 if self._transaction is None else self._transaction.stored_bytes)
+        self.pending.append(_CONTENT_BLOCK)
 
-    def _on_block(self, reply: Reply) -> None:
+    def _on_content_block(self, reply: Reply) -> None:
         """Handle a reply that arrives while content is still being sent.
 
         A rejection applies to every recipient that has no reply yet. The connection cannot be reused afterwards.
@@ -432,7 +432,7 @@ _REPLY_HANDLERS: Final[dict[PendingCommand, Callable[[ClientSession, Reply], Non
     _MAIL: ClientSession._on_mail,
     _RCPT: ClientSession._on_rcpt,
     _DATA: ClientSession._on_data,
-    _BLOCK: ClientSession._on_block,
+    _CONTENT_BLOCK: ClientSession._on_content_block,
     _CONTENT: ClientSession._on_content,
     _QUIT: ClientSession._on_quit,
 }

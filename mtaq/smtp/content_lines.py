@@ -37,13 +37,13 @@ class ContentDecoder:
         self.repaired: tuple[str, ...] = ()
         self._repairs = repairs
         self._dot_stuffed = dot_stuffed
-        self._binary = binary
+        self._is_binary = binary
         self._pending_bytes = b""
-        self._is_first = self._at_line_start = True
+        self._is_first_block = self._at_line_start = True
 
     def feed(self, octets: bytes) -> bytes:
         """Consume *octets* and return the content decoded so far."""
-        if self._binary or self.rejection is not None:
+        if self._is_binary or self.rejection is not None:
             return octets if self.rejection is None else b""
         data = self._pending_bytes + octets
         end = data.rfind(b"\n") + 1
@@ -54,7 +54,7 @@ class ContentDecoder:
 
     def finish(self, octets: bytes) -> bytes:
         """Consume the last octets, excluding the final dot, and return the remaining content."""
-        if self._binary:
+        if self._is_binary:
             return octets
         final_bytes, self._pending_bytes = self._pending_bytes + octets, b""
         return self._decode_block(final_bytes)
@@ -67,8 +67,8 @@ class ContentDecoder:
                 block = block[1:]
             block = block.replace(b"\r\n.", b"\r\n")
         self._at_line_start = block.endswith(b"\n")
-        prefix = b"" if self._is_first else _BODY_PREFIX
-        self._is_first = False
+        prefix = b"" if self._is_first_block else _BODY_PREFIX
+        self._is_first_block = False
         block, repaired, self.rejection = validate_content(prefix + block, self._repairs, dot_stuffed=self._dot_stuffed)
         self.repaired = tuple(dict.fromkeys((*self.repaired, *repaired)))
         return block[len(prefix) :] if self.rejection is None else b""

@@ -39,8 +39,8 @@ def has_bare_cr_or_lf(content: bytes) -> bool:
     start = 0
     while start < len(content):
         end = content.find(b"\n", start + _BLOCK_BYTES) + 1 or len(content)
-        rest = content[start:end].replace(b"\r\n", b"  ")
-        if _CR in rest or _LF in rest:
+        block_without_crlf = content[start:end].replace(b"\r\n", b"  ")
+        if _CR in block_without_crlf or _LF in block_without_crlf:
             return True
         start = end
     return False
@@ -95,8 +95,8 @@ def stuff_dots(content: bytes) -> bytes:
     stuffed_content = content.replace(b"\r\n.", b"\r\n..")
     first_dot = b"." if content.startswith(b".") else b""
     # Empty content is just the final dot, which is already at the start of a line (RFC 5321 §4.1.1.4).
-    end = b".\r\n" if not content or content.endswith(b"\r\n") else b"\r\n.\r\n"
-    return b"".join((first_dot, stuffed_content, end))
+    end_marker = b".\r\n" if not content or content.endswith(b"\r\n") else b"\r\n.\r\n"
+    return b"".join((first_dot, stuffed_content, end_marker))
 
 
 class DotStuffer:
@@ -192,20 +192,20 @@ class DataContent(IncomingContent):
         overlap = self._tail + data[start : start + len(_END_OF_DATA) - 1]
         end = overlap.find(_END_OF_DATA)
         if end >= 0:
-            stop = start + end + len(_END_OF_DATA) - len(self._tail)
+            end_offset = start + end + len(_END_OF_DATA) - len(self._tail)
         else:
             self._dot_stuffed = self._dot_stuffed or overlap.find(b"\r\n.") >= 0
-            stop = self._find_end(data, start)
-        if stop < 0:
+            end_offset = self._find_end(data, start)
+        if end_offset < 0:
             self._append(memoryview(data)[start:])
             self._tail = overlap[-4:] if len(data) - start < 4 else data[-4:]
             return len(data)
         self.finished = True
         if self.size_bytes or self.dropped:
-            self._append(memoryview(data)[start:stop])
+            self._append(memoryview(data)[start:end_offset])
         else:
-            self._single_block = data[start : max(stop - _FINAL_DOT_BYTES, start)]
-        return stop
+            self._single_block = data[start : max(end_offset - _FINAL_DOT_BYTES, start)]
+        return end_offset
 
     def _find_end(self, data: bytes, start: int) -> int:
         """Return the offset after the first CRLF.CRLF, or -1 if there is none.
@@ -247,11 +247,11 @@ class ChunkedContent(IncomingContent):
 
     def feed(self, data: bytes, start: int = 0) -> int:
         """See ``IncomingContent``."""
-        stop = min(start + self._remaining_bytes, len(data))
-        self._append(memoryview(data)[start:stop])
-        self._remaining_bytes -= stop - start
+        end_offset = min(start + self._remaining_bytes, len(data))
+        self._append(memoryview(data)[start:end_offset])
+        self._remaining_bytes -= end_offset - start
         self.finished = not self._remaining_bytes
-        return stop
+        return end_offset
 
 
 def validate_content(

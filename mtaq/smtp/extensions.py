@@ -24,7 +24,7 @@ Body = Literal["7bit", "8bitmime", "binarymime"]
 _BODY_TYPES: Final[dict[bytes, Body]] = {b"7BIT": "7bit", b"8BITMIME": "8bitmime", b"BINARYMIME": "binarymime"}
 # esmtp-param of RFC 5321 §4.1.2, its value widened to UTF-8 by RFC 6531 §3.3.
 _match_parameter: Final = re.compile(rb"([A-Za-z0-9][A-Za-z0-9-]*)(?:=([!-<>-~\x80-\xff]+))?").fullmatch
-_is_size: Final = re.compile(rb"[0-9]{1,20}").fullmatch  # RFC 1870 §6.1
+_is_valid_size: Final = re.compile(rb"[0-9]{1,20}").fullmatch  # RFC 1870 §6.1
 
 
 class BadParameter(RemoteProtocolError):
@@ -132,7 +132,7 @@ def _make_syntax_error() -> BadParameter:
 
 
 def _parse_size(value: bytes | None) -> int:
-    if value is None or not _is_size(value):
+    if value is None or not _is_valid_size(value):
         raise ValueError("SIZE must be 1 to 20 digits")
     return int(value)
 

@@ -40,7 +40,7 @@ _is_utf8_dot_string: Final = re.compile(rf"{_UTF8_ATOM}(?:\.{_UTF8_ATOM})*").ful
 # QcontentSMTP; angle brackets and control characters were rejected earlier.
 _is_quoted_string: Final = re.compile(r'"(?:[^"\\]|\\[ -~])*"').fullmatch
 # C0, DEL, C1, Unicode line and paragraph separators, lone surrogates and angle brackets.
-_find_forbidden: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff<>]").search
+_find_forbidden_char: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff<>]").search
 
 _match_ipv6_literal: Final = re.compile(r"\[ipv6:([0-9a-f:.]+)\]", re.IGNORECASE).fullmatch
 _match_ipv4_literal: Final = re.compile(r"\[([0-9.]+)\]").fullmatch
@@ -151,7 +151,7 @@ def _normalize_ascii_domain(text: str) -> str:
 
 
 def _parse_unusual_mailbox(text: str, strict: bool, smtputf8: bool) -> Address:
-    if _find_forbidden(text):
+    if _find_forbidden_char(text):
         raise ValueError("the address contains a control character or an angle bracket")
     if not smtputf8 and not text.isascii():
         raise NeedsSmtputf8("a non-ASCII address requires SMTPUTF8")

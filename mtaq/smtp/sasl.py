@@ -20,7 +20,7 @@ from mtaq.smtp.server_events import PasswordLogin, ScramFinished, ScramKeysReque
 MAX_USER_BYTES = 255
 
 # C0, DEL, C1, the line and paragraph separators.
-_find_control = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029]").search
+_find_control_char = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029]").search
 
 #: The result of a client response: a challenge to send, or an event for the caller.
 SaslStep = bytes | PasswordLogin | ScramKeysRequest | ScramFinished
@@ -53,8 +53,8 @@ class PlainMechanism:
         parts = response.split(b"\0")
         if len(parts) != 3:
             raise _make_syntax_error()
-        authorization, user, password = parts
-        if authorization not in (b"", user):
+        authzid, user, password = parts
+        if authzid not in (b"", user):
             raise SaslError("authorization identity differs from the username", codes.LOGIN_FAILED)
         return _build_login("PLAIN", user, password)
 
@@ -133,7 +133,7 @@ def _build_login(mechanism: str, user: bytes, password: bytes) -> PasswordLogin:
         password_login = PasswordLogin(mechanism, user.decode("utf-8"), password.decode("utf-8"))
     except UnicodeDecodeError:
         raise _make_syntax_error() from None
-    if _find_control(password_login.password):
+    if _find_control_char(password_login.password):
         raise _make_syntax_error()
     _check_user(password_login.user)
     if not password:
@@ -143,7 +143,7 @@ def _build_login(mechanism: str, user: bytes, password: bytes) -> PasswordLogin:
 
 
 def _check_user(user: str) -> None:
-    if _find_control(user):
+    if _find_control_char(user):
         raise _make_syntax_error()
     if not user or len(user.encode()) > MAX_USER_BYTES:
         raise SaslError("username is empty or too long", codes.LOGIN_FAILED)

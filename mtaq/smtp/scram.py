@@ -103,8 +103,8 @@ class ServerExchange:
         match = _match_client_first(client_first)
         if match is None:
             raise ValueError("malformed SCRAM client-first-message")
-        self._gs2_header, flag, authzid, self._client_first_bare, name, self._nonce = match.groups()
-        if flag.startswith(b"p"):
+        self._gs2_header, channel_binding_flag, authzid, self._client_first_bare, name, self._nonce = match.groups()
+        if channel_binding_flag.startswith(b"p"):
             raise ChannelBindingRequired("channel binding is not offered")
         if authzid is not None and authzid != name:
             raise ValueError("authorization identity differs from the username")
@@ -133,16 +133,16 @@ class ServerExchange:
         if match is None:
             raise ValueError("malformed SCRAM client-final-message")
         without_proof, binding, nonce, proof = match.groups()
-        is_bound = _b64decode(binding) == self._gs2_header and nonce == self._nonce
-        return self._verify_proof(self._auth_message + without_proof, _b64decode(proof)) if is_bound else None
+        is_same_exchange = _b64decode(binding) == self._gs2_header and nonce == self._nonce
+        return self._verify_proof(self._auth_message + without_proof, _b64decode(proof)) if is_same_exchange else None
 
     def _verify_proof(self, auth_message: bytes, proof: bytes) -> bytes | None:
         keys = self._keys
         assert keys is not None
         if len(proof) != _KEY_BYTES:
             return None
-        mask = _hmac(keys.stored_key, auth_message)
-        client_key = bytes(a ^ b for a, b in zip(proof, mask, strict=True))
+        client_signature = _hmac(keys.stored_key, auth_message)
+        client_key = bytes(a ^ b for a, b in zip(proof, client_signature, strict=True))
         if not hmac.compare_digest(hashlib.sha256(client_key).digest(), keys.stored_key):
             return None
         return b"v=" + _b64encode(_hmac(keys.server_key, auth_message))

@@ -61,7 +61,7 @@ State = Literal["greeting", "command", "login", "content", "tls", "finished"]
 SessionPhase = Literal["opened", "introduced", "transaction", "chunks"]
 
 #: A translation table used to detect control characters.
-_BLANK_CONTROLS: Final = bytes.maketrans(bytes((*range(32), 127)), b" " * 33)
+_CONTROLS_TO_SPACES: Final = bytes.maketrans(bytes((*range(32), 127)), b" " * 33)
 _match_chunk_size: Final = re.compile(rb"([0-9]{1,20})(?: +(?i:(LAST)))?").fullmatch
 # A loose Domain or address literal. It goes into the Received header, so it must not be able to end a comment.
 _is_helo_name: Final = re.compile(rb"[A-Za-z0-9_\[][A-Za-z0-9._:\]\[/+-]{0,254}").fullmatch
@@ -102,10 +102,10 @@ class ServerSession:
         self.rejected_commands: tuple[tuple[bytes, Reply], ...] = ()
         self._input = InputBuffer(options.max_line_bytes)
         self._replies: list[bytes] = []
-        self._errors = 0
+        self._error_count = 0
         self._ignore_pipelined_errors = False  # commands pipelined after a rejection are not errors
-        self._invalid_helo = False  # the EHLO name was not a valid hostname
-        self._mail_repaired = False  # MAIL was accepted only because of lenient mode
+        self._is_helo_invalid = False  # the EHLO name was not a valid hostname
+        self._is_mail_command_repaired = False  # MAIL was accepted only because of lenient mode
         self._auth_exchange: AuthExchange | None = None  # the exchange in progress
         self._chunk: _Chunk | None = None  # the BDAT chunk being received
 
@@ -174,7 +174,7 @@ class ServerSession:
         Raises:
             LocalProtocolError: No event is pending, or the reply is invalid for it.
         """
-        event, accepted = self.pending_event, answer.code < 400
+        event, is_accepted = self.pending_event, answer.code < 400
         if event is None:
             raise LocalProtocolError("there is no pending event to answer")
         if answer.code == 421:
@@ -192,15 +192,15 @@ class ServerSession:
             self._queue_reply(answer)
             if isinstance(event, MessageComplete):
                 self._end_transaction()
-                self._errors = 0 if accepted else self._errors
-            elif accepted and isinstance(event, Rcpt):
+                self._error_count = 0 if is_accepted else self._error_count
+            elif is_accepted and isinstance(event, Rcpt):
                 self._add_recipient(event)
-            elif accepted and isinstance(event, Mail):
+            elif is_accepted and isinstance(event, Mail):
                 self._ignore_pipelined_errors = False
                 self.transaction = event.begin()
-                if self._mail_repaired:
+                if self._is_mail_command_repaired:
                     self.transaction.repaired = ("commands",)
-            elif accepted and isinstance(event, StartTls):
+            elif is_accepted and isinstance(event, StartTls):
                 self.state = "tls"
                 self._input.clear()  # RFC 3207 §4.2, and CVE-2011-0411
 
@@ -273,8 +273,8 @@ class ServerSession:
 
     def _count_error(self, answer: Reply) -> Reply:
         """Count a bad command and return the given reply, or end the session if the error limit is exceeded."""
-        self._errors += 1
-        return answer if self._errors <= self.options.max_errors else self._finish(codes.TOO_MANY_ERRORS)
+        self._error_count += 1
+        return answer if self._error_count <= self.options.max_errors else self._finish(codes.TOO_MANY_ERRORS)
 
     def _finish(self, answer: Reply) -> Reply:
         """End the session with the given final reply."""
@@ -290,9 +290,9 @@ class ServerSession:
     def _dispatch(self, line: bytes) -> Event | Reply | None:
         """Validate and dispatch one command line."""
         rejection = codes.LINE_TOO_LONG if len(line) + 2 > self._input.max_line_bytes else None
-        if rejection is None and line.translate(_BLANK_CONTROLS) != line:
+        if rejection is None and line.translate(_CONTROLS_TO_SPACES) != line:
             line = line.rstrip(b" \t")  # RFC 5321 §4.1.1: white space before CRLF is tolerated
-            rejection = codes.CONTROL_CHARACTERS if line.translate(_BLANK_CONTROLS) != line else None
+            rejection = codes.CONTROL_CHARACTERS if line.translate(_CONTROLS_TO_SPACES) != line else None
         if rejection is not None:
             # The chunk after a malformed BDAT must not be read as commands.
             return self._finish(codes.BAD_CHUNK_SIZE) if line[:4].upper() == b"BDAT" else self._count_error(rejection)
@@ -330,7 +330,7 @@ class ServerSession:
         is_invalid = not _is_helo_name(name)
         if is_invalid and not self.options.lenient:
             return self._count_error(codes.BAD_HELO)
-        self._invalid_helo = is_invalid
+        self._is_helo_invalid = is_invalid
         self.helo = _sanitize_helo(name)
         self.esmtp = esmtp
         self._end_transaction()
@@ -398,10 +398,10 @@ class ServerSession:
             return self._count_error(codes.BAD_MAIL)
         if text and not self.esmtp and not options.lenient:
             return self._count_error(codes.UNKNOWN_PARAMETER)
-        self._mail_repaired = self._invalid_helo or not self.helo or (bool(text) and not self.esmtp)
+        self._is_mail_command_repaired = self._is_helo_invalid or not self.helo or (bool(text) and not self.esmtp)
         if options.lenient and path.endswith(b"."):  # DNS-style trailing dot
             path = path[:-1]
-            self._mail_repaired = True
+            self._is_mail_command_repaired = True
         try:
             parameters = parse_mail_parameters(text, options, secure=self.secure)
             reverse_path = grammar.parse_reverse_path(
@@ -519,14 +519,16 @@ class ServerSession:
         assert transaction is not None
         assert content is not None
         self.content = None
-        octets, rejection = content.take(), transaction.rejection
-        if octets is None:
+        message_data, rejection = content.take(), transaction.rejection
+        if message_data is None:
             rejection = rejection or codes.TOO_BIG
         elif rejection is None and transaction.body != "binarymime" and not content.drained_bytes:  # RFC 3030 §3
-            octets, repaired, rejection = validate_content(octets, self.options.repairs, dot_stuffed=chunk is None)
+            message_data, repaired, rejection = validate_content(
+                message_data, self.options.repairs, dot_stuffed=chunk is None
+            )
             transaction.repaired += repaired
-        if octets is not None and rejection is None:
-            return MessageComplete(transaction, octets)
+        if message_data is not None and rejection is None:
+            return MessageComplete(transaction, message_data)
         assert rejection is not None
         self._end_transaction()
         return rejection

@@ -58,8 +58,8 @@ class LimitedBackend:
             async with asyncio.timeout(self._timeout_s) as timeout, self._slots:
                 return BackendResult(await self.backend.check(user, password, client_ip))
         except OSError as error:
-            timed_out = isinstance(error, TimeoutError) and (timeout.expired() or not str(error))
-            return BackendResult(AuthVerdict.UNAVAILABLE, "timed out" if timed_out else str(error))
+            is_timeout = isinstance(error, TimeoutError) and (timeout.expired() or not str(error))
+            return BackendResult(AuthVerdict.UNAVAILABLE, "timed out" if is_timeout else str(error))
         except Exception as error:  # the exception text may contain credentials
             return BackendResult(AuthVerdict.UNAVAILABLE, f"internal error: {type(error).__name__}")
 

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from functools import cache
 
 #: Complete SHA-256, SHA-512, yescrypt and bcrypt hashes (some tools write 2a or 2y for 2b).
-_match_usable = re.compile(
+_match_usable_hash = re.compile(
     r"\$(?:(?:5|y)\$[!-~]*\$[./\w]{43}|6\$[!-~]*\$[./\w]{86}|2[aby]\$\d\d\$[./\w]{53})", re.ASCII
 ).fullmatch
 _MD5_REASON = "MD5, which is insecure; create a new one with htpasswd -B or openssl passwd -6"
@@ -37,7 +37,7 @@ _LIBCRYPT_NAMES = ("libcrypt.so.1", "libcrypt.so.2", None)
 
 def is_usable(hash_text: str) -> bool:
     """Return whether *hash_text* uses a supported scheme."""
-    return _match_usable(hash_text) is not None
+    return _match_usable_hash(hash_text) is not None
 
 
 def explain_unusable_hash(hash_text: str) -> str:

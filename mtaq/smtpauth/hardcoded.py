@@ -28,7 +28,7 @@ class HardcodedBackend:
 
         *scram_secret* must match the secret passed to ``mtaq.smtp.scram.make_fake_keys``.
         """
-        self._secret = secrets.token_bytes(32)
+        self._digest_key = secrets.token_bytes(32)
         self._scram_secret = scram_secret
         self._digests = {user: self._compute_digest(password) for user, password in passwords.items()}
         self._scram_passwords = {
@@ -43,9 +43,9 @@ class HardcodedBackend:
 
     async def check(self, user: str, password: str, client_ip: str) -> AuthVerdict:
         """Verify the password, taking the same time for unknown users."""
-        expected_digest = self._digests.get(user, self._secret)
-        matches = hmac.compare_digest(self._compute_digest(password), expected_digest)
-        return AuthVerdict.ACCEPTED if matches else AuthVerdict.REFUSED
+        expected_digest = self._digests.get(user, self._digest_key)
+        is_match = hmac.compare_digest(self._compute_digest(password), expected_digest)
+        return AuthVerdict.ACCEPTED if is_match else AuthVerdict.REFUSED
 
     async def scram_keys(self, user: str) -> ScramKeys | None:
         """Return the SCRAM keys for a username normalized with SASLprep, or ``None`` if the user has none."""
@@ -66,7 +66,7 @@ class HardcodedBackend:
         return keys
 
     def _compute_digest(self, password: str) -> bytes:
-        return hmac.digest(self._secret, password.encode(), "sha256")
+        return hmac.digest(self._digest_key, password.encode(), "sha256")
 
 
 def _normalize_user(user: str) -> str:

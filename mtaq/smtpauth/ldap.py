@@ -85,12 +85,12 @@ def escape_dn_value(value: str) -> str:
 
 def build_bind_request(dn: str, password: str) -> bytes:
     """Return a simple bind request (RFC 4511 §4.2)."""
-    bind = (
+    bind_fields = (
         _encode_tlv(_INTEGER, b"\x03")
         + _encode_tlv(_OCTET_STRING, dn.encode())
         + _encode_tlv(_SIMPLE_AUTH, password.encode())
     )
-    return _encode_message(_encode_tlv(_BIND_REQUEST, bind))
+    return _encode_message(_encode_tlv(_BIND_REQUEST, bind_fields))
 
 
 def parse_bind_result(message: bytes) -> int:

@@ -48,7 +48,7 @@ class RadiusBackend:
         self._port = port
         self._identifier = identifier
         self._secret = secret.encode()
-        self._exchange = exchange
+        self._udp_exchange = exchange
 
     @property
     def name(self) -> str:
@@ -62,7 +62,7 @@ class RadiusBackend:
             return AuthVerdict.REFUSED  # too long for RADIUS
         request = AccessRequest(user, password, self._secret, identifier=self._identifier, client_ip=client_ip)
         try:
-            reply = await self._exchange(
+            reply = await self._udp_exchange(
                 self._host, self._port, request.packet,
                 is_response=request.is_valid_reply, retransmit_s=_RETRANSMIT_INTERVAL_S, timeout_s=_REPLY_TIMEOUT_S,
             )  # fmt: skip
@@ -85,7 +85,7 @@ class AccessRequest:
         self._secret = secret
         self._packet_id = secrets.randbelow(256)
         self._authenticator = secrets.token_bytes(16)
-        self._invalid_replies = 0
+        self._invalid_reply_count = 0
         attributes = [
             (_MESSAGE_AUTHENTICATOR, bytes(16)),
             (_USER_NAME, user.encode()),
@@ -116,13 +116,13 @@ class AccessRequest:
         if code not in (_ACCESS_ACCEPT, _ACCESS_REJECT, _ACCESS_CHALLENGE):
             return False
         if not self._is_authentic(datagram[:length], authenticator):
-            self._invalid_replies += 1
+            self._invalid_reply_count += 1
             return False
         return True
 
     def explain_timeout(self, error: TimeoutError) -> OSError:
         """Return a more specific error than the timeout if invalid replies were received."""
-        if not self._invalid_replies:
+        if not self._invalid_reply_count:
             return error
         return OSError("the server's replies lack a valid Message-Authenticator; check the shared secret")
 
@@ -131,14 +131,14 @@ class AccessRequest:
         expected_authenticator = hashlib.md5(
             head + self._authenticator + body + self._secret, usedforsecurity=False
         ).digest()
-        offsets = [
+        signature_offsets = [
             start
             for attribute_type, start, end in _iter_attributes(body)
             if attribute_type == _MESSAGE_AUTHENTICATOR and end - start == 16
         ]
-        if not hmac.compare_digest(authenticator, expected_authenticator) or len(offsets) != 1:
+        if not hmac.compare_digest(authenticator, expected_authenticator) or len(signature_offsets) != 1:
             return False
-        start, end = offsets[0], offsets[0] + 16
+        start, end = signature_offsets[0], signature_offsets[0] + 16
         unsigned_packet = head + self._authenticator + body[:start] + bytes(16) + body[end:]
         return hmac.compare_digest(body[start:end], hmac.digest(self._secret, unsigned_packet, "md5"))
 

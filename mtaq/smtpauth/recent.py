@@ -18,7 +18,7 @@ class LoginCache:
         self._secret = secrets.token_bytes(32)
         self._ttl_s = ttl_s
         self._max_entries = max_entries
-        self._expiry: OrderedDict[bytes, float] = OrderedDict()
+        self._expiry_by_key: OrderedDict[bytes, float] = OrderedDict()
 
     def make_key(self, user: str, password: str, client_ip: str) -> bytes:
         """Return the cache key for a login. It includes the client IP, on which a backend's decision may depend."""
@@ -28,17 +28,17 @@ class LoginCache:
 
     def contains(self, key: bytes, *, now_s: float) -> bool:
         """Return whether the login is in the cache and has not expired."""
-        expires_at_s = self._expiry.get(key)
+        expires_at_s = self._expiry_by_key.get(key)
         if expires_at_s is None:
             return False
         if now_s < expires_at_s:
             return True
-        del self._expiry[key]
+        del self._expiry_by_key[key]
         return False
 
     def add(self, key: bytes, *, now_s: float) -> None:
         """Cache a successful login, evicting the oldest if the cache is full."""
-        self._expiry[key] = now_s + self._ttl_s
-        self._expiry.move_to_end(key)
-        while len(self._expiry) > self._max_entries:
-            self._expiry.popitem(last=False)
+        self._expiry_by_key[key] = now_s + self._ttl_s
+        self._expiry_by_key.move_to_end(key)
+        while len(self._expiry_by_key) > self._max_entries:
+            self._expiry_by_key.popitem(last=False)

@@ -50,8 +50,8 @@ class PasswordFileBackend:
 
     async def check(self, user: str, password: str, client_ip: str) -> AuthVerdict:
         """Verify the password in a thread, since hashing is deliberately slow."""
-        accepted = await asyncio.get_running_loop().run_in_executor(self._threads, self._verify, user, password)
-        return AuthVerdict.ACCEPTED if accepted else AuthVerdict.REFUSED
+        is_accepted = await asyncio.get_running_loop().run_in_executor(self._threads, self._verify, user, password)
+        return AuthVerdict.ACCEPTED if is_accepted else AuthVerdict.REFUSED
 
     async def close(self) -> None:
         """Shut down the thread pool."""
@@ -83,11 +83,11 @@ class PasswordFileBackend:
             file_stat = os.fstat(file.fileno())
             version = _FileVersion(file_stat.st_mtime_ns, file_stat.st_ctime_ns, file_stat.st_ino, file_stat.st_size)
             if version != self._version:
-                self._hashes, self._version = parse_password_file(_read(file, self._path)), version
+                self._hashes, self._version = parse_password_file(_read_password_file(file, self._path)), version
         return self._hashes
 
 
-def _read(file: BinaryIO, path: str) -> bytes:
+def _read_password_file(file: BinaryIO, path: str) -> bytes:
     content = file.read(_MAX_FILE_BYTES + 1)
     if len(content) > _MAX_FILE_BYTES:
         raise OSError(errno.EFBIG, f"{path} is larger than {_MAX_FILE_BYTES} bytes")
@@ -128,7 +128,7 @@ class PasswordFileReport(NamedTuple):
 def check_password_file(path: str) -> PasswordFileReport:
     """Find the invalid entries in a password file. Raises ``OSError`` if it cannot be read."""
     with open(path, "rb") as file:
-        content = _read(file, path)
+        content = _read_password_file(file, path)
     usable: set[str] = set()
     seen_users: set[str] = set()
     unusable = []

@@ -79,8 +79,8 @@ class SpamFilter:
             async with asyncio.timeout(self._timeout_s) as timeout, slots:
                 return await self._engine.scan(content, origin, timeout_s=self._timeout_s)
         except OSError as error:
-            timed_out = isinstance(error, TimeoutError) and (timeout.expired() or not str(error))
-            reason = "timed out" if timed_out else str(error)
+            is_timeout = isinstance(error, TimeoutError) and (timeout.expired() or not str(error))
+            reason = "timed out" if is_timeout else str(error)
         except Exception as error:  # a bug must not lose mail; the exception text may contain content
             reason = f"internal error: {type(error).__name__}"
         self._on_unavailable(name, reason)

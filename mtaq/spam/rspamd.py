@@ -69,13 +69,13 @@ def build_request_headers(origin: Origin) -> dict[str, str]:
 
 
 def _format_recipients(recipients: tuple[str, ...]) -> str:
-    formatted_symbols, size = [], 0
+    formatted_recipients, size_bytes = [], 0
     for recipient in recipients:
-        size += len(recipient.encode("utf-8", "replace")) + 4
-        if size > _MAX_RECIPIENTS_BYTES:
+        size_bytes += len(recipient.encode("utf-8", "replace")) + 4
+        if size_bytes > _MAX_RECIPIENTS_BYTES:
             break
-        formatted_symbols.append(f"<{recipient}>")
-    return ", ".join(formatted_symbols)
+        formatted_recipients.append(f"<{recipient}>")
+    return ", ".join(formatted_recipients)
 
 
 def _is_valid_header_value(text: str) -> bool:

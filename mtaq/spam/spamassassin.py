@@ -19,7 +19,7 @@ from mtaq.net.streams import open_stream
 MAX_BYTES = 512 * 1024
 _MAX_RESPONSE_BYTES = 64 * 1024
 
-_STATUS = re.compile(r"SPAMD/[0-9.]{1,8} ([0-9]{1,3})(?: .*)?")
+_STATUS_LINE_PATTERN = re.compile(r"SPAMD/[0-9.]{1,8} ([0-9]{1,3})(?: .*)?")
 _NUMBER = r"(-?[0-9]{1,9}(?:\.[0-9]{1,9})?)"
 _SPAM_HEADER_PATTERN = re.compile(
     rf"spam[ \t]*:[ \t]*(true|yes|false|no)[ \t]*;[ \t]*{_NUMBER}[ \t]*/[ \t]*{_NUMBER}", re.IGNORECASE
@@ -55,7 +55,7 @@ def build_trace_headers(origin: Origin) -> bytes:
     fields = build_return_path_header(format_address(origin.envelope))
     if origin.client_ip is None:
         return fields
-    utf8 = not all(text.isascii() for text in (format_address(origin.envelope), *origin.recipients))
+    needs_smtputf8 = not all(text.isascii() for text in (format_address(origin.envelope), *origin.recipients))
     return fields + build_received_header(
         helo=origin.helo,
         remote_ip=origin.client_ip,
@@ -63,7 +63,7 @@ def build_trace_headers(origin: Origin) -> bytes:
         esmtp=True,
         tls=None,
         is_authenticated=origin.user is not None,
-        smtputf8=utf8,
+        smtputf8=needs_smtputf8,
         transaction_id=origin.queue_id,
         recipient="",
         now=origin.received_at,
@@ -83,11 +83,11 @@ def parse_response(response: bytes) -> SpamResult:
     """Parse spamd's complete response to SYMBOLS. Raises ``OSError`` if it is invalid."""
     header, _, body = response.decode("latin-1").partition("\r\n\r\n")
     status_line, *fields = header.split("\r\n")
-    status = _STATUS.fullmatch(status_line)
-    if status is None:
+    status_match = _STATUS_LINE_PATTERN.fullmatch(status_line)
+    if status_match is None:
         raise OSError("invalid response from spamd")
-    if int(status[1]) != 0:
-        raise OSError(f"spamd returned error {status[1]}")  # EX_… of sysexits.h
+    if int(status_match[1]) != 0:
+        raise OSError(f"spamd returned error {status_match[1]}")  # EX_… of sysexits.h
     score_match = next((match for field in fields if (match := _SPAM_HEADER_PATTERN.fullmatch(field.strip()))), None)
     if score_match is None:
         raise OSError("the response from spamd has no score")

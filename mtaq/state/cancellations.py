@@ -155,10 +155,10 @@ class CancellationSync:
         if progress:
             with database.versioned_transaction(CANCELLATIONS) as connection:
                 _create_table(connection)
-                if counts := [
+                if decrement_rows := [
                     _build_decrement_parameters(key, copies, now) for key, copies in progress.completed.items()
                 ]:
-                    connection.execute(text(_DECREMENT_COPIES), counts)
+                    connection.execute(text(_DECREMENT_COPIES), decrement_rows)
                 connection.execute(text(_DELETE_FINISHED), {"now": format_time(now)})
                 for request, drained_at in progress.drained.items():
                     connection.execute(text(_SET_SEEN_BEFORE), {"request": request, "at": format_time(drained_at)})

@@ -164,16 +164,18 @@ class Database:
         for rule in rules:
             rules_by_type.setdefault(get_rule_type(rule).name, []).append(rule)
         new_rules: list[Rule] = []
-        for rule_type, group in rules_by_type.items():
+        for rule_type, rules_of_type in rules_by_type.items():
             with self.versioned_transaction(rule_type) as connection:
-                previous_rules = self._load_rules_before_change(connection, rule_type, [rule.id for rule in group], now)
-                new_rules += store.put(connection, RULE_TYPES[rule_type], group, now=now)
+                previous_rules = self._load_rules_before_change(
+                    connection, rule_type, [rule.id for rule in rules_of_type], now
+                )
+                new_rules += store.put(connection, RULE_TYPES[rule_type], rules_of_type, now=now)
                 self.audit_changes(
                     connection,
                     rule_type,
                     [
                         RuleChange(grouped_rule.id, previous_rules.get(grouped_rule.id), grouped_rule)
-                        for grouped_rule in group
+                        for grouped_rule in rules_of_type
                     ],
                     now,
                 )

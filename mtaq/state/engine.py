@@ -45,8 +45,8 @@ def create_sqlite_file(path: Path) -> None:
     try:
         os.fchmod(fd, 0o600)
         if os.geteuid() == 0:
-            directory = path.parent.stat()
-            os.fchown(fd, directory.st_uid, directory.st_gid)
+            directory_stat = path.parent.stat()
+            os.fchown(fd, directory_stat.st_uid, directory_stat.st_gid)
     finally:
         os.close(fd)
 
@@ -72,8 +72,8 @@ def read_database_id(address: str) -> str:
     path, engine = sqlite_path(address), open_engine(address)
     try:
         if path is not None:
-            status = path.stat()
-            location = repr((boot_id(), status.st_dev, status.st_ino))
+            file_stat = path.stat()
+            location = repr((boot_id(), file_stat.st_dev, file_stat.st_ino))
         else:
             query = "SELECT system_identifier, current_database(), current_schema() FROM pg_control_system()"
             with engine.connect() as connection:
@@ -140,10 +140,10 @@ def format_database_error(error: SQLAlchemyError | OSError) -> str:
 def is_transient(error: SQLAlchemyError | OSError) -> bool:
     """Return whether a retry may succeed, as after a lock timeout or a connection failure."""
     driver_error = error.orig if isinstance(error, DBAPIError) else None
-    name = getattr(driver_error, "sqlite_errorname", None)
-    if name is not None:
-        return str(name).startswith(("SQLITE_BUSY", "SQLITE_LOCKED"))
-    state = getattr(driver_error, "sqlstate", None)
-    if state is not None:  # connection, resource, lock, shutdown and rollback errors are transient
-        return str(state)[:2] in ("08", "53", "55", "57", "40")
+    sqlite_error_name = getattr(driver_error, "sqlite_errorname", None)
+    if sqlite_error_name is not None:
+        return str(sqlite_error_name).startswith(("SQLITE_BUSY", "SQLITE_LOCKED"))
+    sqlstate = getattr(driver_error, "sqlstate", None)
+    if sqlstate is not None:  # connection, resource, lock, shutdown and rollback errors are transient
+        return str(sqlstate)[:2] in ("08", "53", "55", "57", "40")
     return not isinstance(error, OSError)

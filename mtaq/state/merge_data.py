@@ -37,7 +37,7 @@ def merge_data_directory(source: Path, target: Path) -> list[str]:
         OSError: A file cannot be copied.
         MtaqError: One of the databases cannot be used.
     """
-    report: list[str] = []
+    report_lines: list[str] = []
     if (source / _DATABASE_FILE_NAME).exists():
         with tempfile.TemporaryDirectory(dir=target) as temp_directory:
             for path in source.glob(
@@ -48,11 +48,11 @@ def merge_data_directory(source: Path, target: Path) -> list[str]:
                 closing(_open_database(Path(temp_directory))) as old_database,
                 closing(_open_database(target)) as new_database,
             ):
-                report += _merge_rules(old_database, new_database)
-                report.append(f"imported suppressions: {_merge_suppressions(old_database, new_database)}")
+                report_lines += _merge_rules(old_database, new_database)
+                report_lines.append(f"imported suppressions: {_merge_suppressions(old_database, new_database)}")
                 _merge_change_log(old_database, new_database)
-    report.append(f"imported files: {_copy_missing_files(source, target)}")
-    return report
+    report_lines.append(f"imported files: {_copy_missing_files(source, target)}")
+    return report_lines
 
 
 def _open_database(directory: Path) -> Database:
@@ -98,17 +98,17 @@ def _merge_change_log(old_database: Database, new_database: Database) -> None:
 def _copy_missing_files(source: Path, target: Path) -> int:
     count = 0
     for path in sorted(source.rglob("*"), reverse=True):  # a SQLite journal sorts before its database
-        copy = target / path.relative_to(source)
-        database, _, suffix = str(copy).rpartition("-")
-        is_foreign_journal = suffix in _SQLITE_SUFFIXES and Path(database).is_file()
+        target_path = target / path.relative_to(source)
+        database_path, _, suffix = str(target_path).rpartition("-")
+        is_foreign_journal = suffix in _SQLITE_SUFFIXES and Path(database_path).is_file()
         if path.is_dir():
-            copy.mkdir(parents=True, exist_ok=True)
-        elif path.is_file() and not copy.exists() and not is_foreign_journal:
-            copy.parent.mkdir(parents=True, exist_ok=True)
+            target_path.mkdir(parents=True, exist_ok=True)
+        elif path.is_file() and not target_path.exists() and not is_foreign_journal:
+            target_path.parent.mkdir(parents=True, exist_ok=True)
             marker_path = target / ".importing"
             shutil.copy2(path, marker_path)
             with marker_path.open("rb") as file:
                 os.fsync(file)
-            marker_path.replace(copy)
+            marker_path.replace(target_path)
             count += 1
     return count

@@ -32,7 +32,7 @@ ANNOUNCE_INTERVAL_S = 30.0
 REPLY_WAIT_S = 1.5
 
 _TIMEOUT_S = 5.0
-_PREFIX = b"peer "
+_ANNOUNCEMENT_PREFIX = b"peer "
 _PEER_QUERY = b"peers?"
 _NO_STORE = "none"
 
@@ -68,8 +68,8 @@ class Peer(NamedTuple):
         """
         if not self.shares_queues(other):
             return []
-        ids = {"database-address": (self.database, other.database), "storage-address": (self.store, other.store)}
-        return [key for key, (local_id, peer_id) in ids.items() if local_id and peer_id and local_id != peer_id]
+        id_pairs = {"database-address": (self.database, other.database), "storage-address": (self.store, other.store)}
+        return [key for key, (local_id, peer_id) in id_pairs.items() if local_id and peer_id and local_id != peer_id]
 
 
 async def describe_self(settings: Settings, role: str) -> Peer:
@@ -132,7 +132,7 @@ class PeerWatch:
         self._own_info: Peer | None = None
         self._peers: set[Peer] = set()
         self._reported_peers: set[Peer] = set()
-        self._wake = asyncio.Event()
+        self._wake_event = asyncio.Event()
 
     async def run(self) -> None:
         """Announce our database and store IDs and compare them with those of peers, until cancelled.
@@ -147,7 +147,7 @@ class PeerWatch:
     async def _announce_on_exchange(self, exchange: str) -> None:
         self._broker.subscribe(exchange, self._on_message)
         while True:
-            self._wake.clear()
+            self._wake_event.clear()
             with contextlib.suppress(BrokerError):  # the next announcement may get through
                 await self._broker.broadcast(exchange, await self._build_announcement(), timeout_s=_TIMEOUT_S)
             self._log_mismatches()
@@ -173,21 +173,21 @@ class PeerWatch:
         if self._own_info is not None and own_info != self._own_info:
             self._peers.clear()
         self._own_info = own_info
-        return _PREFIX + json.dumps(own_info._asdict()).encode()
+        return _ANNOUNCEMENT_PREFIX + json.dumps(own_info._asdict()).encode()
 
     async def _wait(self) -> None:
         is_complete = self._own_info is not None and self._own_info.is_complete
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(ANNOUNCE_INTERVAL_S if is_complete else _TIMEOUT_S):
-                await self._wake.wait()
+                await self._wake_event.wait()
 
     def _on_message(self, body: bytes) -> None:
         peer = _parse_announcement(body)
         if peer is not None and peer not in self._peers:
             self._peers.add(peer)
-            self._wake.set()
+            self._wake_event.set()
         elif body in (b"", _PEER_QUERY):  # an empty body means that the subscription has started
-            self._wake.set()
+            self._wake_event.set()
 
     def _log_mismatches(self) -> None:
         for peer in self._peers - self._reported_peers:
@@ -197,10 +197,10 @@ class PeerWatch:
 
 
 def _parse_announcement(body: bytes) -> Peer | None:
-    if not body.startswith(_PREFIX):
+    if not body.startswith(_ANNOUNCEMENT_PREFIX):
         return None
     try:
-        fields = json.loads(body.removeprefix(_PREFIX))
+        fields = json.loads(body.removeprefix(_ANNOUNCEMENT_PREFIX))
         return Peer(*(str(fields[name]) for name in Peer._fields))
     except (ValueError, KeyError, TypeError):
         return None

@@ -54,7 +54,7 @@ class ReplyRule(Rule):
 R = TypeVar("R", bound=ReplyRule)
 
 
-class _Group(NamedTuple, Generic[R]):
+class _ScopeGroup(NamedTuple, Generic[R]):
     """The flood or response patterns that share a scope, in evaluation order."""
 
     id: str
@@ -70,8 +70,8 @@ class ReplyRules(Generic[R]):
         rules_by_scope: dict[Scope, list[R]] = {}
         for rule in sorted(rules, key=lambda rule: (rule.position, rule.id)):
             rules_by_scope.setdefault(rule.scope, []).append(rule)
-        self._groups: ScopeTable[_Group[R]] = ScopeTable(
-            _Group(
+        self._groups: ScopeTable[_ScopeGroup[R]] = ScopeTable(
+            _ScopeGroup(
                 str(scope),
                 scope,
                 group,

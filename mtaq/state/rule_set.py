@@ -123,9 +123,11 @@ class LiveRules:
 
     def mark_saved(self, saved_rules: Iterable[Rule]) -> None:
         """Remove rules from ``unsaved`` once they have been written to the database or have expired."""
-        ids = {id(rule) for rule in saved_rules}
+        saved_object_ids = {id(rule) for rule in saved_rules}
         self.unsaved = {
-            key: rule for key, rule in self.unsaved.items() if id(rule) not in ids and not rule.is_expired(self.now())
+            key: rule
+            for key, rule in self.unsaved.items()
+            if id(rule) not in saved_object_ids and not rule.is_expired(self.now())
         }
 
     def on_change(self, callback: Callable[[frozenset[str]], None]) -> None:

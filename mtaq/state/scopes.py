@@ -136,13 +136,13 @@ class ScopeTable(Generic[E]):
         used_sources, used_tags, used_senders = self._used_values
         sources = [key for key in (path.source, *(f"@{pool}" for pool in path.pools), "") if key in used_sources]
         tag_keys = [*(tag for tag in tags if tag in used_tags), None] if tags else [None]
-        senders = [sender_domain, None] if sender_domain is not None and sender_domain in used_senders else [None]
+        sender_keys = [sender_domain, None] if sender_domain is not None and sender_domain in used_senders else [None]
         return [
             rule
             for table in tables
             for key in sources
             for tag in tag_keys
-            for sender in senders
+            for sender in sender_keys
             for rule in table.get((key or "", tag, sender), ())
         ]
 
@@ -166,7 +166,11 @@ def _list_candidate_keys(domain: str, site: str | None) -> Iterable[str]:
     keys = [f"@{name}" for name in covering_domains(domain)]
     if site is not None:
         site = site.lower()
-        hosts = [covering_domains(host) for host in site.split(",")]
-        wildcards = {wildcard for names in hosts for wildcard in names[1:]}
-        keys += [site, *(names[0] for names in hosts), *sorted(wildcards, key=lambda name: (-len(name), name))]
+        patterns_per_host = [covering_domains(host) for host in site.split(",")]
+        wildcards = {wildcard for names in patterns_per_host for wildcard in names[1:]}
+        keys += [
+            site,
+            *(names[0] for names in patterns_per_host),
+            *sorted(wildcards, key=lambda name: (-len(name), name)),
+        ]
     return dict.fromkeys((*keys, ""))

@@ -91,10 +91,10 @@ class State:
         self._for_delivery = for_delivery
         self._rule_types = [name for name, rule_type in RULE_TYPES.items() if for_delivery or rule_type.used_inbound]
         self._versions: Versions = {}
-        self._last_full_load = 0.0
+        self._last_full_load_s = 0.0
         self._is_unavailable = False
-        self._wake = asyncio.Event()
-        self.rules = LiveRules(clock, self._wake.set)
+        self._wake_event = asyncio.Event()
+        self.rules = LiveRules(clock, self._wake_event.set)
         self._suppressions = SuppressionReader(self.rules)
         self._cancellations = CancellationSync(self.rules)
         self._task: asyncio.Task[None] | None = None
@@ -113,11 +113,11 @@ class State:
 
     def ehlo_name(self, ip: str) -> str | None:
         """Return the EHLO name configured for the local *ip*, or ``None``."""
-        names: dict[str, str] = self.rules.tables.get("sources", {})
-        name = names.get(ip)
-        if name is None and ":" in ip and names:
+        ehlo_names: dict[str, str] = self.rules.tables.get("sources", {})
+        name = ehlo_names.get(ip)
+        if name is None and ":" in ip and ehlo_names:
             with contextlib.suppress(ValueError):
-                name = names.get(str(parse_unmapped_ip(ip)))
+                name = ehlo_names.get(str(parse_unmapped_ip(ip)))
         return name
 
     async def add_block(self, network: str, *, reason: str, duration_s: float, automatic: bool = True) -> None:
@@ -141,7 +141,7 @@ class State:
 
     def on_change_notification(self, _body: bytes = b"") -> None:
         """Wake the background task to check for changes."""
-        self._wake.set()
+        self._wake_event.set()
 
     async def start(self) -> None:
         """Load all rules, waiting indefinitely for the database, then start the background sync.
@@ -168,13 +168,13 @@ class State:
                     await asyncio.wait([self._pending_call])
                 await self._save_pending()
                 await self._sync_cancellations()
-                await self._call(self._database.close)
+                await self._call_in_thread(self._database.close)
 
     async def _run(self) -> None:
         clock = asyncio.get_running_loop().time
         while True:
             started_at = clock()
-            self._wake.clear()
+            self._wake_event.clear()
             try:
                 await self._sync()
             except Exception as error:  # keep the task alive; the next sync may succeed
@@ -183,13 +183,13 @@ class State:
             await asyncio.sleep(pause_s)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._poll_s - pause_s):
-                    await self._wake.wait()
+                    await self._wake_event.wait()
 
     async def _sync(self, *, is_first: bool = False) -> bool:
         """Save pending rules and load changes. Return whether the database was available."""
         try:
             if is_first:
-                await self._call(self._database.open)
+                await self._call_in_thread(self._database.open)
             await self._save_pending()
             await self._load_changes()
         except StateUnavailable as error:
@@ -205,11 +205,11 @@ class State:
     async def _save_pending(self) -> None:
         now = self._clock()
         for rule_type, id in list(self.rules.unsaved_removals):
-            await self._call(partial(self._database.remove, rule_type, [id], now=now))
+            await self._call_in_thread(partial(self._database.remove, rule_type, [id], now=now))
             self.rules.unsaved_removals.discard((rule_type, id))
         rules = [rule for rule in self.rules.unsaved.values() if not rule.is_expired(now)]
         if rules:
-            await self._call(lambda: self._database.put(rules, now=now))
+            await self._call_in_thread(lambda: self._database.put(rules, now=now))
         self.rules.mark_saved(rules)
         if rules and self._announce is not None:
             with contextlib.suppress(BrokerError):  # other processes also poll
@@ -217,11 +217,11 @@ class State:
 
     async def _load_changes(self) -> None:
         now_s = asyncio.get_running_loop().time()
-        is_stale = self._is_unavailable or now_s - self._last_full_load >= self._ttl_s
+        is_stale = self._is_unavailable or now_s - self._last_full_load_s >= self._ttl_s
         known_versions = None if is_stale or not self._versions else self._versions
-        versions, indexes = await self._call(lambda: self._load_indexes(known_versions))
+        versions, indexes = await self._call_in_thread(lambda: self._load_indexes(known_versions))
         if is_stale:
-            self._last_full_load = now_s
+            self._last_full_load_s = now_s
         changed_types = {name for name, version in versions.items() if self._versions.get(name) != version}
         self._versions = versions
         for rule_type, index in indexes.items():
@@ -240,23 +240,25 @@ class State:
     async def _sync_cancellations(self, *, has_changed: bool = False) -> None:
         unsaved_progress, now = self._cancellations.unsaved(), self._clock()
         if unsaved_progress or (has_changed and CANCELLATIONS in self._versions):
-            table = await self._call(lambda: self._cancellations.exchange(self._database, unsaved_progress, now))
+            table = await self._call_in_thread(
+                lambda: self._cancellations.exchange(self._database, unsaved_progress, now)
+            )
             self._cancellations.install(table, unsaved_progress)
 
     async def _read_suppressions(self, *, is_stale: bool) -> None:
         reader = self._suppressions
-        is_last = reader.version == self._versions.get("suppressions", 0)
-        while not is_last:
-            page = await self._call(
+        is_up_to_date = reader.version == self._versions.get("suppressions", 0)
+        while not is_up_to_date:
+            page = await self._call_in_thread(
                 lambda: SuppressionStore(self._database).read(reader.version, is_continuation=reader.is_reloading)
             )
-            is_last = await self._call(partial(reader.apply_page, page))
+            is_up_to_date = await self._call_in_thread(partial(reader.apply_page, page))
         if is_stale:
             now = self._clock()
-            count = await self._call(lambda: SuppressionStore(self._database).count(now))
-            await self._call(lambda: reader.verify_count(count, now))
+            count = await self._call_in_thread(lambda: SuppressionStore(self._database).count(now))
+            await self._call_in_thread(lambda: reader.verify_count(count, now))
 
-    async def _call(self, function: Callable[[], T]) -> T:
+    async def _call_in_thread(self, function: Callable[[], T]) -> T:
         """Run one database call in a thread, with a timeout."""
         self._pending_call = call = start_in_thread(function)
         await asyncio.wait([call], timeout=CALL_TIMEOUT_S)

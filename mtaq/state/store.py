@@ -105,12 +105,14 @@ def _read_expiries(connection: Connection, rule_type: RuleType, ids: Iterable[st
     """Return the expiry times of the rules with the given IDs, skipping any that do not exist."""
     table, id_list = _get_table(rule_type), list(ids)
     expires_at = table.c.expires_at if "expires_at" in table.c else null()
-    keys = list(table.primary_key) if rule_type.name in DEDICATED_TABLES else [table.c.id]
+    key_columns = list(table.primary_key) if rule_type.name in DEDICATED_TABLES else [table.c.id]
     expiries: dict[str, str | None] = {}
     for offset in range(0, len(id_list), _BATCH_SIZE):
-        key_values = [_make_primary_key(rule_type, id)[keys[-1].name] for id in id_list[offset : offset + _BATCH_SIZE]]
+        key_values = [
+            _make_primary_key(rule_type, id)[key_columns[-1].name] for id in id_list[offset : offset + _BATCH_SIZE]
+        ]
         for *key, expiry in connection.execute(
-            select(*keys, expires_at).where(*_build_type_filter(rule_type), keys[-1].in_(key_values))
+            select(*key_columns, expires_at).where(*_build_type_filter(rule_type), key_columns[-1].in_(key_values))
         ):
             expiries[" ".join(key)] = expiry
     return {id: expiries[id] for id in id_list if id in expiries}
@@ -136,9 +138,9 @@ def _delete_expired(connection: Connection, rule_type: RuleType, now: datetime) 
 def _remove(connection: Connection, rule_type: RuleType, ids: Iterable[str]) -> None:
     table = _get_table(rule_type)
     key_conditions = [column == bindparam(f"the_{column.name}") for column in table.primary_key]
-    keys = [{f"the_{name}": value for name, value in _make_primary_key(rule_type, id).items()} for id in ids]
-    if keys:
-        connection.execute(delete(table).where(*key_conditions), keys)
+    key_rows = [{f"the_{name}": value for name, value in _make_primary_key(rule_type, id).items()} for id in ids]
+    if key_rows:
+        connection.execute(delete(table).where(*key_conditions), key_rows)
 
 
 def _enforce_limits(connection: Connection, rule_type: RuleType) -> None:
@@ -146,8 +148,10 @@ def _enforce_limits(connection: Connection, rule_type: RuleType) -> None:
     table = _get_table(rule_type)
     if "automatic" not in table.c:
         return
-    manual_count = select(func.count()).select_from(table).where(*_build_type_filter(rule_type), ~table.c.automatic)
-    if rule_type.is_bounded and connection.execute(manual_count).scalar_one() > MAX_RULES:
+    manual_count_query = (
+        select(func.count()).select_from(table).where(*_build_type_filter(rule_type), ~table.c.automatic)
+    )
+    if rule_type.is_bounded and connection.execute(manual_count_query).scalar_one() > MAX_RULES:
         label = rule_type.name.replace("_", " ")
         raise TooManyRules(f"this would exceed the limit of {MAX_RULES} {label}; remove some, or use wildcards")
     automatic_query = select(list(table.primary_key)[-1]).where(*_build_type_filter(rule_type), table.c.automatic)

@@ -44,7 +44,7 @@ COLUMN_NAMES = tuple(column.name for column in _COLUMNS)
 _OPTIONAL_FIELDS = ("reason", "expires_at", "sender_domain", "tag")
 
 _is_number = re.compile(r"\d+(?:[.,]\d+)?").fullmatch
-_is_plain = re.compile(r"[\w.+=*-]+(?:@[\w.*-]+)?", re.ASCII).fullmatch
+_is_plain_pattern = re.compile(r"[\w.+=*-]+(?:@[\w.*-]+)?", re.ASCII).fullmatch
 _INVISIBLE_CHARS = re.compile("[\u00a0\u00ad\u200b-\u200f\u202a-\u202e\u2060\u2066-\u2069\ufeff]")
 _NAME_ADDR = re.compile(r"[^<>@]*<([^<>]*)>")
 _SCHEME_PREFIX_PATTERN = re.compile(r"(?:mailto|smtp):\s*", re.IGNORECASE)
@@ -134,7 +134,7 @@ def _parse_pasted_pattern(text: str) -> str:
     Raises:
         ValueError: *text* does not contain exactly one pattern.
     """
-    if not _is_plain(text):
+    if not _is_plain_pattern(text):
         text = _INVISIBLE_CHARS.sub(" ", text).strip()
         if match := _NAME_ADDR.fullmatch(text):
             text = match[1].strip()

@@ -63,8 +63,8 @@ class SuppressionStore:
         """
         with self._database.transaction() as connection:
             versions = {row.name: row.version for row in connection.execute(select(changes))}
-            missed_tombstones = known_version < versions[_PURGED_COUNTER] and not is_continuation
-            is_full_reload = known_version == 0 or missed_tombstones or known_version > versions[_COUNTER]
+            has_missed_tombstones = known_version < versions[_PURGED_COUNTER] and not is_continuation
+            is_full_reload = known_version == 0 or has_missed_tombstones or known_version > versions[_COUNTER]
             known_version = 0 if is_full_reload else known_version
             columns = suppressions.c
             query = select(suppressions).where(columns.version > known_version).order_by(columns.version)
@@ -87,7 +87,7 @@ class SuppressionStore:
     def find_matching(self, address: str, now: datetime) -> list[Suppression]:
         """Return the suppressions that match the normalized *address*, regardless of sender and tag."""
         pattern = suppressions.c.pattern
-        is_wildcard = or_(pattern.contains("*", autoescape=True), pattern.contains("?", autoescape=True))
+        wildcard_condition = or_(pattern.contains("*", autoescape=True), pattern.contains("?", autoescape=True))
         with self._database.transaction() as connection:
 
             def fetch(condition: Any) -> list[Suppression]:
@@ -96,7 +96,10 @@ class SuppressionStore:
                     for row in connection.execute(select(suppressions).where(*_build_active_conditions(now), condition))
                 ]
 
-            exact_matches, wildcards = fetch(pattern.in_([address, address.rpartition("@")[2]])), fetch(is_wildcard)
+            exact_matches, wildcards = (
+                fetch(pattern.in_([address, address.rpartition("@")[2]])),
+                fetch(wildcard_condition),
+            )
         patterns = AddressPatterns([(suppression.pattern, "wildcard") for suppression in wildcards])
         return [*exact_matches, *(wildcards[index] for index in patterns.matching(address))]
 
@@ -131,10 +134,10 @@ class SuppressionStore:
             page_query = query
             if last_key is not None:
                 # Expanded by hand, because some SQLite versions don't use the index for row-value comparisons.
-                later_tag = and_(columns.sender_domain == last_key.sender_domain, columns.tag > last_key.tag)
-                later_sender = or_(columns.sender_domain > last_key.sender_domain, later_tag)
+                after_tag_condition = and_(columns.sender_domain == last_key.sender_domain, columns.tag > last_key.tag)
+                after_sender_condition = or_(columns.sender_domain > last_key.sender_domain, after_tag_condition)
                 page_query = query.where(
-                    columns.pattern >= last_key.pattern, or_(columns.pattern > last_key.pattern, later_sender)
+                    columns.pattern >= last_key.pattern, or_(columns.pattern > last_key.pattern, after_sender_condition)
                 )
             with self._database.transaction() as connection:
                 rows = connection.execute(page_query).all()
@@ -187,8 +190,8 @@ class SuppressionStore:
                 }
                 key_conditions = [column == bindparam(f"the_{column.name}") for column in suppressions.primary_key]
                 if existing_entries:
-                    names = [f"the_{column.name}" for column in suppressions.primary_key]
-                    rows = [dict(zip(names, key, strict=True)) for key in existing_entries]
+                    parameter_names = [f"the_{column.name}" for column in suppressions.primary_key]
+                    rows = [dict(zip(parameter_names, key, strict=True)) for key in existing_entries]
                     connection.execute(update(suppressions).where(*key_conditions).values(tombstone), rows)
                 removed_entries += [wanted_keys[key] for key in existing_entries]
                 changed_entries = [
@@ -243,12 +246,12 @@ def _build_upsert(connection: Connection) -> Insert:
 
 def _delete_expired(connection: Connection, now: datetime) -> None:
     """Delete old tombstones and expired rows. Expired rows need no tombstone, as readers check expiry themselves."""
-    is_expired = suppressions.c.expires_at <= format_time(now)
-    max_purged_query = select(func.max(suppressions.c.version)).where(is_expired, suppressions.c.removed)
+    expired_condition = suppressions.c.expires_at <= format_time(now)
+    max_purged_query = select(func.max(suppressions.c.version)).where(expired_condition, suppressions.c.removed)
     last_purged_version = connection.execute(max_purged_query).scalar_one()
     if last_purged_version is not None:
         connection.execute(update(changes).where(changes.c.name == _PURGED_COUNTER).values(version=last_purged_version))
-    connection.execute(delete(suppressions).where(is_expired))
+    connection.execute(delete(suppressions).where(expired_condition))
 
 
 def _build_active_conditions(now: datetime) -> tuple[Any, ...]:

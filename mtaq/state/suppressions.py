@@ -91,9 +91,9 @@ class Suppressions:
 
     def remove_expired(self, now: datetime) -> None:
         """Remove expired suppressions."""
-        limit = _to_epoch_seconds(now)
+        now_s = _to_epoch_seconds(now)
         for key in [
-            key for key, packed_entry in self._packed_entries.items() if 0 < packed_entry >> _REASON_BITS <= limit
+            key for key, packed_entry in self._packed_entries.items() if 0 < packed_entry >> _REASON_BITS <= now_s
         ]:
             del self._packed_entries[key]
         self.update(

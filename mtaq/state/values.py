@@ -36,9 +36,9 @@ _UNPRINTABLE_CHARS = r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]"
 _find_unprintable = re.compile(_UNPRINTABLE_CHARS).search
 #: ANSI escapes (``ESC [32m``), line breaks and tabs, as pasted from terminals and spreadsheets.
 _CONTROL_SEQUENCES = re.compile(r"\x1b\[[0-9;]*[A-Za-z]|" + _UNPRINTABLE_CHARS)
-_is_wildcard = re.compile("[*?]").search
-_NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,62}[A-Za-z0-9])?", re.ASCII)
-_PROPERTY = re.compile(r"[a-z][a-z0-9_-]{0,63}", re.ASCII)
+_has_wildcard = re.compile("[*?]").search
+_IDENTIFIER_PATTERN = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,62}[A-Za-z0-9])?", re.ASCII)
+_PROPERTY_NAME_PATTERN = re.compile(r"[a-z][a-z0-9_-]{0,63}", re.ASCII)
 _CODE = re.compile(r"[245](?:[0-9]{1,2})?", re.ASCII)
 _STATUS = re.compile(r"[245](?:\.[0-9]{1,3}){0,2}", re.ASCII)
 _RATE_PATTERN = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,6})?)(?:/([smhd]))?", re.ASCII)
@@ -156,7 +156,7 @@ def parse_pattern(text: str, kind: PatternKind | None = None) -> tuple[str, Patt
     Raises:
         ValueError: The pattern is invalid.
     """
-    kind = kind or ("wildcard" if _is_wildcard(text) else "exact")
+    kind = kind or ("wildcard" if _has_wildcard(text) else "exact")
     _validate_text(text, "the pattern")
     if kind == "exact":
         return _parse_exact(text), kind
@@ -183,7 +183,7 @@ def _parse_wildcard(text: str) -> str:
     if domain.startswith("["):
         return f"{local_part.lower()}@{parse_address_literal(domain)}"
     try:
-        labels = [label.lower() if _is_wildcard(label) else parse_domain(label) for label in domain.split(".")]
+        labels = [label.lower() if _has_wildcard(label) else parse_domain(label) for label in domain.split(".")]
     except ValueError:
         raise ValueError(
             f"{domain!r} is not a domain; expected a wildcard like *@example.com or *@*.example.com"
@@ -241,9 +241,9 @@ def parse_ehlo_name(text: str) -> str:
 
 def parse_scope_domain(text: str) -> str:
     """Parse a domain or a subdomain wildcard such as ``*.example.com``."""
-    wildcard = "*." if text.startswith("*.") else ""
+    wildcard_prefix = "*." if text.startswith("*.") else ""
     try:
-        return wildcard + parse_domain(text.removeprefix("*."))
+        return wildcard_prefix + parse_domain(text.removeprefix("*."))
     except ValueError:
         raise ValueError(f"{text!r} is not a domain; expected example.com, or *.example.com for subdomains") from None
 
@@ -271,7 +271,7 @@ def parse_site(text: str) -> str:
 
 def parse_identifier(text: str) -> str:
     """Parse a pool name, token name or DKIM selector."""
-    if not _NAME.fullmatch(text):
+    if not _IDENTIFIER_PATTERN.fullmatch(text):
         raise ValueError(
             f"{text!r} is not a valid name; expected up to 64 letters, digits, dots, dashes and underscores"
         )
@@ -330,7 +330,7 @@ def parse_regex(text: str) -> str:
 def parse_property(text: str) -> tuple[str, Any]:
     """Parse ``name=value``. The value is decoded as JSON if possible; an empty value becomes ``None`` (remove)."""
     name, equals, value = text.partition("=")
-    if not equals or not _PROPERTY.fullmatch(name):
+    if not equals or not _PROPERTY_NAME_PATTERN.fullmatch(name):
         raise ValueError(f"{text!r} is not a valid property; expected name=value")
     if name in RESERVED_PROPERTIES:
         raise ValueError(f"{name} cannot be set by a rule")

@@ -31,7 +31,7 @@ _UPLOAD_PART_BYTES = 5 << 20
 #: WebDAV has no multipart upload, so objects are buffered whole.
 _MAX_BUFFERED_BYTES = 1 << 30
 #: Prefix for mtaq's objects, so that garbage collection ignores the rest of the bucket.
-_PREFIX = "mtaq"
+_OBJECT_PREFIX = "mtaq"
 #: Objects per list or delete request.
 _BATCH_SIZE = 1000
 #: A missing bucket is an outage, not lost content.
@@ -69,7 +69,7 @@ class BucketBackend:
 
         A new store's identity is derived from its address, so that processes initializing it concurrently agree.
         """
-        path = f"{_PREFIX}/{MARKER_NAME}"
+        path = f"{_OBJECT_PREFIX}/{MARKER_NAME}"
         with contextlib.suppress(ContentLost), _translate_errors(MARKER_NAME):
             return bytes(self._store.get(path).bytes())
         with contextlib.suppress(StoreError), _translate_errors(MARKER_NAME):  # the credentials may be read-only
@@ -88,7 +88,9 @@ class BucketBackend:
     def read(self, name: str, start: int, size_bytes: int) -> bytes:
         """Read a byte range of an object."""
         try:
-            return bytes(_request(name, lambda path: self._store.get_range(path, start=start, length=size_bytes)))
+            return bytes(
+                _request_object(name, lambda path: self._store.get_range(path, start=start, length=size_bytes))
+            )
         except StoreUnavailable as error:
             # Servers reject a range that starts past the end (416), where a file just returns nothing.
             if "range" in str(error).lower() and start >= self.size(name):
@@ -97,7 +99,7 @@ class BucketBackend:
 
     def size(self, name: str) -> int:
         """Return the size of an object."""
-        return int(_request(name, self._store.head)["size"])
+        return int(_request_object(name, self._store.head)["size"])
 
     def delete(self, names: Iterable[str]) -> None:
         """Delete objects in batches, ignoring missing ones."""
@@ -113,7 +115,7 @@ class BucketBackend:
 
     def _iter_objects(self) -> Iterator[StoredObject]:
         with _translate_errors("the bucket"):
-            for batch in self._store.list(_PREFIX, chunk_size=_BATCH_SIZE):
+            for batch in self._store.list(_OBJECT_PREFIX, chunk_size=_BATCH_SIZE):
                 for item in batch:
                     name = item["path"].rpartition("/")[2]
                     if is_managed_name(name):
@@ -143,10 +145,10 @@ class BucketUpload:
 
 
 def _to_object_path(name: str) -> str:
-    return f"{_PREFIX}/{name}" if is_managed_name(name) else name
+    return f"{_OBJECT_PREFIX}/{name}" if is_managed_name(name) else name
 
 
-def _request(name: str, send: Callable[[str], T]) -> T:
+def _request_object(name: str, send: Callable[[str], T]) -> T:
     """Send a request for an object, trying the path at which mtaq would have stored it first.
 
     If the object is not there, the plain name is tried, since a script may have written it.

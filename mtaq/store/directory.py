@@ -62,8 +62,8 @@ class DirectoryBackend:
         """
         marker = Path(self._directory, MARKER_NAME)
         try:
-            status = marker.stat()
-            return marker.read_bytes() if status.st_size else b"%d" % status.st_mtime_ns
+            file_stat = marker.stat()
+            return marker.read_bytes() if file_stat.st_size else b"%d" % file_stat.st_mtime_ns
         except FileNotFoundError as error:
             raise self._make_missing_file_error(MARKER_NAME) from error
         except OSError as error:
@@ -124,10 +124,10 @@ class DirectoryBackend:
                 yield from self._iter_objects(path, depth - 1)
             elif self._is_managed(directory, name.removeprefix(".")):
                 with contextlib.suppress(FileNotFoundError):  # deleted meanwhile
-                    status = os.stat(path)
+                    file_stat = os.stat(path)
                     if not name.startswith("."):
-                        yield StoredObject(name, status.st_size, datetime.fromtimestamp(status.st_mtime, UTC))
-                    elif time.time() - status.st_mtime > _STALE_TEMP_FILE_S:
+                        yield StoredObject(name, file_stat.st_size, datetime.fromtimestamp(file_stat.st_mtime, UTC))
+                    elif time.time() - file_stat.st_mtime > _STALE_TEMP_FILE_S:
                         os.unlink(path)
 
     def _is_managed(self, directory: str, name: str) -> bool:

@@ -70,12 +70,14 @@ def group_entries(objects: Iterable[StoredObject]) -> Iterator[StoreEntry]:
     """Group a sorted listing of the message store into entries, each a content object and its markers."""
     for name, group in groupby(objects, key=lambda item: item.name[:32]):
         members = list(group)
-        content = members[0]  # or a marker, if a sweep was interrupted
+        content_object = members[0]  # or a marker, if a sweep was interrupted
         markers = [item.name for item in members if item.name != name]
         marker_times = [datetime.fromtimestamp(int(match[1]), UTC) for match in map(_match_marker, markers) if match]
         # Writing the content again, as an import does, voids its markers.
-        unused_since = max((marked_at for marked_at in marker_times if marked_at > content.modified_at), default=None)
-        yield StoreEntry(name, content.size_bytes, content.modified_at, markers, unused_since)
+        unused_since = max(
+            (marked_at for marked_at in marker_times if marked_at > content_object.modified_at), default=None
+        )
+        yield StoreEntry(name, content_object.size_bytes, content_object.modified_at, markers, unused_since)
 
 
 def find_referenced_names(body: bytes) -> set[str]:

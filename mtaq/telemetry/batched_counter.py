@@ -13,14 +13,14 @@ class BatchedCounter:
 
     def __init__(self, counter: Counter) -> None:
         self._counter = counter
-        self._amount = 0
+        self._pending_amount = 0
 
     def inc(self, amount: int = 1) -> None:
         """Increment by *amount*."""
-        if not self._amount:
+        if not self._pending_amount:
             asyncio.get_running_loop().call_soon(self._flush)
-        self._amount += amount
+        self._pending_amount += amount
 
     def _flush(self) -> None:
-        amount, self._amount = self._amount, 0
+        amount, self._pending_amount = self._pending_amount, 0
         self._counter.inc(amount)

@@ -72,9 +72,9 @@ def order_message_events(events: Iterable[Record], accepted_event: Record | None
 
 def _find_position(earlier_events: list[Record], event: Record) -> int:
     """Return the index at which to insert an event into the ordered list of events with earlier timestamps."""
-    result, progress = len(earlier_events), _get_progress(event)
+    insert_position, progress = len(earlier_events), _get_progress(event)
     if progress is None:
-        return result
+        return insert_position
     for position in reversed(range(len(earlier_events))):
         other, other_progress = earlier_events[position], _get_progress(earlier_events[position])
         if other_progress is None:
@@ -82,11 +82,13 @@ def _find_position(earlier_events: list[Record], event: Record) -> int:
         if other.get("node") == event.get("node") or event_time(event) - event_time(other) > MAX_CLOCK_SKEW:
             break
         if progress.precedes(other_progress):
-            result = position
+            insert_position = position
     is_reused_id = (
-        progress.stage == Stage.QUEUED and result < len(earlier_events) and any(map(_is_queued, earlier_events))
+        progress.stage == Stage.QUEUED
+        and insert_position < len(earlier_events)
+        and any(map(_is_queued, earlier_events))
     )
-    return len(earlier_events) if is_reused_id else result
+    return len(earlier_events) if is_reused_id else insert_position
 
 
 def _get_progress(event: Record) -> MessageProgress | None:

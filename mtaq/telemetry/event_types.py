@@ -111,28 +111,28 @@ class Event(NamedTuple):
     share: Literal["", "mail", "refused"] = ""
 
 
-_SESSION = "session_id peer_ip peer_port proxy_ip local_ip local_port"
-_MESSAGE = (
+_SESSION_FIELDS = "session_id peer_ip peer_port proxy_ip local_ip local_port"
+_MESSAGE_FIELDS = (
     "session_id peer_ip helo user reverse_path forward_path recipients tags size_bytes spf dkim dmarc arc iprev spam"
 )
-_REPLY = "reply_code enhanced_code reply_text"
-_DELIVERY = (
+_REPLY_FIELDS = "reply_code enhanced_code reply_text"
+_DELIVERY_FIELDS = (
     "message_id attempt reverse_path forward_path tags site mx_host remote_ip egress_source tls_version "
-    f"{_REPLY} state result concerns outcome size_bytes duration_ms"
+    f"{_REPLY_FIELDS} state result concerns outcome size_bytes duration_ms"
 )
 
 SESSION_REFUSED = Event(
     "session.refused",
     INFO,
     "A client was rejected before its session began.",
-    f"{_SESSION} reply_code enhanced_code reason",
+    f"{_SESSION_FIELDS} reply_code enhanced_code reason",
     share="refused",
 )
 SESSION_CLOSED = Event(
     "session.closed",
     INFO,
     "An SMTP session ended.",
-    f"{_SESSION} helo tls_version session_messages duration_ms reason",
+    f"{_SESSION_FIELDS} helo tls_version session_messages duration_ms reason",
 )
 PROXY_REFUSED = Event(
     "proxy.refused",
@@ -144,66 +144,68 @@ MESSAGE_ACCEPTED = Event(
     "message.accepted",
     INFO,
     "A message was safely queued and accepted with 250.",
-    f"{_MESSAGE} message_id queue repaired duration_ms",
+    f"{_MESSAGE_FIELDS} message_id queue repaired duration_ms",
     share="mail",
 )
 MESSAGE_REFUSED = Event(
     "message.refused",
     INFO,
     "A mail transaction was rejected.",
-    f"{_MESSAGE} reply_code enhanced_code reason",
+    f"{_MESSAGE_FIELDS} reply_code enhanced_code reason",
     share="refused",
 )
-_HOOK = "hook point message_id peer_ip reverse_path forward_path duration_ms"
+_HOOK_FIELDS = "hook point message_id peer_ip reverse_path forward_path duration_ms"
 HOOK_FAILED = Event(
     "hook.failed",
     WARNING,
     "A hook failed or gave an invalid response; the client got a temporary error.",
-    f"{_HOOK} reason error traceback",
+    f"{_HOOK_FIELDS} reason error traceback",
     share="mail",
 )
-MESSAGE_CHANGED = Event("message.changed", INFO, "A hook or pipeline step changed a message.", _HOOK, share="mail")
+MESSAGE_CHANGED = Event(
+    "message.changed", INFO, "A hook or pipeline step changed a message.", _HOOK_FIELDS, share="mail"
+)
 MESSAGE_DROPPED = Event(
     "message.dropped",
     INFO,
     "A hook or pipeline step dropped a message; the client got 250.",
-    f"{_MESSAGE} message_id hook point",
+    f"{_MESSAGE_FIELDS} message_id hook point",
     share="mail",
 )
-_NOTE = "message_id reverse_path forward_path"
+_ENVELOPE_FIELDS = "message_id reverse_path forward_path"
 MESSAGE_INJECTED = Event(
     "message.injected",
     INFO,
     "History only: a message was submitted by the API, the console, `mtaq inject` or `mtaq resend`.",
-    f"{_NOTE} tags queue user",
+    f"{_ENVELOPE_FIELDS} tags queue user",
     share="mail",
 )
 MESSAGE_CANCELLED = Event(
     "message.cancelled",
     INFO,
     "History only: an operator cancelled a message; `delivery.failed` follows.",
-    f"{_NOTE} user",
+    f"{_ENVELOPE_FIELDS} user",
     share="mail",
 )
 MESSAGE_PURGED = Event(
     "message.purged",
     INFO,
     "History only: an operator deleted a message from a queue.",
-    f"{_NOTE} tags queue user",
+    f"{_ENVELOPE_FIELDS} tags queue user",
     share="mail",
 )
 MESSAGE_CONSUMED = Event(
     "message.consumed",
     INFO,
     "History only: the console detected that a script consumed a message without forwarding it for delivery.",
-    f"{_NOTE} queue",
+    f"{_ENVELOPE_FIELDS} queue",
     share="mail",
 )
 MESSAGE_MISSING = Event(
     "message.missing",
     INFO,
     "History only: the console detected that a message is no longer queued, but this host has no result for it.",
-    _NOTE,
+    _ENVELOPE_FIELDS,
     share="mail",
 )
 REPORT_RECOGNIZED = Event(
@@ -236,19 +238,23 @@ LOGIN_UNAVAILABLE = Event(
     "session_id peer_ip mechanism",
 )
 LOGIN_BACK_END_LOST = Event("login.back_end_lost", WARNING, "An `smtp-auth` backend was unavailable.", "form reason")
-DELIVERY_DELIVERED = Event("delivery.delivered", INFO, "The remote server accepted a message.", _DELIVERY, share="mail")
+DELIVERY_DELIVERED = Event(
+    "delivery.delivered", INFO, "The remote server accepted a message.", _DELIVERY_FIELDS, share="mail"
+)
 DELIVERY_DEFERRED = Event(
     "delivery.deferred",
     INFO,
     "A delivery attempt failed temporarily and will be retried.",
-    f"{_DELIVERY} next_attempt_at reason",
+    f"{_DELIVERY_FIELDS} next_attempt_at reason",
     share="mail",
 )
 #: The ``reason`` for a message suppressed by its ``idempotency-key``.
 REPEATED = "repeated"
 #: The ``reason`` for a message that an operator cancelled.
 CANCELLED = "cancelled"
-DELIVERY_FAILED = Event("delivery.failed", INFO, "Delivery failed permanently.", f"{_DELIVERY} reason", share="mail")
+DELIVERY_FAILED = Event(
+    "delivery.failed", INFO, "Delivery failed permanently.", f"{_DELIVERY_FIELDS} reason", share="mail"
+)
 MESSAGE_RETURNED = Event(
     "message.returned",
     INFO,

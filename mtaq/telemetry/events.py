@@ -101,20 +101,20 @@ def exception_fields(exception: BaseException) -> Fields:
 Formatter = Callable[[Record], bytes]
 """Formats any record as one line, including the newline."""
 
-_OPTIONS: Final = orjson.OPT_APPEND_NEWLINE | orjson.OPT_UTC_Z
+_JSON_OPTIONS: Final = orjson.OPT_APPEND_NEWLINE | orjson.OPT_UTC_Z
 _HEADER_FIELDS: Final = ("at", "level", "event", "node")
 
 
 def format_json_line(record: dict[str, Any]) -> bytes:
     """Format *record* as a JSON line, with escaped control characters (RFC 8259 §7) and RFC 3339 times."""
     try:
-        return orjson.dumps(record, str, _OPTIONS)
+        return orjson.dumps(record, str, _JSON_OPTIONS)
     except (TypeError, ValueError):
         return _format_json_fallback(record)
 
 
 def _format_json_fallback(record: dict[Any, Any]) -> bytes:
-    options = _OPTIONS | orjson.OPT_NON_STR_KEYS  # three times slower
+    options = _JSON_OPTIONS | orjson.OPT_NON_STR_KEYS  # three times slower
     try:
         return orjson.dumps(record, str, options)
     except (TypeError, ValueError):
@@ -153,14 +153,14 @@ def _escape_character(character: str) -> str:
 # Sinks: standard streams, files and syslog
 
 _STANDARD_STREAMS: Final = {"stdout": 1, "stderr": 2}
-_PRIORITIES: Final = {
+_SYSLOG_PRIORITIES: Final = {
     DEBUG: syslog.LOG_DEBUG,
     INFO: syslog.LOG_INFO,
     WARNING: syslog.LOG_WARNING,
     ERROR: syslog.LOG_ERR,
 }
 _ROTATION_CHECK_INTERVAL_S: Final = 1.0
-_MODE: Final = 0o640
+_LOG_FILE_MODE: Final = 0o640
 
 
 def open_sink(
@@ -179,11 +179,11 @@ def open_sink(
     Raises:
         OSError: A file cannot be opened.
     """
-    sinks = [_open(target, log_format, monotonic) for target in targets]
+    sinks = [_open_target(target, log_format, monotonic) for target in targets]
     return sinks[0] if len(sinks) == 1 else Tee(sinks)
 
 
-def _open(target: str, log_format: str, monotonic: Callable[[], float]) -> Sink:
+def _open_target(target: str, log_format: str, monotonic: Callable[[], float]) -> Sink:
     if target == "syslog":
         return SyslogSink(format_console_line if log_format == "console" else format_json_line)
     if target in _STANDARD_STREAMS:
@@ -269,7 +269,7 @@ class FileSink(DescriptorSink):
 
 
 def _open_for_append(path: str) -> int:
-    return os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, _MODE)
+    return os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, _LOG_FILE_MODE)
 
 
 class SyslogSink:
@@ -287,6 +287,6 @@ class SyslogSink:
     def write(self, level: int, record: Record) -> None:
         """Write one line, or count it as dropped."""
         try:
-            syslog.syslog(_PRIORITIES[level], self._formatter(record).decode().rstrip("\n"))
+            syslog.syslog(_SYSLOG_PRIORITIES[level], self._formatter(record).decode().rstrip("\n"))
         except Exception:  # logging failures must not stop mail
             self.dropped += 1

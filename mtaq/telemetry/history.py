@@ -43,7 +43,7 @@ MAX_SUBJECT_CHARS: Final = 300
 FILES_PER_SHARE: Final = 16
 CLEANUP_INTERVAL: Final = timedelta(minutes=5)
 #: The fraction of free disk space that the history must leave for mail.
-_RESERVED_FOR_MAIL: Final = 3 / 4
+_RESERVED_DISK_FRACTION: Final = 3 / 4
 FILE_MODE: Final = 0o640
 _MESSAGE_ID_HEADER: Final = re.compile(rb"(?:\A|\n)(?i:message-id)[ \t]*:\s*(\S+)")
 
@@ -106,22 +106,22 @@ class HistoryWriter:
         self.pending: deque[tuple[Share, Record, EventDetail | None]] = deque(maxlen=MAX_PENDING)
         self.listeners: list[Callable[[Sequence[Record]], None]] = []
         self._directory = directory
-        self._process = process
+        self._process_name = process
         self._limits = limits
         self._clock = clock
         self._current_paths: dict[Share, Path] = {}
         self._next_cleanup_at = datetime.min
         self._stopping = threading.Event()
-        self._writer = threading.Thread(target=self._run, name="history", daemon=True)
+        self._writer_thread = threading.Thread(target=self._run, name="history", daemon=True)
 
     def start(self) -> None:
         """Start the writer thread."""
-        self._writer.start()
+        self._writer_thread.start()
 
     def close(self) -> None:
         """Flush pending events and stop the thread."""
         self._stopping.set()
-        self._writer.join(timeout=2 * WRITE_INTERVAL_S)  # a stalled disk must not block shutdown
+        self._writer_thread.join(timeout=2 * WRITE_INTERVAL_S)  # a stalled disk must not block shutdown
 
     def _run(self) -> None:
         wait_s = WRITE_INTERVAL_S
@@ -163,10 +163,10 @@ class HistoryWriter:
     def _append(self, share: Share, text: bytes, now: datetime) -> None:
         path = self._current_paths.get(share)
         if path is None or not path.exists():
-            path = max(self._directory.glob(f"{share}.*.{self._process}.jsonl"), default=None)
+            path = max(self._directory.glob(f"{share}.*.{self._process_name}.jsonl"), default=None)
         if path is None or self._is_full(path, share, now):
             self._directory.mkdir(mode=0o750, exist_ok=True)
-            path = self._directory / f"{share}.{now:%Y%m%dT%H%M%S}.{self._process}.jsonl"
+            path = self._directory / f"{share}.{now:%Y%m%dT%H%M%S}.{self._process_name}.jsonl"
             self._next_cleanup_at = now
         self._current_paths[share] = path
         descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
@@ -197,17 +197,17 @@ def prune_history(directory: Path, limits: HistoryLimits, now: datetime) -> None
 
     The files of all processes are included. *now* is naive UTC.
     """
-    disk = os.statvfs(directory)
+    disk_stats = os.statvfs(directory)
     sizes = {path: path.stat().st_size for path in directory.glob("*.jsonl")}
-    available_bytes = (disk.f_bavail * disk.f_frsize + sum(sizes.values())) * (1 - _RESERVED_FOR_MAIL)
-    size_bytes = min(limits.size_bytes, available_bytes) if disk.f_blocks else limits.size_bytes
+    available_bytes = (disk_stats.f_bavail * disk_stats.f_frsize + sum(sizes.values())) * (1 - _RESERVED_DISK_FRACTION)
+    size_bytes = min(limits.size_bytes, available_bytes) if disk_stats.f_blocks else limits.size_bytes
     for share, fraction in SHARES.items():
         remaining_bytes = size_bytes * fraction
         for path in sorted((path for path in sizes if path.name.startswith(f"{share}.")), reverse=True):
             remaining_bytes -= sizes[path]
             started_at = file_start_time(path)
-            is_old = started_at is None or now - started_at > max_file_age(limits, share)
-            if remaining_bytes < 0 or is_old:
+            is_expired = started_at is None or now - started_at > max_file_age(limits, share)
+            if remaining_bytes < 0 or is_expired:
                 path.unlink(missing_ok=True)
 
 

@@ -94,7 +94,7 @@ class HistorySearch:
         pattern = re.compile(b"|".join(escaped_terms))
         non_ascii_pattern = pattern if matches is None else re.compile(b"|".join([*escaped_terms, rb"[\x80-\xff]"]))
         records: list[Record] = []
-        for path in self._files(shares):
+        for path in self._iter_files(shares):
             if len(records) >= limit or time.monotonic() > self._deadline:
                 self.is_truncated = True
                 break
@@ -104,16 +104,16 @@ class HistorySearch:
         records.sort(key=lambda record: str(record.get("at", "")))
         return records[-limit:]
 
-    def _files(self, shares: Iterable[Share]) -> Iterator[Path]:
+    def _iter_files(self, shares: Iterable[Share]) -> Iterator[Path]:
         """Yield the files to search, newest first. Each is assumed to end when the same process began its next."""
-        next_start: dict[tuple[str, str], datetime] = {}
+        next_file_starts: dict[tuple[str, str], datetime] = {}
         for path in list_history_files(self._directory, shares):
             started_at = file_start_time(path)
             if self._time_range is not None and started_at is not None:
                 share, _, process = path.name.split(".")[:3]
                 since, until = (bound.replace(tzinfo=None) for bound in self._time_range)
-                ended_at = next_start.get((share, process))
-                next_start[share, process] = started_at
+                ended_at = next_file_starts.get((share, process))
+                next_file_starts[share, process] = started_at
                 if started_at > until or (ended_at is not None and ended_at < since):
                     continue
             yield path
@@ -152,11 +152,11 @@ def _format_timestamp(at: datetime) -> bytes:
 
 def read_timestamp(line: bytes) -> bytes:
     """Return the timestamp at the start of *line*; empty if the line is truncated."""
-    match = _FIND_TIME(line, 0, 200)
+    match = _find_timestamp(line, 0, 200)
     return match[1] if match else b""
 
 
-_FIND_TIME = re.compile(rb'"at":"([\dT:-]{19})').search
+_find_timestamp = re.compile(rb'"at":"([\dT:-]{19})').search
 
 
 def seek_to_time(file: BinaryIO, timestamp: bytes) -> None:

@@ -14,7 +14,7 @@ MAX_INCIDENTS = 50
 _MAX_FIELD_CHARS = 300
 
 
-class _Tracking(NamedTuple):
+class _IncidentSpec(NamedTuple):
     """How an incident is tracked: its recovery event and the log field that identifies it. Both are optional."""
 
     end_event: str = ""
@@ -22,23 +22,23 @@ class _Tracking(NamedTuple):
 
 
 _TRACKED_EVENTS = {
-    "broker.lost": _Tracking("broker.restored"),
-    "journal.lost": _Tracking("journal.restored"),
-    "state.lost": _Tracking("state.restored"),
-    "certificate.refused": _Tracking("certificate.renewed", "file"),
-    "delivery.token_failed": _Tracking("delivery.token_restored", "route"),
-    "delivery.backoff": _Tracking(subject_field="site"),
-    "worker.died": _Tracking(subject_field="role"),
-    "store.lost": _Tracking(),
-    "delivery.held": _Tracking(),
-    "outbox.dead": _Tracking(),
-    "hook.failed": _Tracking(),
-    "login.back_end_lost": _Tracking(),
-    "spam.filter_lost": _Tracking(),
-    "spool.held": _Tracking(),
+    "broker.lost": _IncidentSpec("broker.restored"),
+    "journal.lost": _IncidentSpec("journal.restored"),
+    "state.lost": _IncidentSpec("state.restored"),
+    "certificate.refused": _IncidentSpec("certificate.renewed", "file"),
+    "delivery.token_failed": _IncidentSpec("delivery.token_restored", "route"),
+    "delivery.backoff": _IncidentSpec(subject_field="site"),
+    "worker.died": _IncidentSpec(subject_field="role"),
+    "store.lost": _IncidentSpec(),
+    "delivery.held": _IncidentSpec(),
+    "outbox.dead": _IncidentSpec(),
+    "hook.failed": _IncidentSpec(),
+    "login.back_end_lost": _IncidentSpec(),
+    "spam.filter_lost": _IncidentSpec(),
+    "spool.held": _IncidentSpec(),
 }
-_INCIDENT_BY_END_EVENT = {tracking.end_event: name for name, tracking in _TRACKED_EVENTS.items() if tracking.end_event}
-_FIELDS = ("reason", "error", "reply_code", "reply_text")
+_INCIDENT_BY_END_EVENT = {spec.end_event: name for name, spec in _TRACKED_EVENTS.items() if spec.end_event}
+_REASON_FIELDS = ("reason", "error", "reply_code", "reply_text")
 
 INCIDENT_EVENTS = frozenset({*_TRACKED_EVENTS, *_INCIDENT_BY_END_EVENT})
 """The names of the events that start or end an incident."""
@@ -81,9 +81,11 @@ class IncidentLog:
         if event in _INCIDENT_BY_END_EVENT:
             return
         now = time.time()
-        texts = {field: str(fields[field])[:_MAX_FIELD_CHARS] for field in _FIELDS if fields.get(field) is not None}
+        reason_fields = {
+            field: str(fields[field])[:_MAX_FIELD_CHARS] for field in _REASON_FIELDS if fields.get(field) is not None
+        }
         self._open_incidents[name, subject] = Incident(
-            name, subject, now if previous_incident is None else previous_incident.since, now, texts
+            name, subject, now if previous_incident is None else previous_incident.since, now, reason_fields
         )
         if len(self._open_incidents) > MAX_INCIDENTS:
             del self._open_incidents[

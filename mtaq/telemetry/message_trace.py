@@ -104,7 +104,7 @@ def build_traces(records: Iterable[Record]) -> list[MessageTrace]:
         records: All history events of these messages.
     """
     inbound_records: dict[str, Record] = {}  # by transaction ID and by trace ID
-    messages: dict[str, list[Record]] = {}
+    events_by_message_id: dict[str, list[Record]] = {}
     rejection_records: list[Record] = []
     records_without_id: list[Record] = []  # without a message ID, each attempt gets its own trace
     transcripts: dict[tuple[Any, Any], Sequence[Line]] = {}
@@ -121,7 +121,7 @@ def build_traces(records: Iterable[Record]) -> list[MessageTrace]:
         elif name in ("message.refused", "session.refused"):
             rejection_records.append(record)
         elif message_id:
-            messages.setdefault(message_id, []).append(record)
+            events_by_message_id.setdefault(message_id, []).append(record)
         elif record.get("forward_path"):
             records_without_id.append(record)
     traces = [_build_rejection_trace(record) for record in rejection_records]
@@ -129,7 +129,7 @@ def build_traces(records: Iterable[Record]) -> list[MessageTrace]:
     untraced_recipients = {
         id(record): dict(enumerate(_list_recipients(record), 1)) for record in inbound_records.values()
     }
-    for message_id, events in messages.items():
+    for message_id, events in events_by_message_id.items():
         if not any(event.get("forward_path") for event in events):
             continue  # transaction-level events, such as those of hooks
         inbound_record = inbound_records.get(get_transaction_id(message_id)) or inbound_records.get(
@@ -138,13 +138,15 @@ def build_traces(records: Iterable[Record]) -> list[MessageTrace]:
         if inbound_record is not None:
             _mark_traced(untraced_recipients[id(inbound_record)], message_id, str(events[-1].get("forward_path")))
         transaction_events = (
-            messages.get(get_transaction_id(message_id), []) if message_id != get_transaction_id(message_id) else []
+            events_by_message_id.get(get_transaction_id(message_id), [])
+            if message_id != get_transaction_id(message_id)
+            else []
         )
         traces.append(_build_trace(message_id, inbound_record, [*transaction_events, *events], transcripts))
     for message_id, inbound_record in inbound_records.items():
         if message_id == inbound_record.get("message_id"):
             for recipient_number, address in untraced_recipients[id(inbound_record)].items():
-                transaction_events = messages.get(message_id, [])
+                transaction_events = events_by_message_id.get(message_id, [])
                 traces.append(
                     _build_trace(
                         f"{message_id}.{recipient_number}", inbound_record, transaction_events, {}, recipient=address
@@ -164,9 +166,9 @@ def _mark_traced(untraced_recipients: dict[int, str], message_id: str, address: 
         and untraced_recipients.pop(int(recipient_number), None) is not None
     ):
         return
-    for other_number, other_address in untraced_recipients.items():
+    for other_recipient_number, other_address in untraced_recipients.items():
         if other_address == address:
-            del untraced_recipients[other_number]
+            del untraced_recipients[other_recipient_number]
             return
 
 
@@ -200,14 +202,14 @@ def _build_trace(
             steps.append(script_step)
         steps.append(_build_event_step(event, transcripts))
     steps.sort(key=lambda step: step.at)
-    sources = [*reversed(events), inbound_record or {}]
+    source_records = [*reversed(events), inbound_record or {}]
     last_event = _find_deciding_event(events)
     trace = MessageTrace(
         message_id=message_id,
-        subject=_find_first_value(sources, "subject"),
-        sender=_find_first_value(sources, "reverse_path"),
+        subject=_find_first_value(source_records, "subject"),
+        sender=_find_first_value(source_records, "reverse_path"),
         recipient=recipient
-        or _find_first_value([event for event in sources if event is not inbound_record], "forward_path"),
+        or _find_first_value([event for event in source_records if event is not inbound_record], "forward_path"),
         outcome=_get_outcome(last_event or {}),
         headline="",
         answer="",
@@ -331,12 +333,14 @@ def _build_event_step(event: Record, transcripts: Mapping[tuple[Any, Any], Seque
         )
     if name == "delivery.parked":
         explanation = _HOLD_REASONS.get(str(event.get("reason")), str(event.get("reason")))
-        until = "Until resumed" if event.get("reason") == "pause" else None  # its time is only that of the next check
-        until = until or f"Until {format_timestamp(event.get('next_attempt_at'))}"
+        until_text = (
+            "Until resumed" if event.get("reason") == "pause" else None
+        )  # its time is only that of the next check
+        until_text = until_text or f"Until {format_timestamp(event.get('next_attempt_at'))}"
         title = "Scheduled" if event.get("reason") == "scheduled" else "Held"
-        return TraceStep(at, name, title, f"{until}: {explanation}.", "held")
-    if name in _NOTE_STEPS:
-        title, text = _NOTE_STEPS[name]
+        return TraceStep(at, name, title, f"{until_text}: {explanation}.", "held")
+    if name in _STEP_TEXTS_BY_EVENT:
+        title, text = _STEP_TEXTS_BY_EVENT[name]
         user_suffix = f" by {event['user']}" if event.get("user") else ""
         return TraceStep(at, name, title, text.format(by=user_suffix, queue=event.get("queue")))
     reason = f" {event['reason']}." if event.get("reason") else ""
@@ -351,7 +355,7 @@ def _build_event_step(event: Record, transcripts: Mapping[tuple[Any, Any], Seque
     return TraceStep(at, name, title, f"{_EVENT_DESCRIPTIONS.get(name, '')}{reason}".strip())
 
 
-_NOTE_STEPS = {
+_STEP_TEXTS_BY_EVENT = {
     "message.injected": ("Injected", "Queued in {queue}{by}."),
     "message.cancelled": ("Cancelled", "Cancellation was requested{by}."),
     "message.purged": ("Purged", "Deleted from {queue}{by}."),

@@ -21,7 +21,7 @@ CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 DURATION_BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 1800)
 """Buckets for durations, up to the longest attempt."""
 
-_FILE_BYTES = 256 << 10
+_PREALLOCATED_BYTES = 256 << 10
 
 
 def _preallocate(directory: Path, pid: int) -> None:
@@ -36,7 +36,7 @@ def _preallocate(directory: Path, pid: int) -> None:
         path = directory / f"{kind}_{pid}.db"
         with path.open("ab") as file:
             try:
-                os.posix_fallocate(file.fileno(), 0, _FILE_BYTES)
+                os.posix_fallocate(file.fileno(), 0, _PREALLOCATED_BYTES)
             except OSError as error:
                 raise OSError(error.errno, error.strerror, str(path)) from error
 
@@ -88,8 +88,8 @@ class _ComputedCollector:
     def collect(self) -> Iterator[GaugeMetricFamily]:
         for computed_gauge in self._gauges:
             family = GaugeMetricFamily(computed_gauge.name, computed_gauge.help, labels=[computed_gauge.label])
-            for value, sample in computed_gauge.values.items():
-                family.add_metric([value], sample)
+            for label_value, gauge_value in computed_gauge.values.items():
+                family.add_metric([label_value], gauge_value)
             yield family
 
 

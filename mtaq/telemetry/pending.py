@@ -55,9 +55,9 @@ class PendingMessage(NamedTuple):
         )
         event = record.get("event")
         is_consumed = event == "message.consumed"
-        is_with_script = is_consumed or event == "message.accepted"
+        is_awaiting_script = is_consumed or event == "message.accepted"
         is_dead, is_cancelled = event == "outbox.dead", bool(record.get("is_cancelled"))
-        return cls(id, recipient, sender, tags, is_with_script, is_consumed, is_dead, is_cancelled)
+        return cls(id, recipient, sender, tags, is_awaiting_script, is_consumed, is_dead, is_cancelled)
 
 
 def read_history(directory: Path) -> Iterator[Record]:
@@ -116,8 +116,8 @@ def fold_pending(records: Iterable[Record], now: datetime, inbox: str | None, ou
                 copies.append(earlier_record | _select_kept_fields(record))
             if copies:
                 pending[key] = copies
-    in_inbox = (record for id, record in awaiting_script.items() if id not in local_ids)
-    return [*in_inbox, *(record for copies in pending.values() for record in copies)]
+    inbox_records = (record for id, record in awaiting_script.items() if id not in local_ids)
+    return [*inbox_records, *(record for copies in pending.values() for record in copies)]
 
 
 def is_recovered_result(record: Mapping[str, Any]) -> bool:

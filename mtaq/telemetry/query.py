@@ -41,7 +41,7 @@ Record = Mapping[str, Any]
 
 _TOKEN = re.compile(r'(-?)(?:([A-Za-z]+(?:-[A-Za-z]+)?):)?(?:"([^"]*)"?|(\S+))')
 #: The space in a pasted header line.
-_HEADER_SPACE = re.compile(r"(?<=\bmessage-id:)\s+|(?<=\bsubject:)\s+", re.IGNORECASE)
+_SPACE_AFTER_HEADER_NAME = re.compile(r"(?<=\bmessage-id:)\s+|(?<=\bsubject:)\s+", re.IGNORECASE)
 #: An address in a space-separated list. A quoted local part may contain spaces.
 _LISTED_ADDRESS = re.compile(r'"(?:[^"\\]|\\.)*"\S*|\S+')
 #: An address with a display name, as copied from a mail client.
@@ -51,7 +51,7 @@ _AGE_UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "w
 _CODE = re.compile(r"[245](?:[0-9x]{0,2}|\.[0-9]{1,3}(?:\.[0-9]{1,3})?)", re.ASCII)
 _ID = re.compile(r"[^@\s]+\.[0-9]+|[A-Za-z0-9-]+\.[0-9a-v]{26}", re.ASCII)
 #: Event names and their components, plus ``waiting`` for messages without a final result.
-_EVENTS = {"waiting", *(word for event in EVENTS for word in (event.name, *event.name.split(".")))}
+_EVENT_SEARCH_TERMS = {"waiting", *(word for event in EVENTS for word in (event.name, *event.name.split(".")))}
 _EVENT_ALIASES = {
     "bounced": "failed",
     "rejected": "refused",
@@ -94,12 +94,12 @@ class Term(NamedTuple):
     negated: bool = False
 
     def __str__(self) -> str:
-        is_plain = (
+        can_omit_quotes = (
             self.value
             and not re.search(r"\s", self.value)
             and (self.kind != "text" or _infer_kind(self.value) == "text")
         )
-        value = self.value if is_plain else f'"{self.value}"'
+        value = self.value if can_omit_quotes else f'"{self.value}"'
         return f"{'-' if self.negated else ''}{f'{self.kind}:' if self.kind in FILTERS else ''}{value}"
 
 
@@ -168,10 +168,10 @@ def parse_query(text: str, *, now: datetime) -> Query:
         QueryError: A time, code or event name is invalid, or a time is negated.
     """
     terms: list[Term] = []
-    times: dict[str, datetime] = {}
+    time_bounds: dict[str, datetime] = {}
     if (name_addr := _NAME_ADDR.fullmatch(text)) is not None:
         text = name_addr[1]
-    for match in _TOKEN.finditer(_HEADER_SPACE.sub("", text)):
+    for match in _TOKEN.finditer(_SPACE_AFTER_HEADER_NAME.sub("", text)):
         minus_sign, kind, quoted_value, unquoted_value = match.groups()
         value = (unquoted_value if quoted_value is None else quoted_value).lower()
         kind = kind and kind.lower()
@@ -187,8 +187,8 @@ def parse_query(text: str, *, now: datetime) -> Query:
             kind = "text" if quoted_value is not None else _infer_kind(value)
         elif kind == "code" and not _CODE.fullmatch(value):
             raise QueryError(match[0], f"{match[0]} is not a reply code. Try code:451, code:4xx or code:5.7.1")
-        elif kind == "event" and value not in _EVENTS:
-            suggestion = next(iter(get_close_matches(value, sorted(_EVENTS), n=1)), "deferred")
+        elif kind == "event" and value not in _EVENT_SEARCH_TERMS:
+            suggestion = next(iter(get_close_matches(value, sorted(_EVENT_SEARCH_TERMS), n=1)), "deferred")
             raise QueryError(match[0], f"{match[0]} is not a known event. Try {minus_sign}event:{suggestion}")
         elif kind in TIME_FILTERS:
             if minus_sign:
@@ -196,17 +196,17 @@ def parse_query(text: str, *, now: datetime) -> Query:
                 raise QueryError(
                     match[0], f"{match[0]} is not valid: {kind} cannot be negated. Try {opposite_kind}:{value}"
                 )
-            times[kind] = _parse_time(kind, value, now, match[0])
+            time_bounds[kind] = _parse_time(kind, value, now, match[0])
         if value or kind in ("from", "to"):
             terms.append(Term(kind, value, bool(minus_sign)))
-    return Query(tuple(terms), **times)
+    return Query(tuple(terms), **time_bounds)
 
 
 def _normalize_address(address: str) -> str:
     """Convert an ``xn--`` domain to U-labels, the form used in the history."""
-    name, at, domain = address.rpartition("@")
+    name, at_sign, domain = address.rpartition("@")
     try:
-        return f"{name}{at}{idna.decode(domain)}" if "xn--" in domain else address
+        return f"{name}{at_sign}{idna.decode(domain)}" if "xn--" in domain else address
     except ValueError:  # includes idna.IDNAError
         return address
 

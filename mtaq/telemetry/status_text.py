@@ -79,13 +79,13 @@ def build_headline(trace: MessageTrace, last_event: Record | None) -> str:
             f"Could not be processed and was moved to the queue {last_event.get('queue')}: {last_event.get('reason')}."
         )
     attempt_number = last_event.get("attempt")
-    attempts = attempt_number if isinstance(attempt_number, int) and attempt_number > 0 else 1
-    ordinal = format_ordinal(attempts)
+    attempt_count = attempt_number if isinstance(attempt_number, int) and attempt_number > 0 else 1
+    ordinal = format_ordinal(attempt_count)
     if trace.outcome == "delivered":
         return f"Delivered on the {ordinal} attempt{elapsed_text}."
     if trace.outcome == "deferred":
         return (
-            f"Deferred after {attempts} attempt{'s' * (attempts > 1)}; "
+            f"Deferred after {attempt_count} attempt{'s' * (attempt_count > 1)}; "
             f"next retry on {format_timestamp(last_event['next_attempt_at'])}."
         )
     return f"Failed on the {ordinal} attempt{elapsed_text}; it will not be retried."
@@ -149,9 +149,11 @@ def build_customer_reply(status: MessageStatus) -> str:
 
     The console, the API and ``mtaq trace`` all use this text.
     """
-    fallback = "A message" if status.outcome == "refused" else "The message"  # rejected messages are not stored
+    generic_description = (
+        "A message" if status.outcome == "refused" else "The message"
+    )  # rejected messages are not stored
     subject = shorten_subject(status.subject)
-    description = f"“{subject}”" if subject else fallback
+    description = f"“{subject}”" if subject else generic_description
     description += format_recipient(status.recipient.lower())
     timestamp, reply = format_timestamp(status.at), status.reply_text[:_MAX_REPLY_CHARS]
     match status.outcome:
@@ -187,15 +189,19 @@ def build_customer_reply(status: MessageStatus) -> str:
             queue_id = match[1].rstrip(".") if (match := _REMOTE_QUEUE_ID.search(reply)) else reply
             queue_id = queue_id if any(map(str.isdigit, queue_id)) else ""
             reference_note = f" The server's reference is {queue_id}." if queue_id else ""
-            reference = "this reference" if queue_id else "the delivery time"
+            reference_phrase = "this reference" if queue_id else "the delivery time"
             host = status.host or status.site or "the next mail server"  # may be the smarthost
             return (
                 f"{description} was accepted by {host} on {timestamp}.{reference_note} If you cannot find it, "
                 "please check your spam "
-                f"folder, or contact your mail provider and quote {reference}."
+                f"folder, or contact your mail provider and quote {reference_phrase}."
             )
-    code = status.enhanced_code.partition(".")[2]
-    explanation = "our mail policy blocked it" if code == "7.1" and not status.host else _STATUS_EXPLANATIONS.get(code)
+    status_suffix = status.enhanced_code.partition(".")[2]
+    explanation = (
+        "our mail policy blocked it"
+        if status_suffix == "7.1" and not status.host
+        else _STATUS_EXPLANATIONS.get(status_suffix)
+    )
     parts = (status.reply_code, status.enhanced_code, reply)
     full_reply = " ".join(str(part) for part in parts if part not in (None, "")) or "no response"
     reason = f"{explanation} (“{full_reply}”)" if explanation else f"“{full_reply}”"

@@ -59,11 +59,11 @@ class Tally:
     def __init__(self) -> None:
         self._counts: dict[CounterKey, int] = {}
         self._notes: list[dict[str, Any]] = []
-        self._seen_count = 0
+        self._event_count = 0
 
     def add(self, event: Event, fields: Mapping[str, Any]) -> None:
         """Count an event that concerns mail. Events about mtaq itself are stored in ``notes`` instead."""
-        self._seen_count += 1
+        self._event_count += 1
         name = event.name
         if name in ATTEMPT_EVENTS:
             detail = "first" if fields.get("attempt") == 1 else ""
@@ -94,5 +94,5 @@ class Tally:
         """Return and reset ``counts``, ``notes`` and ``seen`` (the total number of events)."""
         counts, self._counts = self._counts, {}
         notes, self._notes = self._notes, []
-        seen_count, self._seen_count = self._seen_count, 0
-        return {"counts": [[*key, count] for key, count in counts.items()], "notes": notes, "seen": seen_count}
+        event_count, self._event_count = self._event_count, 0
+        return {"counts": [[*key, count] for key, count in counts.items()], "notes": notes, "seen": event_count}

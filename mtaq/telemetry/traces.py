@@ -50,17 +50,17 @@ class TraceExporter:
         self._resource = Resource.create(
             {"service.name": "mtaq", "service.version": __version__, "service.instance.id": node}
         )
-        self._spans = BatchSpanProcessor(OTLPSpanExporter(endpoint=f"{endpoint.rstrip('/')}/v1/traces"))
+        self._span_processor = BatchSpanProcessor(OTLPSpanExporter(endpoint=f"{endpoint.rstrip('/')}/v1/traces"))
 
     def export(self, records: Sequence[Record]) -> None:
         """Convert history events to spans and queue them for export."""
         for record in records:
             for span in self._build_spans(record):
-                self._spans.on_end(span)
+                self._span_processor.on_end(span)
 
     def close(self) -> None:
         """Flush pending spans and shut down."""
-        self._spans.shutdown()  # type: ignore[no-untyped-call]  # published without types
+        self._span_processor.shutdown()  # type: ignore[no-untyped-call]  # published without types
 
     def _build_spans(self, record: Record) -> Iterator[ReadableSpan]:
         match = _SAMPLED_TRACEPARENT_PATTERN.fullmatch(str(record.get("traceparent")))
@@ -100,8 +100,8 @@ class TraceExporter:
         )  # fmt: skip
 
 
-def _make_span_context(trace: str, span: int) -> SpanContext:
-    return SpanContext(int(trace, 16), span, is_remote=False, trace_flags=TraceFlags(TraceFlags.SAMPLED))
+def _make_span_context(trace_id: str, span_id: int) -> SpanContext:
+    return SpanContext(int(trace_id, 16), span_id, is_remote=False, trace_flags=TraceFlags(TraceFlags.SAMPLED))
 
 
 def _derive_span_id(record: Record, label: str) -> int:

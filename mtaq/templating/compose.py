@@ -42,7 +42,7 @@ _ATTACHMENT_ALIASES = {"filename": "name", "contenttype": "type", "contentid": "
 _RESERVED_HEADERS = ("bcc", "mime-version", "message-id")
 _is_field_name = re.compile(r"[!-9;-~]{1,76}").fullmatch
 _is_parameter_name = re.compile(r"[a-z0-9_.-]+").fullmatch
-_data_url = re.compile(r"data:([\w.+-]+/[\w.+-]+)?[^,]{0,200};base64,", re.IGNORECASE)
+_DATA_URL_PREFIX = re.compile(r"data:([\w.+-]+/[\w.+-]+)?[^,]{0,200};base64,", re.IGNORECASE)
 
 #: Attachments larger than this in total are re-encoded for each message.
 _MAX_CACHED_BYTES = 1_000_000
@@ -84,7 +84,7 @@ def compose_mime(
         BadMessage: A property is missing or invalid; the error names it.
     """
     properties = _normalize_keys(mime)
-    _reject_unknown(properties, (*_PROPERTIES, *_IGNORED_PROPERTIES), "mime")
+    _reject_unknown_properties(properties, (*_PROPERTIES, *_IGNORED_PROPERTIES), "mime")
     html, text = properties.get("html"), properties.get("text")
     for name, value in (("html", html), ("text", text)):
         if value is not None and not isinstance(value, str):
@@ -117,7 +117,7 @@ def _normalize_keys(mime: Mapping[str, Any]) -> dict[str, Any]:
     return {_ALIASES.get(name, name): value for name, value in normalized_items if value is not None}
 
 
-def _reject_unknown(properties: Mapping[str, Any], known_names: Collection[str], location: str) -> None:
+def _reject_unknown_properties(properties: Mapping[str, Any], known_names: Collection[str], location: str) -> None:
     for name in properties:
         if name not in known_names:
             hint = "".join(f"; did you mean {match}?" for match in get_close_matches(name[:80], known_names, 1))
@@ -200,7 +200,7 @@ def _parse_attachment(value: Any, renderer: TextRenderer, fetch: Fetch | None, l
         for key, field_value in value.items()
         if field_value is not None
     }
-    _reject_unknown(item, _ATTACHMENT_PROPERTIES, location)
+    _reject_unknown_properties(item, _ATTACHMENT_PROPERTIES, location)
     name, content_id, declared_type = (
         to_single_line(_get_string(item, key, location)) for key in ("name", "cid", "type")
     )
@@ -235,7 +235,7 @@ def _load_attachment_data(item: Mapping[str, Any], location: str, fetch: Fetch |
     if item.get("data") is None:
         reason = "url is not supported; put the content in data" if "url" in item else "data or text is missing"
         raise BadMessage(f"{location}: {reason}")
-    data = _data_url.sub("", _get_string(item, "data", location), count=1)
+    data = _DATA_URL_PREFIX.sub("", _get_string(item, "data", location), count=1)
     try:
         return base64.b64decode("".join(data.split()), validate=True)
     except (binascii.Error, ValueError) as error:
@@ -253,7 +253,7 @@ def _build_body(text: str | None, html: str | None, files: tuple[MimeAttachment,
         for placeholder, part in ((_TEXT_PLACEHOLDER, text), (_HTML_PLACEHOLDER, html))
         if part is not None
     }
-    build = _cached_skeleton if sum(len(file.data) for file in files) <= _MAX_CACHED_BYTES else _build_skeleton
+    build = _build_skeleton_cached if sum(len(file.data) for file in files) <= _MAX_CACHED_BYTES else _build_skeleton
     rest, pieces = build(tuple((placeholder, encoding) for placeholder, (encoding, _) in texts.items()), files), []
     for placeholder, (_, data) in texts.items():
         preceding_bytes, _, rest = rest.partition(placeholder + b"\r\n")
@@ -261,11 +261,11 @@ def _build_body(text: str | None, html: str | None, files: tuple[MimeAttachment,
     return b"".join([*pieces, rest])
 
 
-def _build_skeleton(texts: tuple[tuple[bytes, str], ...], files: tuple[MimeAttachment, ...]) -> bytes:
+def _build_skeleton(text_encodings: tuple[tuple[bytes, str], ...], files: tuple[MimeAttachment, ...]) -> bytes:
     """Build the MIME structure, with placeholders for the text bodies."""
     message = EmailMessage(policy=SMTP.clone(cte_type="7bit"))
     part = message
-    for placeholder, encoding in texts:
+    for placeholder, encoding in text_encodings:
         subtype = "html" if placeholder == _HTML_PLACEHOLDER else "plain"
         if part is message and "Content-Type" not in message:
             message.set_content(placeholder.decode(), subtype=subtype)
@@ -283,4 +283,4 @@ def _build_skeleton(texts: tuple[tuple[bytes, str], ...], files: tuple[MimeAttac
     return message.as_bytes()
 
 
-_cached_skeleton = lru_cache(maxsize=16)(_build_skeleton)
+_build_skeleton_cached = lru_cache(maxsize=16)(_build_skeleton)

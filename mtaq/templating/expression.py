@@ -45,7 +45,7 @@ _MAX_DEPTH = 30
 #: Evaluation recurses once per operator, so a longer expression could overflow the stack.
 _MAX_TOKENS = 1000
 #: The cost of evaluating one token, in character equivalents. A step includes the first few.
-_TOKEN_COST, _FREE_TOKENS = 10, 10
+_TOKEN_COST, _MAX_UNCHARGED_TOKENS = 10, 10
 
 
 class ExpressionParser:
@@ -90,7 +90,7 @@ class ExpressionParser:
     def expect_end(self, value: Evaluator) -> Evaluator:
         """Check that no tokens remain, and return *value*."""
         self.expect("end")
-        if len(self._tokens) <= _FREE_TOKENS:
+        if len(self._tokens) <= _MAX_UNCHARGED_TOKENS:
             return value
         cost = len(self._tokens) * _TOKEN_COST
 

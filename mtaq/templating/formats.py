@@ -23,21 +23,23 @@ _UNIX_SECONDS = range(10**8, 10**11)
 
 
 def format_number(
-    context: RenderContext, value: Any, decimals: Any = None, point: Any = ".", thousands: Any = ""
+    context: RenderContext, value: Any, decimals: Any = None, decimal_point: Any = ".", thousands_separator: Any = ""
 ) -> str:
     """Format a number, rounding halves away from zero as on an invoice. An empty value stays empty."""
     text = to_text(value)
     if not text.strip():
         return ""
-    digits = to_decimal_text(text)
-    if digits is None:
+    decimal_text = to_decimal_text(text)
+    if decimal_text is None:
         raise BadMessage("number_format: the value is not a number")
     if decimals is None:
         return text
-    number = Decimal(digits).quantize(Decimal(10) ** -min(max(to_int(decimals), 0), 20), context=_ROUNDING_CONTEXT)
+    number = Decimal(decimal_text).quantize(
+        Decimal(10) ** -min(max(to_int(decimals), 0), 20), context=_ROUNDING_CONTEXT
+    )
     formatted_number = f"{number or number.copy_abs():,f}"
-    context.spend(formatted_number.count(",") * len(to_text(thousands)) + len(to_text(point)))
-    return formatted_number.translate({ord(","): to_text(thousands), ord("."): to_text(point)})
+    context.spend(formatted_number.count(",") * len(to_text(thousands_separator)) + len(to_text(decimal_point)))
+    return formatted_number.translate({ord(","): to_text(thousands_separator), ord("."): to_text(decimal_point)})
 
 
 def format_date(context: RenderContext, value: Any, date_format: Any = "%b %e, %Y") -> str:
@@ -51,13 +53,15 @@ def format_date(context: RenderContext, value: Any, date_format: Any = "%b %e, %
         text = str(value)
     text = _GERMAN_DATE.sub(lambda match: f"{match[3]}-{match[2]:0>2}-{match[1]:0>2}", text)
     try:
-        timestamp = _parse_number(text, isinstance(value, str)) if _is_numeric(text) else datetime.fromisoformat(text)
+        timestamp = (
+            _parse_numeric_date(text, isinstance(value, str)) if _is_numeric(text) else datetime.fromisoformat(text)
+        )
         return timestamp.strftime(to_text(date_format)[:200])
     except (ValueError, OverflowError, OSError):
         return to_text(value)
 
 
-def _parse_number(text: str, is_string: bool) -> datetime:
+def _parse_numeric_date(text: str, is_string: bool) -> datetime:
     number = float(text.replace(",", "."))
     if _is_compact_date(text):
         try:

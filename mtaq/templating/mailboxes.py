@@ -60,26 +60,26 @@ def parse_mailboxes(text: str, location: str) -> list[str]:
     """
     if _is_empty_group(text):  # undisclosed-recipients:;
         return [text.strip()]
-    parsed, position, name = list[str](), 0, ""
+    mailboxes, position, name = list[str](), 0, ""
     while position < len(text):
         match = _match_mailbox(text, position)
         if match is None:
             raise BadMessage(f"{location}: {text.translate(_UNESCAPE_TABLE)[:80]!r} is not an address")
-        piece, position = (name + match[1]).strip(), match.end()
+        mailbox_text, position = (name + match[1]).strip(), match.end()
         name = ""
-        if "@" not in piece.translate(_UNESCAPE_TABLE) and position < len(text):
-            name = f"{piece}," if piece else ""  # Shop, Inc <shop@example.com>
-        elif piece:
-            parsed.append(_parse_one_mailbox(piece, location))
-    return parsed
+        if "@" not in mailbox_text.translate(_UNESCAPE_TABLE) and position < len(text):
+            name = f"{mailbox_text}," if mailbox_text else ""  # Shop, Inc <shop@example.com>
+        elif mailbox_text:
+            mailboxes.append(_parse_one_mailbox(mailbox_text, location))
+    return mailboxes
 
 
-def _parse_one_mailbox(piece: str, location: str) -> str:
-    if not piece.endswith(">"):
-        piece = piece.translate(_UNESCAPE_TABLE)  # the whole mailbox may come from one variable
-    if not piece.endswith(">"):
-        return _normalize_address(piece, location)
-    name, _, address = piece[:-1].rpartition("<")
+def _parse_one_mailbox(mailbox_text: str, location: str) -> str:
+    if not mailbox_text.endswith(">"):
+        mailbox_text = mailbox_text.translate(_UNESCAPE_TABLE)  # the whole mailbox may come from one variable
+    if not mailbox_text.endswith(">"):
+        return _normalize_address(mailbox_text, location)
+    name, _, address = mailbox_text[:-1].rpartition("<")
     name = name.strip()
     if name.startswith('"') and name.endswith('"') and len(name) > 1:
         name = re.sub(r"\\(.)", r"\1", name[1:-1])
@@ -99,9 +99,9 @@ def format_mailbox(name: str, address: str, location: str) -> str:
 def _normalize_address(text: str, location: str) -> str:
     text = text.translate(_UNESCAPE_TABLE).strip()
     try:
-        parsed = parse_mailbox(text, strict=False, smtputf8=True)
-        if not _is_plain_local_part(parsed.local_part):
+        parsed_address = parse_mailbox(text, strict=False, smtputf8=True)
+        if not _is_plain_local_part(parsed_address.local_part):
             parse_mailbox(text, strict=True, smtputf8=True)
-        return str(parsed._replace(domain=to_a_label_domain(parsed.domain)))
+        return str(parsed_address._replace(domain=to_a_label_domain(parsed_address.domain)))
     except ValueError as error:
         raise BadMessage(f"{location}: {text[:80]!r} is not an address: {error}") from error

@@ -72,9 +72,10 @@ def _escape_arguments(name: str, arguments: list[Any]) -> list[Any]:
 
     A modifier applied to HTML returns HTML, which is not escaped again, so template variables must be escaped here.
     """
-    first = 1 if name == "regex_replace" else 0  # a pattern never reaches the output
-    return arguments[:first] + [
-        to_html(item) if isinstance(item, str) and not isinstance(item, Literal) else item for item in arguments[first:]
+    skip_count = 1 if name == "regex_replace" else 0  # a pattern never reaches the output
+    return arguments[:skip_count] + [
+        to_html(item) if isinstance(item, str) and not isinstance(item, Literal) else item
+        for item in arguments[skip_count:]
     ]
 
 
@@ -112,7 +113,7 @@ def _default_modifier(value: Any, fallback: Any = "") -> Any:
     return fallback if isinstance(value, Undefined) or value in ("", [], {}) else value
 
 
-def _count(value: Any) -> int:
+def _count_modifier(value: Any) -> int:
     return len(value) if isinstance(value, list | dict) else 0
 
 
@@ -245,7 +246,7 @@ def _escape(text: str, mode: Any = "html") -> str:
 _GENERIC_MODIFIERS: dict[str, Modifier] = {
     "default": _default_modifier,
     "empty": lambda value: _default_modifier(value, None) is None,
-    "count": _count,
+    "count": _count_modifier,
     "count_characters": _count_characters,
     "strlen": _length_modifier,
     "count_words": lambda value: len(to_text(value).split()) if _length_modifier(value) else 0,

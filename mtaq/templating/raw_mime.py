@@ -79,7 +79,7 @@ def _iter_header_edits(content: bytes, renderer: TextRenderer, smtputf8: bool) -
 
 
 def _iter_body_edits(content: bytes, renderer: TextRenderer) -> Iterator[Edit]:
-    find_text_parts = _cached_text_parts if len(content) <= _MAX_CACHED_BYTES else _find_text_parts
+    find_text_parts = _find_text_parts_cached if len(content) <= _MAX_CACHED_BYTES else _find_text_parts
     for part_number, text_part in enumerate(find_text_parts(content), 1):
         location = f"{'html' if text_part.is_html else 'text'} (part {part_number})"
         text = (
@@ -121,11 +121,11 @@ def _set_utf8_charset(content: bytes, part: Entity, newline: bytes) -> Iterator[
     """Yield the edits that make UTF-8 the charset of *part*."""
     fields = [field for field in part.fields if field.name == b"content-type"]
     for field in fields:
-        updated_header, count = _CHARSET_PATTERN.subn(rb"\1utf-8", content[field.start : field.end])
+        updated_header, replacement_count = _CHARSET_PATTERN.subn(rb"\1utf-8", content[field.start : field.end])
         yield (
             field.start,
             field.end,
-            updated_header if count else updated_header.rstrip(b"; \t\r\n") + b"; charset=utf-8" + newline,
+            updated_header if replacement_count else updated_header.rstrip(b"; \t\r\n") + b"; charset=utf-8" + newline,
         )
     if not fields:
         yield part.header_end, part.header_end, b"Content-Type: text/plain; charset=utf-8" + newline
@@ -135,7 +135,7 @@ def _find_text_parts(content: bytes) -> tuple[_TextPart, ...]:
     return tuple(_walk_text_parts(content, 0, len(content), 0, itertools.count()))
 
 
-_cached_text_parts = lru_cache(maxsize=16)(_find_text_parts)
+_find_text_parts_cached = lru_cache(maxsize=16)(_find_text_parts)
 
 
 def _walk_text_parts(

@@ -78,8 +78,8 @@ def render_message(
     if isinstance(template, Mapping) and isinstance(template_data := template.get("data"), Mapping):
         data = {**template_data, **(data or {})}  # MailerQ accepts data in either place
     if data is not None:
-        clock = {"now": int((message.seen_at or now).timestamp())}
-        variables = {"envelope": message.envelope, "recipient": message.recipient, "smarty": clock, **data}
+        smarty_variables = {"now": int((message.seen_at or now).timestamp())}
+        variables = {"envelope": message.envelope, "recipient": message.recipient, "smarty": smarty_variables, **data}
     renderer = TextRenderer(variables, message.inline_css, max_work)
     addresses = (message.envelope, message.recipient)  # a non-ASCII local part requires SMTPUTF8
     smtputf8 = message.smtputf8 or not all(address.rpartition("@")[0].isascii() for address in addresses)

@@ -86,7 +86,7 @@ class Template:
 
     def _tokenize(self, source: str) -> Iterator[tuple[str, str]]:
         """Yield ``(kind, body)`` for each tag and run of text."""
-        source, position = _URL_ENCODED_TAG.sub(lambda link: f"{{{unquote(link[1])}}}", source), 0
+        source, position = _URL_ENCODED_TAG.sub(lambda tag_match: f"{{{unquote(tag_match[1])}}}", source), 0
         for index, match in enumerate(_TAG.finditer(source)):
             if index == MAX_TAGS:
                 raise BadMessage(f"the template has more than {MAX_TAGS} tags")
@@ -221,9 +221,9 @@ class Template:
 
     def _compile_foreach(self, source: str, tokens: Iterator[tuple[str, str]]) -> Writer:
         if (match := _match_foreach_in(source)) is not None:
-            key, name, values = None, match[1], self._compile_expression(match[2])
+            key, name, evaluate_items = None, match[1], self._compile_expression(match[2])
         elif (match := _match_foreach_as(source)) is not None:
-            key, name, values = match[2], match[3], self._compile_expression(match[1])
+            key, name, evaluate_items = match[2], match[3], self._compile_expression(match[1])
         else:
             raise BadMessage(f"{{foreach{source[:80]}}}: expected {{foreach $item in $list}}")
         write, end_tag, _ = self._compile_block(tokens, "foreachelse", "/foreach")
@@ -231,7 +231,7 @@ class Template:
 
         def write_each(context: RenderContext, output: list[str]) -> None:
             context.spend(0)
-            result = values(context)
+            result = evaluate_items(context)
             items = (
                 result.items() if isinstance(result, dict) else enumerate(result) if isinstance(result, list) else ()
             )
@@ -273,7 +273,7 @@ def _make_text_writer(text: str) -> Writer:
     return write
 
 
-_cached_template = lru_cache(maxsize=64)(Template)
+_compile_template_cached = lru_cache(maxsize=64)(Template)
 
 
 def compile_template(source: str, formatter: ValueFormatter = to_text) -> Template:
@@ -285,4 +285,4 @@ def compile_template(source: str, formatter: ValueFormatter = to_text) -> Templa
     Raises:
         BadMessage: The template has a syntax error.
     """
-    return (_cached_template if len(source) <= _MAX_CACHED_CHARS else Template)(source, formatter)
+    return (_compile_template_cached if len(source) <= _MAX_CACHED_CHARS else Template)(source, formatter)

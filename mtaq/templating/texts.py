@@ -20,7 +20,7 @@ from mtaq.templating.values import MAX_WORK, WorkBudget, to_text
 MAX_INLINE_CSS_CHARS = 2_000_000
 MAX_INLINE_CSS_TAGS = 20_000
 #: Limits the size of the style sheets times the number of elements, since every rule may apply to every element.
-_MAX_INLINE_CSS_PRODUCT = 200_000_000
+_MAX_INLINE_CSS_COST = 200_000_000
 #: The cost of compiling one tag, in character equivalents.
 _TAG_COST = 400
 
@@ -51,7 +51,7 @@ class TextRenderer:
         self.variables = variables
         self.inline_css = inline_css
         self._budget = WorkBudget(max_work)
-        self._css_tags = self._css_chars = self._css_product = 0
+        self._html_tag_count = self._html_char_count = self._inline_css_cost = 0
 
     def render_text(self, text: str, location: str) -> str:
         """Render a plain-text template."""
@@ -62,13 +62,13 @@ class TextRenderer:
         text = self._render(text, to_html, location)
         if not self.inline_css or "<style" not in text.lower():
             return text
-        self._css_tags += text.count("<")
-        self._css_chars += len(text)
-        self._css_product += (text.count("<") - text.count("</")) * sum(map(len, _STYLE_SHEET.findall(text)))
+        self._html_tag_count += text.count("<")
+        self._html_char_count += len(text)
+        self._inline_css_cost += (text.count("<") - text.count("</")) * sum(map(len, _STYLE_SHEET.findall(text)))
         if (
-            self._css_tags > MAX_INLINE_CSS_TAGS
-            or self._css_chars > MAX_INLINE_CSS_CHARS
-            or self._css_product > _MAX_INLINE_CSS_PRODUCT
+            self._html_tag_count > MAX_INLINE_CSS_TAGS
+            or self._html_char_count > MAX_INLINE_CSS_CHARS
+            or self._inline_css_cost > _MAX_INLINE_CSS_COST
         ):
             raise BadMessage(f"{location}: too large for CSS inlining")
         return _restore_markup(text, _STYLED_TAG.sub(_strip_important, _get_css_inliner().inline(text)))
@@ -151,8 +151,8 @@ def encode_body_text(text: str) -> tuple[str, bytes]:
 
     Return the name of the transfer encoding and the encoded bytes.
     """
-    lines = text.replace("\r\n", "\n").replace("\r", "\n").removesuffix("\n") + "\n"
-    data = lines.replace("\n", "\r\n").encode("utf-8", "replace")
-    if len(data) > 1.5 * len(lines) + lines.count("\n"):
+    normalized_text = text.replace("\r\n", "\n").replace("\r", "\n").removesuffix("\n") + "\n"
+    data = normalized_text.replace("\n", "\r\n").encode("utf-8", "replace")
+    if len(data) > 1.5 * len(normalized_text) + normalized_text.count("\n"):
         return "base64", to_base64(data, b"\r\n") + b"\r\n"
     return "quoted-printable", to_quoted_printable(data, b"\r\n")

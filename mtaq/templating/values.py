@@ -104,10 +104,10 @@ def to_number(value: Any) -> int | float | None:
         return value
     if isinstance(value, Undefined) or value == "":
         return 0
-    digits = to_decimal_text(value) if isinstance(value, str) else None
-    if digits is None:
+    decimal_text = to_decimal_text(value) if isinstance(value, str) else None
+    if decimal_text is None:
         return None
-    return float(digits) if "." in digits else int(digits)
+    return float(decimal_text) if "." in decimal_text else int(decimal_text)
 
 
 def to_decimal_text(text: str) -> str | None:
@@ -145,8 +145,8 @@ def compare(left: Any, right: Any, *, is_ordering: bool = False) -> int:
         left, right = numbers
     else:
         text, other_operand = (left, right) if numbers[0] is None else (right, left)
-        is_number = numbers != (None, None) and _to_comparable(other_operand) != ""
-        if is_ordering and is_number and isinstance(text, str) and not isinstance(text, Literal):
+        is_numeric_comparison = numbers != (None, None) and _to_comparable(other_operand) != ""
+        if is_ordering and is_numeric_comparison and isinstance(text, str) and not isinstance(text, Literal):
             raise BadMessage(f"cannot compare text with a number: {text[:40]!r}")
         left, right = _to_comparable(left), _to_comparable(right)
     return int(left > right) - int(left < right)

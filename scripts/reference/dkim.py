@@ -16,7 +16,7 @@ _PUBLIC_PROPERTIES = (
     Property(
         "expire",
         {"anyOf": [ANY_TIME, {"type": "integer", "minimum": 1, "maximum": 99_999_999_999}]},
-        "Signature expiry (`x=`): a timestamp or a Unix time. Numbers up to 10^9 mean seconds after signing.",
+        "Signature expiry (`x=`): a date and time, or a Unix time. Numbers up to 10^9 mean seconds after signing.",
     ),
     Property(
         "canonicalization",

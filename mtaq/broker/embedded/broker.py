@@ -82,7 +82,7 @@ class EmbeddedBroker:
         self._max_priority = (
             _MAX_PRIORITY if max_priority is None else min(max(max_priority, URGENT_PRIORITY), _MAX_PRIORITY)
         )
-        self._declare = declare
+        self._creates_queues = declare
         store = QueueStore(path, QueueClock(uptime), self._on_fetched)
         self._committer: GroupCommit[QueueOperation, OperationResult] = GroupCommit(
             store, name=f"embedded queue {path}", on_state=on_state
@@ -125,7 +125,7 @@ class EmbeddedBroker:
             TopologyMismatch: A queue is missing and declaring is disabled.
             BrokerUnavailable: The write failed or timed out.
         """
-        return bool(await self._committer.execute(Declare(tuple(queues), self._declare), timeout_s=_TIMEOUT_S))
+        return bool(await self._committer.execute(Declare(tuple(queues), self._creates_queues), timeout_s=_TIMEOUT_S))
 
     async def publish(self, queue: str, message: QueueMessage, *, timeout_s: float, delay_s: float = 0.0) -> None:
         """Store a message in *queue*, returning once it is synced to disk.

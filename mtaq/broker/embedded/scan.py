@@ -59,9 +59,9 @@ async def scan(
         raise UnconfirmedPublish(f"queue {queue} does not exist")
     available_count = sum(depth.delayed.values()) if delayed else depth.ready
     limit = available_count if limit is None else min(limit, available_count)
-    total, after_id = ScanCounts(), 0
-    while total.seen < limit:
-        request = ListMessages(queue, delayed, after_id, min(PAGE_SIZE, limit - total.seen))
+    total_counts, after_id = ScanCounts(), 0
+    while total_counts.seen < limit:
+        request = ListMessages(queue, delayed, after_id, min(PAGE_SIZE, limit - total_counts.seen))
         rows = cast(Sequence[ScannedRow], await committer.execute(request, timeout_s=TIMEOUT_S))
         if not rows:
             break
@@ -80,9 +80,9 @@ async def scan(
             )
         if removed_ids:
             moved_count += cast(int, await committer.execute(RemoveMessages(removed_ids, delayed), timeout_s=TIMEOUT_S))
-        total += ScanCounts(len(rows), moved_count)
+        total_counts += ScanCounts(len(rows), moved_count)
         after_id = rows[-1].id
-    return total
+    return total_counts
 
 
 def _apply_selector(row: ScannedRow, queue: str, select: ScanSelector) -> MessageUpdate | Removal | None:

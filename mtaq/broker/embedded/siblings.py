@@ -22,12 +22,12 @@ _FIND_PREVIOUS = """
     WHERE id BETWEEN ? AND ? AND +queue = ? ORDER BY id DESC LIMIT 1"""
 
 
-def count_following_siblings(connection: sqlite3.Connection, queue: int, fair_share: int, limit: int) -> int:
+def count_following_siblings(connection: sqlite3.Connection, queue_id: int, fair_share: int, limit: int) -> int:
     """Return how many extra messages to fetch to keep all messages of one submission in the same batch.
 
     These are the ready siblings that directly follow the last message of the batch, up to *limit*.
     """
-    cursor = connection.execute(_LIST_READY, (queue, min(limit, MAX_SIBLINGS) + 1, fair_share - 1))
+    cursor = connection.execute(_LIST_READY, (queue_id, min(limit, MAX_SIBLINGS) + 1, fair_share - 1))
     last_id, count = "", 0
     for _, properties in cursor:
         message_id = _read_correlation_id(properties)
@@ -40,12 +40,14 @@ def count_following_siblings(connection: sqlite3.Connection, queue: int, fair_sh
     return count
 
 
-def find_head_for_other_owner(connection: sqlite3.Connection, queue: int, owner: int) -> int | None:
+def find_head_for_other_owner(connection: sqlite3.Connection, queue_id: int, owner: int) -> int | None:
     """Return the first ready message's ID if another process holds the previous message of the same submission."""
-    head_row = connection.execute(_LIST_READY, (queue, 1, 0)).fetchone()
+    head_row = connection.execute(_LIST_READY, (queue_id, 1, 0)).fetchone()
     if head_row is None or (message_id := _read_correlation_id(head_row[1])).endswith(".1"):
         return None
-    previous_row = connection.execute(_FIND_PREVIOUS, (head_row[0] - _MAX_DISTANCE, head_row[0] - 1, queue)).fetchone()
+    previous_row = connection.execute(
+        _FIND_PREVIOUS, (head_row[0] - _MAX_DISTANCE, head_row[0] - 1, queue_id)
+    ).fetchone()
     if previous_row is None or previous_row[0] in (None, owner):
         return None
     return int(head_row[0]) if _is_next_sibling(_read_correlation_id(previous_row[1]), message_id) else None
@@ -56,10 +58,10 @@ def _read_correlation_id(properties: bytes) -> str:
 
 
 def _is_next_sibling(previous_id: str, message_id: str) -> bool:
-    transaction, _, recipient_number = message_id.rpartition(".")
+    transaction_id, _, recipient_number = message_id.rpartition(".")
     return (
-        bool(transaction)
-        and previous_id.rpartition(".")[0] == transaction
+        bool(transaction_id)
+        and previous_id.rpartition(".")[0] == transaction_id
         and previous_id != message_id
         and len(recipient_number) < 10
         and recipient_number.isdecimal()

@@ -82,16 +82,16 @@ class QueueStore:
         self._on_fetched = on_fetched
         self._locks: RangeLocks | None = None
         self._file: SqliteFile | None = None
-        self._owner = FIRST_FREE_BYTE + secrets.randbelow(2**62)
+        self._owner_id = FIRST_FREE_BYTE + secrets.randbelow(2**62)
         self._subscriptions: list[Subscription] = []
         self._unacked: dict[int, Subscription] = {}  # by message ID
         self._queues: dict[str, tuple[int, bool]] = {}
         self._data_version = 0
         self._next_due_at: float | None = None
-        self._poll_s = _POLL_MAX_S
+        self._poll_interval_s = _POLL_MAX_S
         self._next_poll_at = math.inf
-        self._reap_at = 0.0
-        self._vacuum_at = 0.0
+        self._next_reap_at = 0.0
+        self._next_vacuum_at = 0.0
         self._is_disk_low = False
         self._reserved_for_other_owner: dict[int, tuple[int, float]] = {}  # message ID and deadline, by queue ID
 
@@ -103,7 +103,7 @@ class QueueStore:
         if any(subscription.needs_poll and subscription.credit for subscription in self._subscriptions):
             return 0.0
         if any(subscription.credit for subscription in self._subscriptions):
-            return self._poll_s
+            return self._poll_interval_s
         if self._is_disk_low:
             return _LOW_DISK_VACUUM_INTERVAL_S
         return _REAP_INTERVAL_S if self._subscriptions else _IDLE_TIMEOUT_S
@@ -113,7 +113,7 @@ class QueueStore:
         if self._locks is None or self._file is None:
             make_private_directory(self._directory)
             self._locks = RangeLocks(self._directory / "locks")
-            self._locks.try_lock(self._owner)
+            self._locks.try_lock(self._owner_id)
             self._file = SqliteFile(
                 self._directory / _DATABASE_FILE_NAME,
                 self._locks,
@@ -127,7 +127,7 @@ class QueueStore:
             self._clock.synchronize(connection)
             tables.check_writable(connection)
             # A commit that reported failure may still have assigned us messages that were never delivered.
-            tables.requeue_all_except(connection, self._unacked, self._owner)
+            tables.requeue_all_except(connection, self._unacked, self._owner_id)
             self._release_dead_owners(connection)
 
     def execute_batch(self, operations: Sequence[QueueOperation]) -> Sequence[OperationResult | Exception]:
@@ -157,19 +157,21 @@ class QueueStore:
         """Poll for work, starting a write transaction only if there is some."""
         assert self._file is not None, "not open"
         connection = self._file.connection
-        self._poll_s = _POLL_MIN_S if self._detect_changes(connection) else min(self._poll_s * 2, _POLL_MAX_S)
+        self._poll_interval_s = (
+            _POLL_MIN_S if self._detect_changes(connection) else min(self._poll_interval_s * 2, _POLL_MAX_S)
+        )
         now = time.monotonic()
         if (
-            (now >= self._reap_at and self._find_dead_owners(connection))
+            (now >= self._next_reap_at and self._find_dead_owners(connection))
             or (self._next_due_at is not None and self._clock.now() >= self._next_due_at)
             or any(self._can_fetch(connection, subscription) for subscription in self._subscriptions)
-            or (now >= self._vacuum_at and self._should_vacuum(connection))
+            or (now >= self._next_vacuum_at and self._should_vacuum(connection))
         ):
             self.execute_batch(())
-        if now >= self._reap_at:
-            self._reap_at = now + _REAP_INTERVAL_S
-        if now >= self._vacuum_at:
-            self._vacuum_at = now + (_LOW_DISK_VACUUM_INTERVAL_S if self._is_disk_low else _VACUUM_INTERVAL_S)
+        if now >= self._next_reap_at:
+            self._next_reap_at = now + _REAP_INTERVAL_S
+        if now >= self._next_vacuum_at:
+            self._next_vacuum_at = now + (_LOW_DISK_VACUUM_INTERVAL_S if self._is_disk_low else _VACUUM_INTERVAL_S)
 
     def close(self) -> None:
         """Close the database without releasing the messages that consumers have not yet acknowledged."""
@@ -205,9 +207,9 @@ class QueueStore:
 
     def _settle(self, connection: sqlite3.Connection, settlements: Sequence[Settle]) -> None:
         if acked_ids := [settlement.id for settlement in settlements if not settlement.requeue]:
-            tables.delete_owned(connection, acked_ids, self._owner)
+            tables.delete_owned(connection, acked_ids, self._owner_id)
         if requeued_ids := [settlement.id for settlement in settlements if settlement.requeue]:
-            tables.requeue(connection, requeued_ids, self._owner)
+            tables.requeue(connection, requeued_ids, self._owner_id)
             self._request_poll()
 
     def _publish(
@@ -222,15 +224,15 @@ class QueueStore:
         budget = DiskBudget(connection, self._directory / _DATABASE_FILE_NAME, disk, is_consuming=bool(self._unacked))
         accepted_publishes: list[tuple[int, Publish]] = []
         for index, publish in publishes:
-            queue = self._find_queue(connection, publish.queue, ladder=publish.delay_s > 0)
-            if queue is None:
+            queue_info = self._find_queue(connection, publish.queue, ladder=publish.delay_s > 0)
+            if queue_info is None:
                 results[index] = UnconfirmedPublish(f"queue {publish.queue} does not exist; declare it first")
-            elif publish.delay_s > 0 and not queue[1]:
+            elif publish.delay_s > 0 and not queue_info[1]:
                 results[index] = UnconfirmedPublish(f"queue {publish.queue} has no delay queues")
             elif (error := budget.allocate(len(publish.body) + len(publish.properties))) is not None:
                 results[index] = error
             else:
-                accepted_publishes.append((queue[0], publish))
+                accepted_publishes.append((queue_info[0], publish))
         if not accepted_publishes:
             return
         tables.insert(connection, accepted_publishes, self._clock.now())
@@ -273,9 +275,9 @@ class QueueStore:
                 self._subscriptions = [existing for existing in self._subscriptions if existing is not subscription]
             case ReleaseAll():
                 self._subscriptions = []
-                tables.release_owner(connection, self._owner)
+                tables.release_owner(connection, self._owner_id)
                 return None
-        tables.register_consumer(connection, self._owner, {existing.queue for existing in self._subscriptions})
+        tables.register_consumer(connection, self._owner_id, {existing.queue for existing in self._subscriptions})
         return None
 
     def _declare(self, connection: sqlite3.Connection, queues: Sequence[QueueSpec]) -> bool:
@@ -318,9 +320,9 @@ class QueueStore:
             tables.release_due(connection, now)
             self._next_due_at = tables.next_due_at(connection)
             self._request_poll()
-        if time.monotonic() >= self._reap_at:
+        if time.monotonic() >= self._next_reap_at:
             self._release_dead_owners(connection)
-        if time.monotonic() >= self._vacuum_at:
+        if time.monotonic() >= self._next_vacuum_at:
             self._vacuum_if_needed(connection)
 
     def _vacuum_if_needed(self, connection: sqlite3.Connection) -> None:
@@ -328,7 +330,9 @@ class QueueStore:
         if self._should_vacuum(connection):
             # Vacuuming writes the pages that it moves, so take small steps on a full disk.
             tables.vacuum(connection, max_bytes=min(8 << 20, measure_disk_space(self._directory).free_bytes // 4))
-        self._vacuum_at = time.monotonic() + (_LOW_DISK_VACUUM_INTERVAL_S if self._is_disk_low else _VACUUM_INTERVAL_S)
+        self._next_vacuum_at = time.monotonic() + (
+            _LOW_DISK_VACUUM_INTERVAL_S if self._is_disk_low else _VACUUM_INTERVAL_S
+        )
 
     def _should_vacuum(self, connection: sqlite3.Connection) -> bool:
         size_bytes = (self._directory / _DATABASE_FILE_NAME).stat().st_size
@@ -337,11 +341,11 @@ class QueueStore:
 
     def _find_dead_owners(self, connection: sqlite3.Connection) -> list[int]:
         assert self._locks is not None, "not open"
-        other_owners = [owner for owner in tables.list_owners(connection) if owner != self._owner]
+        other_owners = [owner for owner in tables.list_owners(connection) if owner != self._owner_id]
         return [owner for owner in other_owners if not self._locks.is_locked(owner)]
 
     def _release_dead_owners(self, connection: sqlite3.Connection) -> None:
-        self._reap_at = time.monotonic() + _REAP_INTERVAL_S
+        self._next_reap_at = time.monotonic() + _REAP_INTERVAL_S
         for owner in self._find_dead_owners(connection):
             tables.release_owner(connection, owner)
             self._request_poll()
@@ -369,7 +373,7 @@ class QueueStore:
             rows, has_more = tables.fetch(
                 connection,
                 queue[0],
-                self._owner,
+                self._owner_id,
                 limit=fair_share,
                 max_bytes=remaining_bytes,
                 urgent_streak=subscription.urgent_streak,
@@ -397,7 +401,7 @@ class QueueStore:
         ready_count = tables.count_ready(connection, queue_id, credit * consumer_count)
         fair_share = math.ceil(ready_count / consumer_count)
         if fair_share and is_outbox and subscription.prefetch >= siblings.MAX_SIBLINGS:
-            if self._should_leave_head(connection, queue_id):
+            if self._should_skip_first_message(connection, queue_id):
                 fair_share = 0
             elif fair_share < min(credit, ready_count):
                 fair_share += siblings.count_following_siblings(connection, queue_id, fair_share, credit - fair_share)
@@ -406,9 +410,9 @@ class QueueStore:
             self._next_poll_at = min(self._next_poll_at, time.monotonic() + _POLL_MAX_S)
         return min(credit, fair_share)
 
-    def _should_leave_head(self, connection: sqlite3.Connection, queue_id: int) -> bool:
+    def _should_skip_first_message(self, connection: sqlite3.Connection, queue_id: int) -> bool:
         """Return whether to skip the first ready message because another process holds the rest of its submission."""
-        head_id = siblings.find_head_for_other_owner(connection, queue_id, self._owner)
+        head_id = siblings.find_head_for_other_owner(connection, queue_id, self._owner_id)
         if head_id is None:
             return False
         reserved_id, deadline = self._reserved_for_other_owner.get(queue_id, (0, 0.0))

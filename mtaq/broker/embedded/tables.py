@@ -110,8 +110,8 @@ def insert(connection: sqlite3.Connection, publishes: Sequence[tuple[int, Publis
     connection.executemany(
         "INSERT INTO messages (id, queue, priority, size_bytes, due_at) VALUES (?, ?, ?, ?, ?)",
         (
-            (id_, queue, publish.priority, len(publish.body), now + publish.delay_s if publish.delay_s > 0 else None)
-            for id_, (queue, publish) in enumerate(publishes, first_id)
+            (id_, queue_id, publish.priority, len(publish.body), now + publish.delay_s if publish.delay_s > 0 else None)
+            for id_, (queue_id, publish) in enumerate(publishes, first_id)
         ),
     )
     numbered_publishes = list(enumerate((publish for _, publish in publishes), first_id))
@@ -136,13 +136,13 @@ def _insert_large(connection: sqlite3.Connection, id_: int, publish: Publish) ->
             blob.write(body[start : start + _STREAM_THRESHOLD_BYTES])
 
 
-def count_ready(connection: sqlite3.Connection, queue: int, limit: int) -> int:
+def count_ready(connection: sqlite3.Connection, queue_id: int, limit: int) -> int:
     """Count the ready messages, up to *limit*."""
-    return _fetch_int(connection.execute(_COUNT_READY, (queue, limit)))
+    return _fetch_int(connection.execute(_COUNT_READY, (queue_id, limit)))
 
 
 def fetch(
-    connection: sqlite3.Connection, queue: int, owner: int, *, limit: int, max_bytes: int, urgent_streak: int = 0
+    connection: sqlite3.Connection, queue_id: int, owner: int, *, limit: int, max_bytes: int, urgent_streak: int = 0
 ) -> tuple[list[QueueRow], bool]:
     """Assign ready messages to a process, up to a count and a size limit. The first may exceed the size limit.
 
@@ -152,10 +152,10 @@ def fetch(
     Returns:
         The messages, and whether there may be more.
     """
-    candidates = connection.execute(_LIST_READY, (queue, limit)).fetchall()
+    candidates = connection.execute(_LIST_READY, (queue_id, limit)).fetchall()
     if candidates and candidates[-1][2] >= URGENT_PRIORITY:
         urgent_quota = (urgent_streak + len(candidates)) // (MAX_URGENT_STREAK + 1)
-        non_urgent_rows = connection.execute(_LIST_NOT_URGENT, (queue, URGENT_PRIORITY, urgent_quota)).fetchall()
+        non_urgent_rows = connection.execute(_LIST_NOT_URGENT, (queue_id, URGENT_PRIORITY, urgent_quota)).fetchall()
         candidates[len(candidates) - len(non_urgent_rows) :] = non_urgent_rows
     rows: list[QueueRow] = []
     size_bytes = 0
@@ -180,12 +180,12 @@ def _read_content(connection: sqlite3.Connection, id_: int, size_bytes: int) -> 
 
 
 def list_unconsumed(
-    connection: sqlite3.Connection, queue: int, now: float, *, delayed: bool, after: int, limit: int, max_bytes: int
+    connection: sqlite3.Connection, queue_id: int, now: float, *, delayed: bool, after: int, limit: int, max_bytes: int
 ) -> list[ScannedRow]:
     """List unconsumed messages in ID order, up to a count limit and an approximate size limit."""
     statement = _LIST_DELAYED if delayed else _LIST_READY_BY_ID
     rows: list[ScannedRow] = []
-    for id_, priority, size, due_at in connection.execute(statement, (queue, after, limit)).fetchall():
+    for id_, priority, size, due_at in connection.execute(statement, (queue_id, after, limit)).fetchall():
         if rows and size > max_bytes:
             break
         max_bytes -= size
@@ -239,8 +239,8 @@ def depth(connection: sqlite3.Connection, name: str, now: float) -> QueueDepth |
     ready_count = _fetch_int(
         connection.execute("SELECT count(*) FROM messages WHERE queue = ? AND owner IS NULL AND due_at IS NULL", row)
     )
-    consumers = _fetch_int(connection.execute("SELECT count(*) FROM consumers WHERE queue = ?", (name,)))
-    return QueueDepth(ready_count, consumers, dict(connection.execute(_COUNT_DELAYED, (now, *row)).fetchall()))
+    consumer_count = _fetch_int(connection.execute("SELECT count(*) FROM consumers WHERE queue = ?", (name,)))
+    return QueueDepth(ready_count, consumer_count, dict(connection.execute(_COUNT_DELAYED, (now, *row)).fetchall()))
 
 
 def delete_owned(connection: sqlite3.Connection, ids: Iterable[int], owner: int) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 #: Size of a frame header (§2.3.1).
 HEADER_BYTES = 8
 
-_CONSTANTS: dict[int, Any] = {0x40: None, 0x41: True, 0x42: False, 0x45: []}
+_CONSTANTS_BY_TYPE_CODE: dict[int, Any] = {0x40: None, 0x41: True, 0x42: False, 0x45: []}
 
 
 class BadFrame(Exception):
@@ -78,8 +78,8 @@ def _encode(value: object) -> bytes:
         case bytes():
             return struct.pack(">BI", 0xB0, len(value)) + value
         case str():
-            text = value.encode()
-            return struct.pack(">BI", 0xB3 if isinstance(value, Symbol) else 0xB1, len(text)) + text
+            utf8_bytes = value.encode()
+            return struct.pack(">BI", 0xB3 if isinstance(value, Symbol) else 0xB1, len(utf8_bytes)) + utf8_bytes
         case list():
             items = b"".join(map(_encode, value))
             return struct.pack(">BII", 0xD0, 4 + len(items), len(value)) + items
@@ -100,7 +100,11 @@ def _decode(data: bytes, offset: int, code: int | None = None) -> tuple[Any, int
     if size_class < 0xA:
         end = offset + (0, 1, 2, 4, 8, 16)[size_class - 4]
         # Integers are the only fixed-width types we need, so decode all of them as integers.
-        return (_CONSTANTS[code] if code in _CONSTANTS else int.from_bytes(data[offset:end], "big")), end
+        return (
+            _CONSTANTS_BY_TYPE_CODE[code]
+            if code in _CONSTANTS_BY_TYPE_CODE
+            else int.from_bytes(data[offset:end], "big")
+        ), end
     width = 4 if size_class % 2 else 1
     end = offset + width + int.from_bytes(data[offset : offset + width], "big")
     offset += width

@@ -55,7 +55,7 @@ class RabbitMQBroker:
         self.publish = self._publisher.publish
         guard = DeliveryLimitGuard(self._publish_link, self._topology, options.addresses, options)
         self._scanner = QueueScanner(self._consume_link, self._topology, self._publisher.publish, guard)
-        self._unit_s = ladder_unit_s
+        self._ladder_unit_s = ladder_unit_s
         self._urgent_queues = UrgentQueues(Topology(self._consume_link, options, unit_s=ladder_unit_s))
         self._consumers: list[UrgentFirstConsumer] = []
         self._subscriptions: list[FanoutSubscription] = []
@@ -111,12 +111,19 @@ class RabbitMQBroker:
         If there is an urgent queue, it gets a quarter of *prefetch*, and at least one message.
         """
         consumer = UrgentFirstConsumer(
-            self._consume_link, self._urgent_queues, self._consume_one, queue, prefetch=prefetch, on_message=on_message
+            self._consume_link,
+            self._urgent_queues,
+            self._create_consumer,
+            queue,
+            prefetch=prefetch,
+            on_message=on_message,
         )
         self._consumers.append(consumer)
         return consumer
 
-    def _consume_one(self, queue: str, prefetch: int, on_message: Callable[[QueueDelivery], None]) -> RabbitMQConsumer:
+    def _create_consumer(
+        self, queue: str, prefetch: int, on_message: Callable[[QueueDelivery], None]
+    ) -> RabbitMQConsumer:
         return RabbitMQConsumer(
             self._consume_link,
             queue,
@@ -144,7 +151,7 @@ class RabbitMQBroker:
             limit=limit,
             republish_headers=republish_headers,
             limit_bytes=MAX_INFLATION_RATIO * self._options.max_size_bytes,
-            unit_s=self._unit_s,
+            unit_s=self._ladder_unit_s,
         )
         return await (self._scanner.scan_ladder(request) if delayed else self._scanner.scan_queue(request))
 
@@ -173,11 +180,11 @@ class RabbitMQBroker:
             return None
         delayed: dict[int, int] = {}
         for rung_number in range(RUNGS):
-            rung = await self._topology.depth(rung_name(queue, rung_number))
-            if rung is None:  # no delay queues
+            rung_depth = await self._topology.depth(rung_name(queue, rung_number))
+            if rung_depth is None:  # no delay queues
                 break
-            if rung.ready:
-                delayed[rung_number] = rung.ready
+            if rung_depth.ready:
+                delayed[rung_number] = rung_depth.ready
         return replace(depth, delayed=delayed)
 
     async def members(self, queues: Sequence[str]) -> Mapping[str, frozenset[str]]:

@@ -46,7 +46,7 @@ class ConfirmChannel:
         self._loop = asyncio.get_running_loop()
         self._last_tag = 0
         self._unconfirmed: dict[int, _PendingPublish] = {}
-        self._tags: dict[str, int] = {}
+        self._tags_by_message_id: dict[str, int] = {}
         self._timer = DeadlineTimer(self._expire_overdue)
         self._is_reading_return = False
         self._return_bytes_left = 0
@@ -76,7 +76,7 @@ class ConfirmChannel:
         tag = self._last_tag
         publish = self._unconfirmed[tag] = _PendingPublish(message_id, self._loop.create_future(), deadline)
         self._timer.set(deadline)
-        self._tags[message_id] = tag
+        self._tags_by_message_id[message_id] = tag
         channel = self._channel
         self._wire.write(*publish_frames(channel.number, method, header, body, chunk_bytes=channel.max_content_size))
         return publish.confirm
@@ -105,7 +105,7 @@ class ConfirmChannel:
         if frame_type == HEADER:
             properties = read_properties(payload)
             self._return_bytes_left = properties.size_bytes
-            tag = self._tags.get(properties.message_id)
+            tag = self._tags_by_message_id.get(properties.message_id)
             if tag is not None:
                 _resolve(self._unconfirmed[tag], "returned")
         else:
@@ -115,11 +115,13 @@ class ConfirmChannel:
 
     def _handle_confirm(self, payload: bytes, confirm: Confirm) -> None:
         tag, multiple = read_confirm(payload)
-        for confirmed_tag in [pending for pending in self._unconfirmed if pending <= tag] if multiple else (tag,):
+        for confirmed_tag in (
+            [pending_tag for pending_tag in self._unconfirmed if pending_tag <= tag] if multiple else (tag,)
+        ):
             publish = self._unconfirmed.pop(confirmed_tag, None)
             if publish is not None:
-                if self._tags.get(publish.message_id) == confirmed_tag:
-                    del self._tags[publish.message_id]
+                if self._tags_by_message_id.get(publish.message_id) == confirmed_tag:
+                    del self._tags_by_message_id[publish.message_id]
                 _resolve(publish, confirm)
 
     def _expire_overdue(self, now: float) -> None:

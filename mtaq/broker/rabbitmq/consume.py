@@ -33,7 +33,7 @@ _LOG = logging.getLogger(__name__)
 #: The cap that quorum queues apply to an unlimited prefetch.
 _MAX_PREFETCH = 2000
 
-_BACKOFF_S = (0.1, 0.5, 1.0, 2.0, 5.0)
+_RETRY_DELAYS_S = (0.1, 0.5, 1.0, 2.0, 5.0)
 _CLOSE_TIMEOUT_S = 5.0
 
 #: Larger bodies are decompressed in a thread, to avoid blocking the event loop.
@@ -105,7 +105,7 @@ class AckBatcher:
         self._wire = wire.for_channel(channel)
         self._loop = asyncio.get_running_loop()
         self._ledger = AckLedger()
-        self._max_pending = prefetch // 4 if settle_within_s else 0
+        self._max_pending_acks = prefetch // 4 if settle_within_s else 0
         self._pending_count = 0
         self._flush_timer: asyncio.TimerHandle | None = None
         self._unacked_count = 0
@@ -133,7 +133,7 @@ class AckBatcher:
         if self._ledger.settle(delivery_tag, requeue=requeue):
             self._unacked_count -= 1
             self._pending_count += 1
-            if self._pending_count > self._max_pending or self._draining:
+            if self._pending_count > self._max_pending_acks or self._draining:
                 self._state_changed.set()
             elif self._flush_timer is None:
                 self._flush_timer = self._loop.call_later(self._settle_within_s, self._state_changed.set)
@@ -236,30 +236,30 @@ class RabbitMQConsumer:
             await asyncio.wait([self._task], timeout=_CLOSE_TIMEOUT_S)
 
     async def _run(self) -> None:
-        failures = 0
+        failure_count = 0
         while not self._stopping:
             try:
                 await self._start_consuming()
-                failures, self._last_logged_error = 0, ""
+                failure_count, self._last_logged_error = 0, ""
                 await self._wait()
                 self._log_cancellation(self._acks)
             except BrokerUnavailable as error:
-                failures += 1
+                failure_count += 1
                 if self._link.is_up and str(error) != self._last_logged_error:  # outages are logged elsewhere
                     self._last_logged_error = str(error)
                     _LOG.warning("%s; retrying", error)
             except Exception as error:  # the consumer must not die silently
-                failures += 1
+                failure_count += 1
                 report_error(f"error while consuming {self._queue}", error)
             if not self._stopping:
                 await self._close_channel()
-                await self._wait(_BACKOFF_S[min(failures, len(_BACKOFF_S) - 1)])
+                await self._wait(_RETRY_DELAYS_S[min(failure_count, len(_RETRY_DELAYS_S) - 1)])
 
     async def _start_consuming(self) -> None:
         """Start consuming on a new channel. ``_wakeup`` is set when the consumer stops."""
         await self._link.open()
         while not self._link.is_up and not self._stopping:
-            await self._wait(_BACKOFF_S[0])
+            await self._wait(_RETRY_DELAYS_S[0])
         channel, wire = await self._link.channel_with_wire(confirms=False)
         acks = self._acks = AckBatcher(channel, wire, prefetch=self._prefetch, settle_within_s=self._settle_within_s)
         wakeup = self._wakeup = asyncio.Event()

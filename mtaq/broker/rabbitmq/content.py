@@ -38,9 +38,9 @@ _HeaderValue = str | int | bool
 
 def generate_message_ids() -> Iterator[str]:
     """Yield UUIDs in version 4 format cheaply, by counting up from a random start."""
-    start = uuid.uuid4().int
-    prefix = str(uuid.UUID(int=start, version=4))[:-12]
-    for count in itertools.count(start & 0xFFFFFFFFFFFF | 1 << 48):
+    random_start = uuid.uuid4().int
+    prefix = str(uuid.UUID(int=random_start, version=4))[:-12]
+    for count in itertools.count(random_start & 0xFFFFFFFFFFFF | 1 << 48):
         yield prefix + hex(count)[-12:]
 
 
@@ -62,9 +62,9 @@ def deflate(body: bytes) -> bytes:
 
 def inflate(body: bytes, *, limit_bytes: int) -> bytes:
     """Decompress *body*; return it unchanged if it is invalid, truncated, or expands beyond *limit_bytes*."""
-    stream = zlib.decompressobj(wbits=16 + zlib.MAX_WBITS)
+    decompressor = zlib.decompressobj(wbits=16 + zlib.MAX_WBITS)
     try:
-        inflated_body = stream.decompress(body, limit_bytes + 1)
+        inflated_body = decompressor.decompress(body, limit_bytes + 1)
     except zlib.error:
         return body
-    return inflated_body if stream.eof and len(inflated_body) <= limit_bytes else body
+    return inflated_body if decompressor.eof and len(inflated_body) <= limit_bytes else body

@@ -37,10 +37,10 @@ class DeliveryAssembler:
             self._chunks.append(payload)
             self._remaining_bytes -= len(payload)
         if self._remaining_bytes <= 0:
-            self._complete(*self._current_delivery)
+            self._finish_delivery(*self._current_delivery)
         return True
 
-    def _complete(self, delivery_tag: int, redelivered: bool) -> None:
+    def _finish_delivery(self, delivery_tag: int, redelivered: bool) -> None:
         chunks, self._chunks, self._current_delivery = self._chunks, [], None
         body = chunks[0] if len(chunks) == 1 else b"".join(chunks)
         self._on_delivery(delivery_tag, redelivered, self._properties, body)

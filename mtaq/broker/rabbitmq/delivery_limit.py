@@ -74,9 +74,11 @@ class DeliveryLimitGuard:
         with contextlib.suppress(OSError):
             async with asyncio.timeout(_LOOKUP_TIMEOUT_S):
                 queues = await self._api.list_queues([queue])
-            for info in queues:
-                if info.get("name") == queue and "effective_policy_definition" in info:  # absent on a new queue
-                    limit = effective_delivery_limit(info)
+            for queue_info in queues:
+                if (
+                    queue_info.get("name") == queue and "effective_policy_definition" in queue_info
+                ):  # absent on a new queue
+                    limit = effective_delivery_limit(queue_info)
                     if limit == 0:
                         raise BrokerUnavailable(f"{queue} has a delivery limit of 0, so reading it would delete mail")
                     return math.inf if limit is None else max(limit // 2, 1)

@@ -18,7 +18,7 @@ _UINT32 = struct.Struct(">I")
 # Content header flags, in wire order.
 _CONTENT_TYPE, _CONTENT_ENCODING, _HEADERS, _DELIVERY_MODE, _PRIORITY = (1 << bit for bit in range(15, 10, -1))
 _EXPIRATION, _TIMESTAMP, _APP_ID = 1 << 8, 1 << 6, 1 << 3
-_FLAGS = tuple(1 << bit for bit in range(15, 1, -1))
+_PROPERTY_FLAGS = tuple(1 << bit for bit in range(15, 1, -1))
 _PROPERTY_SIZES = {_DELIVERY_MODE: 1, _PRIORITY: 1, _TIMESTAMP: 8}
 _EMPTY_TABLE = bytes(4)
 
@@ -32,15 +32,15 @@ _DEFAULT_VALUES = {_CONTENT_TYPE: b"\x10application/json", _APP_ID: b"\x04mtaq"}
 def extract_extra_properties(properties: ContentProperties) -> bytes:
     """Return the properties and headers that mtaq would not reproduce itself; empty if there are none."""
     try:
-        parts = dict(_iter_properties(properties.payload))
-        headers = dict(read_table(parts.pop(_HEADERS, _EMPTY_TABLE)))
+        values_by_flag = dict(_iter_properties(properties.payload))
+        headers = dict(read_table(values_by_flag.pop(_HEADERS, _EMPTY_TABLE)))
     except ValueError:  # another publisher may have sent a malformed table
         return b""
-    if parts.get(_CONTENT_ENCODING) == bytes((len(GZIP),)) + GZIP.encode():
-        del parts[_CONTENT_ENCODING]  # the body has been decompressed
+    if values_by_flag.get(_CONTENT_ENCODING) == bytes((len(GZIP),)) + GZIP.encode():
+        del values_by_flag[_CONTENT_ENCODING]  # the body has been decompressed
     extra_values = {
         flag: value
-        for flag, value in parts.items()
+        for flag, value in values_by_flag.items()
         if flag not in _MODELED_FLAGS and _DEFAULT_VALUES.get(flag) != value
     }
     extra_headers = {
@@ -56,17 +56,17 @@ def extract_extra_properties(properties: ContentProperties) -> bytes:
 
 def merge_extra_properties(header: bytes, extra_properties: bytes, *, delayed: bool) -> bytes:
     """Merge extra properties into a content header. Headers changed since extraction keep their new value."""
-    parts, extra_values = dict(_iter_properties(header)), dict(_iter_properties(extra_properties))
-    headers = dict(read_table(parts.get(_HEADERS, _EMPTY_TABLE)))
+    values_by_flag, extra_values = dict(_iter_properties(header)), dict(_iter_properties(extra_properties))
+    headers = dict(read_table(values_by_flag.get(_HEADERS, _EMPTY_TABLE)))
     for name, value in read_table(extra_values.pop(_HEADERS, _EMPTY_TABLE)):
         if name not in headers or decode_scalar(headers[name]) == decode_scalar(value):  # keep the original type
             headers[name] = value
     if headers:
-        parts[_HEADERS] = _encode_table(headers)
-    if _CONTENT_ENCODING in parts:
+        values_by_flag[_HEADERS] = _encode_table(headers)
+    if _CONTENT_ENCODING in values_by_flag:
         extra_values.pop(_CONTENT_ENCODING, None)
-    parts |= {flag: value for flag, value in extra_values.items() if not (delayed and flag in _TIMING_FLAGS)}
-    return _encode_content_header(_CONTENT_HEADER.unpack_from(header)[2], parts)
+    values_by_flag |= {flag: value for flag, value in extra_values.items() if not (delayed and flag in _TIMING_FLAGS)}
+    return _encode_content_header(_CONTENT_HEADER.unpack_from(header)[2], values_by_flag)
 
 
 def _survives_round_trip(name: bytes, value: bytes) -> bool:
@@ -84,7 +84,7 @@ def _iter_properties(payload: bytes) -> Iterator[tuple[int, bytes]]:
     if len(payload) < _CONTENT_HEADER.size:
         raise ValueError("invalid AMQP properties: the data is too short")
     flags, offset = _CONTENT_HEADER.unpack_from(payload)[3], _CONTENT_HEADER.size
-    for flag in _FLAGS:
+    for flag in _PROPERTY_FLAGS:
         if not flags & flag:
             continue
         size = _PROPERTY_SIZES.get(flag, 0)
@@ -105,6 +105,6 @@ def _encode_table(headers: Mapping[bytes, bytes]) -> bytes:
     return _UINT32.pack(len(fields)) + fields
 
 
-def _encode_content_header(size_bytes: int, parts: Mapping[int, bytes]) -> bytes:
-    values = [parts[flag] for flag in _FLAGS if flag in parts]
-    return _CONTENT_HEADER.pack(60, 0, size_bytes, sum(parts)) + b"".join(values)
+def _encode_content_header(size_bytes: int, values_by_flag: Mapping[int, bytes]) -> bytes:
+    values = [values_by_flag[flag] for flag in _PROPERTY_FLAGS if flag in values_by_flag]
+    return _CONTENT_HEADER.pack(60, 0, size_bytes, sum(values_by_flag)) + b"".join(values)

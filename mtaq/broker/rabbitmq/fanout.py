@@ -90,15 +90,15 @@ class FanoutSubscription:
         """Receive broadcasts until the channel closes."""
         channel = await self._link.channel(confirms=False)
         try:
-            ended_event = asyncio.Event()
-            channel.closing.add_done_callback(lambda _: ended_event.set())
-            channel.on_consumer_cancel_callbacks.add(lambda _: ended_event.set())
+            subscription_ended = asyncio.Event()
+            channel.closing.add_done_callback(lambda _: subscription_ended.set())
+            channel.on_consumer_cancel_callbacks.add(lambda _: subscription_ended.set())
             with translate_errors(f"cannot listen to {self._exchange}"):
                 async with asyncio.timeout(RPC_TIMEOUT_S):
                     await self._subscribe(channel)
             self._last_logged_error = ""
             self._dispatch(b"")
-            await ended_event.wait()
+            await subscription_ended.wait()
         finally:
             await _close_channel(channel)
 

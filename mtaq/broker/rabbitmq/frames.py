@@ -40,9 +40,9 @@ NACK: Final = struct.pack(">HH", 60, 120)
 
 _PUBLISH: Final = struct.pack(">HHH", 60, 40, 0)  # the last field is reserved
 _MANDATORY_FLAG: Final = b"\x01"
-_SETTLEMENT: Final = struct.Struct(">BHI4sQBB")  # a whole frame: its 13 bytes are method, delivery tag and flags
+_ACK_OR_NACK_FRAME: Final = struct.Struct(">BHI4sQBB")  # a whole frame: its 13 bytes are method, delivery tag and flags
 _MULTIPLE_FLAG: Final = 0b01
-_REQUEUE: Final = 0b10
+_REQUEUE_FLAG: Final = 0b10
 _LONGLONG: Final = struct.Struct(">Q")
 _UINT32: Final = struct.Struct(">I")
 _CONTENT_HEADER: Final = struct.Struct(">HHQH")  # class, weight, size of the body, flags
@@ -180,12 +180,12 @@ def publish_frames(
 
 def ack_frame(channel: int, delivery_tag: int, *, multiple: bool) -> bytes:
     """Encode ``basic.ack``."""
-    return _SETTLEMENT.pack(METHOD, channel, 13, ACK, delivery_tag, _MULTIPLE_FLAG if multiple else 0, END[0])
+    return _ACK_OR_NACK_FRAME.pack(METHOD, channel, 13, ACK, delivery_tag, _MULTIPLE_FLAG if multiple else 0, END[0])
 
 
 def requeue_frame(channel: int, delivery_tag: int) -> bytes:
     """Encode a ``basic.nack`` that requeues one delivery."""
-    return _SETTLEMENT.pack(METHOD, channel, 13, NACK, delivery_tag, _REQUEUE, END[0])
+    return _ACK_OR_NACK_FRAME.pack(METHOD, channel, 13, NACK, delivery_tag, _REQUEUE_FLAG, END[0])
 
 
 def read_confirm(payload: bytes) -> tuple[int, bool]:

@@ -50,7 +50,7 @@ class ScanChannel:
         is_last: bool,
     ) -> None:
         self._channel = channel
-        self._is_last = is_last
+        self._is_last_channel = is_last
         self._wire = wire.for_channel(channel)
         self._prefetch = prefetch
         self._on_delivery = on_delivery
@@ -81,7 +81,7 @@ class ScanChannel:
         RabbitMQ reorders deliveries in transit to a cancelled consumer, so a channel without acks fills its whole
         prefetch first. The last channel keeps spare capacity for the remaining messages.
         """
-        use_full_prefetch = self._acks.is_unused and not self._is_last
+        use_full_prefetch = self._acks.is_unused and not self._is_last_channel
         return self._held_count >= (self._prefetch if use_full_prefetch else 0.75 * self._prefetch)
 
     async def start(self, queue: str) -> None:
@@ -175,7 +175,7 @@ class _PendingAcks:
     def __init__(self) -> None:
         self._ledger: AckLedger | None = AckLedger()
         self._pending_settlements: list[Settlement] = []
-        self._count = 0
+        self._ack_count = 0
         self.is_unused = True  #: no ack has ever been added
 
     def add(self, tag: int) -> int:
@@ -184,9 +184,9 @@ class _PendingAcks:
             self._pending_settlements.append(Settlement(tag))
         else:
             self._ledger.settle(tag, requeue=False)
-        self._count += 1
+        self._ack_count += 1
         self.is_unused = False
-        return self._count
+        return self._ack_count
 
     def disable_multiple(self) -> None:
         """Stop using AMQP's ``multiple`` flag, which would also acknowledge held messages."""
@@ -198,7 +198,7 @@ class _PendingAcks:
         """Remove and return the pending acks."""
         if self._ledger is not None:
             self._pending_settlements = self._ledger.drain()
-        pending, self._pending_settlements, self._count = self._pending_settlements, [], 0
+        pending, self._pending_settlements, self._ack_count = self._pending_settlements, [], 0
         return pending
 
 

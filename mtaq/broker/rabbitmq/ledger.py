@@ -29,32 +29,32 @@ class AckLedger:
 
     def __init__(self) -> None:
         self._settled_up_to = 0
-        self._settled_above: set[int] = set()
+        self._settled_out_of_order: set[int] = set()
         self._tags_to_ack: set[int] = set()
-        self._to_requeue: list[int] = []
+        self._tags_to_requeue: list[int] = []
 
     def settle(self, delivery_tag: int, *, requeue: bool) -> bool:
         """Record an ack or requeue; return ``False`` if the delivery was already settled."""
-        if delivery_tag <= self._settled_up_to or delivery_tag in self._settled_above:
+        if delivery_tag <= self._settled_up_to or delivery_tag in self._settled_out_of_order:
             return False
-        self._settled_above.add(delivery_tag)
+        self._settled_out_of_order.add(delivery_tag)
         if requeue:
-            self._to_requeue.append(delivery_tag)
+            self._tags_to_requeue.append(delivery_tag)
         else:
             self._tags_to_ack.add(delivery_tag)
         return True
 
     def drain(self) -> list[Settlement]:
         """Return the frames for deliveries settled since the last call."""
-        while self._settled_up_to + 1 in self._settled_above:
+        while self._settled_up_to + 1 in self._settled_out_of_order:
             self._settled_up_to += 1
-            self._settled_above.remove(self._settled_up_to)
+            self._settled_out_of_order.remove(self._settled_up_to)
         contiguous_tags = [tag for tag in self._tags_to_ack if tag <= self._settled_up_to]
         out_of_order_tags = sorted(tag for tag in self._tags_to_ack if tag > self._settled_up_to)
-        frames = [Settlement(tag, requeue=True) for tag in self._to_requeue]
+        settlements = [Settlement(tag, requeue=True) for tag in self._tags_to_requeue]
         if contiguous_tags:
-            frames.append(Settlement(max(contiguous_tags), multiple=len(contiguous_tags) > 1))
-        frames += [Settlement(tag) for tag in out_of_order_tags]
+            settlements.append(Settlement(max(contiguous_tags), multiple=len(contiguous_tags) > 1))
+        settlements += [Settlement(tag) for tag in out_of_order_tags]
         self._tags_to_ack.clear()
-        self._to_requeue.clear()
-        return frames
+        self._tags_to_requeue.clear()
+        return settlements

@@ -109,8 +109,8 @@ class AmqpLink:
     def server_version(self) -> tuple[int, ...]:
         """The broker's version, such as ``(3, 10, 8)``; empty when unknown."""
         connection = self._get_active_connection()
-        text = str(connection.server_properties.get("version", "")) if connection is not None else ""
-        return tuple(int(part) for part in text.split(".") if part.isdigit())
+        version_text = str(connection.server_properties.get("version", "")) if connection is not None else ""
+        return tuple(int(part) for part in version_text.split(".") if part.isdigit())
 
     async def open(self) -> None:
         """Connect if not already open. The link then reconnects automatically.
@@ -223,13 +223,13 @@ class _NodeRotation(TransportFactory):
         self._nodes = address.nodes
         self._factory = TLSTransportFactory() if address.tls else TCPTransportFactory()
         self._timeout_s = timeout_s / len(address.nodes)
-        self._attempts = 0
+        self._attempt_count = 0
 
     async def create(self, url: URL, **kwargs: Any) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         failures: dict[str, Exception] = {}
         for _ in self._nodes:
-            host, port = self._nodes[self._attempts % len(self._nodes)]
-            self._attempts += 1
+            host, port = self._nodes[self._attempt_count % len(self._nodes)]
+            self._attempt_count += 1
             try:
                 async with asyncio.timeout(self._timeout_s):
                     reader, writer = await self._factory.create(url.with_host(host).with_port(port), **kwargs)

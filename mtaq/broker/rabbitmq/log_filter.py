@@ -18,7 +18,7 @@ SUPPRESS_REPEATS_S = 600.0
 _MAX_TRACKED_MESSAGES = 100
 
 #: Within this interval, a repeat is the same event seen by another connection.
-_SAME_EVENT_S = 5.0
+_SAME_EVENT_WINDOW_S = 5.0
 
 _LOGGER_NAMES = ("aiormq.connection", "aiormq.channel", "aio_pika.robust_connection")
 #: Prefixes of library messages that are dropped.
@@ -28,16 +28,16 @@ _DROPPED_PREFIXES = (
     "Consumer %r cancelled by the broker",  # logged by the consumer, with the queue name
     "Got frame for closed channel ",  # harmless
 )
-_LOST_PREFIX = "Cancelling cause reader exited abnormally"
+_CONNECTION_LOST_PREFIX = "Cancelling cause reader exited abnormally"
 _DEDUPLICATED_PREFIXES = ("Unexpected connection close from remote ", "Connection attempt to ", "connection lost: ")
-_CLOSED_PREFIX = 'Unexpected connection close from remote "%s", Connection.Close('
+_CONNECTION_CLOSED_PREFIX = 'Unexpected connection close from remote "%s", Connection.Close('
 #: Clearer replacements for messages that name a connection; the other arguments are kept.
 _MESSAGE_REPLACEMENTS = {
     "Server connection %r was stuck. ": "connection lost: no response from %s in %d seconds",
     "Connection %r was blocked by: ": "%s is blocking publishers: %s",
     "Connection %r was unblocked": "%s is accepting messages again",
 }
-_URL_CREDENTIALS, _URL_DEFAULTS = re.compile(r"(?<=://)[^@/]*@"), re.compile(r"(/%2F|/)?(\?.*)?$")
+_URL_CREDENTIALS, _DEFAULT_VHOST_AND_QUERY = re.compile(r"(?<=://)[^@/]*@"), re.compile(r"(/%2F|/)?(\?.*)?$")
 
 
 class OutageFilter(logging.Filter):
@@ -53,12 +53,12 @@ class OutageFilter(logging.Filter):
         template = str(record.msg)
         if template.startswith(_DROPPED_PREFIXES):
             return False
-        if template.startswith(_LOST_PREFIX) and record.exc_info is not None:
+        if template.startswith(_CONNECTION_LOST_PREFIX) and record.exc_info is not None:
             if isinstance(record.exc_info[1], ConnectionClosed):  # the broker's reason was just logged
                 return False
             record.msg, record.args, record.exc_info = "connection lost: %s", (record.exc_info[1],), None
             template = record.msg
-        elif template.startswith(_CLOSED_PREFIX) and isinstance(record.args, tuple):
+        elif template.startswith(_CONNECTION_CLOSED_PREFIX) and isinstance(record.args, tuple):
             record.msg, record.args = (
                 "connection lost: %s closed it: %s",
                 (short_url(record.args[0]), " ".join(str(record.args[2]).split())),
@@ -68,7 +68,7 @@ class OutageFilter(logging.Filter):
             for prefix, replacement in _MESSAGE_REPLACEMENTS.items():
                 if template.startswith(prefix):
                     record.msg, record.args = replacement, (short_url(record.args[0]), *record.args[1:])
-                    return self._should_log(record.getMessage(), _SAME_EVENT_S)
+                    return self._should_log(record.getMessage(), _SAME_EVENT_WINDOW_S)
             if template.startswith("Connection attempt to ") and record.args:
                 record.args = (short_url(record.args[0]), *record.args[1:])
         return not template.startswith(_DEDUPLICATED_PREFIXES) or self._should_log(
@@ -87,7 +87,7 @@ class OutageFilter(logging.Filter):
 
 def short_url(connection: object) -> str:
     """Return the connection's URL without credentials, parameters or the default vhost."""
-    return _URL_DEFAULTS.sub("", _URL_CREDENTIALS.sub("", str(connection)), count=1)
+    return _DEFAULT_VHOST_AND_QUERY.sub("", _URL_CREDENTIALS.sub("", str(connection)), count=1)
 
 
 _OUTAGE_FILTER = OutageFilter()

@@ -76,7 +76,7 @@ class _ManagementSession:
         link_properties = {Symbol("paired"): True}
         for handle, source, target in ((0, "mtaq", "/management"), (1, "/management", "mtaq")):
             source_and_target = encode_described(_SOURCE, [source]), encode_described(_TARGET, [target])
-            initial_count = 0 if handle == 0 else None  # the sender counts deliveries
+            initial_delivery_count = 0 if handle == 0 else None  # the sender counts deliveries
             self._send(
                 _ATTACH,
                 "mtaq",
@@ -87,7 +87,7 @@ class _ManagementSession:
                 *source_and_target,
                 None,
                 None,
-                initial_count,
+                initial_delivery_count,
                 None,
                 None,
                 None,
@@ -121,8 +121,8 @@ class _ManagementSession:
         """Read frames until the given AMQP performative arrives; return that frame's values, keyed by descriptor."""
         while True:
             size = body_size(await self._reader.readexactly(HEADER_BYTES), max_bytes=_MAX_FRAME_BYTES)
-            parts = decode(await self._reader.readexactly(size))
-            if performative in parts:
-                return parts
-            if parts.keys() & {_DETACH, _END, _CLOSE}:
+            values_by_descriptor = decode(await self._reader.readexactly(size))
+            if performative in values_by_descriptor:
+                return values_by_descriptor
+            if values_by_descriptor.keys() & {_DETACH, _END, _CLOSE}:
                 raise BadFrame("the broker closed the session")

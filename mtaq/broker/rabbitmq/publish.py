@@ -34,10 +34,10 @@ from mtaq.model.queue_message import URGENT_PRIORITY, QueueMessage, urgent_queue
 T = TypeVar("T")
 
 _CHANNEL_COUNT: Final = 3
-_LARGE_BYTES: Final = 1024 * 1024
+_LARGE_BODY_THRESHOLD_BYTES: Final = 1024 * 1024
 
 #: Kept small because each large body stays in memory until it is confirmed.
-_LARGE_WINDOW: Final = 4
+_MAX_LARGE_IN_FLIGHT: Final = 4
 
 #: Larger bodies are compressed in a thread, to avoid blocking the event loop.
 _MAX_INLINE_COMPRESS_BYTES: Final = 256 * 1024
@@ -63,7 +63,7 @@ class Publisher:
         self._options = options
         self._unit_s = unit_s
         self._channels = [_WindowedChannel(link, options.throttle) for _ in range(_CHANNEL_COUNT)]
-        self._large_channel = _WindowedChannel(link, min(_LARGE_WINDOW, options.throttle))
+        self._large_body_channel = _WindowedChannel(link, min(_MAX_LARGE_IN_FLIGHT, options.throttle))
         self._urgent_queues = UrgentQueues(topology)
         self._message_ids = generate_message_ids()
         self._known_exchanges = {""}
@@ -90,10 +90,10 @@ class Publisher:
 
     async def close(self) -> None:
         """Cancel background checks left by abandoned publishes."""
-        checks = list(self._exchange_checks.values())
-        for task in checks:
+        check_tasks = list(self._exchange_checks.values())
+        for task in check_tasks:
             task.cancel()
-        await asyncio.gather(*checks, return_exceptions=True)
+        await asyncio.gather(*check_tasks, return_exceptions=True)
 
     async def _has_urgent_queue(self, queue: str) -> bool:
         return not self._link.is_blocked and bool(await self._urgent_queues.exists_for(queue))
@@ -148,8 +148,8 @@ class Publisher:
         deadline: float,
     ) -> None:
         self._raise_if_blocked()
-        channel = self._large_channel if len(body) > _LARGE_BYTES else self._channels[0]
-        if channel.full_windows() and channel is not self._large_channel:
+        channel = self._large_body_channel if len(body) > _LARGE_BODY_THRESHOLD_BYTES else self._channels[0]
+        if channel.full_windows() and channel is not self._large_body_channel:
             channel = min(self._channels, key=_WindowedChannel.full_windows)
         options = self._options
         try:
@@ -183,16 +183,16 @@ class Publisher:
     async def _require_exchange(self, exchange: str) -> None:
         # Publishing to a missing exchange would close the channel and fail other publishes.
         self._raise_if_blocked()
-        check = self._exchange_checks.get(exchange)
-        if check is None:  # share one check, which outlives a cancelled caller
-            check = self._exchange_checks[exchange] = asyncio.create_task(self._exchange_exists(exchange))
-            check.add_done_callback(lambda _: self._exchange_checks.pop(exchange))
-        await asyncio.wait([check])
-        if check.cancelled():
+        check_task = self._exchange_checks.get(exchange)
+        if check_task is None:  # share one check, which outlives a cancelled caller
+            check_task = self._exchange_checks[exchange] = asyncio.create_task(self._exchange_exists(exchange))
+            check_task.add_done_callback(lambda _: self._exchange_checks.pop(exchange))
+        await asyncio.wait([check_task])
+        if check_task.cancelled():
             raise BrokerUnavailable("closed")
-        if (failure := check.exception()) is not None:
+        if (failure := check_task.exception()) is not None:
             raise BrokerUnavailable(str(failure)) from failure
-        if not check.result():
+        if not check_task.result():
             raise UnconfirmedPublish(f"exchange {exchange} does not exist")
 
     async def _exchange_exists(self, exchange: str) -> bool:

@@ -56,7 +56,7 @@ PUBLISH_TIMEOUT_S = 30.0
 #: After this long without a delivery, check whether the queue is empty. If it is not but stays silent for
 #: ``MAX_IDLE_S``, another consumer has the messages.
 IDLE_S = 0.5
-_TICK_S = 0.2
+_POLL_INTERVAL_S = 0.2
 _CLOSE_TIMEOUT_S = 30.0
 _REQUEUE_POLL_S, _MAX_REQUEUE_POLLS = 0.02, 100
 
@@ -137,28 +137,28 @@ class QueueScanner:
         if depth is None:
             raise UnconfirmedPublish(f"queue {request.queue} does not exist")
         if not await self._topology.has_exchange(rung_name(request.queue, 0)):
-            return await self._scan_each(request, {request.queue: depth}, ScanCounts())
+            return await self._scan_queues(request, {request.queue: depth}, ScanCounts())
         urgent_queue_name = urgent_queue(request.queue)
         depths = {urgent_queue_name: await self._topology.depth(urgent_queue_name), request.queue: depth}
-        total = await self._scan_each(request, depths, ScanCounts())
+        total_counts = await self._scan_queues(request, depths, ScanCounts())
         # Counted only now, because mail moves on to these queues during the scan.
-        return await self._scan_each(request, await self._topology.host_queue_depths(request.queue), total)
+        return await self._scan_queues(request, await self._topology.host_queue_depths(request.queue), total_counts)
 
-    async def _scan_each(
-        self, request: ScanRequest, depths: Mapping[str, QueueDepth | None], total: ScanCounts
+    async def _scan_queues(
+        self, request: ScanRequest, depths: Mapping[str, QueueDepth | None], total_counts: ScanCounts
     ) -> ScanCounts:
         """Scan several queues in turn until the request's message limit is reached; return the updated totals."""
         for queue, depth in depths.items():
             if depth is not None:
-                remaining_count = None if request.limit is None else request.limit - total.seen
-                total += await self._scan(request, queue, None, depth, remaining_count)
-        return total
+                remaining_count = None if request.limit is None else request.limit - total_counts.seen
+                total_counts += await self._scan(request, queue, None, depth, remaining_count)
+        return total_counts
 
     async def scan_ladder(self, request: ScanRequest) -> ScanCounts:
         """Scan the delay queues, longest delay first."""
-        total = ScanCounts()
+        total_counts = ScanCounts()
         for rung_number in reversed(range(RUNGS)):
-            remaining_count = None if request.limit is None else request.limit - total.seen
+            remaining_count = None if request.limit is None else request.limit - total_counts.seen
             if 2 ** (rung_number + 1) * request.unit_s <= MIN_SCANNED_DELAY_S or remaining_count == 0:
                 break
             name = rung_name(request.queue, rung_number)
@@ -166,8 +166,8 @@ class QueueScanner:
             if depth is None:
                 raise UnconfirmedPublish(f"queue {request.queue} has no delay queues")
             if depth.ready:
-                total += await self._scan(request, name, rung_number, depth, remaining_count)
-        return total
+                total_counts += await self._scan(request, name, rung_number, depth, remaining_count)
+        return total_counts
 
     async def _scan(
         self, request: ScanRequest, queue: str, rung: int | None, depth: QueueDepth, limit: int | None
@@ -197,11 +197,11 @@ class QueueScanner:
         await self._wait_until_requeued(queue, depth.consumers, scan.held_count)
         return scan.counts()
 
-    async def _wait_until_requeued(self, queue: str, consumers: int, held_count: int) -> None:
+    async def _wait_until_requeued(self, queue: str, consumer_count: int, held_count: int) -> None:
         """Wait briefly for the scanned messages to reappear in the queue, unless other consumers may take them."""
         for _ in range(_MAX_REQUEUE_POLLS):
             depth = await self._topology.depth(queue)
-            if depth is None or (depth.consumers <= consumers and (consumers or depth.ready >= held_count)):
+            if depth is None or (depth.consumers <= consumer_count and (consumer_count or depth.ready >= held_count)):
                 return
             await asyncio.sleep(_REQUEUE_POLL_S)
 
@@ -228,7 +228,7 @@ class _Scan:
     ) -> None:
         self._id = uuid.uuid4().hex
         self._guard = guard
-        self._renewal_count = renewal_count
+        self._renewal_threshold = renewal_count
         self._renewed_count = 0
         self._request = request
         self._queue = queue
@@ -262,7 +262,7 @@ class _Scan:
             if not self._channels or (self._channels[-1].is_full and len(self._channels) < MAX_CHANNELS):
                 await self._open_next_channel()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_TICK_S):
+                async with asyncio.timeout(_POLL_INTERVAL_S):
                     await self._state_changed.wait()
             self._state_changed.clear()
             for scan_channel in self._channels:
@@ -278,7 +278,7 @@ class _Scan:
         self._expected_count = self._seen_count  # only hold any further deliveries
         with contextlib.suppress(BrokerUnavailable), translate_errors("cancelling a consumer"):
             await self._stop_if_renewing()
-        self._renewal_count = math.inf  # too late to acknowledge the original
+        self._renewal_threshold = math.inf  # too late to acknowledge the original
         if self._tasks:  # let pending moves finish and ack, or they would be duplicated
             _, unfinished_tasks = await asyncio.wait(self._tasks, timeout=PUBLISH_TIMEOUT_S)
             for task in unfinished_tasks:
@@ -362,7 +362,7 @@ class _Scan:
 
     def _keep_in_queue(self, scan_channel: ScanChannel, delivery: RawDelivery, schedule: DelaySchedule | None) -> None:
         """Leave a message in the queue, republishing it if it is approaching the delivery limit."""
-        if delivery_count(delivery.properties) < self._renewal_count:
+        if delivery_count(delivery.properties) < self._renewal_threshold:
             scan_channel.hold(delivery, schedule)
         else:
             self._renewed_count += 1

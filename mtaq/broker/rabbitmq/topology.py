@@ -91,8 +91,8 @@ def plan_topology(specs: Sequence[QueueSpec], options: BrokerOptions, *, unit_s:
     queues = [_plan_queue(spec, options) for spec in specs]
     exchanges = [ExchangePlan(name=options.exchange, type="direct")] if options.exchange else []
     bindings = [
-        BindingPlan(exchange=options.exchange, routing_key=s.name, destination=s.name)
-        for s in specs
+        BindingPlan(exchange=options.exchange, routing_key=spec.name, destination=spec.name)
+        for spec in specs
         if options.exchange
     ]
     for spec in specs:
@@ -179,7 +179,7 @@ class Topology:
         self._unit_s = unit_s
         self._channel: Channel | None = None
         self._lock = asyncio.Lock()
-        self._only_durable = False
+        self._requires_durable_queues = False
         self.declare_count = 0
 
     async def declare(self, specs: Sequence[QueueSpec]) -> bool:
@@ -259,8 +259,8 @@ class Topology:
         """
         depths: dict[str, QueueDepth] = {}
         with contextlib.suppress(AccessRefused):  # this user cannot have declared or consumed them either
-            for number in itertools.count(1):
-                queue = host_queue(outbox, number)
+            for host_number in itertools.count(1):
+                queue = host_queue(outbox, host_number)
                 if (depth := await self.depth(queue)) is None:
                     break
                 if (urgent_depth := await self.depth(urgent_queue(queue))) is not None:
@@ -287,9 +287,9 @@ class Topology:
     async def _declare_queue(self, queue: QueuePlan) -> None:
         """Declare *queue*, making a transient queue durable if the broker requires it."""
         subject = f"queue {queue.name!r}"
-        if not queue.durable and not self._only_durable:
+        if not queue.durable and not self._requires_durable_queues:
             try:
-                await self._call_rpc(subject, _declare_method(queue, durable=False))
+                await self._call_rpc(subject, _build_declare_method(queue, durable=False))
                 return
             except TopologyMismatch as error:
                 if not _is_durability_mismatch(error):
@@ -298,9 +298,9 @@ class Topology:
                 if not _is_deprecated_feature(error):
                     raise
                 _LOG.warning("this RabbitMQ does not allow transient queues; ignoring rabbitmq-durable false")
-                self._only_durable = True
+                self._requires_durable_queues = True
                 await self._link.wait_until_up()  # the error closed the connection
-        await self._call_rpc(subject, _declare_method(queue, durable=True))
+        await self._call_rpc(subject, _build_declare_method(queue, durable=True))
 
     async def _verify(self, plan: TopologyPlan) -> bool:
         for queue in plan.queues:
@@ -323,12 +323,14 @@ class Topology:
                 )
         return False
 
-    async def _exists(self, passive: Queue.Declare | Exchange.Declare) -> bool:
+    async def _exists(self, passive_declare: Queue.Declare | Exchange.Declare) -> bool:
         entity_type, name = (
-            ("queue", passive.queue) if isinstance(passive, Queue.Declare) else ("exchange", passive.exchange)
+            ("queue", passive_declare.queue)
+            if isinstance(passive_declare, Queue.Declare)
+            else ("exchange", passive_declare.exchange)
         )
         try:
-            await self._call_rpc(f"{entity_type} {name!r}", passive)
+            await self._call_rpc(f"{entity_type} {name!r}", passive_declare)
         except ChannelNotFoundEntity:
             return False
         return True
@@ -356,7 +358,7 @@ async def _close_channel(channel: Channel) -> None:
             await channel.close()
 
 
-def _declare_method(queue: QueuePlan, *, durable: bool) -> Frame:
+def _build_declare_method(queue: QueuePlan, *, durable: bool) -> Frame:
     return Queue.Declare(queue=queue.name, durable=durable, arguments=dict(queue.arguments))
 
 

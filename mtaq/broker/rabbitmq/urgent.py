@@ -106,17 +106,17 @@ class UrgentFirstConsumer:
 
     async def _run(self) -> None:
         urgent_prefetch = max(1, self._prefetch // 4)
-        has_urgent = await self._check_urgent_queue()
-        if has_urgent:
+        has_urgent_queue = await self._check_urgent_queue()
+        if has_urgent_queue:
             self._consumers.append(
                 self._create_consumer(urgent_queue(self._queue), urgent_prefetch, self._receive_urgent)
             )
-        normal_prefetch = max(1, self._prefetch - urgent_prefetch) if has_urgent else self._prefetch
+        normal_prefetch = max(1, self._prefetch - urgent_prefetch) if has_urgent_queue else self._prefetch
         self._consumers.append(self._create_consumer(self._queue, normal_prefetch, self._on_message))
-        while has_urgent is False:
+        while has_urgent_queue is False:
             await asyncio.sleep(RECHECK_INTERVAL_S)
-            has_urgent = await self._check_urgent_queue()
-            if has_urgent:
+            has_urgent_queue = await self._check_urgent_queue()
+            if has_urgent_queue:
                 self._consumers.append(
                     self._create_consumer(urgent_queue(self._queue), urgent_prefetch, self._receive_urgent)
                 )

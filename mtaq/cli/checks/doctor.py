@@ -85,18 +85,18 @@ async def run_checks(settings: Settings) -> dict[str, list[Finding]]:
         "clock": check_clock(settings),
     }
     findings = dict(zip(checks, await asyncio.gather(*map(_collect_findings, checks.values())), strict=True))
-    return _add_assessment(findings, observation)
+    return _add_health_findings(findings, observation)
 
 
-def _add_assessment(findings: dict[str, list[Finding]], observation: Observation) -> dict[str, list[Finding]]:
+def _add_health_findings(findings: dict[str, list[Finding]], observation: Observation) -> dict[str, list[Finding]]:
     """Merge the problems from the health assessment into the findings, by topic and without duplicates."""
     problems = assess(observation)
-    rules = {problem.rule for problem in problems}
+    triggered_rules = {problem.rule for problem in problems}
     findings["disk"] = [
-        Finding(OK, describe_disk(disk)) for disk in observation.disks if f"disk {disk.key}" not in rules
+        Finding(OK, describe_disk(disk)) for disk in observation.disks if f"disk {disk.key}" not in triggered_rules
     ]
     findings["mail flow"] = [] if problems else [Finding(OK, "no problems found")]
-    if "away broker" in rules:
+    if "away broker" in triggered_rules:
         findings["broker"] = []
     certificate_rules = {f"end {certificate.path}" for certificate in observation.certificates}
     for problem in problems:

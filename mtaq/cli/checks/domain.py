@@ -65,32 +65,32 @@ def _check_domain(args: argparse.Namespace) -> int:
 
     async def run_checks() -> tuple[dict[str, str], list[tuple[str, Finding]]]:
         resolver = create_resolver(settings)
-        sources = {ip: ehlo_names[ip] or await resolver.reverse(ip) or platform.node() for ip in ips}
+        hostnames_by_ip = {ip: ehlo_names[ip] or await resolver.reverse(ip) or platform.node() for ip in ips}
         checks = DomainChecks(
             settings=settings,
             domain=args.domain,
-            sources=sources,
+            sources=hostnames_by_ip,
             keys=rules["dkim_keys"],
             selectors=args.selector or (),
             lookup=resolver.lookup,
             now=utc_now(),
         )
-        return sources, await checks.run()
+        return hostnames_by_ip, await checks.run()
 
-    sources, findings = run_in_loop(run_checks())
+    hostnames_by_ip, findings = run_in_loop(run_checks())
     if args.json:
-        _print_json(args.domain, sources, findings)
+        _print_json(args.domain, hostnames_by_ip, findings)
     else:
-        origin = ", ".join(f"{ip} ({name})" for ip, name in sources.items()) or smarthost or "an unknown IP"
+        origin = ", ".join(f"{ip} ({name})" for ip, name in hostnames_by_ip.items()) or smarthost or "an unknown IP"
         print(f"{args.domain}, sent from {sanitize_text(origin)}\n")
         _print_findings(findings)
     return exits.FAILURE if any(finding.severity is ERROR for _, finding in findings) else exits.OK
 
 
-def _print_json(domain: str, sources: Mapping[str, str], findings: Sequence[tuple[str, Finding]]) -> None:
+def _print_json(domain: str, hostnames_by_ip: Mapping[str, str], findings: Sequence[tuple[str, Finding]]) -> None:
     report = {
         "domain": domain,
-        "sources": [{"ip": ip, "name": name} for ip, name in sources.items()],
+        "sources": [{"ip": ip, "name": name} for ip, name in hostnames_by_ip.items()],
         "findings": [
             {"topic": topic, "verdict": finding.severity, "text": finding.text, "publish": finding.records}
             for topic, finding in findings

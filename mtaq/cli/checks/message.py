@@ -119,8 +119,8 @@ def _read_content(file: str, max_bytes: int) -> bytes:
 
 async def _run_checks(content: bytes, origin: Origin, settings: Settings, options: ReceiveOptions) -> CheckReport:
     events = EventLog(open_sink(["stderr"]), node=settings.process.server_id, clock=utc_now, level="error")
-    spam = build_spam_filter(options, _print_filter_error) if "spam" in options.smtp_check else None
-    return await CheckRunner(create_resolver(settings), events=events).run(content, origin, CHECKS, spam=spam)
+    spam_filter = build_spam_filter(options, _print_filter_error) if "spam" in options.smtp_check else None
+    return await CheckRunner(create_resolver(settings), events=events).run(content, origin, CHECKS, spam=spam_filter)
 
 
 def _print_filter_error(engine: str, reason: str) -> None:

@@ -20,10 +20,10 @@ def check_users_files(settings: Settings) -> bool:
     options = [settings.reception, *settings.ports.values()]
     backends = (backend for port_options in options for backend in port_options.smtp_auth)
     paths = dict.fromkeys(backend.path for backend in backends if isinstance(backend, FileAuthConfig))
-    return False not in [_check(path) for path in paths]
+    return False not in [_check_users_file(path) for path in paths]
 
 
-def _check(path: str) -> bool:
+def _check_users_file(path: str) -> bool:
     try:
         report = check_password_file(path)
     except OSError as error:

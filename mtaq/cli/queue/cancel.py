@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from mtaq.admin.cancel import CancelReport, CancelRequest
     from mtaq.state.audit_log import Author
 
-_MAX_EVENTS_BY_ID = 100_000
+_MAX_ID_SEARCH_EVENTS = 100_000
 
 
 def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
@@ -69,7 +69,7 @@ def _cancel(args: argparse.Namespace) -> int:
         exit_with_usage_error("cancel", "cannot ask for confirmation without a terminal; use --yes or --dry-run")
     author = get_current_author()
     try:
-        report = _run(args, request, author, dry_run=args.dry_run or needs_confirmation)
+        report = _run_cancellation(args, request, author, dry_run=args.dry_run or needs_confirmation)
         if needs_confirmation and report.messages:
             for caution in report.cautions:
                 print(caution, file=sys.stderr)
@@ -77,14 +77,16 @@ def _cancel(args: argparse.Namespace) -> int:
             if sys.stdin.readline().strip().lower() not in ("y", "yes"):
                 print("nothing was cancelled", file=sys.stderr)
                 return exits.FAILURE
-            report = _run(args, request, author, dry_run=False)
+            report = _run_cancellation(args, request, author, dry_run=False)
     except StateUnavailable as error:
         print(f"mtaq cancel: the database is unavailable; try again: {error}", file=sys.stderr)
         return exits.UNAVAILABLE
     return _print_report(report, as_json=args.json, dry_run=args.dry_run)
 
 
-def _run(args: argparse.Namespace, request: CancelRequest, author: Author, *, dry_run: bool) -> CancelReport:
+def _run_cancellation(
+    args: argparse.Namespace, request: CancelRequest, author: Author, *, dry_run: bool
+) -> CancelReport:
     from mtaq.admin.cancel import cancel_messages
 
     async def operation(settings: Settings, broker: Broker) -> CancelReport:
@@ -100,20 +102,20 @@ def _find_pending(settings: Settings, request: CancelRequest) -> list[PendingMes
     directory, query = history_directory(settings), request.query
     inbox, outbox = settings.queues.rabbitmq_inbox, settings.queues.rabbitmq_outbox
 
-    def fold(events: Iterable[Record]) -> list[Record]:
+    def summarize_events(events: Iterable[Record]) -> list[Record]:
         return fold_pending(order_events(events) if shares_history(settings) else events, utc_now(), inbox, outbox)
 
     refresh_history(settings)
     if query is None:
-        needles = [get_transaction_id(id) for id in request.ids]
-        events = HistorySearch(directory).find(needles, shares=("mail",), limit=_MAX_EVENTS_BY_ID)
+        transaction_ids = [get_transaction_id(id) for id in request.ids]
+        events = HistorySearch(directory).find(transaction_ids, shares=("mail",), limit=_MAX_ID_SEARCH_EVENTS)
         ids = set(request.ids)
         for event in events:
             if event.get("event") == "message.accepted" and (id := event.get("message_id")) in request.ids:
                 ids.update(f"{id}.{recipient_number}" for recipient_number, _ in enumerate(split_recipients(event), 1))
-        records = [message for message in fold(events) if message.get("message_id") in ids]
+        records = [message for message in summarize_events(events) if message.get("message_id") in ids]
     else:
-        records = list(filter(query.matches, fold(read_history(directory))))
+        records = list(filter(query.matches, summarize_events(read_history(directory))))
     return [PendingMessage.from_record(record) for record in records]
 
 

@@ -58,7 +58,7 @@ def _describe_origin(broker: Broker, queue: str) -> str:
     return f"{os.uname().nodename} {broker.node} {queue}"
 
 
-class _StoredContent:
+class _StoredContentCopier:
     """Copies content to or from the message store. A message that fails is reported and doesn't stop the others."""
 
     def __init__(self, args: argparse.Namespace) -> None:
@@ -73,32 +73,34 @@ class _StoredContent:
         try:
             return read_stored_content(message, self._store) if self._enabled else {}
         except StoreError as error:
-            self._report(f"message {message.correlation_id or message.publish_id} exported without content: {error}")
+            self._report_failure(
+                f"message {message.correlation_id or message.publish_id} exported without content: {error}"
+            )
             return {}
 
-    def restore(self, lines: dict[int, ExportedMessage]) -> list[ExportedMessage]:
+    def restore(self, messages_by_line_number: dict[int, ExportedMessage]) -> list[ExportedMessage]:
         """Write the exported content back to the message store, and return the messages that are ready to publish."""
-        restored_lines = []
-        for line_number, line in lines.items():
+        restored_messages = []
+        for line_number, message in messages_by_line_number.items():
             try:
                 if self._enabled:
-                    restore_stored_content(line, self._store)
-                restored_lines.append(line)
+                    restore_stored_content(message, self._store)
+                restored_messages.append(message)
             except StoreError as error:
-                self._report(f"line {line_number} skipped: {error} (--no-store imports it anyway)")
-        return restored_lines
+                self._report_failure(f"line {line_number} skipped: {error} (--no-store imports it anyway)")
+        return restored_messages
 
-    def _report(self, problem: str) -> None:
+    def _report_failure(self, problem: str) -> None:
         self.failures += 1
         print(f"mtaq: {problem}", file=sys.stderr)
 
 
 def _export(args: argparse.Namespace) -> int:
     stdout = sys.stdout.buffer
-    content = _StoredContent(args)
+    content_copier = _StoredContentCopier(args)
 
     async def operation(settings: Settings, broker: Broker) -> int:
-        content.open(settings)
+        content_copier.open(settings)
         origin = _describe_origin(broker, args.queue)
         progress = ProgressBar("exported", await count_messages(broker, args.queue))
         failure: OSError | None = None
@@ -109,7 +111,7 @@ def _export(args: argparse.Namespace) -> int:
                 return
             try:
                 # Blocking on the store and the reader slows down the scan, so nothing piles up in memory.
-                stdout.write(format_export_line(message, origin, utc_now(), content.read(message)))
+                stdout.write(format_export_line(message, origin, utc_now(), content_copier.read(message)))
             except OSError as error:
                 failure = error
                 scan_task.cancel()
@@ -132,22 +134,22 @@ def _export(args: argparse.Namespace) -> int:
 
     count = run_with_broker(args, operation)
     print(json.dumps({"exported": count}) if args.json else f"exported {count} messages", file=sys.stderr)
-    return exits.DATA if content.failures else exits.OK
+    return exits.DATA if content_copier.failures else exits.OK
 
 
 def _import(args: argparse.Namespace) -> int:
     progress = ProgressBar("imported", 0)
-    content = _StoredContent(args)
+    content_copier = _StoredContentCopier(args)
     duplicate_count = 0
 
     async def operation(settings: Settings, broker: Broker) -> str | None:
         nonlocal duplicate_count
-        content.open(settings)
+        content_copier.open(settings)
         fingerprints: set[bytes] = set()
         origin, is_pipe = _describe_origin(broker, args.queue), stat.S_ISFIFO(os.fstat(sys.stdin.fileno()).st_mode)
         line_number, is_first_batch = 0, True
         while raw_lines := await asyncio.to_thread(_read_batch, sys.stdin.buffer):
-            by_line_number, error_message = {}, None
+            messages_by_line_number, error_message = {}, None
             for text in raw_lines:
                 line_number += 1
                 if not text.strip():  # editors may add a trailing blank line
@@ -161,8 +163,8 @@ def _import(args: argparse.Namespace) -> int:
                 except BadMessage as error:
                     error_message = f"line {line_number}: {error}"
                     break
-                by_line_number[line_number] = line
-            if is_pipe and any(line.origin == origin for line in by_line_number.values()):
+                messages_by_line_number[line_number] = line
+            if is_pipe and any(line.origin == origin for line in messages_by_line_number.values()):
                 return "cannot pipe an export into the same queue; save it to a file first"
             if is_first_batch:
                 is_first_batch = False
@@ -171,12 +173,12 @@ def _import(args: argparse.Namespace) -> int:
                     args.queue,
                     lambda message: fingerprints.add(compute_fingerprint(message.publish_id, message.body)),
                 )
-            lines = await asyncio.to_thread(content.restore, by_line_number)
+            lines = await asyncio.to_thread(content_copier.restore, messages_by_line_number)
             new_messages = []
             for line in lines:
-                key = compute_fingerprint(line.queue_message.publish_id or "", line.queue_message.body)
-                if line.queue_message.publish_id is None or key not in fingerprints:
-                    fingerprints.add(key)
+                fingerprint = compute_fingerprint(line.queue_message.publish_id or "", line.queue_message.body)
+                if line.queue_message.publish_id is None or fingerprint not in fingerprints:
+                    fingerprints.add(fingerprint)
                     new_messages.append(line)
             duplicate_count += len(lines) - len(new_messages)
             await publish_exported(broker, args.queue, new_messages)
@@ -203,7 +205,7 @@ def _import(args: argparse.Namespace) -> int:
             + (f"; {duplicate_count} were already in the queue" if duplicate_count else "")
         )
     if error_message is None:
-        return exits.DATA if content.failures else exits.OK
+        return exits.DATA if content_copier.failures else exits.OK
     print(f"mtaq queue import: {error_message}", file=sys.stderr)
     return exits.DATA
 

@@ -56,14 +56,14 @@ def _move(args: argparse.Namespace) -> int:
         await count_messages(broker, args.to)  # fail early if the queue does not exist
         progress = ProgressBar("scanned", await count_messages(broker, args.queue))
 
-        def select(message: ScannedMessage) -> QueueMessage | None:
+        def copy_if_selected(message: ScannedMessage) -> QueueMessage | None:
             progress.add(1)
             if args.to == settings.queues.rabbitmq_outbox and message.type in NON_MAIL_TYPES:
                 return None
             return _copy_as_redelivered(message) if selection.select(message) and not args.dry_run else None
 
         try:
-            return await scan_all(broker, args.queue, select, target_queue=args.to)
+            return await scan_all(broker, args.queue, copy_if_selected, target_queue=args.to)
         finally:
             progress.finish()
 
@@ -107,7 +107,7 @@ def _run_purge(args: argparse.Namespace) -> int:
         is_mail_queue = args.queue in (queues.rabbitmq_outbox, queues.rabbitmq_dead, *get_script_queue_names(settings))
         purged_records: list[Record] = []
 
-        def select(message: ScannedMessage) -> Removal | None:
+        def remove_if_selected(message: ScannedMessage) -> Removal | None:
             progress.add(1)
             if not selection.select(message):
                 return None
@@ -118,7 +118,7 @@ def _run_purge(args: argparse.Namespace) -> int:
             return REMOVE
 
         try:
-            result = await scan_all(broker, args.queue, select)
+            result = await scan_all(broker, args.queue, remove_if_selected)
         finally:
             progress.finish()
         record_events(settings, MESSAGE_PURGED, purged_records, at=utc_now())

@@ -62,8 +62,8 @@ def _run_resend(args: argparse.Namespace) -> int:
         for result in results:
             if result.new_id:
                 note = f" ({result.note})" if result.note else ""
-                name = f" as {result.new_id}" if result.new_id != result.id and not args.dry_run else ""
-                print(f"{result.id} {action} again{name}{note}")
+                new_id_suffix = f" as {result.new_id}" if result.new_id != result.id and not args.dry_run else ""
+                print(f"{result.id} {action} again{new_id_suffix}{note}")
             else:
                 print(f"mtaq resend: {result.id} was not sent: {result.note}", file=sys.stderr)
     return exits.OK if all(result.new_id for result in results) else exits.FAILURE

@@ -54,16 +54,19 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
 
 def _add_rule_commands(commands: Subparsers[argparse.ArgumentParser], rule_type: RuleType) -> None:
     arguments = declared_arguments(rule_type.rule_class)
-    add_subparser = add_command(commands, rule_type.add_command, lambda args: _add(args, rule_type), rule_type.add_help)
+    add_rule_parser = add_command(
+        commands, rule_type.add_command, lambda args: _add(args, rule_type), rule_type.add_help
+    )
     common_arguments = {name: arguments.pop(name) for name in declared_arguments(Rule)}
     for name in secret_fields(rule_type.rule_class):
         flags, options = arguments[name]
         help = f"a file that holds {options['help']}, or - for standard input"
         arguments[name] = Argument(flags, {**options, "type": _read_secret, "help": help})
-    add_arguments(add_subparser, arguments)
-    add_arguments(add_subparser, rule_type.arguments)
+    add_arguments(add_rule_parser, arguments)
+    add_arguments(add_rule_parser, rule_type.arguments)
     add_arguments(
-        add_subparser, {name: argument for name, argument in common_arguments.items() if name not in rule_type.exclude}
+        add_rule_parser,
+        {name: argument for name, argument in common_arguments.items() if name not in rule_type.exclude},
     )
     add_command(commands, "list", lambda args: _list(args, rule_type), f"list all active {rule_type.command} rules")
     summary = "remove one or more rules; exits with 1 if a rule is not found"

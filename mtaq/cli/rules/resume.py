@@ -24,8 +24,12 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
 
 
 def _resume(args: argparse.Namespace) -> int:
-    rule_type, is_all, has_conditions = RULE_TYPES["pauses"], "all" in args, any(name in args for name in CONDITIONS)
-    if [is_all, bool(args.ids), has_conditions].count(True) != 1:
+    rule_type, should_resume_all, has_conditions = (
+        RULE_TYPES["pauses"],
+        "all" in args,
+        any(name in args for name in CONDITIONS),
+    )
+    if [should_resume_all, bool(args.ids), has_conditions].count(True) != 1:
         exit_with_usage_error("resume", "specify exactly one of: pause IDs, the conditions of a pause, or --all")
     ids = args.ids
     if has_conditions:
@@ -38,7 +42,7 @@ def _resume(args: argparse.Namespace) -> int:
             for pause in list_rules(args, rule_type)
             if pause.id in matching_ids or (pause.automatic and route is not None and pause.route == route)
         ]
-    elif is_all:
+    elif should_resume_all:
         ids = [pause.id for pause in list_rules(args, rule_type)]
     if not ids:
         print("mtaq: no pause matches these conditions", file=sys.stderr)

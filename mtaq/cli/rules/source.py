@@ -38,8 +38,8 @@ def _run_forget(args: argparse.Namespace) -> int:
         return exits.UNAVAILABLE if isinstance(error, DatabaseUnavailable) else exits.FAILURE
     if forgotten_ips:
         audit_operation(settings, get_current_author(), f"source forget {' '.join(forgotten_ips)}")
-    missing = [f"known source IP {ip}" for ip in ips if ip not in forgotten_ips]
-    return print_removed(forgotten_ips, missing, action="removed", as_json=args.json)
+    missing_names = [f"known source IP {ip}" for ip in ips if ip not in forgotten_ips]
+    return print_removed(forgotten_ips, missing_names, action="removed", as_json=args.json)
 
 
 async def _forget(settings: Settings, ips: list[str]) -> list[str]:

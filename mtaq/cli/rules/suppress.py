@@ -44,10 +44,10 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     """Register ``suppress`` and its subcommands."""
     parser = subparsers.add_parser("suppress", help=COMMANDS["suppress"].summary)
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
-    add_subparser = add_command(
+    add_command_parser = add_command(
         commands, "add", _add, "stop sending to these recipients; replaces existing entries for them"
     )
-    add_arguments(add_subparser, _KEY_ARGUMENTS | _METADATA_ARGUMENTS)
+    add_arguments(add_command_parser, _KEY_ARGUMENTS | _METADATA_ARGUMENTS)
     remove_parser = add_command(
         commands, "remove", _remove, "remove suppressions; exits with 1 if an entry is not found"
     )
@@ -139,13 +139,13 @@ def _show(args: argparse.Namespace) -> int:
 
 
 def _import(args: argparse.Namespace) -> int:
-    now, progress = utc_now(), _Progress()
+    now, progress = utc_now(), _ImportProgress()
     defaults = {name: value for name, value in vars(args).items() if name in _METADATA_ARGUMENTS} | {"created_at": now}
-    errors = _ErrorReporter(args.file)
+    error_reporter = _ErrorReporter(args.file)
     with ExitStack() as stack:
         try:
             file = _open_standard_input() if args.file == "-" else stack.enter_context(open(args.file, "rb"))
-            reader = SuppressionFile(file, defaults, on_error=errors.report, encoding=args.encoding)
+            reader = SuppressionFile(file, defaults, on_error=error_reporter.report, encoding=args.encoding)
         except OSError as error:
             print(f"mtaq suppress: {exits.format_os_error(error)}", file=sys.stderr)
             return exits.status_for_os_error(error)
@@ -168,7 +168,7 @@ def _import(args: argparse.Namespace) -> int:
             raise
         finally:
             signal.signal(signal.SIGTERM, previous_handler)
-            errors.print_summary(reader)
+            error_reporter.print_summary(reader)
     if args.json:
         print(json.dumps({"imported": imported_count, "wrong": reader.invalid_count}, indent=2))
     else:
@@ -184,7 +184,7 @@ def _open_standard_input() -> BinaryIO:
     return buffer or io.BytesIO(sys.stdin.read().encode(errors="surrogateescape"))
 
 
-class _Progress:
+class _ImportProgress:
     """Reports import progress, frequently on a terminal and rarely otherwise."""
 
     def __init__(self) -> None:
@@ -212,21 +212,24 @@ class _ErrorReporter:
     """Prints the first errors in an imported file."""
 
     def __init__(self, name: str) -> None:
-        self._name = name
+        self._file_name = name
         self._printed_count = 0
 
     def report(self, line: int, error_message: str) -> None:
         """Print an import error, unless the maximum number of errors has already been printed."""
         if self._printed_count < _MAX_ERRORS_SHOWN:
             self._printed_count += 1
-            print(f"{self._name}:{line}: {error_message}", file=sys.stderr)
+            print(f"{self._file_name}:{line}: {error_message}", file=sys.stderr)
 
     def print_summary(self, reader: SuppressionFile) -> None:
         """Print the number of unreported errors and any notes on how the file was interpreted."""
         if reader.invalid_count > self._printed_count:
-            print(f"{self._name}: {reader.invalid_count - self._printed_count} more lines are invalid", file=sys.stderr)
+            print(
+                f"{self._file_name}: {reader.invalid_count - self._printed_count} more lines are invalid",
+                file=sys.stderr,
+            )
         for note in reader.notes:
-            print(f"{self._name}: {note}", file=sys.stderr)
+            print(f"{self._file_name}: {note}", file=sys.stderr)
 
 
 def _export(args: argparse.Namespace) -> int:

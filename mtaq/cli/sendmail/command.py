@@ -46,7 +46,7 @@ NO_USER = 67  # EX_NOUSER
 #: How long to wait for a restarting relay to open its ports. Kept short because a web request may be waiting.
 STARTUP_WAIT_S = 5.0
 
-_NO_RECIPIENTS = "no recipients: list them on the command line, or use -t", exits.USAGE
+_NO_RECIPIENTS_ERROR = "no recipients: list them on the command line, or use -t", exits.USAGE
 _NO_RECIPIENTS_IN_HEADERS = "no recipients in the To, Cc or Bcc headers or on the command line", exits.DATA
 
 #: Modes of ``-b``: m and a send, s speaks SMTP, v verifies recipients, p is mailq and i is newaliases.
@@ -129,11 +129,11 @@ def _send(args: argparse.Namespace) -> int:
     except ValueError as error:
         return print_error("send", error, exits.DATA)
     if not message.forward_paths:
-        return print_error("send", *(_NO_RECIPIENTS_IN_HEADERS if args.from_fields else _NO_RECIPIENTS))
+        return print_error("send", *(_NO_RECIPIENTS_IN_HEADERS if args.from_fields else _NO_RECIPIENTS_ERROR))
     if args.verbose:
         print_error("send", f"connecting to {server.host}:{server.port}")
     if args.mode == "v":
-        return _verify(message, server, hostname)
+        return _run_verify_mode(message, server, hostname)
     dsn = tuple(dsn_options.pop("dsn", ()) * len(message.forward_paths))
     submission = Submission(replace(message, dsn=dsn, **dsn_options))
     startup_wait_s = STARTUP_WAIT_S if args.server is None else 0
@@ -204,7 +204,7 @@ def _run_queue_command(args: argparse.Namespace) -> int:
     return main([*command, *([f"--config={args.config}"] if args.config else []), *args.overrides])
 
 
-def _verify(message: Transaction, server: Server, hostname: str) -> int:
+def _run_verify_mode(message: Transaction, server: Server, hostname: str) -> int:
     """Print the server's RCPT reply for each recipient."""
     try:
         replies = asyncio.run(verify_recipients(message, server.host, server.port, hostname))

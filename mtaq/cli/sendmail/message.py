@@ -122,30 +122,30 @@ def qualify_addresses(content: bytes, hostname: str) -> bytes:
     """Append *hostname* to addresses without a domain in From, To and the other address headers."""
     end = header_end(content)
 
-    def edit(field: re.Match[bytes]) -> bytes:
+    def qualify_field(field: re.Match[bytes]) -> bytes:
         return field[1] + _qualify_header_value(field[2].decode("latin-1"), hostname).encode("latin-1")
 
-    return _ADDRESS_FIELD.sub(edit, content[:end]) + content[end:]
+    return _ADDRESS_FIELD.sub(qualify_field, content[:end]) + content[end:]
 
 
 def _qualify_header_value(value: str, hostname: str) -> str:
     tokens: list[str] = []
-    mailbox: list[int] = []  # token indexes, excluding whitespace and comments
-    depth = 0
+    mailbox_indexes: list[int] = []  # token indexes, excluding whitespace and comments
+    comment_depth = 0
     for match in ADDRESS_TOKEN.finditer(value + ","):
         kind = match.lastgroup
         if kind == "open" or kind == "close":
-            depth = max(0, depth + (1 if kind == "open" else -1))
-        elif not depth and kind == "end":
-            address_index = next((index for index in mailbox if tokens[index].startswith("<")), None)
-            if address_index is None and len(mailbox) == 1:
-                address_index = mailbox[0]
+            comment_depth = max(0, comment_depth + (1 if kind == "open" else -1))
+        elif not comment_depth and kind == "end":
+            address_index = next((index for index in mailbox_indexes if tokens[index].startswith("<")), None)
+            if address_index is None and len(mailbox_indexes) == 1:
+                address_index = mailbox_indexes[0]
             if address_index is not None and (name := _UNQUALIFIED_NAME.fullmatch(tokens[address_index])) is not None:
                 tokens[address_index] = f"{name[1]}{name[2]}@{hostname}{name[3]}"
-        if not depth and kind in ("end", "group"):
-            mailbox = []
-        elif not depth and match[0].strip() and kind != "close":
-            mailbox.append(len(tokens))
+        if not comment_depth and kind in ("end", "group"):
+            mailbox_indexes = []
+        elif not comment_depth and match[0].strip() and kind != "close":
+            mailbox_indexes.append(len(tokens))
         tokens.append(match[0])
     return "".join(tokens)[:-1]
 

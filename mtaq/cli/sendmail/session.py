@@ -125,14 +125,17 @@ class Submission:
         if outcome.rejection is not None:
             return
         self._reject_non_ascii_recipients(session)
-        limits, transactions = session.extensions, 0
+        limits, transaction_count = session.extensions, 0
         while (
-            outcome.pending and outcome.rejection is None and session.ready and transactions != limits.max_transactions
+            outcome.pending
+            and outcome.rejection is None
+            and session.ready
+            and transaction_count != limits.max_transactions
         ):
-            transactions += 1
+            transaction_count += 1
             if limits.max_recipients is not None:
-                size_limit = max(MAX_BATCH_BYTES // len(self._message.content), MIN_BATCH_RECIPIENTS)
-                self._batch_size = min(self._batch_size, limits.max_recipients, size_limit)
+                max_recipients_by_size = max(MAX_BATCH_BYTES // len(self._message.content), MIN_BATCH_RECIPIENTS)
+                self._batch_size = min(self._batch_size, limits.max_recipients, max_recipients_by_size)
             batch = outcome.pending[: self._batch_size]
             session.begin(replace(self._message, forward_paths=tuple(batch)))
             try:
@@ -157,7 +160,7 @@ class Submission:
         outcome = self.outcome
         retry_recipients: list[Address] = []
         last_reply: HostReply | None = None  # the reply for recipients not rejected individually
-        not_rejected_count = limit_index = 0
+        not_rejected_count = first_over_limit_index = 0
         for index, (recipient, host_reply) in enumerate(zip(batch, session.replies, strict=True)):
             if host_reply is None and session.step.state == "message":
                 outcome.unconfirmed.append(recipient)
@@ -168,7 +171,7 @@ class Submission:
                 last_reply = host_reply
                 retry_recipients.append(recipient)
             elif not_rejected_count and is_recipient_limit(host_reply.reply):
-                limit_index = limit_index or index
+                first_over_limit_index = first_over_limit_index or index
                 retry_recipients.append(recipient)
                 continue
             else:
@@ -178,12 +181,12 @@ class Submission:
         outcome.pending = [*retry_recipients, *outcome.pending[len(batch) :]]
         if last_reply is not None and last_reply.accepted:
             outcome.replies.append(last_reply.reply)
-            if limit_index:
-                self._batch_size = min(self._batch_size, max(2 * limit_index, MIN_REDUCED_BATCH))
-        elif limit_index and (
+            if first_over_limit_index:
+                self._batch_size = min(self._batch_size, max(2 * first_over_limit_index, MIN_REDUCED_BATCH))
+        elif first_over_limit_index and (
             last_reply is None or last_reply.state != "message"
         ):  # some servers then reject the whole transaction
-            self._batch_size = limit_index
+            self._batch_size = first_over_limit_index
         elif last_reply is not None and is_too_many_recipients(last_reply.reply) and len(batch) > 1:
             self._batch_size = len(batch) // 2
         elif last_reply is not None:
@@ -274,8 +277,8 @@ class _Connection:
                     break  # the server replied early
             if not session.pending:
                 return
-            wait_s = CONTENT_TIMEOUT_S if session.step.phase == "dot" else COMMAND_TIMEOUT_S
-            deadline = asyncio.get_running_loop().time() + wait_s
+            timeout_s = CONTENT_TIMEOUT_S if session.step.phase == "dot" else COMMAND_TIMEOUT_S
+            deadline = asyncio.get_running_loop().time() + timeout_s
             while not session.receive_data(await self._read(stream, deadline)):
                 pass
 

@@ -128,11 +128,11 @@ async def _search_queues(settings: Settings, broker: Broker, query: Query) -> li
     """Find matching messages in the outbox, its delay queues and the dead-letter queue."""
     outbox, dead_letter_queue = settings.queues.rabbitmq_outbox, settings.queues.rabbitmq_dead
     rows: list[dict[str, Any]] = []
-    texts = [text.encode() for text in list_prefilter_strings(query)]
+    search_strings = [text.encode() for text in list_prefilter_strings(query)]
 
     def visit(message: ScannedMessage) -> None:
         searchable_bytes = message.body.lower() + message.correlation_id.lower().encode()
-        if searchable_bytes.isascii() and not any(text in searchable_bytes for text in texts):
+        if searchable_bytes.isascii() and not any(text in searchable_bytes for text in search_strings):
             return
         mail = QueuedMail(message)
         known_fields = describe_envelope(mail.properties) | describe_content(mail.properties) | {"message_id": mail.id}
@@ -147,13 +147,15 @@ async def _search_queues(settings: Settings, broker: Broker, query: Query) -> li
 
 def _build_queued_row(mail: QueuedMail) -> dict[str, Any]:
     next_attempt = mail.properties.get("nextattempt")
-    until = mail.headers.get(UNTIL_HEADER) or (next_attempt.get("time") if isinstance(next_attempt, dict) else None)
+    next_attempt_at = mail.headers.get(UNTIL_HEADER) or (
+        next_attempt.get("time") if isinstance(next_attempt, dict) else None
+    )
     return {
         "queue": mail.raw.queue,
         "message-id": mail.id,
         "recipient": mail.recipient,
         "cause": mail.cause,
-        "until": until,
+        "until": next_attempt_at,
         "attempts": len(mail.properties.get("results") or ()),
         "reason": mail.headers.get("reason"),
     }

@@ -48,13 +48,13 @@ def list_rotated_files(path: Path) -> list[Path]:
 
 
 def search(
-    paths: Sequence[Path], texts: Sequence[str], predicate: Callable[[dict[str, Any]], bool] | None = None
+    paths: Sequence[Path], search_strings: Sequence[str], predicate: Callable[[dict[str, Any]], bool] | None = None
 ) -> LogSearchResult:
     """Find the log lines that contain any of the search strings (ignoring case) and satisfy the predicate.
 
     Without a predicate, the strings are message or transaction IDs, and a line must belong to one of them.
     """
-    needles = [_to_transaction_id(text).lower().encode() for text in texts]
+    needles = [_to_transaction_id(text).lower().encode() for text in search_strings]
     lines: list[Line] = []
     problems: list[str] = []
     remaining_bytes = MAX_BYTES
@@ -65,7 +65,7 @@ def search(
                 lowercase_line = raw_line.lower()
                 if any(needle in lowercase_line for needle in needles) or not raw_line.isascii():
                     record = _parse_record(raw_line)
-                    if record is not None and (predicate(record) if predicate else belongs_to(record, texts)):
+                    if record is not None and (predicate(record) if predicate else belongs_to(record, search_strings)):
                         lines.append(Line(str(path), record))
                 if remaining_bytes < 0 or len(lines) >= MAX_MATCHES:
                     break

@@ -62,5 +62,5 @@ def _format_step(step: TraceStep) -> Iterator[str]:
     yield f"{step.at:%H:%M:%S.%f}"[:12].ljust(_INDENT_WIDTH) + step.title
     for line in textwrap.wrap(step.text, _WIDTH - _INDENT_WIDTH):
         yield " " * _INDENT_WIDTH + line
-    for milliseconds, direction, text in step.dialogue:
-        yield f"{milliseconds:>{_INDENT_WIDTH + 6}} {direction} {text}"
+    for elapsed_ms, direction, text in step.dialogue:
+        yield f"{elapsed_ms:>{_INDENT_WIDTH + 6}} {direction} {text}"

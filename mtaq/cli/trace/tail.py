@@ -47,24 +47,26 @@ def _run_tail(args: argparse.Namespace) -> int:
             "mtaq tail: the history is disabled (history-size is 0); see the application log instead", file=sys.stderr
         )
         return exits.UNAVAILABLE
-    print_record = _show_json if args.json else _show
+    print_record = _print_event_json if args.json else _print_event
     with SharedHistory(settings) as shared_history:
         shared_history.refresh()
         follower = HistoryFollower(history_directory(settings), include_recent=True)
-        _show_matching(
+        _print_matching_events(
             follower.read(), query, print_record, limit=MAX_LINES if query.since is not None else INITIAL_LINES
         )
         while True:
             time.sleep(POLL_INTERVAL_S)
             shared_history.keep_fresh()
-            omitted_count = _show_matching(follower.read(), query, print_record, limit=MAX_LINES)
+            omitted_count = _print_matching_events(follower.read(), query, print_record, limit=MAX_LINES)
             if omitted_count:
                 print(
                     f"mtaq: {omitted_count} more are not shown; add a search term to narrow the output", file=sys.stderr
                 )
 
 
-def _show_matching(records: list[Record], query: Query, print_record: Callable[[Record], None], *, limit: int) -> int:
+def _print_matching_events(
+    records: list[Record], query: Query, print_record: Callable[[Record], None], *, limit: int
+) -> int:
     """Show the newest *limit* records that match *query*, and return the number omitted."""
     matching_records = [record for record in records if query.matches(record)]
     for record in matching_records[-limit:]:
@@ -73,11 +75,11 @@ def _show_matching(records: list[Record], query: Query, print_record: Callable[[
     return max(0, len(matching_records) - limit)
 
 
-def _show_json(record: Record) -> None:
+def _print_event_json(record: Record) -> None:
     print(json.dumps(record, ensure_ascii=False))
 
 
-def _show(record: Record) -> None:
+def _print_event(record: Record) -> None:
     print(sanitize_text(format_event(record)))
 
 

@@ -56,7 +56,7 @@ class ShareAgent:
         self._lease = lease
         self._events = events
         self._instance = lease.instance
-        self._data_id = read_instance_id(data_directory)
+        self._data_directory_id = read_instance_id(data_directory)
         self._lock_path = run_directory / "delivery-shares.lock"
         self._lock: RangeLocks | None = None  # set while this worker is the agent
         self._managed_limits: dict[str, SharedLimit] = {}
@@ -66,7 +66,7 @@ class ShareAgent:
         self._unchanged_pools: dict[str, tuple[int, int]] = {}
         #: Whether an earlier write may still be committed. Rewriting every record then makes it fail.
         self._must_rewrite = True
-        self._reported_at = self._count_usage_at = self._kept_at = -math.inf
+        self._reported_at = self._next_usage_count_at = self._permits_kept_at = -math.inf
         self._has_waiting_instance = False  # whether an instance is waiting for its first permits of a pool
         self._stopping = False
         self._task: asyncio.Task[None] | None = None
@@ -176,10 +176,10 @@ class ShareAgent:
         if now - self._reported_at < REPORT_INTERVAL_S:
             return
         usage = None
-        if now >= self._count_usage_at:
+        if now >= self._next_usage_count_at:
             started_at = time.thread_time()
             usage = self._count_usage(now)
-            self._count_usage_at = now + (time.thread_time() - started_at) / USAGE_CPU_FRACTION
+            self._next_usage_count_at = now + (time.thread_time() - started_at) / USAGE_CPU_FRACTION
         await self.store.report(self._instance, usage)
         self._reported_at = now
         self._unchanged_pools.clear()  # time alone can call for a move
@@ -209,7 +209,7 @@ class ShareAgent:
             rebalancer = Rebalancer(
                 shares=self._shares,
                 instance=instance,
-                data_id=self._data_id,
+                data_id=self._data_directory_id,
                 now=snapshot.now,
                 owned=owned_partitions,
                 kept=kept_partitions,
@@ -221,7 +221,7 @@ class ShareAgent:
             changes, grants = self._rebalance_pools(snapshot, rebalancer)
             if (
                 (kept_partitions != owned_partitions or self._stopping)
-                and self._pool_used_permits(snapshot, kept_partitions)
+                and self._request_pools_for_used_permits(snapshot, kept_partitions)
                 and may_release
             ):
                 roster.partitions[instance] = kept_partitions
@@ -238,16 +238,16 @@ class ShareAgent:
 
         failed_keys = await self._save(changes)
         for key in grants.keys() - failed_keys:
-            self._apply(key, *grants[key])
+            self._apply_grant(key, *grants[key])
         if is_member and ROSTER_KEY not in failed_keys:
             table.partitions, table.synced_at = kept_partitions, self._shares.now()
-        is_moving = (
+        is_handover_pending = (
             bool(failed_keys)
             or kept_partitions != owned_partitions
             or kept_partitions != roster.partitions.get(instance)
             or not kept_partitions
         )
-        interval_s = FAST_INTERVAL_S if is_moving or self._has_waiting_instance else INTERVAL_S
+        interval_s = FAST_INTERVAL_S if is_handover_pending or self._has_waiting_instance else INTERVAL_S
         return min(max(interval_s, cpu_s / ROUND_CPU_FRACTION), MAX_INTERVAL_S)
 
     def _rebalance_pools(
@@ -285,7 +285,7 @@ class ShareAgent:
         share = self._shares.table.read(self._managed_limits[key], now)
         return self._unchanged_pools[key] == (version, share.allowed) and now >= share.wanted_until
 
-    def _pool_used_permits(self, snapshot: Snapshot, kept_partitions: int) -> bool:
+    def _request_pools_for_used_permits(self, snapshot: Snapshot, kept_partitions: int) -> bool:
         """Request a pool for each limit that is using permits from the partitions being handed over.
 
         The pool tells the next owner of those partitions that the permits are still in use. Return whether all
@@ -294,8 +294,8 @@ class ShareAgent:
         connections, is_complete = self._shares.slots.count_by_tag(), True
         for share in self._shares.table.scan(self._shares.now()):
             limit = share.limit
-            used = connections[limit.tag] if limit.kind is Kind.CONNECTIONS else sum(share.counts)
-            if limit.kind is Kind.DAILY or max(used, share.allowed) <= limit.permits_in(kept_partitions):
+            used_permits = connections[limit.tag] if limit.kind is Kind.CONNECTIONS else sum(share.counts)
+            if limit.kind is Kind.DAILY or max(used_permits, share.allowed) <= limit.permits_in(kept_partitions):
                 continue
             row = snapshot.records.get(pool_key(limit))
             if row is None or self._instance not in PermitPool.decode(row[1]).holders:
@@ -312,7 +312,7 @@ class ShareAgent:
         self._must_rewrite = False
         return failed_keys
 
-    def _apply(self, key: str, grant: Grant, held: int) -> None:
+    def _apply_grant(self, key: str, grant: Grant, held: int) -> None:
         self._shares.table.update(self._managed_limits[key], self._shares.now(), grant)
         self._held_permits[key] = held
         if grant is restore_home_share:
@@ -325,8 +325,8 @@ class ShareAgent:
         Repeating this also keeps the table from evicting managed shares, which would bring back lent permits.
         """
         now = self._shares.now()
-        if self._lock is not None and now - self._kept_at >= REPORT_INTERVAL_S:
-            self._kept_at = now
+        if self._lock is not None and now - self._permits_kept_at >= REPORT_INTERVAL_S:
+            self._permits_kept_at = now
             for key, limit in self._managed_limits.items():
                 with contextlib.suppress(TimeoutError):
                     self._shares.table.update(

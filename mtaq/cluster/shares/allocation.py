@@ -22,14 +22,18 @@ def allocate(permits: int, holders: Mapping[str, Holder], *, floor: int = 0) -> 
         if holders[instance].step <= permits - sum(targets.values()):
             targets[instance] = holders[instance].step
     one_permit_each = dict.fromkeys(holders, 1)
-    steps = {instance: max(holder.step, 1) for instance, holder in holders.items()}
-    _raise_evenly(targets, dict.fromkeys(holders, floor), one_permit_each, permits)
-    _raise_evenly(targets, {instance: holder.need for instance, holder in holders.items()}, steps, permits)
-    _raise_evenly(targets, {instance: holder.home for instance, holder in holders.items()}, one_permit_each, permits)
+    step_sizes = {instance: max(holder.step, 1) for instance, holder in holders.items()}
+    _raise_targets_evenly(targets, dict.fromkeys(holders, floor), one_permit_each, permits)
+    _raise_targets_evenly(targets, {instance: holder.need for instance, holder in holders.items()}, step_sizes, permits)
+    _raise_targets_evenly(
+        targets, {instance: holder.home for instance, holder in holders.items()}, one_permit_each, permits
+    )
     return targets
 
 
-def _raise_evenly(targets: dict[str, int], goals: Mapping[str, int], steps: Mapping[str, int], permits: int) -> None:
+def _raise_targets_evenly(
+    targets: dict[str, int], goals: Mapping[str, int], step_sizes: Mapping[str, int], permits: int
+) -> None:
     """Distribute the remaining permits, raising the smallest allocations first.
 
     *targets* holds each instance's allocation and is updated in place. An allocation grows in multiples of the
@@ -38,7 +42,7 @@ def _raise_evenly(targets: dict[str, int], goals: Mapping[str, int], steps: Mapp
 
     def targets_at_level(level: int) -> dict[str, int]:
         return {
-            instance: max(target, goals[instance] if goals[instance] <= level else level - level % steps[instance])
+            instance: max(target, goals[instance] if goals[instance] <= level else level - level % step_sizes[instance])
             for instance, target in targets.items()
         }
 
@@ -52,6 +56,6 @@ def _raise_evenly(targets: dict[str, int], goals: Mapping[str, int], steps: Mapp
         low, high = (middle, high) if sum(targets_at_level(middle).values()) <= permits else (low, middle - 1)
     targets.update(targets_at_level(low))
     for instance in targets:
-        shortfall = min(goals[instance] - targets[instance], steps[instance])
+        shortfall = min(goals[instance] - targets[instance], step_sizes[instance])
         if 0 < shortfall <= permits - sum(targets.values()):
             targets[instance] += shortfall

@@ -107,15 +107,15 @@ class LocalShares:
             self._update(limit, mark_saturated)
 
     def _check_rate(self, share: Share, limit: SharedLimit, amount: int, burst: int, now: float) -> float:
-        amount, used = min(amount, limit.permits), sum(share.counts)
-        if used + amount > share.allowed:
+        amount, used_permits = min(amount, limit.permits), sum(share.counts)
+        if used_permits + amount > share.allowed:
             if self._can_borrow(share):
-                return self._wait_for_permits(share, limit, amount, now, is_starved=not used)
+                return self._wait_for_permits(share, limit, amount, now, is_starved=not used_permits)
             if amount > share.allowed:
                 return math.inf
-            return max(share.free_in_s(used + amount - share.allowed, now), 0.001)
+            return max(share.free_in_s(used_permits + amount - share.allowed, now), 0.001)
         share.blocked_at = 0.0
-        if used + 2 * amount > share.allowed:  # keep the last permits while the connection opens
+        if used_permits + 2 * amount > share.allowed:  # keep the last permits while the connection opens
             share.step, share.wanted_until = amount, now + WANTED_S
         wait_s = min(self._pace_wait_s(share, burst, now), POLL_S)
         if wait_s > 0:

@@ -47,7 +47,7 @@ class Roster:
         Partitions are assigned round-robin, so that even a limit with few permits is spread across the instances.
         """
         instances = sorted({instance, *self.partitions})
-        return sum(1 << number for number in range(instances.index(instance), PARTITIONS, len(instances)))
+        return sum(1 << partition for partition in range(instances.index(instance), PARTITIONS, len(instances)))
 
     def join(self, instance: str) -> None:
         """Add an instance if it is new, and let it claim any of its assigned partitions that are free."""

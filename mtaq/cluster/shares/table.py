@@ -18,10 +18,10 @@ T = TypeVar("T")
 #: A rate's window is counted in this many buckets. One more is kept, so a permit is never freed early.
 BUCKETS = 60
 
-_SETS = 4096
+_SET_COUNT = 4096
 _MAX_COUNT = 2**32 - 1
-_STATE = struct.Struct("<B8s8sQd?6Q5d2x")  # padded for ``SharedTable.payloads``
-_PAYLOAD_BYTES = _STATE.size + 4 * (BUCKETS + 1)
+_STATE_STRUCT = struct.Struct("<B8s8sQd?6Q5d2x")  # padded for ``SharedTable.payloads``
+_PAYLOAD_BYTES = _STATE_STRUCT.size + 4 * (BUCKETS + 1)
 _PARTITIONS_BYTES = PARTITIONS // 8
 _SYNCED_AT = struct.Struct("<d")
 _SYNCED_AT_OFFSET = 16
@@ -76,11 +76,11 @@ class Share:
 
     def free_in_s(self, amount: int, now: float) -> float:
         """Return the seconds until the given number of used permits leave the rate window and become free again."""
-        buckets = 0
-        while amount > 0 and buckets <= BUCKETS:
-            amount -= self.counts[BUCKETS - buckets]
-            buckets += 1
-        return max(0.0, (self.bucket + buckets) * self.window_s / BUCKETS - now)
+        bucket_count = 0
+        while amount > 0 and bucket_count <= BUCKETS:
+            amount -= self.counts[BUCKETS - bucket_count]
+            bucket_count += 1
+        return max(0.0, (self.bucket + bucket_count) * self.window_s / BUCKETS - now)
 
 
 _get_state = attrgetter(*(field.name for field in fields(Share)[:-1]))
@@ -94,7 +94,7 @@ class ShareTable:
     """
 
     def __init__(self, path: Path) -> None:
-        self._table = SharedTable(path, b"shares\0\1", _PAYLOAD_BYTES, boot_id(), sets=_SETS)
+        self._table = SharedTable(path, b"shares\0\1", _PAYLOAD_BYTES, boot_id(), sets=_SET_COUNT)
 
     @property
     def partitions(self) -> int:
@@ -128,7 +128,7 @@ class ShareTable:
         def transform(payload: bytes) -> tuple[bytes, T]:
             share = self._unpack(payload, now, limit)
             result = change(share)
-            return _STATE.pack(*_get_state(share)) + share.counts.tobytes(), result
+            return _STATE_STRUCT.pack(*_get_state(share)) + share.counts.tobytes(), result
 
         return self._table.update(limit.key, now, transform, must_lock=True)
 
@@ -143,7 +143,7 @@ class ShareTable:
         self._table.close()
 
     def _unpack(self, payload: bytes, now: float, limit: SharedLimit | None = None) -> Share:
-        share = Share(*_STATE.unpack_from(payload), array("I", payload[_STATE.size :]))  # type: ignore[call-arg]
+        share = Share(*_STATE_STRUCT.unpack_from(payload), array("I", payload[_STATE_STRUCT.size :]))  # type: ignore[call-arg]
         if not share.kind and limit is not None:
             share.kind, share.key, share.tag = limit.kind, limit.key, limit.tag
             share.permits, share.window_s = limit.permits, limit.window_s

@@ -119,7 +119,7 @@ class IdempotencyStore:
         self._path = path
         self._ttl_s = ttl_s
         self._db: sqlite3.Connection | None = None
-        self._running: set[bytes] = set()
+        self._running_request_ids: set[bytes] = set()
         self._secret_responses = SecretResponses()
         self._lock = threading.Lock()
 
@@ -147,31 +147,33 @@ class IdempotencyStore:
     def _begin(self, request_id: bytes, digest: bytes, now: int) -> StoredResponse | None:
         db = self._connection()
         self._delete_expired(now)
-        inserted = db.execute(
+        insert_cursor = db.execute(
             "INSERT OR IGNORE INTO requests (name, content, ends_at) VALUES (?, ?, ?)",
             (request_id, digest, now + self._ttl_s),
         )
-        if inserted.rowcount:
-            db.execute("DELETE FROM requests WHERE number <= ?", ((inserted.lastrowid or 0) - MAX_REQUESTS,))
-            self._running.add(request_id)
+        if insert_cursor.rowcount:
+            db.execute("DELETE FROM requests WHERE number <= ?", ((insert_cursor.lastrowid or 0) - MAX_REQUESTS,))
+            self._running_request_ids.add(request_id)
             return None
         stored_digest, status, response = db.execute(
             "SELECT content, status, answer FROM requests WHERE name = ?", (request_id,)
         ).fetchone()
-        earlier_request = EarlierRequest(stored_digest, status, response, is_running=request_id in self._running)
+        earlier_request = EarlierRequest(
+            stored_digest, status, response, is_running=request_id in self._running_request_ids
+        )
         return self._secret_responses.restore(request_id, replay_response(earlier_request, digest))
 
     def finish(self, request_id: bytes, response: StoredResponse) -> None:
         """Store the response to a request."""
         with self._lock, contextlib.suppress(sqlite3.Error):  # the request succeeded, so respond anyway
-            self._running.discard(request_id)
+            self._running_request_ids.discard(request_id)
             statement = "UPDATE requests SET status = ?, answer = ? WHERE name = ?"
             self._connection().execute(statement, (*self._secret_responses.redact(request_id, response), request_id))
 
     def discard(self, request_id: bytes) -> None:
         """Discard a failed request so that it can be retried."""
         with self._lock, contextlib.suppress(sqlite3.Error):
-            self._running.discard(request_id)
+            self._running_request_ids.discard(request_id)
             self._connection().execute("DELETE FROM requests WHERE name = ?", (request_id,))
 
     def list_requests(self, after_id: bytes, limit: int) -> list[LocalRequest]:

@@ -20,7 +20,7 @@ router = APIRouter(route_class=IdempotentRoute)
 Outcome = Literal["all", "delivered", "waiting", "failed", "refused", "consumed", "unknown"]
 SearchQuery = Annotated[str, Query(description="Search terms, such as `to:ann@example.com since:2h`.")]
 
-_CSV: dict[int | str, dict[str, Any]] = {200: {"content": {"text/csv": {"schema": {"type": "string"}}}}}
+_CSV_RESPONSES: dict[int | str, dict[str, Any]] = {200: {"content": {"text/csv": {"schema": {"type": "string"}}}}}
 
 
 @router.get("/messages")
@@ -31,7 +31,7 @@ async def messages(
     return await console.messages(query, outcome=outcome, cursor=cursor)
 
 
-@router.get("/messages.csv", response_class=StreamingResponse, responses=_CSV)
+@router.get("/messages.csv", response_class=StreamingResponse, responses=_CSV_RESPONSES)
 async def export_messages(console: ConsoleDep, query: SearchQuery = "", outcome: Outcome = "all") -> StreamingResponse:
     """Export all results of a search as CSV."""
     return StreamingResponse(console.message_queries.export_csv(query, outcome), media_type="text/csv")

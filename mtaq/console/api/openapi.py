@@ -105,10 +105,10 @@ _ERROR_DESCRIPTIONS = {
 
 def install_openapi(app: FastAPI) -> None:
     """Make the application serve the extended OpenAPI document instead of FastAPI's default one."""
-    generate = app.openapi
+    generate_base_document = app.openapi
 
     def openapi() -> Schema:
-        document = generate()  # cached by FastAPI
+        document = generate_base_document()  # cached by FastAPI
         if "security" not in document:
             _complete_document(document)
         return document
@@ -125,20 +125,20 @@ def _complete_document(document: Schema) -> None:
         "bearerAuth": {"type": "http", "scheme": "bearer", "description": "An API token from `mtaq token make`."}
     }
     document["security"] = [{"bearerAuth": []}]
-    problem = {CONTENT_TYPE: {"schema": {"$ref": "#/components/schemas/Problem"}}}
+    problem_content = {CONTENT_TYPE: {"schema": {"$ref": "#/components/schemas/Problem"}}}
     for path, operations in document["paths"].items():
         is_inject = path.endswith("/inject")
         for method, operation in operations.items():
-            status_applies = {
+            is_applicable_by_status = {
                 "404": "{" in path or method != "get",
                 "409": method != "get",
                 "413": "requestBody" in operation,
                 "429": is_inject,
             }
             operation["responses"] |= {
-                status: {"description": text, "content": problem}
+                status: {"description": text, "content": problem_content}
                 for status, text in _ERROR_DESCRIPTIONS.items()
-                if status_applies.get(status, True)
+                if is_applicable_by_status.get(status, True)
             }
             if is_inject:
                 schema = {"$ref": "#/components/schemas/OutboxMessage"}

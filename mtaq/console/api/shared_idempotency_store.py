@@ -32,7 +32,7 @@ class SharedRequests:
     def __init__(self, database: SharedDatabase, local: IdempotencyStore, *, ttl_s: int) -> None:
         self._database = database
         self._table = ApiRequestTable(database)
-        self._local = local
+        self._local_store = local
         self._ttl_s = ttl_s
         self._upload_lock = asyncio.Lock()
         self._upload_after_id: bytes | None = b""  # None once the upload is complete
@@ -97,7 +97,7 @@ class SharedRequests:
     async def _upload_local_requests(self) -> None:
         async with self._upload_lock:
             while self._upload_after_id is not None:
-                page = await asyncio.to_thread(self._local.list_requests, self._upload_after_id, UPLOAD_PAGE_SIZE)
+                page = await asyncio.to_thread(self._local_store.list_requests, self._upload_after_id, UPLOAD_PAGE_SIZE)
                 if page:
                     await self._table.upload(page)
                 self._upload_after_id = page[-1].id if page else None

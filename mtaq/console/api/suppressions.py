@@ -28,7 +28,7 @@ from mtaq.state.suppressions import Suppression
 router = APIRouter()
 idempotent_router = APIRouter(route_class=IdempotentRoute)  # imports are idempotent anyway and need no key
 
-_CSV: dict[int | str, dict[str, Any]] = {200: {"content": {"text/csv": {"schema": {"type": "string"}}}}}
+_CSV_RESPONSES: dict[int | str, dict[str, Any]] = {200: {"content": {"text/csv": {"schema": {"type": "string"}}}}}
 #: Any content type is accepted. Client generators understand this one, and the file may be in any encoding.
 _BINARY_FILE_CONTENT = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
 _REQUEST_BODY_SCHEMA = {"requestBody": {"required": True, "content": _BINARY_FILE_CONTENT}}
@@ -43,7 +43,7 @@ async def suppressions(
     return await console.suppressed.list(find, cursor)
 
 
-@router.get("/suppressions.csv", response_class=StreamingResponse, responses=_CSV)
+@router.get("/suppressions.csv", response_class=StreamingResponse, responses=_CSV_RESPONSES)
 async def file(console: ConsoleDep) -> StreamingResponse:
     """Export all suppressions as CSV, in the format of `POST /suppressions/import`."""
     chunks = console.suppressed.export_csv()

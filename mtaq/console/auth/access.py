@@ -59,7 +59,7 @@ class AccessMiddleware:
         self._app = app
         self._options = options
         self._sessions = sessions
-        self._tokens = tokens
+        self._get_tokens = tokens
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Reject the request or pass it to the application."""
@@ -129,7 +129,7 @@ class AccessMiddleware:
         )
 
     def _authenticate_token(self, token: str) -> Viewer | None:
-        api_token = self._tokens().get(hash_token(token))
+        api_token = self._get_tokens().get(hash_token(token))
         return (
             None if api_token is None else Viewer(api_token.name, expand_scopes(api_token.scopes), is_api_client=True)
         )

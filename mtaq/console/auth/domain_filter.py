@@ -20,8 +20,8 @@ def filter_event(record: Record, domains: Sequence[str] | None) -> Record | None
     visible_recipients = [address for address in _list_recipients(record) if _is_visible(address, domains)]
     if not visible_recipients:
         return None
-    count = {"recipients": len(visible_recipients)} if "recipients" in record else {}
-    return {**record, "forward_path": " ".join(visible_recipients), **count}
+    recipient_count_field = {"recipients": len(visible_recipients)} if "recipients" in record else {}
+    return {**record, "forward_path": " ".join(visible_recipients), **recipient_count_field}
 
 
 def filter_trace(records: Iterable[Record], domains: Sequence[str], sender: str) -> list[dict[str, Any]]:
@@ -30,7 +30,7 @@ def filter_trace(records: Iterable[Record], domains: Sequence[str], sender: str)
     Their delivery attempts and SMTP transcripts are removed too.
     """
     filtered_records: list[Record] = []
-    hidden_attempts = set()
+    hidden_attempt_keys = set()
     for record in records:
         recipients = _list_recipients(record)
         if not recipients or _is_visible(str(record.get("reverse_path", sender)), domains):
@@ -45,11 +45,11 @@ def filter_trace(records: Iterable[Record], domains: Sequence[str], sender: str)
         elif (visible_record := filter_event(record, domains)) is not None:
             filtered_records.append(visible_record)
         else:
-            hidden_attempts.add(_make_attempt_key(record))
+            hidden_attempt_keys.add(_make_attempt_key(record))
     return [
         dict(record)
         for record in filtered_records
-        if "event" in record or _make_attempt_key(record) not in hidden_attempts
+        if "event" in record or _make_attempt_key(record) not in hidden_attempt_keys
     ]
 
 

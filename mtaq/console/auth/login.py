@@ -40,17 +40,17 @@ class LoginFailures:
     """Tracks failed logins per client."""
 
     def __init__(self) -> None:
-        self._clients: dict[str, deque[float]] = {}
+        self._failure_times_by_client: dict[str, deque[float]] = {}
 
     def add(self, client: str, now: float) -> None:
         """Record a failed login."""
-        if len(self._clients) >= _MAX_CLIENTS:
-            del self._clients[next(iter(self._clients))]
-        self._clients.setdefault(client, deque(maxlen=MAX_FAILURES)).append(now)
+        if len(self._failure_times_by_client) >= _MAX_CLIENTS:
+            del self._failure_times_by_client[next(iter(self._failure_times_by_client))]
+        self._failure_times_by_client.setdefault(client, deque(maxlen=MAX_FAILURES)).append(now)
 
     def is_locked_out(self, client: str, now: float) -> bool:
         """Return whether *client* has too many recent failures."""
-        failures = self._clients.get(client)
+        failures = self._failure_times_by_client.get(client)
         return failures is not None and len(failures) == MAX_FAILURES and now - failures[0] < FAILURE_WINDOW_S
 
 

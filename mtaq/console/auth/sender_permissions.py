@@ -109,11 +109,11 @@ async def _charge_quota(quotas: QuotaStore, quota: Quota, *, dry_run: bool) -> Q
     try:
         if not dry_run:
             return await quotas.charge(quota, 1)
-        limit = (await quotas.usage(quota)).exceeded_limit(quota, 1)
+        exceeded_limit = (await quotas.usage(quota)).exceeded_limit(quota, 1)
     except QuotaExceeded as error:
-        limit = str(error)
+        exceeded_limit = str(error)
     except (BrokerError, ConfigError) as error:
         raise FieldError("recipient", f"The quota cannot be checked ({error}). Try again later.", 503) from error
-    if limit is not None:
-        raise FieldError("recipient", f"The sending quota of {limit} has been reached. Try again later.", 429)
+    if exceeded_limit is not None:
+        raise FieldError("recipient", f"The sending quota of {exceeded_limit} has been reached. Try again later.", 429)
     return None

@@ -34,9 +34,9 @@ class Sessions:
                 file.write(secrets.token_bytes(_KEY_BYTES))
         except FileExistsError:
             pass
-        self._credentials = credentials
+        self._get_fingerprint = credentials
         self._logout_directory = key_file.with_suffix(".logouts")
-        self._logouts = {path.name for path in self._logout_directory.glob("*-*")}
+        self._revoked_session_ids = {path.name for path in self._logout_directory.glob("*-*")}
         self._key = key_file.read_bytes()
         if len(self._key) < _KEY_BYTES:
             raise OSError(
@@ -62,11 +62,11 @@ class Sessions:
         session = self._verify(cookie, now)
         if session is None:
             return
-        self._logouts.add(session[0])
+        self._revoked_session_ids.add(session[0])
         self._logout_directory.mkdir(mode=0o700, exist_ok=True)
         (self._logout_directory / session[0]).touch()
-        for expired_id in [session_id for session_id in self._logouts if _is_expired(session_id, now)]:
-            self._logouts.remove(expired_id)
+        for expired_id in [session_id for session_id in self._revoked_session_ids if _is_expired(session_id, now)]:
+            self._revoked_session_ids.remove(expired_id)
             (self._logout_directory / expired_id).unlink(missing_ok=True)
 
     def _verify(self, cookie: str, now: float) -> tuple[str, str] | None:
@@ -79,10 +79,10 @@ class Sessions:
         if not hmac.compare_digest(self._sign(payload).encode(), signature.encode()):
             return None
         session_id, _, user = payload.partition(":")
-        return None if session_id in self._logouts or _is_expired(session_id, now) else (session_id, user)
+        return None if session_id in self._revoked_session_ids or _is_expired(session_id, now) else (session_id, user)
 
     def _sign(self, payload: str) -> str:
-        signed_text = repr((payload, self._credentials(payload.partition(":")[2])))
+        signed_text = repr((payload, self._get_fingerprint(payload.partition(":")[2])))
         return hmac.new(self._key, signed_text.encode(), hashlib.sha256).hexdigest()
 
 

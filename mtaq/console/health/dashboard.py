@@ -84,42 +84,45 @@ def _build_headline(state: ConsoleState, alerts: Sequence[Concern] | None, now: 
 
 def _build_pipeline(state: ConsoleState, now: int) -> list[Station]:
     """Return the stages of the mail pipeline, which show where a backlog is forming."""
-    total, queues = state.traffic.all, state.settings.queues
-    received_count, delivered_count = total.total("received", now, 60), total.total("delivered", now, 60)
-    is_known = bool(state.traffic.since)
-    inbox = get_current_depth(state, queues.rabbitmq_inbox)
-    outbox = get_current_depth(state, queues.rabbitmq_outbox)
+    traffic_counts, queues = state.traffic.all, state.settings.queues
+    received_count, delivered_count = (
+        traffic_counts.total("received", now, 60),
+        traffic_counts.total("delivered", now, 60),
+    )
+    has_traffic_data = bool(state.traffic.since)
+    inbox_depth = get_current_depth(state, queues.rabbitmq_inbox)
+    outbox_depth = get_current_depth(state, queues.rabbitmq_outbox)
     age_s = estimate_inbox_age_s(state, now)
     has_script = queues.rabbitmq_inbox not in (None, queues.rabbitmq_outbox)
     script_rate = (
         compute_out_rate(state, queues.rabbitmq_inbox, compute_inbox_in_rate(state, now)) if has_script else None
     )
-    consumers = 0 if inbox is None else inbox.consumers
-    sessions = total.total("sessions", now, 60)
+    consumer_count = 0 if inbox_depth is None else inbox_depth.consumers
+    session_count = traffic_counts.total("sessions", now, 60)
     return [
         Station(
-            name="received", amount=received_count if is_known else None, unit="a min",
-            note=f"{pluralize(sessions, 'session')} in the last minute",
+            name="received", amount=received_count if has_traffic_data else None, unit="a min",
+            note=f"{pluralize(session_count, 'session')} in the last minute",
         ),
         Station(
-            name="inbox", amount=None if inbox is None else inbox.ready, unit="wait",
-            note="" if inbox is None else "empty" if not inbox.ready
+            name="inbox", amount=None if inbox_depth is None else inbox_depth.ready, unit="wait",
+            note="" if inbox_depth is None else "empty" if not inbox_depth.ready
             else f"oldest: about {format_duration(age_s)}" if age_s is not None else "",
-            tone="lost" if inbox is not None and inbox.ready and not consumers else "plain",
+            tone="lost" if inbox_depth is not None and inbox_depth.ready and not consumer_count else "plain",
         ),
         Station(
             name="script", amount=script_rate, unit="a min",
-            note="not used" if not has_script else "" if inbox is None
-            else pluralize(consumers, "consumer") if consumers else "no consumers",
-            tone="lost" if has_script and inbox is not None and inbox.ready and not consumers else "plain",
+            note="not used" if not has_script else "" if inbox_depth is None
+            else pluralize(consumer_count, "consumer") if consumer_count else "no consumers",
+            tone="lost" if has_script and inbox_depth and inbox_depth.ready and not consumer_count else "plain",
         ),
         Station(
-            name="outbox", amount=None if outbox is None else outbox.ready, unit="wait",
-            note="" if outbox is None else pluralize(outbox.consumers, "worker", "workers") + " connected",
+            name="outbox", amount=None if outbox_depth is None else outbox_depth.ready, unit="wait",
+            note="" if outbox_depth is None else pluralize(outbox_depth.consumers, "worker", "workers") + " connected",
         ),
         Station(
-            name="delivered", amount=delivered_count if is_known else None, unit="a min",
-            note=f"{pluralize(total.total('deferred', now, 60), 'deferral')} in the last minute", tone="gone",
+            name="delivered", amount=delivered_count if has_traffic_data else None, unit="a min",
+            note=f"{pluralize(traffic_counts.total('deferred', now, 60), 'deferral')} in the last minute", tone="gone",
         ),
     ]  # fmt: skip
 
@@ -152,14 +155,14 @@ def reconcile(parts: Mapping[str, int], total: int | None) -> dict[str, int]:
 
 def _build_due_bars(due_counts: Mapping[str, Mapping[int, int]], total: int | None) -> list[Bar]:
     """Group the waiting messages by the time until their next delivery attempt."""
-    buckets, low = {}, 0
-    for high, name in _DUE_BUCKETS:
+    buckets, start_minute = {}, 0
+    for end_minute, name in _DUE_BUCKETS:
         buckets[name] = sum(
             amount
-            for minutes in due_counts.values()
-            for minute, amount in minutes.items()
-            if low <= minute and (high is None or minute < high)
+            for counts_by_minute in due_counts.values()
+            for minute, amount in counts_by_minute.items()
+            if start_minute <= minute and (end_minute is None or minute < end_minute)
         )
-        low = high or low
+        start_minute = end_minute or start_minute
     counts = reconcile(buckets, total) if total != 0 else {}
     return [Bar(name="Unknown" if name == "unknown" else name, amount=amount) for name, amount in counts.items()]

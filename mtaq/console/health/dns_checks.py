@@ -83,20 +83,20 @@ class DnsMonitor:
         """Check one batch of the records that are due."""
         rules = self._state.rules.get("dkim_keys", ())
         keys = {(key.id, key.pem): key for key in rules if isinstance(key, DkimKey)}
-        names = list(self.addresses().items())
+        ptr_keys = list(self.addresses().items())
         self._dkim_results = {key_id: self._dkim_results[key_id] for key_id in keys if key_id in self._dkim_results}
-        self._ptr_results = {name: self._ptr_results[name] for name in names if name in self._ptr_results}
-        now, interval_s = utc_now(), max(RECHECK_INTERVAL_S, len(keys) + len(names))
+        self._ptr_results = {name: self._ptr_results[name] for name in ptr_keys if name in self._ptr_results}
+        now, interval_s = utc_now(), max(RECHECK_INTERVAL_S, len(keys) + len(ptr_keys))
 
         def is_due(ptr_result: DkimRecordStatus | PtrStatus | None) -> bool:
             return ptr_result is None or ptr_result.at is None or (now - ptr_result.at).total_seconds() >= interval_s
 
         due_keys = [key for key_id, key in keys.items() if is_due(self._dkim_results.get(key_id))][:_BATCH_SIZE]
-        due_names = [name for name in names if is_due(self._ptr_results.get(name))][:_BATCH_SIZE]
-        records = await asyncio.gather(*map(self._check_dkim, due_keys))
-        ptr_result = await asyncio.gather(*(self._check_ptr(ip, ehlo_name) for ip, ehlo_name in due_names))
-        self._dkim_results |= {(key.id, key.pem): record for key, record in zip(due_keys, records, strict=True)}
-        self._ptr_results |= zip(due_names, ptr_result, strict=True)
+        due_ptr_keys = [name for name in ptr_keys if is_due(self._ptr_results.get(name))][:_BATCH_SIZE]
+        dkim_statuses = await asyncio.gather(*map(self._check_dkim, due_keys))
+        ptr_result = await asyncio.gather(*(self._check_ptr(ip, ehlo_name) for ip, ehlo_name in due_ptr_keys))
+        self._dkim_results |= {(key.id, key.pem): record for key, record in zip(due_keys, dkim_statuses, strict=True)}
+        self._ptr_results |= zip(due_ptr_keys, ptr_result, strict=True)
 
     async def _check_dkim(self, key: DkimKey) -> DkimRecordStatus:
         answer = await self._resolver.bounded_lookup(timeout_s=DNS_TIMEOUT_S)(DnsQuery(key.id, "TXT"))

@@ -26,15 +26,15 @@ class ResourceMonitor:
         self.certificates: list[CertificateInfo] = []
         self.disk_full_s: float | None = None
         self._settings = settings
-        self._free_samples: deque[tuple[float, int]] = deque(maxlen=int(RETENTION_S / SAMPLE_INTERVAL_S))
+        self._free_space_samples: deque[tuple[float, int]] = deque(maxlen=int(RETENTION_S / SAMPLE_INTERVAL_S))
 
     def sample(self, now: float) -> None:
         """Check certificate expiry and free disk space, if a check is due."""
-        if self._free_samples and now - self._free_samples[-1][0] < SAMPLE_INTERVAL_S:
+        if self._free_space_samples and now - self._free_space_samples[-1][0] < SAMPLE_INTERVAL_S:
             return
         disk = os.statvfs(self._settings.process.data_directory)
-        self._free_samples.append((now, disk.f_bavail * disk.f_frsize))
-        self.disk_full_s = estimate_seconds_until_full(self._free_samples)
+        self._free_space_samples.append((now, disk.f_bavail * disk.f_frsize))
+        self.disk_full_s = estimate_seconds_until_full(self._free_space_samples)
         self.certificates = list(read_certificates(self._settings))
 
 

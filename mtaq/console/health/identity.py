@@ -98,8 +98,8 @@ def _build_signing_status(state: ConsoleState, dns: DnsMonitor, keys: Sequence[D
 
 
 def _build_certificate_row(certificate: CertificateInfo) -> CertificateRow:
-    days = (certificate.expires_at.timestamp() - time.time()) / _DAY_S
-    text = "Expired" if days < 0 else f"Expires in {pluralize(int(days), 'day')}"
+    days_left = (certificate.expires_at.timestamp() - time.time()) / _DAY_S
+    text = "Expired" if days_left < 0 else f"Expires in {pluralize(int(days_left), 'day')}"
     tone = _TONES[check_expiry(certificate, now=utc_now()).severity]
     return CertificateRow(
         path=certificate.path,
@@ -116,7 +116,7 @@ def _build_address_list(state: ConsoleState, dns: DnsMonitor) -> AddressList:
         status, counts = dns.ptr_status(ip, ehlo_name), state.traffic.source_counts(ip)
         text, tone = _PTR_LABELS[status.state]
         first_attempts = sum(ip_counts.total("first", now, HOUR_S) for ip_counts in counts)
-        first_delivered = sum(ip_counts.total("first_delivered", now, HOUR_S) for ip_counts in counts)
+        first_attempt_deliveries = sum(ip_counts.total("first_delivered", now, HOUR_S) for ip_counts in counts)
         pools = [
             pool.name for pool in state.rules.get("pools", ()) if isinstance(pool, Pool) and _is_pool_member(pool, ip)
         ]
@@ -131,7 +131,7 @@ def _build_address_list(state: ConsoleState, dns: DnsMonitor) -> AddressList:
                 looked_at=status.at,
                 pools=pools,
                 per_minute=sum(ip_counts.total("delivered", now, 60) for ip_counts in counts),
-                first_try=first_delivered / first_attempts if first_attempts else None,
+                first_try=first_attempt_deliveries / first_attempts if first_attempts else None,
                 warm_ups=_describe_warm_ups(state, ip, pools),
             )
         )

@@ -41,8 +41,8 @@ def _summarize_cluster(instances: Sequence[InstanceState], alerts: Sequence[Conc
         return "the relay is not responding", "lost"
     if len(live_instances) < len(instances):
         return f"{len(live_instances)} of {len(instances)} hosts responding", "later"
-    processes = pluralize(sum(instance.processes for instance in live_instances), "process", "processes")
-    summary = f"{pluralize(len(live_instances), 'host')}, {processes}"
+    process_count_text = pluralize(sum(instance.processes for instance in live_instances), "process", "processes")
+    summary = f"{pluralize(len(live_instances), 'host')}, {process_count_text}"
     if alerts is None:
         return summary, "plain"
     if not alerts:

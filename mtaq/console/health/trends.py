@@ -25,14 +25,14 @@ def check_trends(state: ConsoleState, now: float) -> list[Problem]:
 
 def _check_site_error_rates(state: ConsoleState, now: float) -> Iterator[Problem]:
     for site, counts in state.traffic.by_site().items():
-        attempts = {name: counts.total(name, int(now), WINDOW_S) for name in ("delivered", "deferred", "failed")}
-        total = sum(attempts.values())
+        attempt_counts = {name: counts.total(name, int(now), WINDOW_S) for name in ("delivered", "deferred", "failed")}
+        total = sum(attempt_counts.values())
         if total < MIN_ATTEMPTS:
             continue
         backlog = state.history.digest.sites.get(site)
         waiting_count = 0 if backlog is None else backlog.total
         for event, limit, verb in (("deferred", MAX_DEFERRAL_RATE, "defers"), ("failed", MAX_FAILURE_RATE, "rejects")):
-            rate = attempts[event] / total
+            rate = attempt_counts[event] / total
             if rate <= limit or (event == "failed" and rate < 2 * state.history.baseline_failure_rates.get(site, 0.0)):
                 continue
             if event == "deferred" and (backlog is None or "retry" not in backlog.causes):  # it has recovered

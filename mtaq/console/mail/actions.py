@@ -50,7 +50,7 @@ class MailActions:
     def __init__(self, state: ConsoleState, queries: MessageQueries, audit: AuditRecorder) -> None:
         self._state = state
         self._queries = queries
-        self._audit = audit
+        self._record_audit = audit
 
     async def _select_rows(self, selection: MessageSelection) -> list[MessageRow]:
         """Return the selected messages.
@@ -73,7 +73,7 @@ class MailActions:
             FieldError: The message does not exist or is not visible to the user.
         """
         [row, *_] = await self._select_rows(MessageSelection([id]))
-        return await self._audit(await flush(self._state, site="", ids=[row.id], dry_run=False))
+        return await self._record_audit(await flush(self._state, site="", ids=[row.id], dry_run=False))
 
     async def resend(self, selection: MessageSelection, *, dry_run: bool) -> Effect:
         """Resend the selected messages whose content was retained.
@@ -89,7 +89,9 @@ class MailActions:
             self._state.queues.broker, self._state.settings, rows, unfinished=waiting_ids, dry_run=dry_run
         )
         resends = [resend for resend in results if resend.new_id]
-        skip_reasons = Counter(_skip_reason(resend, rows[resend.id]) for resend in results if not resend.new_id)
+        skip_reasons = Counter(
+            _describe_skip_reason(resend, rows[resend.id]) for resend in results if not resend.new_id
+        )
         if not resends:
             raise FieldError(
                 "ids",
@@ -113,7 +115,7 @@ class MailActions:
         if dry_run:
             sentences.append(Chip(text="Sending cannot be undone."))
         command = f"mtaq resend {' '.join(resend.id for resend in resends)}"
-        return await self._audit(
+        return await self._record_audit(
             Effect(sentences=sentences, command=command, done=not dry_run, ids=[resend.new_id for resend in resends])
         )
 
@@ -126,9 +128,9 @@ class MailActions:
             FieldError: A value is invalid, or no message has a valid recipient.
             StateUnavailable: The database is unreachable.
         """
-        parsed = parse_arguments(_SUPPRESSION_ARGUMENTS, {name: text for name, text in texts.items() if text})
-        if parsed.errors:
-            raise FieldError(*next(iter(parsed.errors.items())))
+        parsed_form = parse_arguments(_SUPPRESSION_ARGUMENTS, {name: text for name, text in texts.items() if text})
+        if parsed_form.errors:
+            raise FieldError(*next(iter(parsed_form.errors.items())))
         addresses = {}
         for row in await self._select_rows(selection):
             with contextlib.suppress(ValueError):
@@ -137,7 +139,7 @@ class MailActions:
             raise FieldError("ids", "None of these messages has a recipient that could be suppressed.", 409)
         now = utc_now()
         entries = [
-            build_from_arguments(Suppression, parsed.values | {"pattern": address}, created_at=now)
+            build_from_arguments(Suppression, parsed_form.values | {"pattern": address}, created_at=now)
             for address in addresses
         ]
         reason, expires_at = entries[0].reason, entries[0].expires_at
@@ -155,8 +157,8 @@ class MailActions:
                 return SuppressionChange(entries, replaced)
 
         change = await run_in_thread(apply_change, timeout_s=QUERY_TIMEOUT_S)
-        names = list(addresses)
-        recipients_text = names[0] if len(names) == 1 else spell_count(len(names), "recipient")
+        address_list = list(addresses)
+        recipients_text = address_list[0] if len(address_list) == 1 else spell_count(len(address_list), "recipient")
         expiry_text = (
             "until the suppression is removed" if expires_at is None else f"until {expires_at:%d %B %Y, %H:%M} UTC"
         )
@@ -170,13 +172,13 @@ class MailActions:
                     )
                 )
             )
-        waiting_count = await self._count_queued(names)
+        waiting_count = await self._count_queued(address_list)
         if waiting_count:
             text = f"{spell_count(waiting_count, 'queued message')} to the suppressed recipients will fail."
             sentences.append(Chip(text=text, tone="later"))
-        option = f" --reason {shlex.quote(reason)}" if reason else ""
-        command = f"mtaq suppress add {' '.join(map(shlex.quote, names))}{option}"
-        return Effect(sentences=sentences, command=command, done=not dry_run, ids=names), change
+        reason_option = f" --reason {shlex.quote(reason)}" if reason else ""
+        command = f"mtaq suppress add {' '.join(map(shlex.quote, address_list))}{reason_option}"
+        return Effect(sentences=sentences, command=command, done=not dry_run, ids=address_list), change
 
     async def _count_queued(self, addresses: Sequence[str]) -> int:
         matches = await self._queries.search(" ".join(f"to:{address}" for address in addresses[:50]), outcome="waiting")
@@ -206,7 +208,7 @@ def _describe_resent(resends: Sequence[ResendResult], rows: dict[str, MessageRow
     return f"{subject} {verb} to {row.recipient} again."
 
 
-def _skip_reason(result: ResendResult, row: MessageRow) -> str:
+def _describe_skip_reason(result: ResendResult, row: MessageRow) -> str:
     if row.outcome == "refused":
         return "it was rejected by the SMTP server and never stored"
     return result.note

@@ -47,21 +47,21 @@ async def cancel_selected(
         outcome=selection.outcome,
         is_allowed=lambda record: filter_event(record, domains) is not None,
     )
-    is_current: list[bool] = []
+    catch_up_results: list[bool] = []
 
     async def find_pending() -> list[PendingMessage]:
-        timeout_s = _FINAL_CATCH_UP_TIMEOUT_S if is_current else CATCH_UP_TIMEOUT_S / 2
-        is_current.append(await state.history.catch_up(timeout_s))
+        timeout_s = _FINAL_CATCH_UP_TIMEOUT_S if catch_up_results else CATCH_UP_TIMEOUT_S / 2
+        catch_up_results.append(await state.history.catch_up(timeout_s))
         return await queries.run(lambda index: _find_pending(index, selection, state), SELECTION_TIMEOUT_S)
 
     report = await cancel_messages(
         state.queues.broker, state.settings, request, find_pending, author=get_current_author(), dry_run=dry_run
     )
-    if not is_current[-1]:
+    if not catch_up_results[-1]:
         report.warnings.append("The search index is still catching up, so more messages may match.")
     affected_messages = [message for message in report.messages if message.result in ("cancelled", "deleted")]
     return CancelEffect(
-        sentences=_describe(report, bounce=bounce, dry_run=dry_run),
+        sentences=_describe_report(report, bounce=bounce, dry_run=dry_run),
         command=request.command,
         done=not dry_run,
         ids=[message.id for message in affected_messages],
@@ -87,7 +87,7 @@ def _find_pending(index: MailIndex, selection: MessageSelection, state: ConsoleS
     return pending_messages
 
 
-def _describe(report: CancelReport, *, bounce: bool, dry_run: bool) -> list[Chip]:
+def _describe_report(report: CancelReport, *, bounce: bool, dry_run: bool) -> list[Chip]:
     def count_text(count: int, noun: str, action: str) -> str:
         return f"{pluralize(count, noun)} {'will be' if dry_run else 'was' if count == 1 else 'were'} {action}."
 

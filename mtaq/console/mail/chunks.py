@@ -19,26 +19,26 @@ def read_oldest_chunks(paths: Iterable[Path], positions: Mapping[str, int]) -> t
     its file does.
     """
     unread_files = [(path, positions.get(path.name, 0)) for path in paths]
-    starts = [
+    unread_prefixes = [
         (start, path, position)
         for path, position in unread_files
         if (start := _read(path, position, _LINE_PREFIX_BYTES))
     ]
     chunks: dict[str, bytes] = {}
-    horizon: bytes | None = None
-    for start, path, position in sorted(starts, key=lambda item: read_timestamp(item[0])):
-        if horizon is not None and read_timestamp(start) > horizon:
+    cutoff: bytes | None = None
+    for start, path, position in sorted(unread_prefixes, key=lambda item: read_timestamp(item[0])):
+        if cutoff is not None and read_timestamp(start) > cutoff:
             break
         data = _read(path, position, CHUNK_BYTES)
         chunk = data[: data.rfind(b"\n") + 1]
         if len(data) == CHUNK_BYTES:
             chunk = chunk or data  # skip it; mtaq never writes lines this long
             ends_at = max(read_timestamp(chunk[chunk.rfind(b"\n", 0, -1) + 1 :]), read_timestamp(start))
-            horizon = ends_at if horizon is None else min(horizon, ends_at)
+            cutoff = ends_at if cutoff is None else min(cutoff, ends_at)
         chunks[path.name] = chunk
-    if horizon is not None:
-        chunks = {name: _cut_after(chunk, horizon) for name, chunk in chunks.items()}
-    return {name: chunk for name, chunk in chunks.items() if chunk}, horizon is not None
+    if cutoff is not None:
+        chunks = {name: _cut_after(chunk, cutoff) for name, chunk in chunks.items()}
+    return {name: chunk for name, chunk in chunks.items() if chunk}, cutoff is not None
 
 
 def _read(path: Path, position: int, size_bytes: int) -> bytes:
@@ -52,12 +52,12 @@ def _read(path: Path, position: int, size_bytes: int) -> bytes:
         return b""
 
 
-def _cut_after(chunk: bytes, horizon: bytes) -> bytes:
-    """Remove the trailing lines of a chunk whose timestamps are later than the cutoff, *horizon*."""
+def _cut_after(chunk: bytes, cutoff: bytes) -> bytes:
+    """Remove the trailing lines of a chunk whose timestamps are later than the cutoff."""
     end = len(chunk)
     while end:
         start = chunk.rfind(b"\n", 0, end - 1) + 1
-        if read_timestamp(chunk[start : min(end, start + _LINE_PREFIX_BYTES)]) <= horizon:
+        if read_timestamp(chunk[start : min(end, start + _LINE_PREFIX_BYTES)]) <= cutoff:
             break
         end = start
     return chunk[:end]

@@ -34,7 +34,7 @@ _LIST_AWAITING_SCRIPT_SQL = (
     "SELECT id, recipient, sender, queue FROM messages INDEXED BY waiting"
     " WHERE state = 0 AND site IS NULL AND cause = 'script' AND next_at IS NULL AND at < ? AND queue = ? LIMIT ?"
 )
-_SCRIPT_QUEUES = (
+_LIST_SCRIPT_QUEUES_SQL = (
     "SELECT DISTINCT queue FROM messages INDEXED BY waiting"
     " WHERE state = 0 AND site IS NULL AND cause = 'script' AND next_at IS NULL AND at < ? AND queue IS NOT NULL"
 )
@@ -54,7 +54,7 @@ class DepartureWatcher:
         self._events = events
         self._drained_at: dict[str, float] = {}
         self._outbox_empty_since: float | None = None
-        self._dead_letters = 0
+        self._dead_letter_count = 0
         self._needs_rescan = False
 
     async def run(self) -> None:
@@ -72,7 +72,7 @@ class DepartureWatcher:
         settings, monitor = self._state.settings, self._state.queues
         history = self._state.history
         if history.sharing is not None and not history.sharing.is_watcher:
-            self._outbox_empty_since, self._dead_letters = None, 0
+            self._outbox_empty_since, self._dead_letter_count = None, 0
             return
         if monitor.unavailable_since is not None or not monitor.depths or not await history.catch_up(1.0):
             return
@@ -80,27 +80,29 @@ class DepartureWatcher:
         outbox, dead_letter_queue = settings.queues.rabbitmq_outbox, settings.queues.rabbitmq_dead
         watched_queues = get_script_queue_names(settings)
         depths = await monitor.broker.depths([outbox, dead_letter_queue, *watched_queues])
-        has_changed = total_depth(depths[dead_letter_queue]) != self._dead_letters
-        if has_changed or self._needs_rescan:
+        has_dead_letter_count_changed = total_depth(depths[dead_letter_queue]) != self._dead_letter_count
+        if has_dead_letter_count_changed or self._needs_rescan:
             await self._record_rejected_by_script()
-            self._needs_rescan = has_changed and history.sharing is not None  # their history may not have arrived yet
-            self._dead_letters = total_depth(depths[dead_letter_queue])
-        is_drained = {name for name, depth in depths.items() if depth is not None and not depth.ready}
-        self._drained_at |= dict.fromkeys(is_drained & watched_queues, now)
+            self._needs_rescan = (
+                has_dead_letter_count_changed and history.sharing is not None
+            )  # their history may not have arrived yet
+            self._dead_letter_count = total_depth(depths[dead_letter_queue])
+        drained_queues = {name for name, depth in depths.items() if depth is not None and not depth.ready}
+        self._drained_at |= dict.fromkeys(drained_queues & watched_queues, now)
         if drained_at := max(self._drained_at.values(), default=0.0):
-            for (queue,) in await self._query(_SCRIPT_QUEUES, min(drained_at, now - SETTLE_S)):
-                names = watched_queues.intersection(queue.split())
+            for (queue,) in await self._query(_LIST_SCRIPT_QUEUES_SQL, min(drained_at, now - SETTLE_S)):
+                queue_names = watched_queues.intersection(queue.split())
                 # Mail that a script passed on gets its first event only when it leaves the outbox.
-                is_final = settings.queues.rabbitmq_inbox not in names
-                if names and (is_final or outbox in is_drained):
-                    cutoff = min(now - SETTLE_S, *(self._drained_at.get(name, 0.0) for name in names)) - lag_s
+                is_final = settings.queues.rabbitmq_inbox not in queue_names
+                if queue_names and (is_final or outbox in drained_queues):
+                    cutoff = min(now - SETTLE_S, *(self._drained_at.get(name, 0.0) for name in queue_names)) - lag_s
                     rows = await self._query(_LIST_AWAITING_SCRIPT_SQL, cutoff, queue, BATCH_SIZE)
-                    if self._dead_letters > MAX_DEAD_LETTERS:  # they may be among the unread dead letters
+                    if self._dead_letter_count > MAX_DEAD_LETTERS:  # they may be among the unread dead letters
                         await self._record(MESSAGE_MISSING, rows, {})
                     else:
-                        await self._record(MESSAGE_CONSUMED, rows, {"queue": " ".join(sorted(names))})
-        is_empty = depths[outbox] is not None and not total_depth(depths[outbox])
-        self._outbox_empty_since = (self._outbox_empty_since or now) if is_empty else None
+                        await self._record(MESSAGE_CONSUMED, rows, {"queue": " ".join(sorted(queue_names))})
+        is_outbox_empty = depths[outbox] is not None and not total_depth(depths[outbox])
+        self._outbox_empty_since = (self._outbox_empty_since or now) if is_outbox_empty else None
         if self._outbox_empty_since is not None:
             # A message that is being delivered is in no queue's count.
             cutoff = now - settings.deliver.delivery_attempt_timeout - SETTLE_S
@@ -122,12 +124,12 @@ class DepartureWatcher:
                 )
 
         await self._state.queues.broker.scan(dead_letter_queue, collect, limit=MAX_DEAD_LETTERS)
-        new_messages = await self._queries.run(
+        unrecorded_dead_letters = await self._queries.run(
             lambda index: [
                 record for record in records if index.query(_IS_AWAITING_SCRIPT_SQL, (record["message_id"],))
             ]
         )
-        await asyncio.to_thread(record_events, self._state.settings, OUTBOX_DEAD, new_messages, at=utc_now())
+        await asyncio.to_thread(record_events, self._state.settings, OUTBOX_DEAD, unrecorded_dead_letters, at=utc_now())
 
     async def _query(self, statement: str, *values: object) -> list[sqlite3.Row]:
         return await self._queries.run(lambda index: index.query(statement, values))

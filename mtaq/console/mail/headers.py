@@ -25,7 +25,7 @@ SCAN_TIMEOUT_S = 20.0
 MAX_HEADERS, MAX_VALUE_CHARS = 200, 2000
 
 #: The properties of a message object that become headers.
-_OBJECT_HEADERS = ("from", "to", "cc", "reply-to", "subject")
+_MIME_OBJECT_HEADERS = ("from", "to", "cc", "reply-to", "subject")
 
 
 async def find_headers(state: ConsoleState, queries: MessageQueries, id: str) -> MessageHeaders:
@@ -78,7 +78,7 @@ async def find_headers(state: ConsoleState, queries: MessageQueries, id: str) ->
 def _parse_headers(properties: Mapping[str, Any]) -> list[MessageHeader]:
     mime = properties.get("mime")
     if isinstance(mime, dict):
-        fields = [(name.title(), str(mime[name])) for name in _OBJECT_HEADERS if mime.get(name)]
+        fields = [(name.title(), str(mime[name])) for name in _MIME_OBJECT_HEADERS if mime.get(name)]
     else:
         header_section = read_header_section(properties).decode(errors="replace")
         fields = [

@@ -68,12 +68,12 @@ class HistoryReader:
         self.sharing = sharing
         self._directory = directory
         self._index_path = index
-        self._size_bytes = max(_MIN_INDEX_BYTES, int(size_bytes * _INDEX_FRACTION))
-        self._age_s = age.total_seconds()
+        self._max_index_bytes = max(_MIN_INDEX_BYTES, int(size_bytes * _INDEX_FRACTION))
+        self._max_age_s = age.total_seconds()
         self._on_events = on_events
         self._outbox = outbox
         self._read_until = 0.0
-        self._wake = threading.Event()
+        self._wakeup = threading.Event()
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="history", daemon=True)
 
@@ -86,7 +86,7 @@ class HistoryReader:
     def close(self) -> None:
         """Stop the reader thread."""
         self._stopping.set()
-        self._wake.set()
+        self._wakeup.set()
         if self.sharing is not None:
             self.sharing.close()
         self._thread.join(timeout=5)
@@ -99,7 +99,7 @@ class HistoryReader:
         deadline = time.monotonic() + timeout_s
         is_complete = self.sharing is None or await self.sharing.catch_up(timeout_s / 2)
         started_at = time.monotonic()
-        self._wake.set()
+        self._wakeup.set()
         while self._read_until < started_at and self._thread.is_alive():
             if time.monotonic() > deadline:
                 return False
@@ -121,7 +121,7 @@ class HistoryReader:
         positions = index.positions()
         next_digest_at = next_cleanup_at = next_baseline_at = 0.0
         while not self._stopping.is_set():
-            self._wake.clear()
+            self._wakeup.clear()
             started_at = time.monotonic()
             self.is_behind = self._read_chunks(index, positions)
             if not self.is_behind:
@@ -132,13 +132,13 @@ class HistoryReader:
                 next_digest_at = time.time() + max(DIGEST_INTERVAL_S, 10 * (time.time() - now))
             if now >= next_cleanup_at:
                 next_cleanup_at = now + CLEANUP_INTERVAL_S
-                index.prune(size_bytes=self._size_bytes, not_before=now - self._age_s)
+                index.prune(size_bytes=self._max_index_bytes, not_before=now - self._max_age_s)
             if now >= next_baseline_at:
                 next_baseline_at = now + BASELINE_INTERVAL_S
-                index.compact_counts(now, self._age_s)
+                index.compact_counts(now, self._max_age_s)
                 self.baseline_failure_rates = index.baseline_failure_rates(now)
             if not self.is_behind:
-                self._wake.wait(READ_INTERVAL_S)
+                self._wakeup.wait(READ_INTERVAL_S)
 
     def _read_chunks(self, index: MailIndex, positions: dict[str, int]) -> bool:
         """Index the oldest unread events of all files, and return whether more remain."""

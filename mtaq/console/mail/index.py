@@ -110,11 +110,11 @@ class MailIndex:
 
     def size_bytes(self) -> int:
         """Return the number of bytes in use, excluding free pages."""
-        pages, free_pages, size = (
+        pages, free_pages, page_size = (
             int(self._db.execute(f"PRAGMA {name}").fetchone()[0])
             for name in ("page_count", "freelist_count", "page_size")
         )
-        return (pages - free_pages) * size
+        return (pages - free_pages) * page_size
 
     def query(self, statement: str, values: Sequence[Any] = ()) -> list[sqlite3.Row]:
         """Run a SELECT statement and return all rows."""

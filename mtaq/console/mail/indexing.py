@@ -59,7 +59,7 @@ _ATTEMPT_COLUMNS = ("last", "state", "cause", "next_at", "site", "host", "source
 _COLUMNS = ("id", "recipient", "at", "sender", "tags", "attempts", *_DETAIL_COLUMNS, *_ATTEMPT_COLUMNS)
 _EMPTY_ROW = dict.fromkeys(_COLUMNS)
 
-_KEY = "id = :id AND recipient = :recipient"
+_KEY_CONDITION = "id = :id AND recipient = :recipient"
 _NEXT_NUMBER = (
     f"(SELECT coalesce(max(number) + 1, CAST({{at}} AS INTEGER) * {ROWS_PER_SECOND}) FROM messages"
     f" WHERE number >= CAST({{at}} AS INTEGER) * {ROWS_PER_SECOND}"
@@ -89,14 +89,15 @@ _LACKS_DETAILS_SQL = " OR ".join(
 _UPDATE_ATTEMPT_SQL = (
     f"UPDATE messages SET {', '.join(f'{name} = :{name}' for name in _ATTEMPT_COLUMNS)}, tags = coalesce(:tags, tags),"
     " attempts = coalesce(:attempts, attempts), keeps_content = coalesce(:keeps_content, keeps_content)"
-    f" WHERE {_KEY} AND last <= :last"
+    f" WHERE {_KEY_CONDITION} AND last <= :last"
 )
 _IS_OPEN = f"state IN ({WAITING}, {CONSUMED}, {UNKNOWN})"
 #: A hold or deferral from before a purge, or before a result recovered from the journal, must not revive the message.
 _IS_NOT_CLOSED_SINCE = f"(coalesce(cause, '') NOT IN ('purged', 'recovered') OR noted < :last OR :state <> {WAITING})"
 #: A first event after the final outcome belongs to a new message that reuses the ID. The old row gets a suffix.
 _ARCHIVE_SQL = (
-    f"UPDATE OR IGNORE messages SET id = id || '.0' || number WHERE {_KEY} AND state IN ({DELIVERED}, {FAILED})"
+    f"UPDATE OR IGNORE messages SET id = id || '.0' || number WHERE {_KEY_CONDITION} AND state IN ({DELIVERED}, "
+    f"{FAILED})"
     " AND max(last, coalesce(noted, 0)) < :last AND cause IS NOT 'dead' AND cause IS NOT 'recovered'"
 )
 #: A consumer script may change the recipient.
@@ -109,7 +110,7 @@ _FIND_WITHOUT_ID = (
     f" AND id LIKE '{SYNTHETIC_ID_PREFIX}%' AND (:attempts IS NULL OR coalesce(attempts, 0) < :attempts)"
     " ORDER BY last LIMIT 1"
 )
-_MAX_SKEW_S, _CORRECTION_S = MAX_CLOCK_SKEW.total_seconds(), 0.001
+_MAX_SKEW_S, _SKEW_CORRECTION_S = MAX_CLOCK_SKEW.total_seconds(), 0.001
 #: Finds a message without an ID of which a later attempt was read first. Only a first event has ``keeps_content``.
 _FIND_RETRIED_WITHOUT_ID = (
     f"SELECT id FROM messages WHERE recipient = :recipient AND +sender = :sender AND id LIKE '{SYNTHETIC_ID_PREFIX}%'"
@@ -121,15 +122,15 @@ _FIND_PROGRESS = (
     " WHERE id = :id AND (recipient = :recipient OR cause = 'script') ORDER BY recipient <> :recipient LIMIT 1"
 )
 _IS_LATER_MESSAGE = (
-    f"SELECT 1 FROM messages WHERE {_KEY} AND state IN ({DELIVERED}, {FAILED}) AND attempts = 1"
+    f"SELECT 1 FROM messages WHERE {_KEY_CONDITION} AND state IN ({DELIVERED}, {FAILED}) AND attempts = 1"
     " AND coalesce(cause, '') NOT IN ('dead', 'purged', 'recovered')"
 )
-_RAISE_ATTEMPTS = (
-    f"UPDATE messages SET attempts = :attempts WHERE {_KEY} AND coalesce(attempts, 0) < :attempts"
+_INCREASE_ATTEMPTS_SQL = (
+    f"UPDATE messages SET attempts = :attempts WHERE {_KEY_CONDITION} AND coalesce(attempts, 0) < :attempts"
     " AND cause IS NOT 'queued'"
 )
 #: What each note changes, and which messages it applies to.
-_NOTES = {
+_NOTE_UPDATES = {
     "message.cancelled": ("is_cancelled = 1", f"state = {WAITING}"),
     "message.purged": (
         f"state = {FAILED}, cause = 'purged', node = :node",
@@ -167,8 +168,8 @@ class Indexer:
     def __init__(self, db: sqlite3.Connection, outbox: str) -> None:
         self._db = db
         self._outbox = outbox
-        self._sites: dict[str, int] = {}
-        self._nodes: dict[str, int] = {}
+        self._site_ids: dict[str, int] = {}
+        self._node_ids: dict[str, int] = {}
         self._has_several_nodes = False
 
     def apply(self, records: Iterable[Record]) -> None:
@@ -204,7 +205,7 @@ class Indexer:
                 if is_recovered_result(record):
                     state = DELIVERED if record["outcome"] == "delivered" else FAILED
                     changes.append((record, self._parse_event(record, state, "recovered") | {"attempts": None}))
-            elif event in _NOTES or event == "message.injected":
+            elif event in _NOTE_UPDATES or event == "message.injected":
                 changes.append((record, self._parse_event(record, *_NOTE_STATES.get(event, (WAITING, "queued")))))
         if self._db.executemany(_INSERT_RECEIVED, map(itemgetter(*_COLUMNS), received_rows.values())).rowcount < len(
             received_rows
@@ -226,19 +227,19 @@ class Indexer:
         if event == "message.injected":
             self._db.execute(_ARCHIVE_SQL, row)
             self._insert_or_fill(row | {"owner": record.get("user", "")})
-        elif event in _NOTES:
+        elif event in _NOTE_UPDATES:
             self._apply_note(event, row)
         elif event == "outbox.dead":  # for a finished message, the dead letter is only its result
             if not self._update(f"{_UPDATE_ATTEMPT_SQL} AND {_IS_OPEN}", row):
                 self._insert_or_fill(row)
         elif self._update(f"{_UPDATE_ATTEMPT_SQL} AND {_IS_OPEN}", row):
             if "shape" in record:  # an injected template has its subject only now
-                self._db.execute(f"{_FILL_DETAILS_SQL} WHERE {_KEY} AND ({_LACKS_DETAILS_SQL})", row)
+                self._db.execute(f"{_FILL_DETAILS_SQL} WHERE {_KEY_CONDITION} AND ({_LACKS_DETAILS_SQL})", row)
         else:
             if row["attempts"] in (None, 1):
                 self._db.execute(_ARCHIVE_SQL, row)
             if not self._db.execute(f"{_UPDATE_ATTEMPT_SQL} AND {_IS_NOT_CLOSED_SINCE}", row).rowcount:
-                self._add_new_or_late(row)
+                self._add_new_or_late_attempt(row)
 
     def _correct_clock_skew(self, stage: Stage, row: Row) -> None:
         """Correct an event's time if clock skew between hosts puts it out of order with the message's latest event."""
@@ -255,11 +256,11 @@ class Indexer:
             stored_progress = MessageProgress(Stage.QUEUED if cause in _QUEUED_CAUSES else Stage.UNFINISHED, attempts)
         progress = MessageProgress(stage, row["attempts"])
         if row["last"] < stored_at and stored_progress.precedes(progress):
-            row |= {"last": stored_at + _CORRECTION_S, "node": None}
+            row |= {"last": stored_at + _SKEW_CORRECTION_S, "node": None}
         elif row["last"] >= stored_at and progress.precedes(stored_progress):
-            row |= {"last": stored_at - _CORRECTION_S, "node": None}
+            row |= {"last": stored_at - _SKEW_CORRECTION_S, "node": None}
 
-    def _add_new_or_late(self, row: Row) -> None:
+    def _add_new_or_late_attempt(self, row: Row) -> None:
         """Index a delivery event whose message is not in the index yet, or already has a newer event."""
         if not self._has_several_nodes:
             self._insert_or_fill(row)
@@ -267,17 +268,17 @@ class Indexer:
             # The ID was used again, and that result was read first. Do what _ARCHIVE_SQL would have done.
             self._db.execute(_INSERT, row | {"id": f"{row['id']}.0{int(row['last'] * 1e6)}"})
         elif not self._insert_or_fill(row) and row["state"] == WAITING:
-            self._db.execute(_RAISE_ATTEMPTS, row)
+            self._db.execute(_INCREASE_ATTEMPTS_SQL, row)
 
     def _apply_note(self, event: str, row: Row) -> None:
-        assignments, condition = _NOTES[event]
-        statement = f"UPDATE messages SET {assignments}, noted = :last WHERE {_KEY} AND {condition}"
+        assignments, condition = _NOTE_UPDATES[event]
+        statement = f"UPDATE messages SET {assignments}, noted = :last WHERE {_KEY_CONDITION} AND {condition}"
         if self._update(statement, row) or event in ("message.consumed", "message.missing"):
             return
         if event == "delivery.duplicate":
             self._db.execute(_INSERT, row)
         elif self._db.execute(_INSERT, row | {"last": 0}).rowcount:  # its earlier events are yet to be read
-            self._db.execute(f"UPDATE messages SET {assignments}, noted = :last WHERE {_KEY}", row)
+            self._db.execute(f"UPDATE messages SET {assignments}, noted = :last WHERE {_KEY_CONDITION}", row)
 
     def _update(self, statement: str, row: Row) -> bool:
         """Run *statement* on a message's row, and return whether a row was updated.
@@ -293,8 +294,8 @@ class Indexer:
         """Insert *row*, or fill in the details that the stored row lacks; return whether it was inserted."""
         if self._db.execute(_INSERT, row).rowcount:
             return True
-        self._db.execute(f"{_FILL_DETAILS_SQL} WHERE {_KEY}", row)
-        self._db.execute(_RENUMBER.format(key=_KEY), row)
+        self._db.execute(f"{_FILL_DETAILS_SQL} WHERE {_KEY_CONDITION}", row)
+        self._db.execute(_RENUMBER.format(key=_KEY_CONDITION), row)
         return False
 
     def _find_synthetic_id(self, record: Record, row: Row) -> str:
@@ -352,23 +353,23 @@ class Indexer:
             "code": get("reply_code"),
             "enhanced": get("enhanced_code"),
             "answer": _truncate(get("reply_text")),
-            "node": self._nodes.get(node := str(get("node"))) or self._add_node(node),
+            "node": self._node_ids.get(node := str(get("node"))) or self._add_node(node),
         }
 
     def _add_node(self, name: str) -> int:
         self._db.execute("INSERT OR IGNORE INTO nodes (name) VALUES (?)", (name,))
-        self._nodes = dict(self._db.execute("SELECT name, id FROM nodes"))
-        self._has_several_nodes = len(self._nodes) > 1
-        return self._nodes[name]
+        self._node_ids = dict(self._db.execute("SELECT name, id FROM nodes"))
+        self._has_several_nodes = len(self._node_ids) > 1
+        return self._node_ids[name]
 
     def _get_site_id(self, name: str) -> int:
-        site_id = self._sites.get(name)
+        site_id = self._site_ids.get(name)
         if site_id is None:
             self._db.execute("INSERT OR IGNORE INTO sites (name) VALUES (?)", (name,))
             site_id = int(self._db.execute("SELECT id FROM sites WHERE name = ?", (name,)).fetchone()[0])
-            if len(self._sites) > _MAX_CACHED_SITES:
-                self._sites.clear()
-            self._sites[name] = site_id
+            if len(self._site_ids) > _MAX_CACHED_SITES:
+                self._site_ids.clear()
+            self._site_ids[name] = site_id
         return site_id
 
 

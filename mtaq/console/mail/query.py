@@ -18,7 +18,7 @@ def build_state_sql(state: int) -> str:
 
 
 #: The messages that each ``event:`` term selects.
-_EVENTS = {
+_SQL_BY_EVENT = {
     "delivered": build_state_sql(DELIVERED),
     "failed": build_state_sql(FAILED),
     "refused": build_state_sql(REFUSED),
@@ -72,7 +72,7 @@ def _build_contains_condition(column: str, value: str) -> Condition:
     return _build_like_condition(column, f"%{_escape_like(value)}%")
 
 
-def _match_address(column: str, value: str) -> Condition:
+def _build_address_condition(column: str, value: str) -> Condition:
     """Match a full or partial address. ``@example.com`` matches a domain and ``*`` any text."""
     if value in ("<>", ""):
         return Condition(f"{column} = ''", may_be_selective=True)
@@ -87,7 +87,7 @@ def _build_equals_condition(column: str, value: str) -> Condition:
     return Condition(f"{column} = ?", (value,), may_be_selective=True)
 
 
-def _match_id(value: str) -> Condition:
+def _build_id_condition(value: str) -> Condition:
     """Match a message ID, or a transaction ID and all its messages, with a single index range scan.
 
     The SQL index is case-insensitive only for ASCII, so it is not used for non-ASCII IDs.
@@ -98,11 +98,11 @@ def _match_id(value: str) -> Condition:
     return Condition(sql, (value, value, len(value) + 1), is_selective=True)
 
 
-def _match_subject(value: str) -> Condition:
+def _build_subject_condition(value: str) -> Condition:
     return _build_contains_condition("coalesce(folded_subject, subject)", fold_case(value))
 
 
-def _fold(column: str, value: str) -> str:
+def _build_case_fold_sql(column: str, value: str) -> str:
     """Return the SQL expression for comparing *column* with *value*, ignoring case.
 
     Case is folded in Python only where necessary: LIKE is much faster, but ignores only ASCII case.
@@ -114,38 +114,48 @@ def _build_condition(term: Term) -> Condition:
     value = term.value
     match term.kind:
         case "to":
-            return _match_address("recipient", value)
+            return _build_address_condition("recipient", value)
         case "from":
-            return _match_address("sender", value)
+            return _build_address_condition("sender", value)
         case "address":
-            addresses = (_match_address("recipient", value), _match_address("sender", value))
+            address_conditions = (
+                _build_address_condition("recipient", value),
+                _build_address_condition("sender", value),
+            )
             return _any_of(
-                (*addresses, _build_equals_condition("header_id", value), _build_equals_condition("id", value))
+                (*address_conditions, _build_equals_condition("header_id", value), _build_equals_condition("id", value))
             )
         case "message-id":
             return _build_equals_condition("header_id", value)
         case "subject":
-            return _match_subject(value)
+            return _build_subject_condition(value)
         case "site":  # a site's name lists its MX hosts
-            name_match = _build_contains_condition("name", value)
-            site_sql = f"site IN (SELECT id FROM sites WHERE {name_match.sql})"  # noqa: S608 - values are bound
-            return Condition(site_sql, name_match.values, may_be_selective=True)
+            name_condition = _build_contains_condition("name", value)
+            site_sql = f"site IN (SELECT id FROM sites WHERE {name_condition.sql})"  # noqa: S608 - values are bound
+            return Condition(site_sql, name_condition.values, may_be_selective=True)
         case "tag":
-            return _build_contains_condition(f"(',' || {_fold('tags', value)} || ',')", f",{fold_case(value)},")
+            return _build_contains_condition(
+                f"(',' || {_build_case_fold_sql('tags', value)} || ',')", f",{fold_case(value)},"
+            )
         case "event":
-            sql = _EVENTS.get(value.rpartition(".")[2], "0")
+            sql = _SQL_BY_EVENT.get(value.rpartition(".")[2], "0")
             return Condition(f"({sql})", may_be_selective=sql.startswith(f"(state <> {DELIVERED}"))
         case "code" if "." in value:
             return _build_like_condition("(enhanced || '.')", f"{_escape_like(value)}.%")
         case "code":
             return _build_like_condition("code", f"{value.rstrip('x')}%")
         case "id":
-            return _any_of((_match_id(value), _build_equals_condition("header_id", value)._replace(is_selective=True)))
+            return _any_of(
+                (_build_id_condition(value), _build_equals_condition("header_id", value)._replace(is_selective=True))
+            )
         case "ip":
             return Condition("(client = ? OR source = ?)", (value, value))
         case _:
-            columns = (_build_contains_condition(_fold(column, value), fold_case(value)) for column in _TEXT_COLUMNS)
-            return _any_of((_match_subject(value), *columns, _build_equals_condition("id", value)))
+            columns = (
+                _build_contains_condition(_build_case_fold_sql(column, value), fold_case(value))
+                for column in _TEXT_COLUMNS
+            )
+            return _any_of((_build_subject_condition(value), *columns, _build_equals_condition("id", value)))
 
 
 def build_conditions(query: Query, domains: Sequence[str] | None) -> list[Condition]:
@@ -160,8 +170,8 @@ def build_conditions(query: Query, domains: Sequence[str] | None) -> list[Condit
     if query.until is not None:
         clauses.append(Condition("at < ?", (query.until.timestamp(),)))
     if domains is not None:
-        domain_matches = [
-            _match_address(column, f"@{domain}") for domain in domains for column in ("recipient", "sender")
+        domain_conditions = [
+            _build_address_condition(column, f"@{domain}") for domain in domains for column in ("recipient", "sender")
         ]
-        clauses.append(_any_of(domain_matches) if domain_matches else Condition("0"))
+        clauses.append(_any_of(domain_conditions) if domain_conditions else Condition("0"))
     return clauses

@@ -103,10 +103,10 @@ class Scanner:
         table = "messages INDEXED BY undelivered" if is_rare_state else "messages NOT INDEXED"
         clauses = f"FROM {table} WHERE {state_clause} AND number < ? AND number >= ?"
         scan_clauses = clauses if is_rare_state else f"FROM {table} WHERE number < ? AND number >= ?"
-        find_batch_end = f"SELECT number {scan_clauses} ORDER BY number DESC LIMIT 1 OFFSET {SCAN_BATCH_SIZE - 1}"
+        batch_end_sql = f"SELECT number {scan_clauses} ORDER BY number DESC LIMIT 1 OFFSET {SCAN_BATCH_SIZE - 1}"
         while batch_upper > lowest_row:
             batch_lower = next(
-                (row[0] for row in self._index.query(find_batch_end, (batch_upper, lowest_row))), lowest_row
+                (row[0] for row in self._index.query(batch_end_sql, (batch_upper, lowest_row))), lowest_row
             )
             yield (
                 f"{clauses} AND {self._where_sql}",
@@ -119,7 +119,7 @@ class Scanner:
         """Count the matching messages in the given state (``None`` for any), and fetch one page plus one extra row."""
         numbers: list[int] = []
         counts: Counter[int] = Counter()
-        for batch, (clauses, values, rest) in enumerate(self._iter_batches(state), 1):
+        for batches_scanned, (clauses, values, next_batch_start) in enumerate(self._iter_batches(state), 1):
             # One statement, because sqlite3 reacquires the GIL for every row that it returns.
             statement = (
                 f"WITH found AS MATERIALIZED (SELECT number, state {clauses})"
@@ -131,9 +131,9 @@ class Scanner:
                     counts[row_state] += value
                 elif value is not None:
                     numbers += sorted(map(int, value.split(",")), reverse=True)
-            is_late = batch >= min_batches and time.perf_counter() > deadline
-            if is_late or counts.total() >= MAX_COUNT:
-                return _ScanResult(numbers, counts, rest)
+            is_out_of_time = batches_scanned >= min_batches and time.perf_counter() > deadline
+            if is_out_of_time or counts.total() >= MAX_COUNT:
+                return _ScanResult(numbers, counts, next_batch_start)
         return _ScanResult(numbers, counts, None)
 
     def rows(self, state: int | None, columns: str = ROW_COLUMNS) -> Iterator[list[sqlite3.Row]]:

@@ -116,9 +116,9 @@ def _suggest_queries(index: MailIndex, query: Query, domains: Sequence[str] | No
     for position, term in enumerate(query.terms):
         if (corrected_term := _correct_keyword(term)) is not None:
             hints.append(" ".join(map(str, (*query.terms[:position], corrected_term, *query.terms[position + 1 :]))))
-        name, at_sign, domain = term.value.partition("@")
-        if term.kind in ("to", "address") and at_sign and name and domain:
-            candidates = _find_similar_recipients(index, term.value, name, domains)
+        local_part, at_sign, domain = term.value.partition("@")
+        if term.kind in ("to", "address") and at_sign and local_part and domain:
+            candidates = _find_similar_recipients(index, term.value, local_part, domains)
             hints += [f"to:{suggestion}" for suggestion in get_close_matches(term.value, candidates, n=3, cutoff=0.8)]
     if query.since is not None or query.until is not None:
         hints.append(" ".join(str(term) for term in query.terms if term.kind not in TIME_FILTERS))
@@ -134,13 +134,15 @@ def _correct_keyword(term: Term) -> Term | None:
     return term._replace(value=value) if kind is None else term._replace(kind=kind, value=value)
 
 
-def _find_similar_recipients(index: MailIndex, address: str, name: str, domains: Sequence[str] | None) -> set[str]:
+def _find_similar_recipients(
+    index: MailIndex, address: str, local_part: str, domains: Sequence[str] | None
+) -> set[str]:
     """Return indexed recipients that share a prefix with *address*, preferring longer prefixes."""
     [visibility_condition] = build_conditions(Query(()), domains) or [Condition("1")]
     where_clause = f"recipient >= ? AND recipient < ? || '~' AND {visibility_condition.sql}"
     statement = f"SELECT DISTINCT recipient FROM messages WHERE {where_clause} LIMIT ?"  # noqa: S608 - no user input
     candidates: set[str] = set()
-    for length in range(len(name) + 1, 1, -1):
+    for length in range(len(local_part) + 1, 1, -1):
         prefix = address[:length]
         candidates.update(
             row["recipient"]

@@ -55,11 +55,11 @@ def find_trace(
         records = [record for record in records if str(record.get("forward_path")).lower() == row["recipient"]]
     traces = build_traces(records if domains is None else filter_trace(records, domains, row["sender"]))
     ids = (row["id"], _ARCHIVE_SUFFIX.sub("", row["id"]))
-    match = next((trace for id in ids for trace in traces if trace.message_id == id), None)
-    if match is None and row["state"] == REFUSED and traces:
-        match = traces[-1]
+    matching_trace = next((trace for id in ids for trace in traces if trace.message_id == id), None)
+    if matching_trace is None and row["state"] == REFUSED and traces:
+        matching_trace = traces[-1]
     message = build_message_row(row, now, has_archive=has_archive, inbox=inbox)
-    if match is None:
+    if matching_trace is None:
         note = Headline(
             text=f"{message.answer}.",
             more=_NO_TRACE_REASONS[row["id"].startswith(SYNTHETIC_ID_PREFIX)],
@@ -67,10 +67,10 @@ def find_trace(
         )
         return MessageStory(headline=note, message=message, spans=[], steps=[]), []
     response = MessageStory(
-        headline=Headline(text=match.headline, tone=message.tone), message=message, spans=_sum_time_per_stage(match),
-        steps=[_convert_step(step) for step in match.steps],
+        headline=Headline(text=matching_trace.headline, tone=message.tone), message=message,
+        spans=_sum_time_per_stage(matching_trace), steps=[_convert_step(step) for step in matching_trace.steps],
     )  # fmt: skip
-    return response, list(match.steps)
+    return response, list(matching_trace.steps)
 
 
 def _convert_step(step: TraceStep) -> StoryStep:
@@ -103,7 +103,7 @@ def _sum_time_per_stage(trace: MessageTrace) -> list[TimeSpan]:
     return [span for span in spans.values() if span.seconds > 0]
 
 
-def _find_deciding_line(step: TraceStep) -> int:
+def _find_deciding_line_index(step: TraceStep) -> int:
     """Return the position of the reply that determined an attempt's result. With pipelining, it may not be last."""
     quoted_positions = [
         position
@@ -118,9 +118,9 @@ def find_transcript(id: str, attempt: int, steps: Sequence[TraceStep]) -> Dialog
     step = next((step for step in steps if step.attempt == attempt), None)
     if step is None:
         return None
-    deciding_line = _find_deciding_line(step)
+    deciding_line_index = _find_deciding_line_index(step)
     lines = [
-        DialogueLine(ms=ms, side=_TRANSCRIPT_SIDES[direction], text=text, is_deciding=position == deciding_line)
+        DialogueLine(ms=ms, side=_TRANSCRIPT_SIDES[direction], text=text, is_deciding=position == deciding_line_index)
         for position, (ms, direction, text) in enumerate(step.dialogue)
     ]
     note = "" if lines else "The transcript was not recorded or has expired. `history-dialogues` sets its retention."

@@ -104,7 +104,9 @@ class Chart:
 
     def rules(self) -> list[Tick]:
         """Return the horizontal grid lines."""
-        return [Tick(RATES_HEIGHT * (1 - part), format_short_number(self.top * part)) for part in (1, 0.5, 0)]
+        return [
+            Tick(RATES_HEIGHT * (1 - fraction), format_short_number(self.top * fraction)) for fraction in (1, 0.5, 0)
+        ]
 
     def columns(self) -> list[tuple[str, float, float, float, float]]:
         """Return the stacked bars as (state, left, top, width, height)."""
@@ -122,15 +124,15 @@ class Chart:
 
     def times(self) -> list[Tick]:
         """Return the labels of the time axis, at round intervals."""
-        total = self.step * self.steps
+        duration = self.step * self.steps
         interval = next(
-            (tick_interval for tick_interval in _TICK_INTERVALS if total / tick_interval <= 6), _TICK_INTERVALS[-1]
+            (tick_interval for tick_interval in _TICK_INTERVALS if duration / tick_interval <= 6), _TICK_INTERVALS[-1]
         )
         start_s, interval_s = self.first.timestamp(), interval.total_seconds()
         ticks = []
         moment_s = math.ceil(start_s / interval_s) * interval_s
-        while moment_s <= start_s + total.total_seconds():
-            at = (moment_s - start_s) / max(total.total_seconds(), 1) * 100
+        while moment_s <= start_s + duration.total_seconds():
+            at = (moment_s - start_s) / max(duration.total_seconds(), 1) * 100
             if 4 <= at <= 97:
                 text = format_time(datetime.fromtimestamp(moment_s, tz=self.first.tzinfo))
                 ticks.append(Tick(at, text, round(moment_s / interval_s) % 2 == 1))
@@ -139,11 +141,11 @@ class Chart:
 
     def marks(self) -> list[EventMarker]:
         """Return the annotations within the chart's period. If labels would overlap, the newest wins."""
-        total = self.step * self.steps
+        duration = self.step * self.steps
         marks: list[EventMarker] = []
         occupied_ranges: list[tuple[float, float]] = []
         for timestamp, text in reversed(self.events):
-            at = (timestamp - self.first) / total * 100 if total else -1
+            at = (timestamp - self.first) / duration * 100 if duration else -1
             if 0 <= at <= 100:
                 label, is_left_half = f"{format_time(timestamp)} {text}", at < 55
                 width = len(label) * _CHAR_WIDTH
@@ -183,8 +185,8 @@ _CHAR_WIDTH = 1.1
 def _trim_leading_gap(rates: Rates) -> Rates:
     """Drop the empty time steps at the start of a chart, but keep at least ``MIN_STEPS``."""
     steps = max(map(len, rates.series.values()), default=0)
-    first = min((_count_leading_gaps(values) for values in rates.series.values()), default=0)
-    skipped_steps = max(min(first, steps - MIN_STEPS), 0)
+    leading_gap_steps = min((_count_leading_gaps(values) for values in rates.series.values()), default=0)
+    skipped_steps = max(min(leading_gap_steps, steps - MIN_STEPS), 0)
     start = rates.starts_at + timedelta(seconds=skipped_steps * rates.step_s)
     return rates.model_copy(
         update={"starts_at": start, "series": {name: values[skipped_steps:] for name, values in rates.series.items()}}
@@ -233,13 +235,18 @@ def _compute_rate_per_minute(rates: Rates, name: str) -> list[float | None]:
 def _compute_shares(rates: Rates) -> list[Series]:
     """Return the deferred and failed fractions of attempts; ``None`` for steps without attempts."""
     names = ("delivered", "deferred", "failed")
-    attempts = [[value or 0 for value in rates.series.get(name, ())] for name in names]
-    if not all(attempts):
+    counts_by_outcome = [[value or 0 for value in rates.series.get(name, ())] for name in names]
+    if not all(counts_by_outcome):
         return []
-    sums = [sum(values) for values in zip(*attempts, strict=True)]
+    attempt_totals = [sum(values) for values in zip(*counts_by_outcome, strict=True)]
     return [
-        Series(name, tone, [value / total if total else None for value, total in zip(values, sums, strict=True)])
-        for name, tone, values in (("deferred", "later", attempts[1]), ("failed", "lost", attempts[2]))
+        Series(
+            name, tone, [value / total if total else None for value, total in zip(values, attempt_totals, strict=True)]
+        )
+        for name, tone, values in (
+            ("deferred", "later", counts_by_outcome[1]),
+            ("failed", "lost", counts_by_outcome[2]),
+        )
     ]
 
 
@@ -274,8 +281,8 @@ def round_up(value: float) -> float:
     """Round a value up for use as an axis maximum: at least 2, and with a round number at the axis midpoint."""
     if value <= 2:
         return 2
-    size: float = 10 ** math.floor(math.log10(value))
-    return next(step * size for step in (1, 2, 3, 4, 5, 6, 8, 10) if step * size >= value)
+    magnitude: float = 10 ** math.floor(math.log10(value))
+    return next(step * magnitude for step in (1, 2, 3, 4, 5, 6, 8, 10) if step * magnitude >= value)
 
 
 def build_line_path(values: Sequence[float | None], top: float, *, width: float, height: float) -> str:
@@ -292,16 +299,16 @@ def build_line_path(values: Sequence[float | None], top: float, *, width: float,
 
 def build_area_path(values: Sequence[float | None], top: float, *, width: float, height: float) -> str:
     """Return the SVG path of the filled area between a line and the x-axis."""
-    parts, last = [], None
+    parts, previous_y = [], None
     for x, y in [*_scale_to_points(values, top, width, height), (width, None)]:
         if y is None:
-            if last is not None:
+            if previous_y is not None:
                 parts.append(f"V{height}Z")
-        elif last is None:
+        elif previous_y is None:
             parts.append(f"M{x:.4g} {height}V{y:.4g}")
         else:
             parts.append(f"L{x:.4g} {y:.4g}")
-        last = y
+        previous_y = y
     return "".join(parts)
 
 

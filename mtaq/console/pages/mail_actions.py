@@ -64,8 +64,8 @@ async def preview_cancel(request: Request, id: Id = "", query: str = "", outcome
 @router.post("/messages/act/cancel", name="page:confirm_cancel")
 async def cancel(request: Request, id: Id = "", query: str = "", outcome: str = "all") -> Response:
     """Cancel the selected messages."""
-    selection, bounce = MessageSelection((id,) if id else (), query, outcome), "bounce" in await request.form()
-    effect = await request.app.state.console.cancel(selection, bounce=bounce, dry_run=False)
+    selection, should_bounce = MessageSelection((id,) if id else (), query, outcome), "bounce" in await request.form()
+    effect = await request.app.state.console.cancel(selection, bounce=should_bounce, dry_run=False)
     return redirect_with_flash(request, join_sentences(effect), None, _build_return_url(request, selection))
 
 

@@ -159,9 +159,9 @@ def _list_visible_columns(listing: EntryList) -> list[str]:
     """Return the non-empty columns, with the destination first."""
     names = [name for name in (listing.rows[0].cells if listing.rows else ()) if name not in _COMMON_COLUMNS]
     columns = [name for name in names if name in ("from", "to") or any(row.cells[name] for row in listing.rows)]
-    id_name = RULE_TYPES[listing.kind].id_metavar.lower()
-    if id_name != "id" and id_name not in columns:  # the ID is a name, domain or IP address without a cell
-        return [id_name, *columns]
+    id_column = RULE_TYPES[listing.kind].id_metavar.lower()
+    if id_column != "id" and id_column not in columns:  # the ID is a name, domain or IP address without a cell
+        return [id_column, *columns]
     return sorted(columns, key=lambda name: name != "to")
 
 
@@ -227,12 +227,13 @@ def _build_editor_context(
         "command": format_command(rule_type, parsed.texts),
         "effects": [] if is_untouched and edited is None else _preview_effects(request, selection, parsed),
         "shows_advanced": any(
-            field.name in parsed.errors or _is_set(rule_type, field.name, texts) for field in advanced_fields
+            field.name in parsed.errors or _has_non_default_value(rule_type, field.name, texts)
+            for field in advanced_fields
         ),
     }
 
 
-def _is_set(rule_type: RuleType, name: str, texts: Mapping[str, str]) -> bool:
+def _has_non_default_value(rule_type: RuleType, name: str, texts: Mapping[str, str]) -> bool:
     """Return whether a form field has a non-default value."""
     argument = get_rule_arguments(rule_type).get(name)
     return texts.get(name, "") not in ("", str(argument.options.get("default", "")) if argument else "")

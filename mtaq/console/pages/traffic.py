@@ -50,14 +50,14 @@ async def now(request: Request, span: Span = "hour") -> HTMLResponse:
 
 def _build_period_links(request: Request, selected_span: Span, route: str, **parts: str) -> list[tuple[str, str, bool]]:
     """Return the chart's period selector as (label, URL, is selected) tuples."""
-    names: dict[Span, str] = {"hour": "Hour", "day": "Day"}
+    span_labels: dict[Span, str] = {"hour": "Hour", "day": "Day"}
     return [
         (
             name,
             link(request, route, {} if span_key == "hour" else {"span": span_key}, **parts),
             span_key == selected_span,
         )
-        for span_key, name in names.items()
+        for span_key, name in span_labels.items()
     ]
 
 
@@ -86,11 +86,11 @@ async def queues(request: Request) -> HTMLResponse:
     """Show queue depths, the retry schedule and dead letters."""
     console = request.app.state.console
     queue_list = await console.queues()
-    names = {queue.role: queue.name for queue in queue_list.queues}
+    queue_names_by_role = {queue.role: queue.name for queue in queue_list.queues}
     return render_page(
         request, "queues.html", await console.frame(), "queues",
         answer=queue_list, due=charts.build_due_columns(queue_list.due),
-        dead_queue=names.get("dead", ""), waits_for=names.get("outbox", ""),
+        dead_queue=queue_names_by_role.get("dead", ""), waits_for=queue_names_by_role.get("outbox", ""),
     )  # fmt: skip
 
 
@@ -114,7 +114,11 @@ async def site(request: Request, site: str, span: Span = "hour") -> HTMLResponse
         return render_page(
             request, "not_found.html", frame, "sites", 404, what=f"No mail was sent to {site} in the last hour."
         )
-    limit = {"new": "1", "to": site.removeprefix("@"), "to_what": "domain" if site.startswith("@") else "site"}
+    new_limit_query = {
+        "new": "1",
+        "to": site.removeprefix("@"),
+        "to_what": "domain" if site.startswith("@") else "site",
+    }
     throttle_id = next(
         (
             site_limit.throttle
@@ -135,14 +139,16 @@ async def site(request: Request, site: str, span: Span = "hour") -> HTMLResponse
         durations=PAUSE_DURATIONS,
         pauses=[_describe_pause(row) for row in site_details.pauses],
         messages_href=link(request, "messages", {"query": f"to:{site}" if site.startswith("@") else f"site:{site}"}),
-        limit_href=link(request, "limits", limit if throttle_id is None else {"edit": throttle_id}),
+        limit_href=link(request, "limits", new_limit_query if throttle_id is None else {"edit": throttle_id}),
     )
 
 
 def _describe_pause(pause: EntryRow) -> dict[str, str]:
     """Describe a pause's expiry and reason."""
-    end = "until resumed" if pause.expires_at is None else f"until {formatting.format_time(pause.expires_at)} UTC"
-    return {"id": pause.id, "title": f"Paused {end}", "text": pause.reason or "No reason was given."}
+    expiry_text = (
+        "until resumed" if pause.expires_at is None else f"until {formatting.format_time(pause.expires_at)} UTC"
+    )
+    return {"id": pause.id, "title": f"Paused {expiry_text}", "text": pause.reason or "No reason was given."}
 
 
 @router.post("/sites/{site:path}/pause", name="page:pause_site")

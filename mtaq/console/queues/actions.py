@@ -46,8 +46,8 @@ async def inject(state: ConsoleState, message: dict[str, object], key: str, *, d
     if is_restricted:
         check_send_scope(message)
     # A trusted caller's key in the JSON stays global, as it is for scripts that publish to the outbox.
-    is_private_key = is_restricted if "idempotency-key" in message else bool(key)
-    if is_private_key and caller.name:
+    is_key_scoped_to_caller = is_restricted if "idempotency-key" in message else bool(key)
+    if is_key_scoped_to_caller and caller.name:
         message = message | {"idempotency-scope": get_owner_name(caller)}
     if key:
         message = {"idempotency-key": key} | message
@@ -55,11 +55,11 @@ async def inject(state: ConsoleState, message: dict[str, object], key: str, *, d
     try:
         injection = await asyncio.to_thread(prepare_injection, orjson.dumps(message), state.settings)
     except InvalidEnvelope as error:
-        name, _, problem = str(error).partition(": ")
-        raise FieldError(name, problem) from error
+        field_name, _, problem = str(error).partition(": ")
+        raise FieldError(field_name, problem) from error
     except (BadMessage, TypeError) as error:  # an integer beyond 64 bits
-        name = str(error).partition(":")[0]
-        raise FieldError(name if name in message else "message", error) from error
+        field_name = str(error).partition(":")[0]
+        raise FieldError(field_name if field_name in message else "message", error) from error
     async with enforce_sender_permissions(state, injection, dry_run=dry_run) as injection:
         if not dry_run:
             require_broker(state)
@@ -91,8 +91,8 @@ async def requeue(state: ConsoleState, reason: str, limit: int | None, *, dry_ru
     if result.rejected:
         text = f"{spell_count(result.rejected, 'message')} could not be moved: the destination queue returned an error."
         sentences.append(Chip(text=text, tone="lost"))
-    match = f" --match 'reason={reason}'" if reason else ""
-    return Effect(sentences=sentences, command=f"mtaq requeue{match}", done=not dry_run, ids=[])
+    match_option = f" --match 'reason={reason}'" if reason else ""
+    return Effect(sentences=sentences, command=f"mtaq requeue{match_option}", done=not dry_run, ids=[])
 
 
 async def flush(state: ConsoleState, *, site: str, ids: list[str], dry_run: bool) -> Effect:

@@ -104,8 +104,8 @@ def estimate_oldest_age_s(count: int, arrivals: Sequence[int], step_s: int) -> i
         arrivals: The number of arrivals per step, oldest first.
         step_s: The duration of a step.
     """
-    for steps, arrival_count in enumerate(reversed(arrivals)):
+    for steps_ago, arrival_count in enumerate(reversed(arrivals)):
         if count <= 0:
-            return steps * step_s
+            return steps_ago * step_s
         count -= arrival_count
     return None if count > 0 else len(arrivals) * step_s

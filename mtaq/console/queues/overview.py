@@ -35,28 +35,30 @@ QueueRole = Literal["inbox", "outbox", "waiting", "results", "dead", "other"]
 
 def build_queue_list(state: ConsoleState, dead_letter_groups: list[DeadGroup], now: int) -> QueueList:
     """Return the status of all configured queues. *dead_letter_groups* holds the dead letters grouped by reason."""
-    names = state.settings.queues
+    queue_options = state.settings.queues
     rows: list[QueueAnswer] = []
     for name, depth in state.queues.depths.items() if state.queues.unavailable_since is None else ():
         rows.append(_build_queue_row(state, name, depth, now))
-        if name == names.rabbitmq_outbox:
+        if name == queue_options.rabbitmq_outbox:
             rows.append(_build_delayed_row(state, depth, now))
-    order = ("inbox", "outbox", "waiting", "results", "other", "dead")
-    rows.sort(key=lambda row: order.index(row.role))
+    role_order = ("inbox", "outbox", "waiting", "results", "other", "dead")
+    rows.sort(key=lambda row: role_order.index(row.role))
     return QueueList(
         headline=_build_headline(state, rows), queues=rows, due=_build_due_buckets(state), dead=dead_letter_groups
     )
 
 
 def _build_queue_row(state: ConsoleState, name: str, depth: QueueDepth | None, now: int) -> QueueAnswer:
-    names, total = state.settings.queues, state.traffic.all
+    queue_options, traffic_totals = state.settings.queues, state.traffic.all
     role, note = _describe_role(state, name)
-    in_rate = compute_inbox_in_rate(state, now) if name == names.rabbitmq_inbox and role == "inbox" else None
+    in_rate = compute_inbox_in_rate(state, now) if name == queue_options.rabbitmq_inbox and role == "inbox" else None
     if role == "results" and state.traffic.since:
-        in_rate = total.total("delivered", now, 60) + total.total("failed", now, 60)
+        in_rate = traffic_totals.total("delivered", now, 60) + traffic_totals.total("failed", now, 60)
     outgoing_rate = compute_out_rate(state, name, in_rate)
     if role == "outbox" and state.traffic.since:
-        outgoing_rate = sum(total.total(event, now, 60) for event in ("delivered", "deferred", "failed", "held"))
+        outgoing_rate = sum(
+            traffic_totals.total(event, now, 60) for event in ("delivered", "deferred", "failed", "held")
+        )
     ready_count = None if depth is None else depth.ready
     tone: Tone = "plain"
     if role == "dead" and ready_count:
@@ -65,20 +67,20 @@ def _build_queue_row(state: ConsoleState, name: str, depth: QueueDepth | None, n
         tone, note = "lost" if role in ("inbox", "outbox") else "later", "No consumers"
     return QueueAnswer(
         name=name, role=role, note=note, messages=ready_count, in_per_minute=in_rate, out_per_minute=outgoing_rate,
-        oldest_s=estimate_inbox_age_s(state, now) if name == names.rabbitmq_inbox else None,
+        oldest_s=estimate_inbox_age_s(state, now) if name == queue_options.rabbitmq_inbox else None,
         readers=None if depth is None else depth.consumers, trend=state.queues.trend(name), tone=tone,
     )  # fmt: skip
 
 
 def _describe_role(state: ConsoleState, name: str) -> tuple[QueueRole, str]:
-    names = state.settings.queues
-    if name == names.rabbitmq_outbox:
+    queue_options = state.settings.queues
+    if name == queue_options.rabbitmq_outbox:
         return "outbox", "Consumed by delivery"
-    if name == names.rabbitmq_inbox:
+    if name == queue_options.rabbitmq_inbox:
         return "inbox", "Consumed by your script"
-    if name == names.rabbitmq_dead:
+    if name == queue_options.rabbitmq_dead:
         return "dead", "No consumer required"
-    if name == names.rabbitmq_results:
+    if name == queue_options.rabbitmq_results:
         return "results", "Consumed by your application"
     return "other", "Consumed by your application"
 
@@ -122,20 +124,23 @@ def _build_due_buckets(state: ConsoleState) -> list[DueBucket]:
     due_counts = state.history.digest.due
     if not due_counts:
         return []
-    buckets, low = [], 0
-    for high in (*_DUE_MINUTES, None):
+    buckets, start_minute = [], 0
+    for end_minute in (*_DUE_MINUTES, None):
         counts: Counter[str] = Counter()
-        for cause, minutes in due_counts.items():
+        for cause, counts_by_minute in due_counts.items():
             category = "held" if cause in HOLD_CAUSES else "scheduled" if cause == "scheduled" else "later"
             counts[category] += sum(
                 minute_count
-                for minute, minute_count in minutes.items()
-                if low <= minute and (high is None or minute < high)
+                for minute, minute_count in counts_by_minute.items()
+                if start_minute <= minute and (end_minute is None or minute < end_minute)
             )
         buckets.append(
-            DueBucket(within_s=None if high is None else high * 60, **{name: counts[name] for name in _DUE_CATEGORIES})
+            DueBucket(
+                within_s=None if end_minute is None else end_minute * 60,
+                **{name: counts[name] for name in _DUE_CATEGORIES},
+            )
         )
-        low = high or low
+        start_minute = end_minute or start_minute
     return buckets
 
 
@@ -151,13 +156,13 @@ async def group_dead_letters(state: ConsoleState) -> list[DeadGroup]:
     name = state.settings.queues.rabbitmq_dead
     if not total_depth(state.queues.depths.get(name)):
         return []
-    reasons: Counter[str] = Counter()
+    reason_counts: Counter[str] = Counter()
 
     def count_reason(message: ScannedMessage) -> None:
-        reasons[str(message.headers.get("reason") or "no reason is given")] += 1
+        reason_counts[str(message.headers.get("reason") or "no reason is given")] += 1
 
     await state.queues.broker.scan(name, count_reason, limit=MAX_DEAD_LETTERS_SAMPLED)
-    since = {
+    first_seen_by_reason = {
         str(note.fields.get("reason")): note.at
         for note in reversed(state.traffic.events)
         if note.event == "outbox.dead"
@@ -165,7 +170,7 @@ async def group_dead_letters(state: ConsoleState) -> list[DeadGroup]:
     return [
         DeadGroup(
             reason=reason, messages=count,
-            since=datetime.fromtimestamp(since[reason], UTC) if reason in since else None,
+            since=datetime.fromtimestamp(first_seen_by_reason[reason], UTC) if reason in first_seen_by_reason else None,
         )
-        for reason, count in reasons.most_common()
+        for reason, count in reason_counts.most_common()
     ]  # fmt: skip

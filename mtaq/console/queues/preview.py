@@ -50,10 +50,10 @@ async def read_queue(
     async with asyncio.timeout(BROKER_TIMEOUT_S):
         depth = (await state.queues.broker.depths([name]))[name]
         await state.queues.broker.scan(name, collect, delayed=delayed, limit=limit)
-    option = " --delayed" if delayed else ""
+    delayed_flag = " --delayed" if delayed else ""
     return QueueMessages(
         queue=name, headline=_build_headline(name, len(messages), depth, delayed=delayed), messages=messages,
-        command=f"mtaq queue peek {name} --limit {limit}{option}",
+        command=f"mtaq queue peek {name} --limit {limit}{delayed_flag}",
     )  # fmt: skip
 
 

@@ -70,9 +70,10 @@ class RuleService:
     async def read(self, *type_names: str) -> Mapping[str, Sequence[Rule]]:
         """Return the unexpired rules of the given types."""
         now = utc_now()
-        _, contents = await self._with_database(lambda database: database.read(type_names))
+        _, rules_by_type = await self._with_database(lambda database: database.read(type_names))
         return {
-            type_name: [rule for rule in rules if not rule.is_expired(now)] for type_name, rules in contents.items()
+            type_name: [rule for rule in rules if not rule.is_expired(now)]
+            for type_name, rules in rules_by_type.items()
         }
 
     async def read_changed(
@@ -122,8 +123,8 @@ class RuleService:
         """Run the test command of a rule type on *values* and return its rows."""
         rule_type = RULE_TYPES[type_name]
         assert rule_type.test is not None, "only called for rule types that have a test"
-        _, contents = await self._with_database(lambda database: database.read())
-        result = rule_type.test.run(build_live_rules(contents, utc_now), values)
+        _, rules_by_type = await self._with_database(lambda database: database.read())
+        result = rule_type.test.run(build_live_rules(rules_by_type, utc_now), values)
         results = [result] if isinstance(result, Mapping) else list(result)
         return [
             {"id": matched_rule.id, **rule_type.row(matched_rule)} if isinstance(matched_rule, Rule) else matched_rule

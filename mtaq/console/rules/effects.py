@@ -19,10 +19,14 @@ PROPAGATION_DELAY_S = 2
 
 def describe_effects(state: ConsoleState, rule_type: RuleType, rule: Rule, now: int) -> list[Chip]:
     """Describe the effect of adding *rule*."""
-    exists = any(loaded_rule.id == rule.id for loaded_rule in state.rules.get(rule_type.name, ()))
+    replaces_existing_rule = any(loaded_rule.id == rule.id for loaded_rule in state.rules.get(rule_type.name, ()))
     name = rule_type.singular_name or "rule"
     sentences = [
-        Chip(text=f"Replaces the existing {name} with the same conditions." if exists else f"Adds a new {name}.")
+        Chip(
+            text=f"Replaces the existing {name} with the same conditions."
+            if replaces_existing_rule
+            else f"Adds a new {name}."
+        )
     ]
     sentences += describe_affected_mail(state, rule_type, rule, now)
     if rule.expires_at is not None:

@@ -59,7 +59,9 @@ class SuppressionImport:
         Raises:
             FieldError: The file's format is not recognized.
         """
-        return await suppressions.with_store(lambda store: self._run(store, _consume), timeout_s=IMPORT_TIMEOUT_S)
+        return await suppressions.with_store(
+            lambda store: self._run(store, _discard_entries), timeout_s=IMPORT_TIMEOUT_S
+        )
 
     async def apply(self, suppressions: SuppressionService) -> ImportEffect:
         """Import the file.
@@ -140,7 +142,7 @@ def _ignore_error(line: int, text: str) -> None:
     """Ignore an error that was already reported."""
 
 
-def _consume(store: SuppressionStore, entries: Iterable[Suppression]) -> None:
+def _discard_entries(store: SuppressionStore, entries: Iterable[Suppression]) -> None:
     for _ in entries:
         pass
 
@@ -176,9 +178,9 @@ class _ImportStats:
             self._writer.writerows(export_row(entry).values() for entry in existing_entries)
         self.total += len(batch)
         self.replaced += len(existing_entries)
-        wildcards = [entry.pattern for entry in batch if "@" not in entry.pattern or "*" in entry.pattern]
-        self.wildcards += len(wildcards)
-        self._listed_patterns += wildcards[: _MAX_LISTED_PATTERNS - len(self._listed_patterns)]
+        wildcard_patterns = [entry.pattern for entry in batch if "@" not in entry.pattern or "*" in entry.pattern]
+        self.wildcards += len(wildcard_patterns)
+        self._listed_patterns += wildcard_patterns[: _MAX_LISTED_PATTERNS - len(self._listed_patterns)]
 
     def summarize(self, invalid_count: int, *, is_done: bool) -> list[Chip]:
         """Summarize the counts as sentences."""
@@ -193,11 +195,14 @@ class _ImportStats:
             verb = "replaces" if self.replaced == 1 else "replace"
             sentences.append(Chip(text=f"{spell_count(self.replaced, 'of them', 'of them')} {verb} an existing entry."))
         if self.wildcards:
-            names = ", ".join(self._listed_patterns) + (" …" if self.wildcards > len(self._listed_patterns) else "")
+            patterns_text = ", ".join(self._listed_patterns) + (
+                " …" if self.wildcards > len(self._listed_patterns) else ""
+            )
             verb = "matches" if self.wildcards == 1 else "match"
             sentences.append(
                 Chip(
-                    text=f"{spell_count(self.wildcards, 'of them', 'of them')} {verb} multiple addresses: {names}.",
+                    text=f"{spell_count(self.wildcards, 'of them', 'of them')} {verb} multiple addresses: "
+                    f"{patterns_text}.",
                     tone="later",
                 )
             )

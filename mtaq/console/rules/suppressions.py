@@ -53,13 +53,13 @@ class SuppressionService:
                 if address
                 else list(islice(store.all(now, cursor_entry), PAGE_SIZE + 1))
             )
-            is_last = bool(address) or len(entries) <= PAGE_SIZE
+            is_last_page = bool(address) or len(entries) <= PAGE_SIZE
             entries, total = entries[: None if address else PAGE_SIZE], store.count(now)
             return SuppressionList(
                 headline=Headline(text=_format_headline(search_address, len(entries), total)),
                 total=total,
                 rows=[*map(_build_suppression_row, entries)],
-                next=None if is_last else _encode_cursor(entries[-1]),
+                next=None if is_last_page else _encode_cursor(entries[-1]),
             )
 
         return await self.with_store(read)
@@ -93,21 +93,21 @@ class SuppressionService:
 
     def export_csv(self) -> Iterator[str]:
         """Yield all suppressions as CSV chunks in the import format, with spreadsheet formulas escaped."""
-        with _open(self._address) as database:
+        with _open_database(self._address) as database:
             yield from export_suppressions(SuppressionStore(database).all(utc_now()))
 
     async def with_store(self, operation: Callable[[SuppressionStore], T], *, timeout_s: float = QUERY_TIMEOUT_S) -> T:
         """Run *operation* on the suppression store in a thread."""
 
         def run_query() -> T:
-            with _open(self._address) as database:
+            with _open_database(self._address) as database:
                 return operation(SuppressionStore(database))
 
         return await run_in_thread(run_query, timeout_s=timeout_s)
 
 
 @contextlib.contextmanager
-def _open(address: str) -> Iterator[Database]:
+def _open_database(address: str) -> Iterator[Database]:
     database = Database(address, author=get_current_author())
     database.open()
     with contextlib.closing(database):
@@ -136,8 +136,8 @@ def _encode_cursor(entry: Suppression) -> str:
 def _decode_cursor(cursor: str) -> Suppression:
     try:
         pattern, sender_domain, tag = json.loads(urlsafe_b64decode(cursor))
-        texts = (pattern, sender_domain or "", tag or "")
-        if not all(isinstance(text, str) for text in texts):
+        key_parts = (pattern, sender_domain or "", tag or "")
+        if not all(isinstance(text, str) for text in key_parts):
             raise ValueError("invalid cursor")
     except (ValueError, TypeError) as error:
         raise FieldError("cursor", "Invalid cursor. Use the `next` value of the previous page.") from error

@@ -57,7 +57,7 @@ class Backfill:
         self._directory = directory
         self._sharing = sharing
         self._local_node = ""
-        self._noticed_at: dict[Gap, float] = {}
+        self._gap_detected_at: dict[Gap, float] = {}
         self._started_at = replies.live_since = time.time()
 
     def add_frame(self, frame: Frame) -> None:
@@ -72,7 +72,7 @@ class Backfill:
         counted_until = coverage.counted_until.get(process, coverage.saved_at)
         if frame.get("from", 0) > counted_until:  # older releases do not state the interval
             coverage.missing.append((process, counted_until, frame["from"]))
-            self._noticed_at[coverage.missing[-1]] = time.time()
+            self._gap_detected_at[coverage.missing[-1]] = time.time()
         coverage.counted_until[process] = frame.get("until") or frame["at"]
 
     async def run(self) -> None:
@@ -87,20 +87,20 @@ class Backfill:
 
     def replay_replies(self) -> None:
         """Count the SMTP replies from the hour before the console started. This call blocks."""
-        for at, record in self._read(None, self._started_at - HOUR_S, self._started_at):
+        for at, record in self._read_history(None, self._started_at - HOUR_S, self._started_at):
             if record["event"] in ATTEMPT_EVENTS:
                 self._replies.add_past(record, at)
 
     async def fill_gaps(self, now: float) -> None:
         """Count the missed events in each gap whose history is now on disk."""
         coverage = self._traffic.coverage
-        for gap in [gap for gap in coverage.missing if self._is_written(gap, now)]:
+        for gap in [gap for gap in coverage.missing if self._is_gap_in_history(gap, now)]:
             process, since, until = gap
-            counts = await start_in_thread(lambda: self._count(process, max(since, now - HOUR_S), until))  # noqa: B023
+            counts = await start_in_thread(lambda: self._count_events(process, max(since, now - HOUR_S), until))  # noqa: B023
             for at, rows in counts.items():
                 self._traffic.add_counts(at, rows)
             coverage.missing.remove(gap)
-            self._noticed_at.pop(gap, None)
+            self._gap_detected_at.pop(gap, None)
             has_all_history = self._sharing is not None or len(self._traffic.nodes(int(now))) == 1
             if not coverage.missing and has_all_history:
                 self._close_chart_gaps(now)
@@ -111,16 +111,16 @@ class Backfill:
             if "@" not in process or until > now - 2 * HOUR_S
         }
 
-    def _is_written(self, gap: Gap, now: float) -> bool:
+    def _is_gap_in_history(self, gap: Gap, now: float) -> bool:
         """Return whether the events missed during a gap have been written to the local history files by now."""
         process, _, until = gap
         if self._sharing is None or "@" not in process:
             return until <= now - FLUSH_S
-        return self._sharing.is_settled and now - self._noticed_at.get(gap, self._started_at) >= SETTLE_S
+        return self._sharing.is_settled and now - self._gap_detected_at.get(gap, self._started_at) >= SETTLE_S
 
-    def _count(self, process: str, since: float, until: float) -> dict[int, list[Any]]:
+    def _count_events(self, process: str, since: float, until: float) -> dict[int, list[Any]]:
         tallies: defaultdict[int, Tally] = defaultdict(Tally)
-        for at, record in self._read(process, since, until):
+        for at, record in self._read_history(process, since, until):
             tallies[int(at)].add(_COUNTED_EVENTS[record["event"]], record)
         return {at: tally.drain()["counts"] for at, tally in sorted(tallies.items())}
 
@@ -131,7 +131,7 @@ class Backfill:
             gaps = self._traffic.gaps
             self._traffic.gaps = [[since, min(until, known_since)] for since, until in gaps if since < known_since]
 
-    def _read(self, process: str | None, since: float, until: float) -> Iterator[tuple[float, Record]]:
+    def _read_history(self, process: str | None, since: float, until: float) -> Iterator[tuple[float, Record]]:
         """Yield the history events in a time interval that count towards the statistics.
 
         *process* selects the events of one process; ``None`` selects all.

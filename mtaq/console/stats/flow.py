@@ -25,11 +25,15 @@ def count_inbox_arrivals(state: ConsoleState, now: int, seconds: int) -> list[in
     """Return how many messages the SMTP server recently put into the inbox, as one count per second."""
     if not state.traffic.since:
         return None
-    names, totals = state.settings.queues, [0] * seconds
+    queue_options, totals = state.settings.queues, [0] * seconds
     for queues, counts in state.traffic.arrivals.items():
-        if names.rabbitmq_inbox in queues:
+        if queue_options.rabbitmq_inbox in queues:
             series = counts.series("received", now, seconds, 1)
-            if any(series) and ({names.rabbitmq_local, names.rabbitmq_reports} - {names.rabbitmq_inbox}) & queues:
+            if (
+                any(series)
+                and ({queue_options.rabbitmq_local, queue_options.rabbitmq_reports} - {queue_options.rabbitmq_inbox})
+                & queues
+            ):
                 return None  # a transaction's recipients were split between queues
             totals = [total + count for total, count in zip(totals, series, strict=True)]
     return totals

@@ -62,7 +62,7 @@ class SharedCounters:
             if DeliveryCounters.exist_in(directory)
             else None
         )
-        self._listen = settings.listen
+        self._listen_options = settings.listen
 
     def close(self) -> None:
         """Close the counter files."""
@@ -72,12 +72,12 @@ class SharedCounters:
 
     def connection_usage(self) -> Iterator[ConnectionUsage]:
         """Yield each instance-wide connection limit and its usage."""
-        listen = self._listen
-        yield ConnectionUsage("smtp-connections", self.slots.in_use(), listen.smtp_connections)
-        if listen.smtp_connections_in is not None:
-            yield ConnectionUsage("smtp-connections-in", self.slots.in_use("in"), listen.smtp_connections_in)
-        if listen.smtp_connections_out is not None:
-            yield ConnectionUsage("smtp-connections-out", self.slots.in_use("out"), listen.smtp_connections_out)
+        listen_options = self._listen_options
+        yield ConnectionUsage("smtp-connections", self.slots.in_use(), listen_options.smtp_connections)
+        if listen_options.smtp_connections_in is not None:
+            yield ConnectionUsage("smtp-connections-in", self.slots.in_use("in"), listen_options.smtp_connections_in)
+        if listen_options.smtp_connections_out is not None:
+            yield ConnectionUsage("smtp-connections-out", self.slots.in_use("out"), listen_options.smtp_connections_out)
 
 
 def reopen_if_replaced(gauges: SharedCounters | None, settings: Settings) -> SharedCounters | None:
@@ -112,7 +112,7 @@ def get_limit_usage(
     """
     scopes = {rule.id: rule.scope for rule in rules.list_rules("throttles") if isinstance(rule, Throttle)}
     usage: dict[str, list[LimitUse]] = {name: [] for name in (*LIMIT_LABELS, "today")}
-    pressures: list[tuple[float, str, int]] = []
+    saturation_scores: list[tuple[float, str, int]] = []
     site_path = _make_site_path(site)
     for source in ("", *sources):  # "" is for connections where the kernel picks the source IP
         path = site_path._replace(source=source or None)
@@ -129,7 +129,7 @@ def get_limit_usage(
                     )
                 )
                 if is_held:
-                    pressures.append((_read_pressure(gauges, name, limit), name, len(usage[name]) - 1))
+                    saturation_scores.append((_read_saturation_score(gauges, name, limit), name, len(usage[name]) - 1))
         if limits.connections is None:
             used_count = _count_connections(gauges, b"site " + site.encode())
             usage["connections"].append(
@@ -141,9 +141,9 @@ def get_limit_usage(
             usage["today"].append(
                 _build_limit_use("Messages today", used_count, todays_cap.messages, "warm-up", source, "")
             )
-    pressure, name, used_count = max(pressures, default=(0.0, "", 0))
-    if pressure > 0:
-        usage[name][used_count] = usage[name][used_count].model_copy(update={"full": True})
+    score, name, index = max(saturation_scores, default=(0.0, "", 0))
+    if score > 0:
+        usage[name][index] = usage[name][index].model_copy(update={"full": True})
     return [
         max(candidates, key=lambda limit_use: (limit_use.full, (limit_use.used or 0) / limit_use.amount))
         for candidates in usage.values()
@@ -176,7 +176,7 @@ def _read_usage(gauges: SharedCounters | ClusterUsage | None, name: str, limit: 
     return None if gauges is None or gauges.meters is None else recent_usage(gauges.meters, name, limit)
 
 
-def _read_pressure(gauges: SharedCounters | ClusterUsage | None, name: str, limit: Limit) -> float:
+def _read_saturation_score(gauges: SharedCounters | ClusterUsage | None, name: str, limit: Limit) -> float:
     """Return a score for how close a rate limit is to being reached; 0 for other limits.
 
     The score is the wait for the next token or, in a cluster, the fraction of the limit that is used.

@@ -65,9 +65,9 @@ class ReplyStats:
     def add_past(self, record: Mapping[str, Any], at: float) -> None:
         """Count the SMTP reply to a past delivery attempt. *at* is the Unix time of the attempt."""
         with self._lock:
-            self._count(record, int(at // SLOT_S))
+            self._count_reply(record, int(at // SLOT_S))
 
-    def _count(self, record: Mapping[str, Any], slot: int) -> None:
+    def _count_reply(self, record: Mapping[str, Any], slot: int) -> None:
         self._advance_to(slot)
         site = record.get("site")
         if not site or slot <= self._slot - SLOTS:

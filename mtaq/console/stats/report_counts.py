@@ -63,12 +63,14 @@ GROUP BY domain, kind ORDER BY failed DESC, passed DESC, domain LIMIT ?6
 
 
 def _query_totals(index: MailIndex, now: datetime, *kinds: str) -> list[sqlite3.Row]:
-    day = now.timestamp() - _DAY_S
-    first_at = index.query("SELECT min(at) AS at FROM report_counts")[0]["at"] or day
-    days = (
-        None if first_at >= day else min(max((day - first_at) / _DAY_S, 1.0), 7.0)
+    day_start = now.timestamp() - _DAY_S
+    oldest_report_at = index.query("SELECT min(at) AS at FROM report_counts")[0]["at"] or day_start
+    baseline_days = (
+        None if oldest_report_at >= day_start else min(max((day_start - oldest_report_at) / _DAY_S, 1.0), 7.0)
     )  # None yields NULL (unknown), not 0
-    return index.query(_SUM_COUNTS_SQL, (day - 7 * _DAY_S, day, days, kinds[0], kinds[-1], MAX_REPORT_ROWS))
+    return index.query(
+        _SUM_COUNTS_SQL, (day_start - 7 * _DAY_S, day_start, baseline_days, kinds[0], kinds[-1], MAX_REPORT_ROWS)
+    )
 
 
 def build_dmarc_report(index: MailIndex, now: datetime) -> ReportAnswer:
@@ -82,27 +84,27 @@ def build_dmarc_report(index: MailIndex, now: datetime) -> ReportAnswer:
     return ReportAnswer(
         kind="dmarc", headline=Headline(text=text, more=detail),
         columns=["Domain", "Passed", "Failed", "Passed a day before", "Failed a day before", "Most failures from"],
-        rows=[[row["domain"], *_count_columns(row), row["worst"][12:]] for row in rows],
+        rows=[[row["domain"], *_build_count_cells(row), row["worst"][12:]] for row in rows],
     )  # fmt: skip
 
 
 def build_tls_report(index: MailIndex, now: datetime) -> ReportAnswer:
     """Summarize the TLS reports received and sent."""
     rows = _query_totals(index, now, "tlsrpt", "ours")
-    failed = sum(row["failed"] for row in rows)
+    failed_count = sum(row["failed"] for row in rows)
     text = "No TLS reports in the last 24 hours."
     if any(row["passed"] + row["failed"] for row in rows):
-        text = f"{spell_count(failed, 'TLS session')} failed, according to reports from the last 24 hours."
+        text = f"{spell_count(failed_count, 'TLS session')} failed, according to reports from the last 24 hours."
     return ReportAnswer(
         kind="tls", headline=Headline(text=text),
         columns=["Domain", "Told by", "Safe", "Failed", "Safe a day before", "Failed a day before", "Mostly"],
         rows=[
-            [row["domain"], "us" if row["kind"] == "ours" else "others", *_count_columns(row), row["worst"][12:]]
+            [row["domain"], "us" if row["kind"] == "ours" else "others", *_build_count_cells(row), row["worst"][12:]]
             for row in rows
         ],
     )  # fmt: skip
 
 
-def _count_columns(row: sqlite3.Row) -> list[int | float | None]:
+def _build_count_cells(row: sqlite3.Row) -> list[int | float | None]:
     baseline = [row[name] for name in ("passed_before", "failed_before")]
     return [row["passed"], row["failed"], *(None if count is None else round(count, 1) for count in baseline)]

@@ -19,7 +19,7 @@ class RingBuffer:
     def __init__(self, steps: int, step_s: int, columns: int) -> None:
         self.steps = steps
         self.step_s = step_s
-        self._columns = columns
+        self._column_count = columns
         self.values = array("I", bytes(4 * steps * columns))
         self.newest = 0
 
@@ -32,30 +32,28 @@ class RingBuffer:
         if step > self.newest:
             self._advance_to(step)
         if step > self.newest - self.steps:
-            values, offset = self.values, step % self.steps * self._columns
+            values, offset = self.values, step % self.steps * self._column_count
             for column, amount in increments:
                 values[offset + column] += amount
 
     def _advance_to(self, step: int) -> None:
         if step <= self.newest:
             return
-        empty_row = array("I", bytes(4 * self._columns))
-        for step_number in range(max(self.newest + 1, step - self.steps + 1), step + 1):
-            offset = step_number % self.steps * self._columns
-            self.values[offset : offset + self._columns] = empty_row
+        empty_row = array("I", bytes(4 * self._column_count))
+        for bucket in range(max(self.newest + 1, step - self.steps + 1), step + 1):
+            offset = bucket % self.steps * self._column_count
+            self.values[offset : offset + self._column_count] = empty_row
         self.newest = step
 
     def last(self, column: int, now: int, steps: int | None = None) -> list[int]:
         """Return the values of the last *steps* complete buckets, oldest first."""
         self._advance_to(now // self.step_s)
         end, count = now // self.step_s, min(steps or self.steps - 1, self.steps - 1)
-        return [
-            self.values[step_number % self.steps * self._columns + column] for step_number in range(end - count, end)
-        ]
+        return [self.values[bucket % self.steps * self._column_count + column] for bucket in range(end - count, end)]
 
     def current(self, column: int) -> int:
         """Return the value of the current, incomplete bucket."""
-        return self.values[self.newest % self.steps * self._columns + column]
+        return self.values[self.newest % self.steps * self._column_count + column]
 
     def total(self, column: int, now: int, seconds: int) -> int:
         """Return a counter's sum over the last *seconds* seconds, counting only complete buckets."""
@@ -71,13 +69,13 @@ class TimeSeriesCounters:
 
     def __init__(self, names: Sequence[str], rings: Sequence[tuple[int, int]]) -> None:
         """Create the counters. *rings* lists (bucket count, bucket seconds) pairs, finest first."""
-        self._column = {name: column for column, name in enumerate(names)}
+        self._column_by_name = {name: column for column, name in enumerate(names)}
         # Add one bucket for the current, incomplete interval.
         self.rings = [RingBuffer(steps + 1, step_s, len(names)) for steps, step_s in rings]
 
     def add(self, at: int, name: str, amount: int = 1) -> None:
         """Increment the counter *name* by *amount*."""
-        self.add_all(at, ((self._column[name], amount),))
+        self.add_all(at, ((self._column_by_name[name], amount),))
 
     def add_all(self, at: int, increments: Sequence[tuple[int, int]]) -> None:
         """Increment several counters, given as (column, amount) pairs."""
@@ -86,11 +84,11 @@ class TimeSeriesCounters:
 
     def total(self, name: str, now: int, seconds: int) -> int:
         """Return the named counter's total over the last *seconds* seconds."""
-        return self._select_ring(seconds).total(self._column[name], now, seconds)
+        return self._select_ring(seconds).total(self._column_by_name[name], now, seconds)
 
     def total_until_now(self, name: str, now: int, seconds: int) -> int:
         """Like ``total``, but including the current, incomplete bucket."""
-        ring, column = self._select_ring(seconds), self._column[name]
+        ring, column = self._select_ring(seconds), self._column_by_name[name]
         return ring.total(column, now, seconds) + ring.current(column)
 
     def series(self, name: str, now: int, seconds: int, step_s: int) -> list[int]:
@@ -101,7 +99,7 @@ class TimeSeriesCounters:
         rings = reversed(self.rings)  # prefer the coarsest ring, which has the fewest values
         candidates = (ring for ring in rings if ring.steps * ring.step_s > seconds and ring.step_s <= step_s)
         ring = next(candidates, self.rings[-1])
-        values = ring.last(self._column[name], now // step_s * step_s, seconds // ring.step_s)
+        values = ring.last(self._column_by_name[name], now // step_s * step_s, seconds // ring.step_s)
         buckets_per_step = step_s // ring.step_s
         return (
             [sum(values[offset : offset + buckets_per_step]) for offset in range(0, len(values), buckets_per_step)]

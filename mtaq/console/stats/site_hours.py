@@ -31,7 +31,7 @@ because queries group by it.
 
 HOUR_S = 3600
 #: Older hours are merged into daily rows.
-_HOURLY_ROWS = 25
+_HOURLY_RETENTION_HOURS = 25
 #: Covers the last 24 hours and the preceding week, rounded up to whole days.
 RETENTION_S = 9 * 86_400
 #: A site needs this many attempts in a week to have a baseline failure rate.
@@ -44,11 +44,11 @@ INSERT INTO site_hours VALUES (?, ?, ?, ?, ?) ON CONFLICT DO UPDATE SET delivere
 _ADD_FAILURE_SQL = (
     "INSERT INTO site_failures VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT DO UPDATE SET number = number + excluded.number"
 )
-_DAILY_TOTALS = (
+_DAILY_TOTALS_SQL = (
     "SELECT hour / 24 * 24, site, sum(delivered), sum(deferred), sum(failed) FROM site_hours"
     " WHERE hour < ? AND hour % 24 > 0 GROUP BY 1, 2"
 )
-_DAILY_FAILURES = (
+_DAILY_FAILURES_SQL = (
     "SELECT hour / 24 * 24, site, code, enhanced, answer, sum(number) FROM site_failures"
     " WHERE hour < ? AND hour % 24 > 0 GROUP BY 1, 2, 3, 4, 5"
 )
@@ -71,11 +71,11 @@ class CountedAttempt(NamedTuple):
 
 def count_attempts(db: sqlite3.Connection, attempts: Iterable[CountedAttempt]) -> None:
     """Add *attempts* to the hourly counts."""
-    sites: dict[tuple[int, int], list[int]] = {}
+    counts_by_hour_and_site: dict[tuple[int, int], list[int]] = {}
     failures: Counter[tuple[int, int, int, str, str]] = Counter()
     for at, event, site, code, enhanced, reply_text in attempts:
         key = int(at // HOUR_S), site or 0
-        counts = sites.setdefault(key, [0, 0, 0])
+        counts = counts_by_hour_and_site.setdefault(key, [0, 0, 0])
         if event == "delivered":
             counts[0] += 1
         elif event == "deferred":
@@ -83,20 +83,20 @@ def count_attempts(db: sqlite3.Connection, attempts: Iterable[CountedAttempt]) -
         else:
             counts[2] += 1
             failures[*key, code or 0, enhanced or "", normalize_reply(reply_text or "")] += 1
-    db.executemany(_ADD_TOTALS_SQL, [(*key, *counts) for key, counts in sites.items()])
+    db.executemany(_ADD_TOTALS_SQL, [(*key, *counts) for key, counts in counts_by_hour_and_site.items()])
     db.executemany(_ADD_FAILURE_SQL, [(*key, count) for key, count in failures.items()])
 
 
 def compact(db: sqlite3.Connection, now: float, not_before: float) -> None:
     """Merge old hourly rows into daily ones and delete the rows older than the cutoff time."""
-    cutoff_hour, oldest_hour = int(now // HOUR_S) - _HOURLY_ROWS, int(not_before // HOUR_S) // 24 * 24
+    cutoff_hour, oldest_hour = int(now // HOUR_S) - _HOURLY_RETENTION_HOURS, int(not_before // HOUR_S) // 24 * 24
     db.execute("BEGIN IMMEDIATE")
     try:
-        for table, days, upsert_sql in (
-            ("site_hours", _DAILY_TOTALS, _ADD_TOTALS_SQL),
-            ("site_failures", _DAILY_FAILURES, _ADD_FAILURE_SQL),
+        for table, select_sql, upsert_sql in (
+            ("site_hours", _DAILY_TOTALS_SQL, _ADD_TOTALS_SQL),
+            ("site_failures", _DAILY_FAILURES_SQL, _ADD_FAILURE_SQL),
         ):
-            rows = db.execute(days, (cutoff_hour,)).fetchall()
+            rows = db.execute(select_sql, (cutoff_hour,)).fetchall()
             if rows:
                 # Constant names.
                 db.execute(f"DELETE FROM {table} WHERE hour < ? AND hour % 24 > 0", (cutoff_hour,))  # noqa: S608
@@ -121,10 +121,10 @@ class ReportWindow(NamedTuple):
 
 def report_window(db: sqlite3.Connection, now: float) -> ReportWindow:
     """Return the time ranges for a report generated at *now*."""
-    day = int(now // HOUR_S) - 24
-    first_hour = (day - 7 * 24) // 24 * 24
+    day_start_hour = int(now // HOUR_S) - 24
+    first_hour = (day_start_hour - 7 * 24) // 24 * 24
     oldest_hour = db.execute("SELECT min(hour) FROM site_hours").fetchone()[0]
-    return ReportWindow(day, first_hour, max((day - max(first_hour, oldest_hour or 0)) / 24, 1))
+    return ReportWindow(day_start_hour, first_hour, max((day_start_hour - max(first_hour, oldest_hour or 0)) / 24, 1))
 
 
 def baseline_failure_rates(db: sqlite3.Connection, now: float) -> dict[str, float]:

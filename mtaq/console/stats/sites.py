@@ -182,7 +182,7 @@ def _build_headline(
     is_paused: bool,
 ) -> Headline:
     name = display_name(row.site)
-    attempts = sum(last_hour_counts[event] or 0 for event in ("delivered", "deferred", "failed"))
+    attempt_count = sum(last_hour_counts[event] or 0 for event in ("delivered", "deferred", "failed"))
     detail = ""
     if backlog is not None and backlog.total:
         oldest_age_text = format_duration(now - backlog.oldest_at)
@@ -190,8 +190,8 @@ def _build_headline(
     if is_paused:
         return Headline(text=f"Delivery to {name} is paused.", more=detail, tone="held")
     held_count = 0 if backlog is None else sum(count for cause, count in backlog.causes.items() if cause in HOLD_CAUSES)
-    failure_rate = (last_hour_counts["failed"] or 0) / attempts if attempts else 0.0
-    deferral_rate = (last_hour_counts["deferred"] or 0) / attempts if attempts else 0.0
+    failure_rate = (last_hour_counts["failed"] or 0) / attempt_count if attempt_count else 0.0
+    deferral_rate = (last_hour_counts["deferred"] or 0) / attempt_count if attempt_count else 0.0
     if backlog is not None and held_count * 2 > backlog.total:
         cause = max(HOLD_CAUSES & backlog.causes.keys(), key=lambda cause_name: backlog.causes[cause_name])
         hold_reasons = {
@@ -233,13 +233,13 @@ def list_replies(state: ConsoleState, site: str) -> list[ReplyGroup]:
 
 
 def _build_source_rows(state: ConsoleState, site: str, warm_ups: Mapping[str, float], now: int) -> list[SiteSource]:
-    names = {getattr(rule, "ip", ""): getattr(rule, "ehlo_name", "") for rule in state.rules.get("sources", ())}
+    ehlo_names = {getattr(rule, "ip", ""): getattr(rule, "ehlo_name", "") for rule in state.rules.get("sources", ())}
     rows = []
     for source, counts in state.traffic.counts_by_source(site).items():
         rejected_at = _find_last_rejection_time(state, site, source)
         rows.append(
             SiteSource(
-                source=source, name=names.get(source, ""), connections=None,
+                source=source, name=ehlo_names.get(source, ""), connections=None,
                 per_minute=counts.total("delivered", now, 60),
                 first_try=ratio(counts, "first_delivered", "first", now, HOUR_S),
                 standing=Chip(text="Recently rejected", tone="later") if rejected_at else Chip(text="In use"),

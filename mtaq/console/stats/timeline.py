@@ -77,15 +77,15 @@ class Timeline:
             for id, rule in current_rules.items():
                 at = rule.created_at.timestamp()
                 if (id not in previous_rules or previous_rules[id].created_at != rule.created_at) and now - at < DAY_S:
-                    self._add(at, labels[id in previous_rules], rule)
+                    self._add_rule_event(at, labels[id in previous_rules], rule)
             for id in previous_rules.keys() - current_rules.keys():
                 expires_at = previous_rules[id].expires_at
-                self._add(
+                self._add_rule_event(
                     now if expires_at is None else min(now, expires_at.timestamp()), labels[2], previous_rules[id]
                 )
         self._rules = rules
 
-    def _add(self, at: float, prefix: str, rule: Any) -> None:
+    def _add_rule_event(self, at: float, prefix: str, rule: Any) -> None:
         scope: Scope = rule.scope
         target = (scope.site and display_name(scope.site)) or scope.domain or scope.source or scope.pool or "all mail"
         if isinstance(rule, Pause) and (rule.tag is not None or rule.sender_domain is not None):

@@ -24,7 +24,7 @@ SITE_COUNTERS = ("delivered", "deferred", "failed", "held", "first", "first_deli
 ALL_COUNTERS = (*SITE_COUNTERS, "received", "refused", "sessions")
 """The overall counters."""
 
-_EVENTS = {
+_COUNTER_BY_EVENT = {
     "message.accepted": "received",
     "message.refused": "refused",
     "session.refused": "refused",
@@ -37,13 +37,13 @@ _EVENTS = {
 
 
 def _iter_column_indexes() -> Iterator[tuple[tuple[str, bool], list[int]]]:
-    for event, name in _EVENTS.items():
+    for event, name in _COUNTER_BY_EVENT.items():
         yield (event, False), [ALL_COUNTERS.index(name)]
         counter_names = [name, "first", "first_delivered"] if name == "delivered" else [name, "first"]
         yield (event, True), [ALL_COUNTERS.index(counter_name) for counter_name in counter_names]
 
 
-_COLUMNS = dict(_iter_column_indexes())
+_COLUMNS_BY_EVENT = dict(_iter_column_indexes())
 """Maps (event, is first attempt) to the indexes in ``ALL_COUNTERS`` to increment."""
 
 HOUR_S, DAY_S = 3600, 86_400
@@ -112,7 +112,7 @@ class _TopCounters(Generic[K]):
     def __init__(self, capacity: int, rings: Sequence[tuple[int, int]]) -> None:
         self.counts: dict[K, TimeSeriesCounters] = {}
         self._capacity = capacity
-        self._rings = rings
+        self._ring_sizes = rings
         self._candidates: Counter[K] = Counter()
         self._rebalanced_at = 0
 
@@ -124,7 +124,7 @@ class _TopCounters(Generic[K]):
         counts = self.counts.get(key)
         if counts is None:
             if len(self.counts) < self._capacity:
-                counts = self.counts[key] = TimeSeriesCounters(SITE_COUNTERS, self._rings)
+                counts = self.counts[key] = TimeSeriesCounters(SITE_COUNTERS, self._ring_sizes)
             elif key in self._candidates or len(self._candidates) < MAX_CANDIDATES:
                 self._candidates[key] += count
         return counts
@@ -140,13 +140,13 @@ class _TopCounters(Generic[K]):
         quietest_keys = sorted(
             (self._count_recent_attempts(key, now), position, key) for position, key in enumerate(self.counts)
         )
-        for (number, _, key), (candidate, candidate_count) in zip(
+        for (attempt_count, _, key), (candidate, candidate_count) in zip(
             quietest_keys, candidates.most_common(self._capacity // 4), strict=False
         ):
-            if candidate_count <= number:
+            if candidate_count <= attempt_count:
                 break
             del self.counts[key]
-            self.counts[candidate] = TimeSeriesCounters(SITE_COUNTERS, self._rings)
+            self.counts[candidate] = TimeSeriesCounters(SITE_COUNTERS, self._ring_sizes)
 
     def _count_recent_attempts(self, key: K, now: int) -> int:
         """Return the number of attempts for *key* in the last hour, including the current minute."""
@@ -210,7 +210,7 @@ class TrafficStats:
                 self.rejections.add(at, source, detail or "A login failed", count)
             elif event == "message.accepted":
                 self._count_arrivals(at, frozenset(detail.split()), count)
-            if (columns := _COLUMNS.get((event, detail == "first"))) is None:
+            if (columns := _COLUMNS_BY_EVENT.get((event, detail == "first"))) is None:
                 continue
             increments = [(column, count) for column in columns]
             for column in columns:

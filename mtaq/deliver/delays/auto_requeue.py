@@ -112,36 +112,36 @@ class AutoRequeuer:
         self._events = events
         self._clock = clock
         self._rules_changed = asyncio.Event()
-        self._noticed_at = 0.0
+        self._change_detected_at = 0.0
         self._sweep_needed = True
         self._task: asyncio.Task[None] | None = None
-        self._closing: dict[int, asyncio.Task[None]] = {}  # by cancel request
+        self._close_tasks: dict[int, asyncio.Task[None]] = {}  # by cancel request
 
     def start(self) -> None:
         """Start watching for rule changes, and sweep once for mail that was released while mtaq was stopped."""
-        self._noticed_at = uptime_s()
+        self._change_detected_at = uptime_s()
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     def on_rules_changed(self, rule_types: frozenset[str]) -> None:
         """Handle a change to the given rule types; registered with ``on_change``."""
         if CANCELLATIONS in rule_types or rule_types & RELEASING_RULE_TYPES:
-            self._noticed_at = uptime_s()
+            self._change_detected_at = uptime_s()
             self._sweep_needed |= CANCELLATIONS in rule_types
             self._sweep_needed |= self._release_policy.poll_changes()  # check now, before the rule can change again
             self._rules_changed.set()
 
     def request_sweep(self) -> None:
         """Schedule a sweep of the delay queues, because something other than a rule may have released mail."""
-        self._noticed_at, self._sweep_needed = uptime_s(), True
+        self._change_detected_at, self._sweep_needed = uptime_s(), True
         self._rules_changed.set()
 
     async def stop(self) -> None:
         """Cancel any running sweep, leaving the remaining messages in place."""
         if self._task is not None:
             self._task.cancel()
-            for task in self._closing.values():
+            for task in self._close_tasks.values():
                 task.cancel()
-            await asyncio.wait([self._task, *self._closing.values()])
+            await asyncio.wait([self._task, *self._close_tasks.values()])
 
     async def _run(self) -> None:
         while True:
@@ -151,7 +151,7 @@ class AutoRequeuer:
                 continue
             self._sweep_needed = False  # later changes need another sweep
             try:
-                cooldown_s = await self._sweep(self._noticed_at)
+                cooldown_s = await self._sweep(self._change_detected_at)
             except (BrokerError, OSError) as error:
                 self._events.write(DELIVERY_NOT_SWEPT, reason=str(error))
                 cooldown_s, self._sweep_needed = RETRY_S, True
@@ -168,10 +168,10 @@ class AutoRequeuer:
             async with asyncio.timeout(wait_s):
                 await self._rules_changed.wait()
         except TimeoutError:
-            self._noticed_at = uptime_s()
+            self._change_detected_at = uptime_s()
         self._rules_changed.clear()
 
-    async def _sweep(self, noticed_at: float) -> float:
+    async def _sweep(self, change_detected_at: float) -> float:
         """Scan the delay queues, unless another process has done so since the change was noticed.
 
         Returns the cooldown before the next sweep, in seconds.
@@ -179,7 +179,7 @@ class AutoRequeuer:
         await asyncio.sleep(PROPAGATION_S)
         async with self._lock.acquire() as record:
             started_at = uptime_s()
-            if record.read_start_time() >= noticed_at:
+            if record.read_start_time() >= change_detected_at:
                 return MIN_COOLDOWN_S
             cancellations = self._release_policy.rules.tables.get(CANCELLATIONS)
             result = await self._broker.scan(
@@ -194,10 +194,10 @@ class AutoRequeuer:
         return max(COOLDOWN_FACTOR * duration_s, MIN_COOLDOWN_S)
 
     def _close_cancellations(self, table: CancellationTable) -> None:
-        self._closing = {request: task for request, task in self._closing.items() if not task.done()}
-        if table.latest_request not in self._closing:
+        self._close_tasks = {request: task for request, task in self._close_tasks.items() if not task.done()}
+        if table.latest_request not in self._close_tasks:
             close_coroutine = close_when_drained(table, self._release_policy.rules, self._broker, self._outbox)
-            self._closing[table.latest_request] = asyncio.create_task(close_coroutine)
+            self._close_tasks[table.latest_request] = asyncio.create_task(close_coroutine)
 
     def _log_sweep(self, result: ScanCounts, duration_s: float) -> None:
         self._events.write(

@@ -145,9 +145,11 @@ def _is_relaxed(old_rule: Rule, new_rule: Rule | None) -> bool:
     ):
         return True
     if isinstance(old_rule, Throttle) and isinstance(new_rule, Throttle):
-        return any(_is_raised(getattr(old_rule.limits, name), getattr(new_rule.limits, name)) for name in _RATE_LIMITS)
+        return any(
+            _is_limit_raised(getattr(old_rule.limits, name), getattr(new_rule.limits, name)) for name in _RATE_LIMITS
+        )
     return isinstance(old_rule, WarmUp) and isinstance(new_rule, WarmUp) and old_rule.steps != new_rule.steps
 
 
-def _is_raised(old_value: Any, new_value: Any) -> bool:
+def _is_limit_raised(old_value: Any, new_value: Any) -> bool:
     return bool(old_value) and (not new_value or new_value > old_value)

@@ -66,8 +66,8 @@ class SmarthostAccounts:
         self._router = router
         self._rules = rules
         self._events = events
-        self._logins: OrderedDict[_LoginKey, _LoginState] = OrderedDict()
-        self._tokens: dict[OAuth2Login, TokenSource] = {}
+        self._login_states: OrderedDict[_LoginKey, _LoginState] = OrderedDict()
+        self._token_sources: dict[OAuth2Login, TokenSource] = {}
         self._routes: dict[str, RouteRule] = {}
         self._paused_routes: set[str] = set()
         rules.on_change(lambda rule_types: self.refresh())
@@ -92,12 +92,12 @@ class SmarthostAccounts:
         self._raise_recent_rejection(route, self._get_state(route, target))
         if isinstance(credentials, SmarthostCredentials):
             return credentials
-        if credentials not in self._tokens:
-            self._tokens[credentials] = TokenSource(
+        if credentials not in self._token_sources:
+            self._token_sources[credentials] = TokenSource(
                 credentials, now=uptime_s, on_change=partial(self._log_token_status, route.name)
             )
         try:
-            token = await self._tokens[credentials].get(rejected=None if rejected is None else rejected.password)
+            token = await self._token_sources[credentials].get(rejected=None if rejected is None else rejected.password)
         except TokenError as error:
             status = _INVALID_CREDENTIALS if error.is_rejection else "4.7.0"
             raise HostFailure(
@@ -131,12 +131,12 @@ class SmarthostAccounts:
 
     def _get_state(self, route: Route, target: Target) -> _LoginState:
         key = (target.host, target.port, route.credentials)
-        if key not in self._logins:
-            self._logins[key] = _LoginState(route.name)
-            if len(self._logins) > MAX_LOGINS:
-                self._logins.popitem(last=False)
-        self._logins.move_to_end(key)
-        return self._logins[key]
+        if key not in self._login_states:
+            self._login_states[key] = _LoginState(route.name)
+            if len(self._login_states) > MAX_LOGINS:
+                self._login_states.popitem(last=False)
+        self._login_states.move_to_end(key)
+        return self._login_states[key]
 
     def _raise_recent_rejection(self, route: Route, state: _LoginState) -> None:
         if state.rejection is not None and state.rejected_at is not None:
@@ -175,10 +175,10 @@ class SmarthostAccounts:
             return result
         rule = self._routes.get(route.name)
         if rule is not None and not rule.direct and build_smarthost_route(rule) == route:  # it may have changed
-            self._pause(route, cause, result)
+            self._pause_route(route, cause, result)
         return result
 
-    def _pause(self, route: Route, cause: str, result: AttemptResult) -> None:
+    def _pause_route(self, route: Route, cause: str, result: AttemptResult) -> None:
         now = self._rules.now()
         reply = (result.code, result.status, result.description) if result.code else (result.description,)
         pause = Pause(
@@ -236,15 +236,17 @@ class SmarthostAccounts:
             {str(pause.route) for pause in self._list_route_pauses()},
         )
         if resumed_routes := changed_routes | (previously_paused - self._paused_routes):
-            for state in self._logins.values():
+            for state in self._login_states.values():
                 if state.route in resumed_routes:
                     state.rejection = None
         if changed_routes:
             credentials_in_use = {
                 build_smarthost_route(rule).credentials for rule in routes.values() if not rule.direct
             }
-            self._tokens = {
-                credentials: source for credentials, source in self._tokens.items() if credentials in credentials_in_use
+            self._token_sources = {
+                credentials: source
+                for credentials, source in self._token_sources.items()
+                if credentials in credentials_in_use
             }
 
 

@@ -56,9 +56,11 @@ def choose_sources(
     """
     defaults: tuple[str | None, ...] = _shuffle(default_ips, rng) or (None,)
     if message.ips:
-        is_hint = message.ips == (message.local_ip,)
+        is_preference_only = message.ips == (message.local_ip,)
         ips = tuple(dict.fromkeys(map(_normalize_ip, message.ips)))
-        return SourceIps(_shuffle(ips, rng), defaults if is_hint else (), is_mandatory=not is_hint)
+        return SourceIps(
+            _shuffle(ips, rng), defaults if is_preference_only else (), is_mandatory=not is_preference_only
+        )
     if pool is not None:
         return SourceIps(_shuffle_by_weight(pool.members, rng))
     return SourceIps(defaults)

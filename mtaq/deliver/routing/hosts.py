@@ -35,7 +35,7 @@ SAVE_INTERVAL_S = 3600.0
 #: Mail returns from a host's queue to the outbox after this long, even if no worker that knows the queue is left.
 HOST_QUEUE_TTL_S = 900
 
-_STARTING = "is starting"
+_STARTING_PROBLEM = "is starting"
 
 
 def read_local_ips() -> tuple[IpSet, frozenset[str]]:
@@ -64,7 +64,7 @@ class ClusterHosts:
         self.on_available: Callable[[], None] = lambda: None
         self._outbox = settings.queues.rabbitmq_outbox
         self._prefetch = settings.queues.rabbitmq_qos
-        self._name = settings.process.server_id
+        self._server_id = settings.process.server_id
         self._owners = owners
         self._lease = lease
         self._broker = broker
@@ -76,8 +76,8 @@ class ClusterHosts:
         self._read_lock, self._depth_lock = asyncio.Lock(), asyncio.Lock()
         self._read_at = self._saved_at = self._declared_at = -math.inf
         self._depths: dict[int, tuple[QueueDepth | None, float]] = {}
-        self._declared_number = 0
-        self._queue_problem = _STARTING
+        self._declared_queue_number = 0
+        self._queue_problem = _STARTING_PROBLEM
         self._logged_problem = ""
         self._awaited_ips: set[str] = set()
         self._consumers: dict[tuple[int, bool], list[Consumer]] = {}  # by number, and whether the queue is ours
@@ -122,15 +122,15 @@ class ClusterHosts:
                     relay_numbers.add(holder.number)
         return relay_numbers
 
-    async def _read_depth(self, number: int, max_age_s: float) -> QueueDepth | None:
+    async def _read_depth(self, queue_number: int, max_age_s: float) -> QueueDepth | None:
         """Return the last known depth of a host's queue, or ``None`` if it does not exist."""
         async with self._depth_lock:
-            depth, read_at = self._depths.get(number, (None, -math.inf))
+            depth, read_at = self._depths.get(queue_number, (None, -math.inf))
             if time.monotonic() - read_at >= max_age_s:
-                queue = host_queue(self._outbox, number)
+                queue = host_queue(self._outbox, queue_number)
                 with contextlib.suppress(BrokerError):
                     depth = (await self._broker.depths([queue]))[queue]
-                self._depths[number] = depth, time.monotonic()
+                self._depths[queue_number] = depth, time.monotonic()
             return depth
 
     async def _read_owners(self, max_age_s: float = 0.0) -> None:
@@ -144,10 +144,10 @@ class ClusterHosts:
         """Announce this host and learn about the others. This waits for the database, since sending depends on it."""
         while True:
             try:
-                await self._save()
+                await self._save_ownership()
                 await self._read_owners()
                 await self._declare_queues()
-                await self._save()
+                await self._save_ownership()
                 return
             except DatabaseUnavailable:
                 await asyncio.sleep(POLL_S)
@@ -172,7 +172,10 @@ class ClusterHosts:
                 self._local_ips, self._shared_ips = await asyncio.to_thread(read_local_ips)
                 with contextlib.suppress(DatabaseUnavailable):
                     await self._synchronize()
-                if self._declared_number != self.number or time.monotonic() - self._declared_at >= DECLARE_INTERVAL_S:
+                if (
+                    self._declared_queue_number != self.number
+                    or time.monotonic() - self._declared_at >= DECLARE_INTERVAL_S
+                ):
                     await self._declare_queues()
             except Exception as error:  # top-level handler: the last known owners still apply
                 self._events.bug(error)
@@ -187,30 +190,30 @@ class ClusterHosts:
         """Read the IP owners from the database, and rewrite this worker's row if it is outdated or missing."""
         await self._read_owners()
         holders, known_ips = self._ownership
-        row = next((holder for holder in holders if holder.process_id == self._lease.id), None)
+        own_row = next((holder for holder in holders if holder.process_id == self._lease.id), None)
         if (
-            row is None
-            or (row.ips.entries, row.problem) != (self._shared_ips, self._problem)
-            or not row.number == self.number == choose_number(holders, self._lease.id, self._host_id)
+            own_row is None
+            or (own_row.ips.entries, own_row.problem) != (self._shared_ips, self._problem)
+            or not own_row.number == self.number == choose_number(holders, self._lease.id, self._host_id)
             or not self._shared_ips <= known_ips.entries
             or time.monotonic() - self._saved_at >= SAVE_INTERVAL_S
         ):
-            await self._save()
-            if not self._problem and (row is None or row.problem or self._shared_ips - row.ips.entries):
+            await self._save_ownership()
+            if not self._problem and (own_row is None or own_row.problem or self._shared_ips - own_row.ips.entries):
                 self.on_available()
         if self._awaited_ips:
             awaited_ips, self._awaited_ips = self._awaited_ips, set()
             await self._owners.mark_waiting(awaited_ips)
 
-    async def _save(self) -> None:
+    async def _save_ownership(self) -> None:
         self.number = await self._owners.save(
-            self._lease.id, self._host_id, self._name, self._shared_ips, self._problem
+            self._lease.id, self._host_id, self._server_id, self._shared_ips, self._problem
         )
         self._saved_at = time.monotonic()
 
     async def _declare_queues(self) -> None:
         """Declare this host's queues and all lower-numbered ones, because scans stop at the first missing number."""
-        queues = [host_queue(self._outbox, number) for number in range(1, self.number + 1)]
+        queues = [host_queue(self._outbox, queue_number) for queue_number in range(1, self.number + 1)]
         specs = [
             QueueSpec(name=name, dead_letter_to=self._outbox, ttl_s=HOST_QUEUE_TTL_S)
             for queue in queues
@@ -231,19 +234,19 @@ class ClusterHosts:
             if is_new or all(holder.problem for holder in holders if holder.number == self.number):
                 await asyncio.sleep(POST_DECLARE_DELAY_S)
             self._queue_problem = self._logged_problem = ""
-        self._declared_number, self._declared_at = self.number, time.monotonic()
+        self._declared_queue_number, self._declared_at = self.number, time.monotonic()
 
     async def _update_consumers(self, on_message: Callable[[QueueDelivery], None]) -> None:
-        wanted_queues = {(number, False) for number in await self._list_abandoned_queues()}
-        if not self._queue_problem and self._declared_number == self.number:
+        wanted_queues = {(queue_number, False) for queue_number in await self._list_abandoned_queues()}
+        if not self._queue_problem and self._declared_queue_number == self.number:
             wanted_queues.add((self.number, True))
-        for number, is_ours in wanted_queues - self._consumers.keys():
+        for queue_number, is_ours in wanted_queues - self._consumers.keys():
             # The scheduler parks a slow site's mail only once half of the prefetch is in use, so ours needs more.
             prefetch = self._prefetch if is_ours else self._prefetch // 10
-            queue = host_queue(self._outbox, number)
-            self._consumers[number, is_ours] = [
-                self._broker.consume(name, prefetch=max(1, share), on_message=on_message)
-                for name, share in ((urgent_queue(queue), prefetch // 4), (queue, prefetch - prefetch // 4))
+            queue = host_queue(self._outbox, queue_number)
+            self._consumers[queue_number, is_ours] = [
+                self._broker.consume(name, prefetch=max(1, queue_prefetch), on_message=on_message)
+                for name, queue_prefetch in ((urgent_queue(queue), prefetch // 4), (queue, prefetch - prefetch // 4))
             ]
         for key in self._consumers.keys() - wanted_queues:
             await asyncio.gather(*(consumer.stop() for consumer in self._consumers[key]))
@@ -255,5 +258,9 @@ class ClusterHosts:
         relay_numbers = set(range(1, max((holder.number for holder in holders), default=0) + 1))
         relay_numbers -= {self.number, *(holder.number for holder in holders if holder.is_alive)}
         if not self._leases_are_settled:
-            return [number for number in relay_numbers if (number, False) in self._consumers]
-        return [number for number in relay_numbers if await self._read_depth(number, DECLARE_INTERVAL_S) is not None]
+            return [queue_number for queue_number in relay_numbers if (queue_number, False) in self._consumers]
+        return [
+            queue_number
+            for queue_number in relay_numbers
+            if await self._read_depth(queue_number, DECLARE_INTERVAL_S) is not None
+        ]

@@ -127,7 +127,7 @@ class TokenSource:
             raise self._build_error("the response is not valid HTTP, or is too large") from None
         except OSError as error:
             raise self._build_error(str(error) or "timed out") from None
-        document = _parse_object(response.body)
+        document = _parse_json_object(response.body)
         token = document.get("access_token")
         if response.status != 200:
             details = (str(document[name]) for name in ("error", "error_description") if name in document)
@@ -165,7 +165,7 @@ def _read_token_file(path: str) -> str:
             content = file.read(MAX_RESPONSE_BYTES).strip()
     except OSError as error:
         raise TokenError(f"cannot read the OAuth2 token file {path}: {error.strerror}") from None
-    document = _parse_object(content)
+    document = _parse_json_object(content)
     is_json = content.startswith(b"{")
     token = document.get("access_token") or document.get("token") if is_json else content.decode("latin-1")
     if not isinstance(token, str) or not _is_token(token):
@@ -175,7 +175,7 @@ def _read_token_file(path: str) -> str:
     return token
 
 
-def _parse_object(content: bytes) -> dict[str, Any]:
+def _parse_json_object(content: bytes) -> dict[str, Any]:
     try:
         document = json.loads(content)
     except (ValueError, RecursionError):

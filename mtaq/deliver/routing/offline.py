@@ -71,12 +71,12 @@ class OfflineAddresses:
         record.failures += 1
         if record.failures == 1:
             record.first_failure_at = now
-        is_dead = (
+        should_mark_offline = (
             record.failures >= FAILURE_THRESHOLD
             and now - record.first_failure_at >= MIN_FAILURE_SPAN_S
             and now - record.last_success_at >= RECENT_SUCCESS_S
         )
-        if is_dead and key not in self._offline_until:
+        if should_mark_offline and key not in self._offline_until:
             self._offline_until[key] = now + OFFLINE_S
             OFFLINE.inc()
             self._on_offline(source, target, reason)

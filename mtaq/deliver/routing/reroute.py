@@ -66,16 +66,16 @@ class Rerouted(Postponed):
             seen_at: When delivery first saw the message, which decides its expiry and which cancellations apply.
             is_recorded: Whether the history already has the message.
         """
-        result = copy_parking_headers(headers)
+        rerouted_headers = copy_parking_headers(headers)
         if parse_parking_headers(headers) is None:
-            result |= {UNTIL_HEADER: format_time(now), SEEN_HEADER: format_time(seen_at)}
-        result |= {SOURCE_HEADER: self.source or "", VISITED_HEADER: ",".join(map(str, sorted(self.visited)))}
+            rerouted_headers |= {UNTIL_HEADER: format_time(now), SEEN_HEADER: format_time(seen_at)}
+        rerouted_headers |= {SOURCE_HEADER: self.source or "", VISITED_HEADER: ",".join(map(str, sorted(self.visited)))}
         flags = {
             REQUEUE_HEADER: bool(headers.get(REQUEUE_HEADER)),
             BLOCKED_HEADER: self.was_blocked,
             UNRECORDED_HEADER: not is_recorded,
         }
-        return result | {name: True for name, is_set in flags.items() if is_set}
+        return rerouted_headers | {name: True for name, is_set in flags.items() if is_set}
 
 
 class SourceSearch:

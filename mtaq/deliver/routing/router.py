@@ -153,13 +153,13 @@ class Router:
             rule = match_route(rules, domain, "" if sender is None else normalize_address(sender), message.tags)
         if rule is None:
             rule = self.default_rule if dns_override(rules, domain) is None else _OVERRIDE_RULE
-        chain = [rule]
-        while (name := chain[-1].fallback) is not None:
+        fallback_chain = [rule]
+        while (name := fallback_chain[-1].fallback) is not None:
             fallback = self._find_rule(name)
-            if fallback is None or fallback in chain:
+            if fallback is None or fallback in fallback_chain:
                 break
-            chain.append(fallback)
-        return chain
+            fallback_chain.append(fallback)
+        return fallback_chain
 
     def _find_rule(self, name: str) -> RouteRule | None:
         return self.default_rule if name == DEFAULT_ROUTE else find_route(self._rules, name)
@@ -254,10 +254,10 @@ class Router:
                 _make_dns_error_result(550, "5.4.4", f"no IP address found for the MX hosts of {route.site}")
             )
         if not route.is_configured and not self.options.delivery_allow_private:
-            resolved_hosts = self._filter_allowed(route, resolved_hosts, all_resolved=timeout_error is None)
+            resolved_hosts = self._filter_allowed_hosts(route, resolved_hosts, all_resolved=timeout_error is None)
         return self._order_targets(route, resolved_hosts)
 
-    def _filter_allowed(
+    def _filter_allowed_hosts(
         self, route: Route, resolved_hosts: list[_ResolvedHost], *, all_resolved: bool
     ) -> list[_ResolvedHost]:
         """Remove private addresses, and MX hosts that rank equal to or below this host (RFC 5321 §5.1)."""
@@ -287,11 +287,11 @@ class Router:
     def _order_targets(self, route: Route, resolved_hosts: list[_ResolvedHost]) -> list[Target]:
         targets = []
         for _, group in groupby(resolved_hosts, key=lambda item: item[0].preference):
-            same_preference = list(group)
-            self._rng.shuffle(same_preference)
+            equal_preference_hosts = list(group)
+            self._rng.shuffle(equal_preference_hosts)
             targets += [
                 Target(host.name, ip, host.port or route.port)
-                for host, addresses in same_preference
+                for host, addresses in equal_preference_hosts
                 for ip in addresses
             ]
         return targets[:MAX_TARGETS]

@@ -11,9 +11,10 @@ from mtaq.smtp.client_commands import Transaction
 from mtaq.smtp.dsn import RecipientDsn
 from mtaq.smtp.grammar import parse_mailbox, to_a_label_domain
 
-_VALUE = rb"[ \t]*+:([^\n]*+(?:\n[ \t][^\n]*+)*+)(?:\n|\Z)"
+_HEADER_VALUE_PATTERN = rb"[ \t]*+:([^\n]*+(?:\n[ \t][^\n]*+)*+)(?:\n|\Z)"
 _FROM, _SENDER, _REPLY_TO = (
-    re.compile(b"^" + name + _VALUE, re.IGNORECASE | re.MULTILINE) for name in (b"From", b"Sender", b"Reply-To")
+    re.compile(b"^" + name + _HEADER_VALUE_PATTERN, re.IGNORECASE | re.MULTILINE)
+    for name in (b"From", b"Sender", b"Reply-To")
 )
 #: A display name: everything before the angle bracket, unless it is part of a list, group or comment.
 _DISPLAY_NAME = re.compile(rb'\s*+((?>(?:"(?:[^"\\]|\\.)*+"|\([^()\\]*+\)|[^"(<,:;@])+))<', re.DOTALL)

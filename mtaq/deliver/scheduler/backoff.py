@@ -43,7 +43,7 @@ _CONCURRENCY_REPLY_PATTERN = re.compile(
     re.IGNORECASE,
 )
 #: Limits that neither fewer connections nor a few seconds can help with.
-_OTHER_LIMIT = re.compile(
+_UNRELATED_LIMIT_PATTERN = re.compile(
     r"quota|daily|hourly|monthly|per (?:hour|day|month|connection|session)|credits|recipient count"
     r"|too many (?:\w+ )?(?:recipients|errors|commands|failures)"
     r"|(?:in|for) (?:this|one|a single) (?:connection|session)",
@@ -55,10 +55,10 @@ def classify_overload(result: AttemptResult) -> Overload | None:
     """Return the kind of overload that a reply reports for the whole site, if any."""
     if result.result == "accepted" or not result.has_remote_reply or result.state == "auth":
         return None  # frequent logins could lock the account
-    detail = (result.status or "").partition(".")[2]
-    if detail == "5.3" or _OTHER_LIMIT.search(result.description):
+    status_suffix = (result.status or "").partition(".")[2]
+    if status_suffix == "5.3" or _UNRELATED_LIMIT_PATTERN.search(result.description):
         return None
-    if (result.code, detail) == (432, "3.2") or _CONCURRENCY_REPLY_PATTERN.search(
+    if (result.code, status_suffix) == (432, "3.2") or _CONCURRENCY_REPLY_PATTERN.search(
         result.description
     ):  # 432: Microsoft 365
         return "concurrency"
@@ -97,10 +97,10 @@ class ConnectionBackoff:
 
     def refresh(self, queue: ReadyQueue) -> None:
         """Reload the reduced connection limit (``backoff_limit``) from the rate table that processes share."""
-        remaining_s = self._counters.rates.peek(_key(queue), now=self._counters.now())
-        steps = math.ceil(remaining_s / RECOVERY_INTERVAL_S)
-        queue.backoff_limit = float(max(1, RECOVERED_CONNECTIONS - steps)) if steps else math.inf
-        if not _shares_group(queue):
+        remaining_s = self._counters.rates.peek(_make_backoff_key(queue), now=self._counters.now())
+        remaining_steps = math.ceil(remaining_s / RECOVERY_INTERVAL_S)
+        queue.backoff_limit = float(max(1, RECOVERED_CONNECTIONS - remaining_steps)) if remaining_steps else math.inf
+        if not _shares_connection_group(queue):
             queue.group.backoff_limit = queue.backoff_limit
 
     def react(self, queue: ReadyQueue, results: Sequence[AttemptResult]) -> int:
@@ -116,13 +116,13 @@ class ConnectionBackoff:
 
     def _lower_limit(self, queue: ReadyQueue, overload: Overload, result: AttemptResult) -> int:
         self.refresh(queue)
-        connections = len(queue.connections) + queue.opening
-        if not _shares_group(queue):
-            connections = max(connections, self._slots.count_claimed(queue.group.counter))
-        current_connections = int(min(connections, queue.backoff_limit, RECOVERED_CONNECTIONS))
+        connection_count = len(queue.connections) + queue.opening
+        if not _shares_connection_group(queue):
+            connection_count = max(connection_count, self._slots.count_claimed(queue.group.counter))
+        current_connections = int(min(connection_count, queue.backoff_limit, RECOVERED_CONNECTIONS))
         limit = max(1, current_connections - 1 if overload == "concurrency" else current_connections // 2)
         self._counters.rates.reserve(
-            _key(queue),
+            _make_backoff_key(queue),
             duration_s=0.0,
             not_before_s=(RECOVERED_CONNECTIONS - limit) * RECOVERY_INTERVAL_S - 0.001,  # stay clear of rounding up
             within_s=RECOVERED_CONNECTIONS * RECOVERY_INTERVAL_S,
@@ -133,13 +133,13 @@ class ConnectionBackoff:
         if limit < previous_limit:
             BACKOFFS.labels(overload).inc()
             self._on_backoff(queue, overload, result)
-        return connections
+        return connection_count
 
 
-def _key(queue: ReadyQueue) -> bytes:
+def _make_backoff_key(queue: ReadyQueue) -> bytes:
     return b"backoff %b %b" % (queue.group.counter, queue.route.site.encode())
 
 
-def _shares_group(queue: ReadyQueue) -> bool:
+def _shares_connection_group(queue: ReadyQueue) -> bool:
     limit = queue.limiter.limits.connections
     return limit is not None and limit.spans_sites

@@ -57,13 +57,13 @@ class Combiner:
             self._follow_leader(queue, leader, job, max_recipients)
             return True
         queue.leaders[key] = job
-        is_repeat = _note_repeat(queue, job, key)
+        is_repeat = _record_and_check_repeat(queue, job, key)
         if job.urgent or (job.transaction.copies == 1 and not is_repeat):
             return False
-        timer = self._loop.call_later(_gap_s(job), self._on_timer, job)
+        timer = self._loop.call_later(_max_arrival_gap_s(job), self._on_timer, job)
         self._lingering[job] = _LingerState(queue, timer, job.queued_at)
         queue.lingering += 1
-        self._count_lingering()
+        self._increment_lingering_count()
         return True
 
     def fail_lingering(self, error: Exception) -> None:
@@ -82,42 +82,45 @@ class Combiner:
         )
 
     def _follow_leader(self, queue: ReadyQueue, leader: Job, job: Job, max_recipients: int) -> None:
-        lingering = self._lingering.get(leader)
-        if lingering is None:
+        linger_state = self._lingering.get(leader)
+        if linger_state is None:
             queue.jobs.add_follower(leader, job)
             return
         leader.followers.append(job)
-        lingering.joined_at = job.queued_at
-        self._count_lingering()
+        linger_state.joined_at = job.queued_at
+        self._increment_lingering_count()
         if leader in self._lingering and leader.recipient_count in (max_recipients, job.transaction.copies):
             self._release(leader)
 
-    def _count_lingering(self) -> None:
+    def _increment_lingering_count(self) -> None:
         self._lingering_count += 1
         if self._lingering_count > self._max_lingering:
             self._release(next(iter(self._lingering)))
 
     def _on_timer(self, leader: Job) -> None:
-        lingering = self._lingering[leader]
-        wait_s = min(lingering.joined_at + _gap_s(leader), leader.queued_at + MAX_LINGER_S) - self._loop.time()
+        linger_state = self._lingering[leader]
+        wait_s = (
+            min(linger_state.joined_at + _max_arrival_gap_s(leader), leader.queued_at + MAX_LINGER_S)
+            - self._loop.time()
+        )
         if wait_s > 0.001:  # the resolution of the event loop's timers
-            lingering.timer = self._loop.call_later(wait_s, self._on_timer, leader)
+            linger_state.timer = self._loop.call_later(wait_s, self._on_timer, leader)
         else:
             self._release(leader)
 
     def _release(self, leader: Job) -> None:
-        lingering = self._lingering.pop(leader)
-        lingering.timer.cancel()
-        lingering.queue.lingering -= 1
+        linger_state = self._lingering.pop(leader)
+        linger_state.timer.cancel()
+        linger_state.queue.lingering -= 1
         self._lingering_count -= leader.recipient_count
-        self._admit(lingering.queue, leader)
+        self._admit(linger_state.queue, leader)
 
 
-def _gap_s(job: Job) -> float:
+def _max_arrival_gap_s(job: Job) -> float:
     return min(MIN_GAP_S + job.size_bytes / GAP_BYTES_PER_S, MAX_GAP_S)
 
 
-def _note_repeat(queue: ReadyQueue, job: Job, key: Hashable) -> bool:
+def _record_and_check_repeat(queue: ReadyQueue, job: Job, key: Hashable) -> bool:
     """Return whether *job* has the same fingerprint as the queue's previous large message and closely follows it.
 
     A large *job* is also recorded for the next comparison.
@@ -126,4 +129,4 @@ def _note_repeat(queue: ReadyQueue, job: Job, key: Hashable) -> bool:
         return False
     previous_key, previous_at = queue.last_large_message
     queue.last_large_message = key, job.queued_at
-    return key == previous_key and job.queued_at - previous_at < _gap_s(job)
+    return key == previous_key and job.queued_at - previous_at < _max_arrival_gap_s(job)

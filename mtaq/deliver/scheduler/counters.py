@@ -12,7 +12,7 @@ from mtaq.net.run_directory import WorkerNumbers
 #: One minute plus a margin for network jitter, so that limits also hold in any 60 seconds as seen by the receiver.
 MINUTE_S = 61.0
 
-_RECOUNT_WORKERS_S = 1.0
+_WORKER_COUNT_TTL_S = 1.0
 #: The file that is created last.
 _VOLUMES_FILE = "delivery-volumes"
 
@@ -31,7 +31,7 @@ class DeliveryCounters:
 
     def __init__(self, run_directory: Path, data_directory: Path, *, min_processes: int = 1) -> None:
         self._workers = WorkerNumbers(run_directory, "deliver")
-        self._processes = self._min_processes = min_processes
+        self._process_count = self._min_processes = min_processes
         self._counted_at = -math.inf
         self.daily_counts = TotalsTable(data_directory / "warm-up-counts", legacy_path=run_directory / "delivery-days")
         self.rates = RateTable(run_directory / "delivery-rates")
@@ -44,9 +44,9 @@ class DeliveryCounters:
     def processes(self) -> int:
         """How many delivery workers share the connections to a site, across all supervisors."""
         now = self.now()
-        if now - self._counted_at >= _RECOUNT_WORKERS_S:
-            self._processes, self._counted_at = max(self._min_processes, self._workers.count_reserved()), now
-        return self._processes
+        if now - self._counted_at >= _WORKER_COUNT_TTL_S:
+            self._process_count, self._counted_at = max(self._min_processes, self._workers.count_reserved()), now
+        return self._process_count
 
     @staticmethod
     def exist_in(directory: Path) -> bool:

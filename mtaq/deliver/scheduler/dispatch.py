@@ -126,7 +126,7 @@ class Dispatcher:
         self._backoff = ConnectionBackoff(counters, slots, on_backoff)
         self._loop = asyncio.get_running_loop()
         self._groups: dict[bytes, ConnectionGroup] = {}
-        self._workers: set[asyncio.Task[None]] = set()
+        self._connection_tasks: set[asyncio.Task[None]] = set()
         self._stopping = False
         self._cpu_monitor = CpuMonitor()
         self._sweep_timer = self._loop.call_later(SWEEP_INTERVAL_S, self._sweep)
@@ -203,10 +203,10 @@ class Dispatcher:
     ) -> ReadyQueue:
         """Return the ready queue for these connection parameters, creating it if needed."""
         cap = limits.connections
-        counter = b"site " + route.site.encode() if cap is None else b"connections " + cap.counter
-        group = self._groups.get(counter)
+        counter_key = b"site " + route.site.encode() if cap is None else b"connections " + cap.counter
+        group = self._groups.get(counter_key)
         if group is None:
-            group = self._groups[counter] = ConnectionGroup(counter)
+            group = self._groups[counter_key] = ConnectionGroup(counter_key)
         group.cap = None if cap is None else int(cap.amount)
         key = (source, tls, route, limits, daily)
         queue = group.queues.get(key)
@@ -344,16 +344,16 @@ class Dispatcher:
 
     async def _wait_for_job(self, queue: ReadyQueue, connection: OutboundConnection) -> bool:
         """Wait for a job; return false if the connection should close instead."""
-        wake: asyncio.Future[bool] = self._loop.create_future()
-        queue.idle.append(wake)
+        wake_future: asyncio.Future[bool] = self._loop.create_future()
+        queue.idle.append(wake_future)
         try:
-            await connection.wait_idle(wake, self.options.delivery_idle)
+            await connection.wait_idle(wake_future, self.options.delivery_idle)
         finally:
-            if wake.done():
+            if wake_future.done():
                 queue.woken -= 1
             else:
-                queue.idle.remove(wake)
-        return wake.done() and wake.result()
+                queue.idle.remove(wake_future)
+        return wake_future.done() and wake_future.result()
 
     def _next_job(self, queue: ReadyQueue) -> Job | None:
         """Pop the next job; return ``None`` if the queue is empty or rate-limited."""
@@ -398,7 +398,7 @@ class Dispatcher:
             return False
         wait_s = queue.limiter.try_acquire_connection()
         if wait_s == math.inf:
-            self._postpone_without_share(queue)
+            self._postpone_for_lack_of_permit(queue)
         if wait_s > 0:
             retry_s = CLAIM_RETRY_S if wait_s == math.inf else wait_s
             queue.connect_throttled_until = self._schedule_dispatch(group, retry_s)
@@ -414,10 +414,10 @@ class Dispatcher:
         if wait_s > 0:
             group.cluster_share = float(shares.allowed_connections(limit))
         if wait_s == math.inf:
-            self._postpone_without_share(queue)
+            self._postpone_for_lack_of_permit(queue)
         return wait_s <= 0
 
-    def _postpone_without_share(self, queue: ReadyQueue) -> None:
+    def _postpone_for_lack_of_permit(self, queue: ReadyQueue) -> None:
         """Postpone the mail of a queue that gets no connection permit, so that another instance can send it."""
         while queue.jobs and not queue.connections and queue.opening == 1:
             job = queue.jobs.pop_first()
@@ -483,9 +483,9 @@ class Dispatcher:
         ):
             queue.opening += 1
             queue.group.connections += 1
-            worker = self._loop.create_task(self._run_connection(queue))
-            self._workers.add(worker)
-            worker.add_done_callback(self._workers.discard)
+            connection_task = self._loop.create_task(self._run_connection(queue))
+            self._connection_tasks.add(connection_task)
+            connection_task.add_done_callback(self._connection_tasks.discard)
 
     def _schedule_dispatch(self, group: ConnectionGroup, wait_s: float) -> float:
         """Schedule another dispatch of the group's queues after a delay; return the event loop time it is due."""
@@ -527,11 +527,11 @@ class Dispatcher:
         for queue in self.queues():
             self._fail_waiting(queue, ShuttingDown())
         self.close_idle()
-        if self._workers:
-            await asyncio.wait(self._workers, timeout=grace_s)
-        for worker in self._workers:
-            worker.cancel()
-        await asyncio.gather(*self._workers, return_exceptions=True)
+        if self._connection_tasks:
+            await asyncio.wait(self._connection_tasks, timeout=grace_s)
+        for connection_task in self._connection_tasks:
+            connection_task.cancel()
+        await asyncio.gather(*self._connection_tasks, return_exceptions=True)
 
     def _fail_waiting(self, queue: ReadyQueue, failure: AttemptResult | Exception) -> None:
         while queue.jobs:
@@ -546,19 +546,21 @@ class Dispatcher:
 
     def _sweep(self) -> None:
         """Time out overdue jobs and postpone the excess jobs of slow sites."""
-        now, congested, cpu_bound = (
+        now, congested, is_cpu_bound = (
             self._loop.time(),
             self._is_congested(),
             self._cpu_monitor.utilization() > CPU_BOUND_THRESHOLD,
         )
-        slow_count = sum(queue.is_slow for queue in self.queues())
+        slow_queue_count = sum(queue.is_slow for queue in self.queues())
         min_capacity = (
-            max(1.0, min(MIN_CAPACITY, self._prefetch * SLOW_SITES_PREFETCH_SHARE / max(slow_count, 1)))
+            max(1.0, min(MIN_CAPACITY, self._prefetch * SLOW_SITES_PREFETCH_SHARE / max(slow_queue_count, 1)))
             if congested
             else MIN_CAPACITY
         )
         for group in list(self._groups.values()):
-            has_jobs = any(bool(each.jobs) for each in group.queues.values())  # without any, a time slice is no use
+            has_jobs = any(
+                bool(group_queue.jobs) for group_queue in group.queues.values()
+            )  # without any, a time slice is no use
             if group.should_yield_share(
                 now - TIME_SLICE_S if has_jobs else -math.inf, now, self.options, self._counters
             ):
@@ -573,7 +575,7 @@ class Dispatcher:
                             else _queue_timeout_result(queue)
                         )
                 queue.update_capacity(
-                    SWEEP_INTERVAL_S, now=now, congested=congested, min_capacity=min_capacity, cpu_bound=cpu_bound
+                    SWEEP_INTERVAL_S, now=now, congested=congested, min_capacity=min_capacity, is_cpu_bound=is_cpu_bound
                 )
                 while queue.jobs and queue.job_count > queue.capacity:  # free prefetch capacity for other sites
                     job = queue.jobs.pop_last()

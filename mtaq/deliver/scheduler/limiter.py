@@ -45,8 +45,8 @@ class PathLimiter:
         parts = [b"%r %b" % (rate.amount, rate.counter) for rate in rates if is_active(rate)]
         reservation_key = blake2b(b"\0".join(parts), digest_size=8).digest() if parts else b""
         object.__setattr__(self, "reservation_key", reservation_key)
-        is_counted = is_active(limits.messages_per_minute) or is_active(limits.bytes_per_minute)
-        object.__setattr__(self, "is_unlimited", self.daily is None and not is_counted)
+        has_message_or_byte_limit = is_active(limits.messages_per_minute) or is_active(limits.bytes_per_minute)
+        object.__setattr__(self, "is_unlimited", self.daily is None and not has_message_or_byte_limit)
         rate = limits.messages_per_minute
         object.__setattr__(self, "counts_recipients", is_active(rate) and not rate.per_transaction)
 

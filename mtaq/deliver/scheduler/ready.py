@@ -166,7 +166,7 @@ class JobQueue:
     @property
     def first(self) -> Job:
         """The next job to run."""
-        return self._next_level()[0]
+        return self._select_next_deque()[0]
 
     def add(self, job: Job) -> None:
         """Add *job* at the back of its priority level."""
@@ -195,7 +195,7 @@ class JobQueue:
 
     def pop_first(self) -> Job:
         """Remove and return the next job to run."""
-        job = self._next_level().popleft()
+        job = self._select_next_deque().popleft()
         self._urgent_streak = self._urgent_streak + 1 if job.urgent and self._normal_jobs else 0
         self.recipient_count -= job.recipient_count
         return job
@@ -206,7 +206,7 @@ class JobQueue:
         self.recipient_count -= job.recipient_count
         return job
 
-    def _next_level(self) -> deque[Job]:
+    def _select_next_deque(self) -> deque[Job]:
         return (
             self._normal_jobs
             if self._normal_jobs and (self._urgent_streak >= MAX_URGENT_STREAK or not self._urgent_jobs)
@@ -459,18 +459,18 @@ class ReadyQueue:
 
     def update_capacity(
         self,
-        seconds: float,
+        elapsed_s: float,
         *,
         now: float,
         congested: bool,
         min_capacity: float = MIN_CAPACITY,
-        cpu_bound: bool = False,
+        is_cpu_bound: bool = False,
     ) -> None:
         """Update the throughput estimates and, under congestion, limit how many jobs the queue may hold.
 
-        *seconds* is the time since the last update.
+        *elapsed_s* is the time since the last update.
         """
-        rate = self.completed_count / seconds
+        rate = self.completed_count / elapsed_s
         self.throughput += (rate - self.throughput) * 0.3
         if self.jobs or self.overflow_count:  # only a backlog reveals the site's maximum rate
             self.backlog_throughput += (rate - self.backlog_throughput) * (0.3 if self.backlog_throughput else 1.0)
@@ -480,7 +480,7 @@ class ReadyQueue:
         is_silent = now - max(self.last_reply_at, self.created_at) >= SILENT_THRESHOLD_S
         self.late_s = waited_s if waited_s >= (SILENT_THRESHOLD_S if is_silent else LATE_THRESHOLD_S) else 0.0
         waits_for_slot = self.without_slot and not self.connections
-        waits_for_cpu = cpu_bound and self.completed_count > CPU_BOUND_SEND_RATIO * (
+        waits_for_cpu = is_cpu_bound and self.completed_count > CPU_BOUND_SEND_RATIO * (
             self.completed_count + self.overflow_count
         )
         is_limited = congested and self.late_s > 0 and not (waits_for_slot or waits_for_cpu)

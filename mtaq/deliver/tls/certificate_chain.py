@@ -86,10 +86,10 @@ class CertificatePathBuilder:
 
     def _extend_path(self, path: list[x509.Certificate]) -> Iterator[list[x509.Certificate]]:
         last_certificate = path[-1]
-        if any(self._consume_verification() and _is_signed_with(last_certificate, key) for key in self._keys):
+        if any(self._try_reserve_verification() and _is_signed_with(last_certificate, key) for key in self._keys):
             yield path
         for issuer in self._candidates:
-            if issuer in path or issuer.subject != last_certificate.issuer or not self._consume_verification():
+            if issuer in path or issuer.subject != last_certificate.issuer or not self._try_reserve_verification():
                 continue
             key = _load_public_key(issuer)
             if key is None or not _is_signed_with(last_certificate, key):
@@ -99,7 +99,7 @@ class CertificatePathBuilder:
             else:
                 yield from self._extend_path([*path, issuer])
 
-    def _consume_verification(self) -> bool:
+    def _try_reserve_verification(self) -> bool:
         self._verifications_left -= 1
         return self._verifications_left >= 0
 
@@ -114,25 +114,25 @@ def _load_public_key(certificate: x509.Certificate) -> IssuerKey | None:
 
 def _is_signed_with(certificate: x509.Certificate, key: IssuerKey) -> bool:
     try:
-        _verify(certificate, key)
+        _verify_signature(certificate, key)
     except (InvalidSignature, UnsupportedAlgorithm, ValueError, TypeError):
         return False
     return True
 
 
-def _verify(certificate: x509.Certificate, key: IssuerKey) -> None:
+def _verify_signature(certificate: x509.Certificate, key: IssuerKey) -> None:
     """Raise an exception unless the certificate was signed with the given key and a secure hash algorithm."""
     signature, signed_bytes = certificate.signature, certificate.tbs_certificate_bytes
     if isinstance(key, ed25519.Ed25519PublicKey | ed448.Ed448PublicKey):
         key.verify(signature, signed_bytes)
         return
-    digest, parameters = certificate.signature_hash_algorithm, certificate.signature_algorithm_parameters
-    if digest is None or digest.name in _INSECURE_HASHES:
+    hash_algorithm, parameters = certificate.signature_hash_algorithm, certificate.signature_algorithm_parameters
+    if hash_algorithm is None or hash_algorithm.name in _INSECURE_HASHES:
         raise ValueError("insecure hash algorithm")
     if isinstance(key, ec.EllipticCurvePublicKey):
-        key.verify(signature, signed_bytes, ec.ECDSA(digest))
+        key.verify(signature, signed_bytes, ec.ECDSA(hash_algorithm))
     elif isinstance(parameters, padding.PKCS1v15 | padding.PSS) and key.key_size <= MAX_RSA_BITS:
-        key.verify(signature, signed_bytes, parameters, digest)
+        key.verify(signature, signed_bytes, parameters, hash_algorithm)
     else:
         raise ValueError("unsupported signature algorithm")
 
@@ -143,16 +143,16 @@ def validate_path(path: Sequence[x509.Certificate], names: Sequence[str], now: d
     Args:
         path: The leaf first and the anchor last, unless the anchor is a bare key.
     """
-    leaf, *authorities = path
+    leaf, *ca_certificates = path
     try:
         if not _is_valid_for_server(leaf) or not all(
-            _is_valid_ca(certificate, depth) for depth, certificate in enumerate(authorities)
+            _is_valid_ca(certificate, depth) for depth, certificate in enumerate(ca_certificates)
         ):
             return TlsProblem("validation-failure", "a certificate in the chain is not valid for this purpose")
         if not all(certificate.not_valid_before_utc <= now <= certificate.not_valid_after_utc for certificate in path):
             return TlsProblem("certificate-expired", "a certificate in the chain is expired or not yet valid")
         leaf_names = _list_dns_names(leaf)
-        if not all(_satisfies_name_constraints(certificate, leaf_names) for certificate in authorities):
+        if not all(_satisfies_name_constraints(certificate, leaf_names) for certificate in ca_certificates):
             return TlsProblem("certificate-not-trusted", "the certificate violates its CA's name constraints")
     except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
         return TlsProblem("validation-failure", "a certificate in the chain is malformed")
@@ -205,9 +205,9 @@ def _matches_hostname(name: str, certificate_names: Sequence[str]) -> bool:
     return name in certificate_names or ("." in parent and f"*.{parent}" in certificate_names)
 
 
-def _satisfies_name_constraints(authority: x509.Certificate, names: Sequence[str]) -> bool:
+def _satisfies_name_constraints(ca_certificate: x509.Certificate, names: Sequence[str]) -> bool:
     """Check *names* against a CA's DNS name constraints (RFC 5280 §4.2.1.10)."""
-    constraints = _get_extension(authority, x509.NameConstraints)
+    constraints = _get_extension(ca_certificate, x509.NameConstraints)
     if constraints is None:
         return True
     permitted_subtrees = [

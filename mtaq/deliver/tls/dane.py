@@ -53,8 +53,12 @@ def usable_records(records: Sequence[Tlsa]) -> tuple[Tlsa, ...]:
     If records exist but none is usable, TLS is still mandatory (RFC 7672 §2.2).
     """
     supported_records = [record for record in records[:MAX_RECORDS] if _is_usable(record)]
-    has_sha512 = {record[:2] for record in supported_records if record.matching == _SHA512}
-    return tuple(record for record in supported_records if record.matching != _SHA256 or record[:2] not in has_sha512)
+    usage_selectors_with_sha512 = {record[:2] for record in supported_records if record.matching == _SHA512}
+    return tuple(
+        record
+        for record in supported_records
+        if record.matching != _SHA256 or record[:2] not in usage_selectors_with_sha512
+    )
 
 
 def _is_usable(record: Tlsa) -> bool:

@@ -52,8 +52,8 @@ async def _list_tlsa_base_domains(host: str, lookup: DnsLookup) -> tuple[str, ..
         raise answers[0].to_error(f"address lookup for {host}")
     if not all(answer.secure for answer in successful_answers):
         # A secure CNAME may point into an unsigned zone; the original name can still have TLSA records.
-        alias = await _query(host, "CNAME", lookup)
-        return (host,) if alias.status is DnsStatus.RECORDS and alias.secure else ()
+        cname_answer = await _query(host, "CNAME", lookup)
+        return (host,) if cname_answer.status is DnsStatus.RECORDS and cname_answer.secure else ()
     expanded_name = await _follow_cnames(host, lookup)
     return (host,) if expanded_name == host else (expanded_name, host)
 
@@ -61,10 +61,10 @@ async def _list_tlsa_base_domains(host: str, lookup: DnsLookup) -> tuple[str, ..
 async def _follow_cnames(host: str, lookup: DnsLookup) -> str:
     name = host
     for _ in range(MAX_CNAME_CHAIN):
-        alias = await _query(name, "CNAME", lookup)
-        if alias.status is not DnsStatus.RECORDS or not alias.secure:
+        cname_answer = await _query(name, "CNAME", lookup)
+        if cname_answer.status is not DnsStatus.RECORDS or not cname_answer.secure:
             break
-        name = alias.records[0]
+        name = cname_answer.records[0]
     return name
 
 

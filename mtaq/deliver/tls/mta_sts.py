@@ -23,13 +23,13 @@ MAX_POLICY_BYTES = 65_536
 #: Maximum ``mx`` patterns per policy.
 MAX_PATTERNS = 100
 
-_RECORD = re.compile(rb"v=STSv1[ \t]*;", re.ASCII)
+_RECORD_PREFIX = re.compile(rb"v=STSv1[ \t]*;", re.ASCII)
 _TAG = re.compile(rb"[ \t]*([A-Za-z0-9][A-Za-z0-9_.-]{0,31})=([!-:<>-~]+)[ \t]*", re.ASCII)
-_ID = re.compile(rb"[A-Za-z0-9]{1,32}", re.ASCII)
+_POLICY_ID_PATTERN = re.compile(rb"[A-Za-z0-9]{1,32}", re.ASCII)
 _FIELD = re.compile(r"[ \t]*([A-Za-z0-9][A-Za-z0-9_.-]{0,31})[ \t]*:[ \t]*(.*?)[ \t]*", re.ASCII)
 _LINE_END = re.compile(r"[\r\n]")
 _BLANK_OR_COMMENT = re.compile(r"[ \t]*(#|$)")
-_AGE = re.compile(r"[0-9]{1,10}", re.ASCII)
+_MAX_AGE_PATTERN = re.compile(r"[0-9]{1,10}", re.ASCII)
 _LABEL = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 _MX_PATTERN = re.compile(rf"(?=.{{1,253}}$)(\*\.)?{_LABEL}(\.{_LABEL})*", re.ASCII)
 
@@ -64,7 +64,7 @@ def parse_policy_id(answer: DnsAnswer) -> str | None:
     """Return the policy ID from ``_mta-sts.<domain>``, or ``None`` unless there is just one record (RFC 8461 §3.1)."""
     if answer.status is not DnsStatus.RECORDS:
         return None
-    records = [record for strings in answer.records if _RECORD.match(record := b"".join(strings))]
+    records = [record for strings in answer.records if _RECORD_PREFIX.match(record := b"".join(strings))]
     return _parse_record_id(records[0]) if len(records) == 1 else None
 
 
@@ -75,8 +75,8 @@ def _parse_record_id(record: bytes) -> str | None:
     tags = [_TAG.fullmatch(item) for item in fields]
     if not tags or None in tags:
         return None
-    values = [item[2] for item in tags if item is not None and item[1] == b"id"]
-    return values[0].decode() if values and _ID.fullmatch(values[0]) else None
+    policy_ids = [item[2] for item in tags if item is not None and item[1] == b"id"]
+    return policy_ids[0].decode() if policy_ids and _POLICY_ID_PATTERN.fullmatch(policy_ids[0]) else None
 
 
 def parse_policy(text: bytes) -> StsPolicy:
@@ -110,7 +110,7 @@ def _build_policy(fields: dict[str, str], patterns: Sequence[str]) -> StsPolicy:
     mode, max_age_text = fields.get("mode", "").lower(), fields.get("max_age", "")
     if mode not in _MODES:
         raise ValueError("mode must be enforce, testing or none")
-    if not _AGE.fullmatch(max_age_text):
+    if not _MAX_AGE_PATTERN.fullmatch(max_age_text):
         raise ValueError("max_age is not a number of seconds")
     if len(patterns) > MAX_PATTERNS or not all(map(_MX_PATTERN.fullmatch, patterns)):
         raise ValueError("invalid mx pattern, or too many mx fields")

@@ -58,23 +58,23 @@ class PolicyFetcher:
             PolicyUnavailable: The request or certificate verification failed.
         """
         host = f"mta-sts.{domain}"
-        failure = _fetch_error(f"{host} does not resolve to an allowed IP address")
-        for address in await self._resolve_allowed(host):
+        failure = _make_fetch_error(f"{host} does not resolve to an allowed IP address")
+        for address in await self._resolve_allowed_addresses(host):
             try:
                 response = await self._get(host, address)
             except ssl.SSLCertVerificationError as error:
                 failure = PolicyUnavailable("sts-webpki-invalid", f"{host}: {error.verify_message or error}")
             except (OSError, ValueError) as error:
-                failure = _fetch_error(f"{host}: {error or type(error).__name__}")
+                failure = _make_fetch_error(f"{host}: {error or type(error).__name__}")
             else:
                 return _extract_policy_body(host, response)
         raise failure
 
-    async def _resolve_allowed(self, host: str) -> list[str]:
+    async def _resolve_allowed_addresses(self, host: str) -> list[str]:
         try:
             addresses = await self._resolve(host)
         except ResolverError as error:
-            raise _fetch_error(str(error)) from error
+            raise _make_fetch_error(str(error)) from error
         return [address for address in addresses if self._is_allowed(address)][:MAX_ADDRESSES]
 
     async def _get(self, host: str, address: str) -> HttpResponse:
@@ -91,13 +91,13 @@ class PolicyFetcher:
 
 def _extract_policy_body(host: str, response: HttpResponse) -> bytes:
     if response.status != 200:
-        raise _fetch_error(f"{host} returned HTTP {response.status}")
+        raise _make_fetch_error(f"{host} returned HTTP {response.status}")
     media_type = response.headers.get("content-type", "").partition(";")[0].strip().lower()
     if media_type != "text/plain":
         # RFC 8461 §3.3: prevents user-generated content from being mistaken for a policy.
-        raise _fetch_error(f"{host} did not serve the policy as text/plain")
+        raise _make_fetch_error(f"{host} did not serve the policy as text/plain")
     return response.body
 
 
-def _fetch_error(reason: str) -> PolicyUnavailable:
+def _make_fetch_error(reason: str) -> PolicyUnavailable:
     return PolicyUnavailable("sts-policy-fetch-error", reason)

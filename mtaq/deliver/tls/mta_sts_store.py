@@ -93,7 +93,7 @@ class PolicyStore:
             cached_policy = _read_policy_file(path)
             if cached_policy is not None and cached_policy.is_valid(now):
                 files_by_expiry.append((cached_policy.expires_at, path))
-            elif cached_policy is not None or _is_old(path, now):
+            elif cached_policy is not None or _is_older_than_a_day(path, now):
                 path.unlink(missing_ok=True)
         for _, path in sorted(files_by_expiry)[: max(0, len(files_by_expiry) - MAX_FILES)]:
             path.unlink(missing_ok=True)
@@ -118,7 +118,7 @@ def _read_policy_file(path: Path) -> CachedPolicy | None:
     return None
 
 
-def _is_old(path: Path, now: datetime) -> bool:
+def _is_older_than_a_day(path: Path, now: datetime) -> bool:
     with contextlib.suppress(OSError):
         return datetime.fromtimestamp(path.stat().st_mtime, UTC) < now - timedelta(days=1)
     return False

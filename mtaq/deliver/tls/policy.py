@@ -44,7 +44,7 @@ TLSA_PREFETCH_TIMEOUT_S: Final = 10.0
 #: Maximum domains that one session is reported for.
 MAX_DOMAINS: Final = 1_000
 
-_TLS_REQUIRED: Final = re.compile(rb"^tls-required[ \t]*:", re.IGNORECASE | re.MULTILINE)
+_TLS_REQUIRED_HEADER: Final = re.compile(rb"^tls-required[ \t]*:", re.IGNORECASE | re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -129,7 +129,7 @@ class TlsPlan:
 
 def ignores_policies(content: bytes) -> bool:
     """Return whether ``TLS-Required: No`` asks us to ignore the recipient's TLS policies (RFC 8689 §5)."""
-    if _TLS_REQUIRED.search(content, 0, header_end(content)) is None:
+    if _TLS_REQUIRED_HEADER.search(content, 0, header_end(content)) is None:
         return False
     values = [
         field.value.lower() for field in iter_fields(content, unlimited=True) if field.name.lower() == b"tls-required"
@@ -197,8 +197,8 @@ class TlsPolicies:
         dane_only = level == "dane-only"
         security: Security = "required" if level == "dane-only" else level
         resolver, requiretls, domain = self._resolver, transaction.requiretls, transaction.forward_paths[0].domain
-        is_literal = not route.hosts or (not route.is_configured and is_ip(route.hosts[0].name))
-        if resolver is None or is_literal:
+        is_address_literal = not route.hosts or (not route.is_configured and is_ip(route.hosts[0].name))
+        if resolver is None or is_address_literal:
             return TlsRequirement(
                 security=security, dane_only=dane_only, requiretls=requiretls, mx_is_trusted=requiretls
             )
@@ -210,14 +210,14 @@ class TlsPolicies:
         sts = None
         if "mta-sts" in self.policies and self._sts is not None and not route.is_configured:
             sts = await self._sts.get(to_a_label_domain(domain))
-        is_dane = mx_is_trusted and self._trusts_dnssec and (dane_only or "dane" in self.policies)
+        uses_dane = mx_is_trusted and self._trusts_dnssec and (dane_only or "dane" in self.policies)
         return TlsRequirement(
             security=security,
-            dane=is_dane,
+            dane=uses_dane,
             dane_only=dane_only,
             sts=sts,
             names=await self._list_extra_certificate_names(domain, route, resolver)
-            if is_dane and not route.is_configured
+            if uses_dane and not route.is_configured
             else (),
             requiretls=requiretls,
             mx_is_trusted=requiretls and mx_is_trusted,
@@ -246,10 +246,10 @@ class TlsPolicies:
         lookups = [find_tlsa(host.name, host.port or route.port, resolver.lookup) for host in route.hosts]
         try:
             async with asyncio.timeout(TLSA_PREFETCH_TIMEOUT_S):
-                tlsa = await asyncio.gather(*lookups, return_exceptions=True)
+                tlsa_results = await asyncio.gather(*lookups, return_exceptions=True)
         except TimeoutError:
             return ()
-        records = [record for answer in tlsa if isinstance(answer, TlsaRecords) for record in answer.records]
+        records = [record for answer in tlsa_results if isinstance(answer, TlsaRecords) for record in answer.records]
         return (to_a_label_domain(domain),) if any(record.usage == dane.DANE_TA for record in records) else ()
 
     async def build_plan(self, requirement: TlsRequirement, target: Target) -> TlsPlan:

@@ -102,7 +102,7 @@ class TlsReporter:
         """Save the counts and publish due reports. Failures are retried on the next call."""
         try:
             await self.session_counter.flush()
-            await self._publish_due()
+            await self._publish_due_reports()
         except OSError as error:
             self._events.write(TLS_REPORT_HELD, reason=str(error))
 
@@ -128,7 +128,7 @@ class TlsReporter:
         except OSError as error:  # includes TimeoutError
             self._events.write(TLS_REPORT_HELD, reason=str(error) or "timed out during shutdown")
 
-    async def _publish_due(self) -> None:
+    async def _publish_due_reports(self) -> None:
         due_days = [
             day
             for day in self._list_days()
@@ -143,8 +143,8 @@ class TlsReporter:
 
     def _list_days(self) -> list[date]:
         try:
-            names = [_COUNTS_FILE.fullmatch(path.name) for path in self._directory.iterdir()]
-            return sorted({date.fromisoformat(name[1]) for name in names if name is not None})
+            matches = [_COUNTS_FILE.fullmatch(path.name) for path in self._directory.iterdir()]
+            return sorted({date.fromisoformat(match[1]) for match in matches if match is not None})
         except (OSError, ValueError):
             return []
 
@@ -170,7 +170,7 @@ class TlsReporter:
         if answer.status is DnsStatus.FAILED:
             return False
         destination, day_start = self.destination, _start_of_day(day)
-        digest = _report_digest(destination.server_id, domain, day)
+        digest = _compute_report_digest(destination.server_id, domain, day)
         report = compose_report(
             domain, day_start, policies.values(), submitter=destination.submitter, report_id=f"{day}.{digest}"
         )
@@ -221,7 +221,7 @@ def _start_of_day(day: date) -> datetime:
     return datetime.combine(day, time(), UTC)
 
 
-def _report_digest(server_id: str, domain: str, day: date) -> str:
+def _compute_report_digest(server_id: str, domain: str, day: date) -> str:
     return hashlib.sha256(f"{server_id} {domain} {day}".encode()).hexdigest()[:20]
 
 

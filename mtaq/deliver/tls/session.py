@@ -37,7 +37,7 @@ PolicyType = Literal["tlsa", "sts", "no-policy-found"]
 # OpenSSL, include/openssl/x509_vfy.h
 _EXPIRED_CODES = {9, 10}  # not yet valid, expired
 _NOT_TRUSTED_CODES = {2, 18, 19, 20, 21, 27, 28}  # unknown issuer, self-signed, untrusted, rejected
-_NAME_MISMATCH = {62, 64}  # host name, IP address
+_NAME_MISMATCH_CODES = {62, 64}  # host name, IP address
 
 
 class TlsProblem(NamedTuple):
@@ -107,6 +107,6 @@ def classify_handshake_error(error: BaseException | None) -> ResultType:
     code = error.verify_code
     if code in _EXPIRED_CODES:
         return "certificate-expired"
-    if code in _NAME_MISMATCH:
+    if code in _NAME_MISMATCH_CODES:
         return "certificate-host-mismatch"
     return "certificate-not-trusted" if code in _NOT_TRUSTED_CODES else "validation-failure"

@@ -51,11 +51,11 @@ class TlsSessionCounter:
 
     def __init__(self, directory: Path, process: str, *, lookup: DnsLookup, clock: Callable[[], datetime]) -> None:
         self._directory = directory
-        self._process = process
+        self._process_name = process
         self._lookup = lookup
         self._clock = clock
-        self._days: dict[date, SessionCounts] = {}
-        self._policy_counts: dict[date, int] = {}
+        self._counts_by_day: dict[date, SessionCounts] = {}
+        self._policy_count_by_day: dict[date, int] = {}
         self._reporting_domains: set[str] = set()
         self._dirty_days: set[date] = set()
 
@@ -80,13 +80,13 @@ class TlsSessionCounter:
 
     def _count(self, domain: str, applied_policy: AppliedPolicy, failure: FailureDetail | None) -> None:
         day = self._clock().astimezone(UTC).date()
-        policies = self._days.setdefault(day, {}).setdefault(domain, {})
+        policies = self._counts_by_day.setdefault(day, {}).setdefault(domain, {})
         count = policies.get(applied_policy)
         if count is None:
-            if self._policy_counts.get(day, 0) >= MAX_POLICIES:
+            if self._policy_count_by_day.get(day, 0) >= MAX_POLICIES:
                 DROPPED_SESSIONS.inc()
                 return
-            self._policy_counts[day] = self._policy_counts.get(day, 0) + 1
+            self._policy_count_by_day[day] = self._policy_count_by_day.get(day, 0) + 1
             count = policies[applied_policy] = PolicyCount(*applied_policy)
         if failure is None:
             count.successes += 1
@@ -102,8 +102,8 @@ class TlsSessionCounter:
         existing_counts = await asyncio.to_thread(read_counts, [self._get_path(today)])
         if existing_counts:
             self._reporting_domains.update(existing_counts)
-            self._days[today] = _merge_counts([existing_counts, self._days.get(today, {})])
-            self._policy_counts[today] = sum(map(len, self._days[today].values()))
+            self._counts_by_day[today] = _merge_counts([existing_counts, self._counts_by_day.get(today, {})])
+            self._policy_count_by_day[today] = sum(map(len, self._counts_by_day[today].values()))
 
     async def flush(self) -> None:
         """Save the counts of domains that request reports; discard other domains and past days.
@@ -117,25 +117,27 @@ class TlsSessionCounter:
             try:
                 if not await self._drop_non_reporting_domains(day):
                     self._dirty_days.add(day)
-                rows = list(_to_rows(self._days[day], self._reporting_domains))
+                rows = list(_to_rows(self._counts_by_day[day], self._reporting_domains))
                 if rows:
                     await asyncio.to_thread(_write_counts_file, self._get_path(day), rows)
             except BaseException:
                 self._dirty_days.add(day)
                 raise
-        for day in [day for day in self._days if day < now.date()]:
+        for day in [day for day in self._counts_by_day if day < now.date()]:
             if day not in self._dirty_days or day < (now - LOOKUP_GRACE).date():
                 self._discard_day(day)
 
     def _discard_day(self, day: date) -> None:
-        del self._days[day]
-        self._policy_counts.pop(day, None)
+        del self._counts_by_day[day]
+        self._policy_count_by_day.pop(day, None)
         self._dirty_days.discard(day)
-        self._reporting_domains.intersection_update(domain for counts in self._days.values() for domain in counts)
+        self._reporting_domains.intersection_update(
+            domain for counts in self._counts_by_day.values() for domain in counts
+        )
 
     async def _drop_non_reporting_domains(self, day: date) -> bool:
         """Drop domains without a TLS-RPT record; return whether all lookups succeeded."""
-        unknown_domains = [domain for domain in self._days[day] if domain not in self._reporting_domains]
+        unknown_domains = [domain for domain in self._counts_by_day[day] if domain not in self._reporting_domains]
         for start in range(0, len(unknown_domains), MAX_CONCURRENT_LOOKUPS):
             batch = unknown_domains[start : start + MAX_CONCURRENT_LOOKUPS]
             answers = await asyncio.gather(*(self._lookup(DnsQuery(f"_smtp._tls.{domain}", "TXT")) for domain in batch))
@@ -143,11 +145,13 @@ class TlsSessionCounter:
                 if parse_destinations(answer.records if answer.status is DnsStatus.RECORDS else ()):
                     self._reporting_domains.add(domain)
                 elif answer.status is not DnsStatus.FAILED:
-                    self._policy_counts[day] -= len(self._days[day].pop(domain))
-        return all(domain in self._reporting_domains or domain not in self._days[day] for domain in unknown_domains)
+                    self._policy_count_by_day[day] -= len(self._counts_by_day[day].pop(domain))
+        return all(
+            domain in self._reporting_domains or domain not in self._counts_by_day[day] for domain in unknown_domains
+        )
 
     def _get_path(self, day: date) -> Path:
-        return self._directory / f"{day.isoformat()}.{self._process}.json"
+        return self._directory / f"{day.isoformat()}.{self._process_name}.json"
 
 
 def read_counts(paths: Iterable[Path]) -> SessionCounts:
@@ -155,16 +159,16 @@ def read_counts(paths: Iterable[Path]) -> SessionCounts:
     return _merge_counts(_read_counts_file(path) for path in paths)
 
 
-def _merge_counts(parts: Iterable[Mapping[str, Mapping[AppliedPolicy, PolicyCount]]]) -> SessionCounts:
+def _merge_counts(partial_counts: Iterable[Mapping[str, Mapping[AppliedPolicy, PolicyCount]]]) -> SessionCounts:
     merged_counts: SessionCounts = {}
-    for part in parts:
-        for domain, policies in part.items():
+    for counts_by_domain in partial_counts:
+        for domain, policies in counts_by_domain.items():
             domain_counts = merged_counts.setdefault(domain, {})
             for applied_policy, count in policies.items():
                 total = domain_counts.setdefault(applied_policy, PolicyCount(*applied_policy))
                 total.successes += count.successes
-                for failure, sessions in count.failures.items():
-                    total.failures[failure] = total.failures.get(failure, 0) + sessions
+                for failure, session_count in count.failures.items():
+                    total.failures[failure] = total.failures.get(failure, 0) + session_count
     return merged_counts
 
 
@@ -183,7 +187,7 @@ def _to_rows(counts: SessionCounts, reporting_domains: Container[str]) -> Iterat
         if domain not in reporting_domains:
             continue
         for applied_policy, count in policies.items():
-            failures = [[*failure, sessions] for failure, sessions in count.failures.items()]
+            failures = [[*failure, session_count] for failure, session_count in count.failures.items()]
             yield [
                 domain,
                 applied_policy.type,

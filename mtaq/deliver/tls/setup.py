@@ -56,7 +56,7 @@ class TlsManager:
         self._settings = settings
         self._events = events
         self._hostname = hostname
-        self._is_first = is_first
+        self._is_first_worker = is_first
         self._tasks: list[asyncio.Task[None]] = []
         self._reporter = self._build_reporter(resolver, broker, number)
         self._sts = self._build_sts_cache(resolver)
@@ -74,21 +74,21 @@ class TlsManager:
         context.hostname_checks_common_name = False  # RFC 8461 §3.3
         return StsPolicyCache(
             lookup=resolver.lookup,
-            fetch=PolicyFetcher(resolve=resolver.addresses, is_allowed=self._is_allowed, context=context),
+            fetch=PolicyFetcher(resolve=resolver.addresses, is_allowed=self._is_ip_allowed, context=context),
             store=PolicyStore(Path(self._settings.process.data_directory) / "mta-sts"),
             clock=utc_now,
             events=self._events,
             on_failure=self._count_policy_failure,
         )
 
-    def _build_reporter(self, resolver: Resolver, broker: Broker, number: int) -> TlsReporter | None:
+    def _build_reporter(self, resolver: Resolver, broker: Broker, worker_number: int) -> TlsReporter | None:
         queue = self._settings.queues.rabbitmq_tls_reports
         if queue is None:
             return None
         directory = Path(self._settings.process.data_directory) / "tls-reports"
         return TlsReporter(
             directory,
-            TlsSessionCounter(directory, str(number), lookup=resolver.lookup, clock=utc_now),
+            TlsSessionCounter(directory, str(worker_number), lookup=resolver.lookup, clock=utc_now),
             self._build_destination(queue),
             broker=broker,
             lookup=resolver.lookup,
@@ -114,7 +114,7 @@ class TlsManager:
             server_id=settings.process.server_id,
         )
 
-    def _is_allowed(self, ip: str) -> bool:
+    def _is_ip_allowed(self, ip: str) -> bool:
         return self._settings.deliver.delivery_allow_private or not is_private(ip)
 
     def _count_policy_failure(self, domain: str, result_type: ResultType, reason: str) -> None:
@@ -125,10 +125,10 @@ class TlsManager:
         """Load today's session counts and start the background tasks."""
         if self._reporter is not None:
             await self._reporter.session_counter.load()
-            if self._is_first:
+            if self._is_first_worker:
                 self._reporter.may_send()  # warn about a missing DKIM key before reports are due
             self._tasks.append(asyncio.create_task(self._run_periodically(self._reporter.run_once, FLUSH_INTERVAL_S)))
-        if self._is_first:
+        if self._is_first_worker:
             self._tasks.append(
                 asyncio.create_task(self._run_periodically(self._refresh_policies, POLICY_REFRESH_INTERVAL_S))
             )

@@ -25,9 +25,9 @@ BACKOFF_TTL_S = 300
 
 def check_inbox(observation: Observation) -> Iterator[Problem]:
     """Report a consumer script that has stopped or is too slow."""
-    names = observation.settings.queues
-    inbox = names.rabbitmq_inbox
-    depth = observation.queues.depths.get(inbox) if inbox and inbox != names.rabbitmq_outbox else None
+    queue_settings = observation.settings.queues
+    inbox = queue_settings.rabbitmq_inbox
+    depth = observation.queues.depths.get(inbox) if inbox and inbox != queue_settings.rabbitmq_outbox else None
     if depth is None or not depth.ready:
         return
     text = f"{count_messages(depth.ready)} waiting in {inbox}."
@@ -72,22 +72,34 @@ def check_outbox(observation: Observation) -> Iterator[Problem]:
 
 def check_unread_queues(observation: Observation) -> Iterator[Problem]:
     """Report dead letters, and local mail or results that pile up without a consumer."""
-    names, depths = observation.settings.queues, observation.queues.depths
-    if (dead_letter_depth := depths.get(names.rabbitmq_dead)) is not None and dead_letter_depth.ready:
+    queue_settings, depths = observation.settings.queues, observation.queues.depths
+    if (dead_letter_depth := depths.get(queue_settings.rabbitmq_dead)) is not None and dead_letter_depth.ready:
         incident = observation.processes.latest("outbox.dead")
         yield Problem(
             rule="dead", severity=WARNING, title=f"{count_messages(dead_letter_depth.ready)} in the dead-letter queue",
             text="Senders are not notified." + ("" if incident is None else f" Last reason: “{incident.reason}”."),
-            fix=f"Inspect them with `mtaq queue peek {names.rabbitmq_dead}`, fix the cause, and run `mtaq requeue`.",
+            fix=f"Inspect them with `mtaq queue peek {queue_settings.rabbitmq_dead}`, fix the cause, and run `mtaq "
+            "requeue`.",
             messages=dead_letter_depth.ready,
         )  # fmt: skip
-    results = (names.rabbitmq_results, names.rabbitmq_success, names.rabbitmq_failure, names.rabbitmq_retry)
-    for name, threshold in (dict.fromkeys(results, MAX_UNREAD_RESULTS) | {names.rabbitmq_local: 1}).items():
-        if not name or name in (names.rabbitmq_inbox, names.rabbitmq_outbox, names.rabbitmq_dead):
+    result_queues = (
+        queue_settings.rabbitmq_results,
+        queue_settings.rabbitmq_success,
+        queue_settings.rabbitmq_failure,
+        queue_settings.rabbitmq_retry,
+    )
+    for name, threshold in (
+        dict.fromkeys(result_queues, MAX_UNREAD_RESULTS) | {queue_settings.rabbitmq_local: 1}
+    ).items():
+        if not name or name in (
+            queue_settings.rabbitmq_inbox,
+            queue_settings.rabbitmq_outbox,
+            queue_settings.rabbitmq_dead,
+        ):
             continue
         if (depth := depths.get(name)) is not None and not depth.consumers and depth.ready >= threshold:
             fix = "Start its consumer."
-            if name != names.rabbitmq_local:
+            if name != queue_settings.rabbitmq_local:
                 fix = (
                     f"Start its consumer, or disable the queue in the configuration and run `mtaq queue purge {name}`."
                 )
@@ -105,22 +117,25 @@ def check_pauses(observation: Observation) -> Iterator[Problem]:
     pauses = [pause for pause in pauses if not _is_route_pause(pause)]
     if not pauses:
         return
-    total = next((active_pause for active_pause in pauses if describe_pause(active_pause) == "all mail"), None)
+    global_pause = next((active_pause for active_pause in pauses if describe_pause(active_pause) == "all mail"), None)
     since = min(active_pause.created_at for active_pause in pauses).timestamp()
-    if total is None and len(pauses) > 1:
-        subjects = "; ".join(sorted(map(describe_pause, pauses))[:3]) + ("; and more" if len(pauses) > 3 else "")
+    if global_pause is None and len(pauses) > 1:
+        paused_mail_text = "; ".join(sorted(map(describe_pause, pauses))[:3]) + (
+            "; and more" if len(pauses) > 3 else ""
+        )
         yield Problem(
-            rule="pauses", severity=WARNING, title=f"{len(pauses)} pauses are active", text=f"They hold {subjects}.",
+            rule="pauses", severity=WARNING, title=f"{len(pauses)} pauses are active",
+            text=f"They hold {paused_mail_text}.",
             fix="List them with `mtaq pause list`, and end one with `mtaq resume ID`.", since=since,
         )  # fmt: skip
         return
-    pause = total or pauses[0]
+    pause = global_pause or pauses[0]
     origin = "automatically" if pause.automatic else "by an operator"
     text = f"Paused {origin}{_describe_expiry_and_reason(pause, observation.now)}"
-    queued_count = (observation.queued or 0) if total else 0
+    queued_count = (observation.queued or 0) if global_pause else 0
     yield Problem(
-        rule="pauses", severity=ERROR if total else WARNING,
-        title="All delivery is paused" if total else f"Delivery of {describe_pause(pause)} is paused",
+        rule="pauses", severity=ERROR if global_pause else WARNING,
+        title="All delivery is paused" if global_pause else f"Delivery of {describe_pause(pause)} is paused",
         text=f"{text} {count_messages(queued_count)} waiting." if queued_count else text,
         fix=f"Resume delivery with `mtaq resume {pause.id}`.", messages=queued_count,
         since=pause.created_at.timestamp(), pause_id=pause.id,
@@ -133,15 +148,15 @@ def _is_route_pause(pause: Pause) -> bool:
 
 def _describe_route_pause(pause: Pause, now: float) -> Problem:
     """Describe a route that mtaq has paused because the smarthost rejected its credentials or is out of quota."""
-    is_quota = "quota is exhausted" in pause.reason
+    is_quota_exhausted = "quota is exhausted" in pause.reason
     fix = (
         "Wait for the provider's quota to reset, or have it raised."
-        if is_quota
+        if is_quota_exhausted
         else f"Correct the credentials of the route; see `mtaq route show {pause.route}`."
         if pause.route != DEFAULT_ROUTE
         else "Correct smarthost-username and smarthost-password, or the OAuth2 keys, and run `mtaq reload`."
     )
-    cause = "its quota is exhausted" if is_quota else "authentication failed"
+    cause = "its quota is exhausted" if is_quota_exhausted else "authentication failed"
     return Problem(
         rule=f"route {pause.route}", severity=ERROR, title=f"Route {pause.route} is paused: {cause}",
         text=f"Mail is held{_describe_expiry_and_reason(pause, now)}",
@@ -179,12 +194,12 @@ def _describe_expiry_and_reason(rule: Rule, now: float) -> str:
 
 def check_backoff(observation: Observation) -> Iterator[Problem]:
     """Report the sites whose replies have recently made mtaq reduce its connections."""
-    recent_counts = {
+    incidents_by_site = {
         incident.subject: incident
         for incident in sorted(observation.processes.incidents, key=lambda incident: incident.at)
         if incident.event == "delivery.backoff" and observation.now - incident.at < BACKOFF_TTL_S
     }
-    for site, incident in list(recent_counts.items())[-MAX_THROTTLES:]:
+    for site, incident in list(incidents_by_site.items())[-MAX_THROTTLES:]:
         reply = " ".join(filter(None, map(incident.fields.get, ("reply_code", "reply_text"))))
         yield Problem(
             rule=f"backoff {site}", severity=WARNING, title=f"Backing off from {site.partition(',')[0]}",

@@ -144,13 +144,16 @@ def _describe_cause(
     """Return the problem's title and its suggested fix."""
     options = observation.settings.deliver
     target = site.partition(",")[0].removeprefix("@") if site else f"{site_count} sites"
-    retry = "Then retry with `mtaq flush --all`."
+    retry_hint = "Then retry with `mtaq flush --all`."
     if cause == "dns":
-        return "DNS lookups are failing", f"Check the DNS resolvers (dns-nameserver or /etc/resolv.conf). {retry}"
+        return "DNS lookups are failing", f"Check the DNS resolvers (dns-nameserver or /etc/resolv.conf). {retry_hint}"
     if cause == "bind":
-        return "The source IP is unusable", f"Check that this host has the IPs in smtp-default-ips and pools. {retry}"
+        return (
+            "The source IP is unusable",
+            f"Check that this host has the IPs in smtp-default-ips and pools. {retry_hint}",
+        )
     if cause == "auth":
-        fix = f"Check smarthost-username and smarthost-password, or the route's credentials. {retry}"
+        fix = f"Check smarthost-username and smarthost-password, or the route's credentials. {retry_hint}"
         return f"Authentication at {target} is failing", fix
     if cause == "connect":
         if _is_smarthost(observation, site):
@@ -162,12 +165,15 @@ def _describe_cause(
             )
         else:
             fix = "Check whether the server is down, or a firewall blocks its port."
-        return f"Cannot connect to {target}", f"{fix} {retry}"
+        return f"Cannot connect to {target}", f"{fix} {retry_hint}"
     if cause == "tls":
-        return f"TLS with {target} is failing", f"Check the server's certificate and the required TLS level. {retry}"
+        return (
+            f"TLS with {target} is failing",
+            f"Check the server's certificate and the required TLS level. {retry_hint}",
+        )
     if cause == "greeting":
         fix = "Check the reverse DNS of your source IP, and whether it is on a blocklist."
-        return f"Connections to {target} are rejected", f"{fix} {retry}"
+        return f"Connections to {target} are rejected", f"{fix} {retry_hint}"
     title = f"Mail to {target} is being deferred" if cause == "reply" else "Messages cannot be prepared for delivery"
     return title, "Read the full errors with `mtaq tail event:deferred`."
 
@@ -178,8 +184,8 @@ def check_rejections(observation: Observation) -> Iterator[Problem]:
     for attempt in reversed(observation.mail.attempts):
         if attempt.outcome == "delivered" or observation.now - attempt.at > REJECTION_TTL_S:
             break
-        is_policy = attempt.scope != "recipient" or attempt.enhanced_code.startswith("5.7.")
-        if attempt.outcome == "failed" and attempt.state in _CAUSES and attempt.state != "dns" and is_policy:
+        is_policy_rejection = attempt.scope != "recipient" or attempt.enhanced_code.startswith("5.7.")
+        if attempt.outcome == "failed" and attempt.state in _CAUSES and attempt.state != "dns" and is_policy_rejection:
             rejected_attempts.append(attempt)
     if len(rejected_attempts) >= MIN_MESSAGES and observation.now - rejected_attempts[-1].at >= MIN_SILENCE_S:
         yield Problem(

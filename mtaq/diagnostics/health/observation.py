@@ -35,9 +35,9 @@ RULE_TYPES = ("pauses", "throttles", "routes", "dkim_keys", "pools", "sources")
 """The rule types that the assessment reads."""
 
 #: For this long after a logged store failure, the store is also tested by writing to it.
-_WRITE_PROBE_S = 3600.0
+_WRITE_PROBE_WINDOW_S = 3600.0
 _STORE_PROBE_INTERVAL_S = 5.0
-_OWNERS_INTERVAL_S = 5.0
+_IP_OWNER_CHECK_INTERVAL_S = 5.0
 
 Rules = Mapping[str, Sequence[Rule]]
 
@@ -123,7 +123,7 @@ async def observe(
             observation.database_error = _describe_error(error)
 
     async def observe_owners() -> None:
-        if previous is not None and 0 <= observation.now - previous.owners_read_at < _OWNERS_INTERVAL_S:
+        if previous is not None and 0 <= observation.now - previous.owners_read_at < _IP_OWNER_CHECK_INTERVAL_S:
             observation.unavailable_ips, observation.owners_read_at = previous.unavailable_ips, previous.owners_read_at
         else:
             observation.unavailable_ips = await _read_unavailable_ips(settings)
@@ -199,7 +199,7 @@ async def _probe_store(settings: Settings, processes: ProcessHealth) -> str:
         async with contextlib.AsyncExitStack() as stack, asyncio.timeout(TIMEOUT_S):
             stack.push_async_callback(store.close)
             await run_in_thread(store.read_id, timeout_s=TIMEOUT_S)
-            if failure is not None and time.time() - failure.at < _WRITE_PROBE_S:
+            if failure is not None and time.time() - failure.at < _WRITE_PROBE_WINDOW_S:
                 await store.discard(await store.put(b"mtaq health probe\r\n"))
     except (MtaqError, OSError) as error:
         return _describe_error(error)
@@ -208,11 +208,13 @@ async def _probe_store(settings: Settings, processes: ProcessHealth) -> str:
 
 def measure_disks(settings: Settings) -> list[Disk]:
     """Measure the file systems of the data directory, the embedded queue and a local message store, once each."""
-    store = settings.storage.storage_address
+    storage_address = settings.storage.storage_address
     directories = {
         "data-directory": Path(settings.process.data_directory),
         "rabbitmq-address": _find_embedded_queue_directory(settings),
-        "storage-address": Path(store.location) if store is not None and store.kind == "dir" else None,
+        "storage-address": Path(storage_address.location)
+        if storage_address is not None and storage_address.kind == "dir"
+        else None,
     }
     disks: dict[int, Disk] = {}
     for key, directory in directories.items():

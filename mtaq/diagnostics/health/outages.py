@@ -82,19 +82,20 @@ def check_broker(observation: Observation) -> Iterator[Problem]:
 
 def check_storage(observation: Observation) -> Iterator[Problem]:
     """Report outages of the journal, the rule database and the message store."""
-    if (journal := observation.processes.latest("journal.lost")) is not None:
+    if (journal_incident := observation.processes.latest("journal.lost")) is not None:
         yield Problem(
             rule="away journal.lost", severity=ERROR, title="The journal cannot be written",
-            text=f"Delivery is suspended. {as_sentence(journal.reason)}".strip(),
-            fix="Check the free space and permissions of data-directory.", since=journal.since,
+            text=f"Delivery is suspended. {as_sentence(journal_incident.reason)}".strip(),
+            fix="Check the free space and permissions of data-directory.", since=journal_incident.since,
         )  # fmt: skip
-    database = observation.processes.latest("state.lost")
-    if database is not None or observation.database_error:
-        reason = as_sentence(observation.database_error if database is None else database.reason)
+    database_incident = observation.processes.latest("state.lost")
+    if database_incident is not None or observation.database_error:
+        reason = as_sentence(observation.database_error if database_incident is None else database_incident.reason)
         yield Problem(
             rule="away state.lost", severity=WARNING, title="The rule database is unavailable",
             text=f"Running workers keep the rules that they last loaded. {reason}".strip(),
-            fix="Check the database in database-address.", since=None if database is None else database.since,
+            fix="Check the database in database-address.",
+            since=None if database_incident is None else database_incident.since,
         )  # fmt: skip
     if observation.store_error:
         yield Problem(

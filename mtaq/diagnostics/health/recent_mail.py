@@ -85,10 +85,10 @@ def read_recent_mail(directory: Path) -> RecentMail:
     """Read the end of each process's history. Blocks; unreadable files are skipped."""
     events: list[Attempt | Arrival] = []
     complete_since = {"deliver": 0.0, "receive": 0.0}
-    for process, path, start, end in _list_tails(directory):
+    for process, path, start, end in _iter_tail_ranges(directory):
         with contextlib.suppress(OSError):
-            first_event_at, tail = _read_tail(path, start, end)
-            events += tail
+            first_event_at, tail_events = _read_tail(path, start, end)
+            events += tail_events
             if start and (role := process.partition("-")[0]) in complete_since:
                 complete_since[role] = max(complete_since[role], first_event_at)
     events.sort(key=lambda event: event.at)
@@ -100,7 +100,7 @@ def read_recent_mail(directory: Path) -> RecentMail:
     )
 
 
-def _list_tails(directory: Path) -> Iterator[tuple[str, Path, int, int]]:
+def _iter_tail_ranges(directory: Path) -> Iterator[tuple[str, Path, int, int]]:
     """Yield the process, file and byte range of the last ``TAIL_BYTES`` that each process wrote."""
     remaining_bytes: dict[str, int] = {}
     paths = list_history_files(directory, ["mail"])

@@ -68,8 +68,8 @@ class BlockList:
         return None
 
     def _insert(self, block: Block) -> None:
-        version, bits, prefix = _make_network_key(block.network)
-        self._tables[version].setdefault(bits, {})[prefix] = block
+        version, host_bits, prefix = _make_network_key(block.network)
+        self._tables[version].setdefault(host_bits, {})[prefix] = block
 
     def _find_covering(self, ip: str) -> tuple[Block, ...]:
         try:
@@ -77,7 +77,7 @@ class BlockList:
         except ValueError:
             return ()
         address_int, tables = int(address), self._tables[address.version]
-        candidates = (tables[bits].get(address_int >> bits) for bits in sorted(tables))
+        candidates = (tables[host_bits].get(address_int >> host_bits) for host_bits in sorted(tables))
         return tuple(block for block in candidates if block is not None)
 
 
@@ -85,8 +85,8 @@ class BlockList:
 def _make_network_key(text: str) -> tuple[int, int, int]:
     """Return a network's IP version, number of host bits, and prefix as an integer."""
     network = normalize_network(text)
-    bits = network.max_prefixlen - network.prefixlen
-    return network.version, bits, int(network.network_address) >> bits
+    host_bits = network.max_prefixlen - network.prefixlen
+    return network.version, host_bits, int(network.network_address) >> host_bits
 
 
 def _sort_key(block: Block) -> tuple[int, int, int]:

@@ -91,16 +91,16 @@ class RewriteRule(Rule):
         replacements = (self.new_recipient, self.new_envelope)
         if not (self.properties or self.add_tags or self.remove_tags or self.is_last) and replacements == (None, None):
             raise ValueError("the rule has no effect; expected a new address, a property, a tag, or --last")
-        recipient, recipient_groups = _normalize_pattern(self.recipient, self.kind)
-        envelope, envelope_groups = _normalize_pattern(self.envelope, self.kind)
+        recipient, recipient_group_count = _normalize_pattern(self.recipient, self.kind)
+        envelope, envelope_group_count = _normalize_pattern(self.envelope, self.kind)
         if self.new_recipient is not None and recipient is None:
             raise ValueError("rewriting the recipient requires a recipient pattern")
-        for template, groups in (
-            (self.new_recipient, recipient_groups),
-            (self.new_envelope, envelope_groups or recipient_groups),
+        for template, group_count in (
+            (self.new_recipient, recipient_group_count),
+            (self.new_envelope, envelope_group_count or recipient_group_count),
         ):
             if template is not None:
-                _check_template(parse_plain_text(template, "the new address"), groups)
+                _check_template(parse_plain_text(template, "the new address"), group_count)
         self._set(recipient=recipient, envelope=envelope)
 
     def _compute_id(self) -> str:
@@ -124,14 +124,14 @@ def _normalize_pattern(pattern: str | None, kind: PatternKind) -> tuple[str | No
     return pattern, compile_pattern(pattern, kind, captures=True).groups
 
 
-def _check_template(template: str, groups: int) -> None:
+def _check_template(template: str, group_count: int) -> None:
     """Raise ``ValueError`` if the replacement text refers to a capture group that the pattern does not have."""
     highest_reference = max(
         (int(reference[0]) for reference in re.findall(r"\\(?:([0-9])|(\\))", template) if reference[0]), default=0
     )
-    if highest_reference > groups:
+    if highest_reference > group_count:
         raise ValueError(
-            f"{template!r} refers to \\{highest_reference}, but the pattern has {groups} wildcards or groups"
+            f"{template!r} refers to \\{highest_reference}, but the pattern has {group_count} wildcards or groups"
         )
 
 

@@ -304,7 +304,7 @@ RuleType(
     rule_class=RouteRule,
     table=Routes,
     command="route",
-    add_help="add a named route through smarthosts or direct to MX hosts; replaces any route with the same name",
+    add_help="add a named route that delivers through smarthosts or to MX hosts; replaces a route with that name",
     singular_name="route",
     empty_text="no named routes",
     id_metavar="NAME",

@@ -235,7 +235,7 @@ def _merge_limits(throttles: Sequence[Throttle | PresetThrottle], path: Delivery
     limits: dict[str, Limit] = {}
     for throttle in throttles:
         suffix = _make_counter_suffix(throttle, path)
-        is_account = isinstance(throttle, PresetThrottle) and bool(throttle.account)
+        is_account_limit = isinstance(throttle, PresetThrottle) and bool(throttle.account)
         for name in EffectiveLimits.__slots__:
             amount = getattr(throttle.limits, name)
             existing_limit = limits.get(name)
@@ -244,7 +244,7 @@ def _merge_limits(throttles: Sequence[Throttle | PresetThrottle], path: Delivery
                 or (throttle.automatic and (existing_limit.amount == 0 or 0 < amount < existing_limit.amount))
             ):
                 counter = f"throttle:{throttle.id}:{name}{suffix}".encode()
-                limits[name] = Limit(amount, counter, is_account, throttle.one_for_sites and not is_account)
+                limits[name] = Limit(amount, counter, is_account_limit, throttle.one_for_sites and not is_account_limit)
     return EffectiveLimits(**limits) if limits else NO_LIMITS
 
 
@@ -254,8 +254,8 @@ def _make_counter_suffix(throttle: Throttle | PresetThrottle, path: DeliveryPath
         source, destination = "" if throttle.account else path.source or "", throttle.account
     else:
         source = "" if throttle.one_for_sources else path.source or ""
-        counts_per_domain = throttle.scope.domain is not None or path.site is None
-        destination = "" if throttle.one_for_sites else f"@{path.domain}" if counts_per_domain else path.site or ""
+        is_counted_per_domain = throttle.scope.domain is not None or path.site is None
+        destination = "" if throttle.one_for_sites else f"@{path.domain}" if is_counted_per_domain else path.site or ""
     if not source and not destination:
         return ":"
     return ":" + hashlib.blake2b(f"{source} {destination}".encode(), digest_size=12).hexdigest()

@@ -59,7 +59,7 @@ def store() -> MemoryStore:
 
 @pytest.fixture
 async def engine(store: MemoryStore, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[GroupCommit[str, str]]:
-    monkeypatch.setattr(group_commit, "_RETRY_S", 0.01)
+    monkeypatch.setattr(group_commit, "_RETRY_INTERVAL_S", 0.01)
     engine: GroupCommit[str, str] = GroupCommit(store, name="memory", max_operations=10, max_bytes=100)
     await engine.start()
     yield engine
@@ -143,7 +143,7 @@ async def healed(engine: GroupCommit[str, str]) -> None:
 
 async def test_an_outage_is_told_and_ends_by_itself(store: MemoryStore, monkeypatch: pytest.MonkeyPatch) -> None:
     """DOWN with the reason, then UP, without anybody asking for anything."""
-    monkeypatch.setattr(group_commit, "_RETRY_S", 0.01)
+    monkeypatch.setattr(group_commit, "_RETRY_INTERVAL_S", 0.01)
     told: asyncio.Queue[tuple[BrokerState, str]] = asyncio.Queue()
     engine: GroupCommit[str, str] = GroupCommit(
         store, name="memory", on_state=lambda state, reason: told.put_nowait((state, reason))

@@ -102,7 +102,7 @@ DAY_S = 86400
 async def test_entries_are_forgotten(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settled: bool, days: int) -> None:
     """After seven days; what is not settled, after sixty. A later record sweeps them out."""
     monkeypatch.setattr(journal_module, "_FIRST_PRUNE_DELAY_S", 0.0)
-    monkeypatch.setattr(journal_module, "_PRUNE_EVERY_S", 0.0)
+    monkeypatch.setattr(journal_module, "_PRUNE_INTERVAL_S", 0.0)
     async with opened(tmp_path, now=1e9) as journal:
         await journal.record(KEY, ENTRY)
         if settled:

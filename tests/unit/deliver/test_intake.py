@@ -38,4 +38,4 @@ def test_the_key_names_one_publish():
 )
 def test_the_journal_is_asked_when_there_may_be_an_entry(properties, attempts, contested, expected):
     """Not for fresh messages: that would cost, and equal JSON without a publish_id must not be mistaken."""
-    assert needs_journal_lookup(consumed(**properties), attempts=attempts, contested=contested) is expected
+    assert needs_journal_lookup(consumed(**properties), attempts=attempts, is_contested=contested) is expected

@@ -45,7 +45,7 @@ def test_a_site_is_not_slow_when_we_are(strained, done, room):
     queue.jobs.add(job())
     for second in range(1, 30):
         queue.completed_count, queue.overflow_count, queue.last_reply_at = done, 20, float(second)
-        queue.update_capacity(1.0, now=float(second), congested=True, cpu_bound=strained)
+        queue.update_capacity(1.0, now=float(second), congested=True, is_cpu_bound=strained)
     assert queue.capacity == pytest.approx(room)
 
 
