@@ -235,7 +235,7 @@ def _split_url(scheme: str, after_scheme: str) -> SplitResult:
 def _percent_decode(text: str) -> str:
     """Decode ``%XX`` escapes, rejecting control characters."""
     if _find_bad_escape(text):
-        raise ValueError("invalid percent-encoding; write a literal percent sign as %25")
+        raise ValueError("invalid percent-encoding; expected %25 for a literal percent sign")
     try:
         decoded_text = unquote_to_bytes(text).decode()
     except UnicodeDecodeError:

@@ -148,7 +148,7 @@ def test_there_is_an_end_to_everything(database, monkeypatch):
     monkeypatch.setattr(store, "MAX_AUTOMATIC_RULES", 3)
     own = [Pause(scope=Scope(domain=f"d{number}.example"), **about()) for number in range(4)]
     database.put(own[:3], now=START)
-    with pytest.raises(TooManyRules, match="more than 3 pauses"):
+    with pytest.raises(TooManyRules, match="3 pauses"):
         database.put(own[3:], now=START)
     many = [
         Pause(scope=Scope(domain=f"d{number}.example"), **about(automatic=True, for_s=60 + number))

@@ -194,7 +194,7 @@ async def test_what_programs_answer(world: World, tmp_path: Path, script: str, d
         ("kill -SEGV $$", "signal 11"),
         ("echo accept", "not JSON"),
         ("echo '{'; exit 77", "not JSON"),
-        ("echo '[]'", "not an object"),
+        ("echo '[]'", "expected an object"),
         ("""echo '{"action": "accept"}'; exit 77""", "accept"),
         ("""echo '{"action": "reject", "code": 250}'""", "code"),
         ("""echo '{"changes": {"recipients": ["nobody"]}}'""", "recipients"),

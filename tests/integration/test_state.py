@@ -567,7 +567,7 @@ async def main():
     state = open_state(sys.argv[1], events=EventLog(Nowhere(), node="", clock=clock), clock=clock, ttl_s=600)
     await state.start()
     print("started", flush=True)
-    while not (state.is_local(Address("ann", "example.com")) and state.block_for("198.51.100.1")):
+    while not (state.is_local(Address("ann", "example.com")) and state.find_block("198.51.100.1")):
         await asyncio.sleep(0.01)
     await state.add_block("203.0.113.9", reason="seen", duration_s=600)
     await state.stop()

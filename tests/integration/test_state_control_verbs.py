@@ -177,7 +177,7 @@ def test_there_is_an_end(mtaq, monkeypatch):
     status, _, err = mtaq("pause", "add", "--tag", "b")
     assert (status, err) == (
         exits.CANNOT_CREATE,
-        "mtaq: there would be more than 1 pauses; remove some, or use wildcards\n",
+        "mtaq: this would exceed the limit of 1 pauses; remove some, or use wildcards\n",
     )
 
 

@@ -224,7 +224,7 @@ class TestRequest:
     @on_both_loops
     async def test_too_large(self, web: Any) -> None:
         """A response beyond its limit is not taken."""
-        with pytest.raises(BadResponse, match="more than 99 bytes"):
+        with pytest.raises(BadResponse, match="than 99 bytes"):
             await request("POST", f"http://127.0.0.1:{web[0]}/", body=b"x" * 100, timeout_s=10, max_response_bytes=99)
 
     @on_both_loops

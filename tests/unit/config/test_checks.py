@@ -199,7 +199,7 @@ def test_client_authorities_stand_where_a_certificate_is(certificate, tmp_path):
     assert loaded(*certificate, f"smtp-tls-client-ca={tmp_path}/ca.pem")
     assert "port 25 has no certificate" in mistakes(f"smtp-tls-client-ca={tmp_path}/ca.pem")[0]
     assert "cannot be read" in mistakes(*certificate, "smtp-tls-client-ca=/nonexistent/ca")[0]
-    assert "no usable CA certificate" in mistakes(*certificate, f"smtp-tls-client-ca={tmp_path}/empty.pem")[0]
+    assert "no certificate authority" in mistakes(*certificate, f"smtp-tls-client-ca={tmp_path}/empty.pem")[0]
 
 
 def test_spool_folders(tmp_path):

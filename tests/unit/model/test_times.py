@@ -25,7 +25,7 @@ def test_times_are_read(text, moment):
 @pytest.mark.parametrize("text", ["", "tomorrow", "0001-01-01T00:00:00+23:59", "9999-12-31T23:59:59-23:59"])
 def test_what_is_no_time_is_a_value_error(text):
     """Years that UTC does not have included."""
-    with pytest.raises(ValueError, match=r"outside|[Ii]nvalid"):
+    with pytest.raises(ValueError, match=r"out of range|[Ii]nvalid"):
         parse_time(text)
 
 

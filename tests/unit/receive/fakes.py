@@ -95,7 +95,7 @@ class State:
         """Is it among ours?"""
         return address in self.local
 
-    def block_for(self, ip: str) -> Block | None:
+    def find_block(self, ip: str) -> Block | None:
         """Is it among the blocked?"""
         return Block(network=ip, created_at=NOW) if ip in self.blocked else None
 

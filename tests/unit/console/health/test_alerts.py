@@ -91,7 +91,7 @@ def test_a_tag_pause_is_not_described_as_all_mail(scene: Scene) -> None:
     assert "spring" in preview.text
     assert "41" not in preview.text
     scene.state.traffic.timeline.add_rule_changes({"pauses": [pause]}, scene.now)
-    assert ["spring" in mark.text for mark in scene.state.traffic.timeline.read_owner_marks(0, 60, 5)] == [True]
+    assert ["spring" in mark.text for mark in scene.state.traffic.timeline.marks(0, 60, 5)] == [True]
 
 
 async def test_mail_paused_before_routing_is_listed_under_its_site(scene: Scene) -> None:
