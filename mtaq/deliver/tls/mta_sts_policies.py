@@ -110,7 +110,11 @@ class StsPolicyCache:
         return await self._load_from_disk(domain)
 
     async def _load_from_disk(self, domain: str) -> CachedPolicy | None:
+        previous_policy, _ = self._cache.get(domain, (None, None))
         cached_policy = await asyncio.to_thread(self._store.read, domain)
+        current_policy, _ = self._cache.get(domain, (None, None))
+        if current_policy is not None and current_policy is not previous_policy:
+            return current_policy  # a fetch finished during the read
         self._cache_policy(domain, cached_policy)
         return cached_policy
 
