@@ -122,7 +122,7 @@ class JournalGaps:
         if any(self._unstored_peer_gaps.values()):
             return True
         if self._find_task is None or self._find_task.done():  # a crash causes many redeliveries at once
-            self._find_task = asyncio.create_task(self._query_open_gaps())
+            self._find_task = asyncio.create_task(self._has_open_gaps())
         return await asyncio.shield(self._find_task)
 
     @property
@@ -177,7 +177,7 @@ class JournalGaps:
         """
         await self._database.query(_PRUNE, [GAP_RETENTION_S])
 
-    async def _query_open_gaps(self) -> bool:
+    async def _has_open_gaps(self) -> bool:
         try:
             has_open_gap = bool(await self._database.query(_FIND_OPEN, [self._writer_id]))
         except DatabaseUnavailable:

@@ -68,7 +68,7 @@ _mtaq_words() {
         'pause list') found=('--help' '--json' '--config') ;;
         'pause remove') found=('--help' '--json' '--config') ;;
         'pause show') found=('--help' '--json' '--config') ;;
-        'throttle') found=('add:limit the rate or connections to a destination; replaces any throttle with the same scope' 'list:list all active throttle rules' 'remove:remove one or more rules; exits with 1 if a rule is not found' 'show:show all fields of a rule; exits with 1 if the rule is not found' 'test:show the effective limits for a source IP and destination') ;;
+        'throttle') found=('add:limit the rate and connection count for a destination; replaces any throttle with the same scope' 'list:list all active throttle rules' 'remove:remove one or more rules; exits with 1 if a rule is not found' 'show:show all fields of a rule; exits with 1 if the rule is not found' 'test:show the effective limits for a source IP and destination') ;;
         'throttle add') found=('--help' '--json' '--config' '--source' '--pool' '--domain' '--site' '--messages' '--burst' '--bytes' '--new-connections' '--connections' '--messages-per-connection' '--ready' '--together' '--reason' '--expires' '--for') ;;
         'throttle list') found=('--help' '--json' '--config') ;;
         'throttle remove') found=('--help' '--json' '--config') ;;
@@ -107,7 +107,7 @@ _mtaq_words() {
         'rewrite remove') found=('--help' '--json' '--config') ;;
         'rewrite show') found=('--help' '--json' '--config') ;;
         'rewrite test') found=('--help' '--json' '--config' '--envelope' '--tag') ;;
-        'route') found=('add:add a named route through smarthosts or direct to MX hosts; replaces any route with the same name' 'list:list all active route rules' 'remove:remove one or more rules; exits with 1 if a rule is not found' 'show:show all fields of a rule; exits with 1 if the rule is not found' 'test:show the named route that a message would take; exits with 1 if none matches' 'providers:list the presets for smarthosts and mailbox providers') ;;
+        'route') found=('add:add a named route that delivers through smarthosts or to MX hosts; replaces a route with that name' 'list:list all active route rules' 'remove:remove one or more rules; exits with 1 if a rule is not found' 'show:show all fields of a rule; exits with 1 if the rule is not found' 'test:show the named route that a message would take; exits with 1 if none matches' 'providers:list the presets for smarthosts and mailbox providers') ;;
         'route add') found=('--help' '--json' '--config' '--direct' '--domain' '--sender' '--tag' '--provider' '--security' '--username' '--password-file' '--oauth2-tenant' '--oauth2-client-id' '--oauth2-client-secret-file' '--oauth2-refresh-token-file' '--oauth2-token-url' '--oauth2-scope' '--oauth2-token-file' '--allow-plaintext-auth' '--replace-sender' '--fallback' '--reason' '--expires' '--for') ;;
         'route list') found=('--help' '--json' '--config') ;;
         'route remove') found=('--help' '--json' '--config') ;;

@@ -323,7 +323,7 @@ RuleType(
     rule_class=Throttle,
     table=Throttles,
     command="throttle",
-    add_help="limit the rate or connections to a destination; replaces any throttle with the same scope",
+    add_help="limit the rate and connection count for a destination; replaces any throttle with the same scope",
     singular_name="throttle",
     empty_text="no throttles",
     row=_format_row,
