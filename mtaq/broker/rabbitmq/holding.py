@@ -58,9 +58,11 @@ class ScanChannel:
         self._routing_key = ""
         self._consumer_tag = f"mtaq.scan.{uuid.uuid4()}"
         self._is_stopped = False
+        self._is_cancelled = False  # the broker has confirmed the stop
         self._held_count = 0
         self._held_tags = _HeldTags()
         self._acks = _PendingAcks()
+        self._tags_to_ack_after_stop: list[int] = []
         wire.set_handler(channel.number, self._handle_frame)
         channel.closing.add_done_callback(lambda _: on_close())
 
@@ -97,6 +99,11 @@ class ScanChannel:
         self._is_stopped = True
         async with self._wire.rpc_timeout(RPC_TIMEOUT_S):
             await self._channel.basic_cancel(self._consumer_tag)
+        self._is_cancelled = True
+        self._held_count -= len(self._tags_to_ack_after_stop)
+        while self._tags_to_ack_after_stop:
+            self.ack(self._tags_to_ack_after_stop.pop())
+        self.settle()
 
     async def round_trip(self) -> None:
         """Make a round trip to the broker, so that all deliveries in transit have arrived."""
@@ -128,6 +135,18 @@ class ScanChannel:
         """Acknowledge a message that has been safely moved."""
         if self._acks.add(tag) >= max(self._prefetch // 8, 1):
             self.settle()
+
+    def ack_after_stop(self, tag: int) -> None:
+        """Acknowledge a message once the consumer is cancelled, so that the ack does not fetch another message.
+
+        A message that is in transit when the scan ends is requeued unseen, which counts against its delivery limit.
+        """
+        if self._is_cancelled:
+            self.ack(tag)
+        else:
+            self._held_count += 1
+            self._acks.disable_multiple()
+            self._tags_to_ack_after_stop.append(tag)
 
     def settle(self) -> None:
         """Send pending acks, and requeue expired messages so that the broker dead-letters them to the next queue.

@@ -295,7 +295,7 @@ class _Scan:
     async def _stop_if_renewing(self) -> None:
         """Cancel the consumer if this scan has republished messages to reset their delivery count.
 
-        Otherwise each ack would fetch another message that also has to be republished.
+        Their originals are acknowledged only after that.
         """
         if self._renewed_count and not self._channels[-1].is_closed:
             await self._channels[-1].stop()
@@ -372,7 +372,7 @@ class _Scan:
         self, scan_channel: ScanChannel, delivery: RawDelivery, schedule: DelaySchedule | None
     ) -> None:
         if await self._guard.renew(self._to_scanned_message(delivery, schedule), self._id):
-            scan_channel.ack(delivery.tag)
+            scan_channel.ack_after_stop(delivery.tag)
         else:
             scan_channel.hold(delivery, schedule)
 
