@@ -31,7 +31,8 @@ def _install_generator() -> Path:
 def test_a_generated_client_injects_and_reads_the_outcome(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The token has only the scope ``send``, and the generator has nothing to warn about."""
     generator, configuration = _install_generator(), tmp_path / "generator.json"
-    configuration.write_text('{"post_hooks": []}')
+    # The generator skips text/csv with a warning, but the released API lists it for the suppression import.
+    configuration.write_text('{"post_hooks": [], "content_type_overrides": {"text/csv": "application/octet-stream"}}')
     with town(tmp_path) as relay:
         token = relay.tell("tokens", name="shop", scopes=["send"])["token"]
         options = ["--meta", "none", "--config", str(configuration), "--output-path", str(tmp_path / "generated")]

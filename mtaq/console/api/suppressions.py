@@ -28,10 +28,11 @@ from mtaq.state.suppressions import Suppression
 router = APIRouter()
 idempotent_router = APIRouter(route_class=IdempotentRoute)  # imports are idempotent anyway and need no key
 
-_CSV_RESPONSES: dict[int | str, dict[str, Any]] = {200: {"content": {"text/csv": {"schema": {"type": "string"}}}}}
+_CSV_CONTENT = {"text/csv": {"schema": {"type": "string"}}}
+_CSV_RESPONSES: dict[int | str, dict[str, Any]] = {200: {"content": _CSV_CONTENT}}
 #: Any content type is accepted. Client generators understand this one, and the file may be in any encoding.
 _BINARY_FILE_CONTENT = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
-_REQUEST_BODY_SCHEMA = {"requestBody": {"required": True, "content": _BINARY_FILE_CONTENT}}
+_REQUEST_BODY_SCHEMA = {"requestBody": {"required": True, "content": _BINARY_FILE_CONTENT | _CSV_CONTENT}}
 _ARGUMENTS = declared_arguments(Suppression)
 
 
