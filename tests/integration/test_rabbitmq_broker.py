@@ -557,7 +557,8 @@ async def test_hints(connect: Connect, channel: Channel) -> None:
     for each in notices:
         await heard(each, [b"", b"changed"])
     await listenings[1].stop()
-    await brokers[1].broadcast(exchange, b"again", timeout_s=PATIENCE_S)
+    with contextlib.suppress(BrokerUnavailable):  # nacked if it meets the stopped listener's queue being deleted
+        await brokers[1].broadcast(exchange, b"again", timeout_s=PATIENCE_S)
     await heard(notices[0], [b"", b"changed", b"again"])
     assert notices[1] == [b"", b"changed"]
 

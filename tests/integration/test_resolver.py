@@ -644,7 +644,9 @@ async def test_an_answer_that_is_there_counts_when_its_time_is_over(monkeypatch:
         return make(*about)
 
     async def stands_still(sock: socket.socket, **how: Any) -> None:
-        select.select([sock], [], [], 20)
+        poller = select.poll()  # select() fails for descriptors above 1023
+        poller.register(sock, select.POLLIN)
+        poller.poll(20_000)
         time.sleep(0.2)
         await asyncio.sleep(0.01)  # the timer goes first
         await ready(sock, **how)

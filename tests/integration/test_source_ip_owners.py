@@ -123,7 +123,16 @@ def test_the_queue_of_a_killed_host_is_drained(cluster: Cluster) -> None:
     cluster.mx.loop.call_soon_threadsafe(cluster.mx.gate.clear)
     recipients = [f"p{n}@example.com" for n in range(20)]
     cluster.publish(*(message(recipient, pool="both") for recipient in recipients))
-    wait_until(lambda: a.events("delivery.rerouted") and cluster.mx.open, "the owner has mail in its queue")
+
+    def publish_until_rerouted() -> bool:
+        """The owner may consume the whole batch itself, if the other host has not subscribed yet."""
+        if a.events("delivery.rerouted"):
+            return bool(cluster.mx.open)
+        recipients.append(f"p{len(recipients)}@example.com")
+        cluster.publish(message(recipients[-1], pool="both"))
+        return False
+
+    wait_until(publish_until_rerouted, "the owner has mail in its queue")
     b.kill()
     cluster.mx.loop.call_soon_threadsafe(cluster.mx.gate.set)
     assert a.ips[0] in source_ips(cluster, *recipients)
