@@ -204,7 +204,7 @@ class SharedDatabase:
         self._reconnect_task = asyncio.create_task(self._reconnect())
 
     async def _reconnect(self) -> None:
-        while not await self._probe():  # noqa: ASYNC110
+        while not await self._probe():  # noqa: ASYNC110 - polls a server
             await asyncio.sleep(RECONNECT_INTERVAL_S)
         self._outage_reason = None
         if self._events is not None:

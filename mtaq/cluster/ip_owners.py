@@ -50,7 +50,7 @@ INSERT INTO mtaq_source_ips SELECT %(relay)s, unnest(%(ips)s::text[]), %(owner)s
 ON CONFLICT (relay, ip) DO UPDATE SET owner = excluded.owner, held_at = excluded.held_at"""
 _DELETE_PREDECESSORS = f"""
 DELETE FROM mtaq_ip_holders
-WHERE relay = %(relay)s AND number = %(number)s AND process_id <> %(process_id)s AND NOT {_IS_ALIVE}"""  # noqa: S608
+WHERE relay = %(relay)s AND number = %(number)s AND process_id <> %(process_id)s AND NOT {_IS_ALIVE}"""  # noqa: S608 - constants only
 _DELETE_OLD_IPS = """
 DELETE FROM mtaq_source_ips
 WHERE relay = %(relay)s AND greatest(held_at, waited_at) < now() - make_interval(days => %(retention_days)s)"""
@@ -65,7 +65,7 @@ SELECT ip, owner, coalesce((SELECT max(problem) FROM running WHERE ip = ANY(ips)
 FROM mtaq_source_ips
 WHERE relay = %(relay)s AND EXISTS (SELECT FROM running)
   AND NOT EXISTS (SELECT FROM running WHERE ip = ANY(ips) AND problem = '')
-ORDER BY owner, ip"""  # noqa: S608
+ORDER BY owner, ip"""  # noqa: S608 - constants only
 _DELETE_IP_SQL = "DELETE FROM mtaq_source_ips WHERE relay = %(relay)s AND ip = %(ip)s"
 
 

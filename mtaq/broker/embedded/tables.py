@@ -66,12 +66,12 @@ _LIST_DELAYED, _LIST_READY_BY_ID = (
 )
 _MOVE_DELAYED, _MOVE_READY = (
     # Constants only.
-    f"UPDATE messages SET queue = ?, due_at = NULL, priority = ? WHERE id = ? AND {condition}"  # noqa: S608
+    f"UPDATE messages SET queue = ?, due_at = NULL, priority = ? WHERE id = ? AND {condition}"  # noqa: S608 - constants only
     for condition in _DELAYED_AND_READY_CONDITIONS
 )
 _REMOVE_DELAYED, _REMOVE_READY = (
     # Constants only.
-    f"DELETE FROM messages WHERE id IN (SELECT value FROM json_each(?)) AND {condition} RETURNING id"  # noqa: S608
+    f"DELETE FROM messages WHERE id IN (SELECT value FROM json_each(?)) AND {condition} RETURNING id"  # noqa: S608 - constants only
     for condition in _DELAYED_AND_READY_CONDITIONS
 )
 _RUNG_COUNT = 23

@@ -31,7 +31,7 @@ SELECT extract(epoch FROM now())::float8,
     ARRAY(SELECT instance FROM mtaq_processes WHERE role = 'deliver' AND expires_at > now()),
     ARRAY(SELECT instance FROM mtaq_limit_usage WHERE {_IS_RECENT}),
     (SELECT coalesce(json_agg(json_build_array(key, version, record)), '[]')::text FROM mtaq_limit_shares)
-"""  # noqa: S608
+"""  # noqa: S608 - constants only
 # Sorted inserts and skipped locks rule out deadlocks.
 _CREATE = """
 INSERT INTO mtaq_limit_shares
@@ -60,7 +60,7 @@ ON CONFLICT (instance) DO UPDATE SET reported_at = now(), usage = coalesce(%(usa
 _READ_USAGE = f"""
 SELECT ARRAY(SELECT usage FROM mtaq_limit_usage WHERE {_IS_RECENT}),
     ARRAY(SELECT record FROM mtaq_limit_shares WHERE starts_with(key, '{DAILY_PREFIX}'))
-"""  # noqa: S608
+"""  # noqa: S608 - constants only
 
 
 class RecordChange(NamedTuple):
