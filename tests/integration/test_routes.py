@@ -15,6 +15,7 @@ import trustme
 from mtaq.config import load
 from mtaq.config.smarthost import OAuth2Login
 from mtaq.deliver.routing.oauth2 import RETRY_S, TokenError, TokenSource
+from mtaq.deliver.service import RECHECK_DEBOUNCE_S
 from mtaq.deliver.tls.contexts import smtp_client_context
 from mtaq.diagnostics.finding import ERROR, WARNING
 from mtaq.diagnostics.routes import check_routes
@@ -94,6 +95,7 @@ async def test_every_host_and_then_the_fallback_gets_a_turn() -> None:
     async with FakeMx(busy) as one, FakeMx(busy) as two, FakeMx(busy) as three, FakeMx() as backup, World() as world:
         main = route("main", free_port(), one.port, two.port, three.port, fallback="backup", replace_sender="x@a.test")
         set_entries(world.control, "routes", main, route("backup", backup.port, fallback="main"))
+        await asyncio.sleep(2 * RECHECK_DEBOUNCE_S)  # the recheck after a rule change would restart the attempt
         await world.deliver(outbox_json(route="main"))
         assert [len(server.dialogs) for server in (one, two, three)] == [1, 1, 1]
         assert backup.mail[0].commands[0].startswith("MAIL FROM:<ada@example.org>")
