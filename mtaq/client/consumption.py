@@ -149,6 +149,9 @@ class Consumption:
     async def _next_delivery(self, deadline: float | None) -> QueueDelivery | None:
         if self.has_ready_message:
             return await self._prefetch_buffer.get()
+        if deadline is None and not self._forward_window.is_empty:
+            # Forwarding messages in bursts costs the script and the broker much less CPU time than one at a time.
+            await self._prefetch_buffer.linger()
         async with asyncio.timeout_at(deadline):
             await self._forward_window.wait_for_room()
             return await self._prefetch_buffer.get()

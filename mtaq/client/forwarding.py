@@ -44,6 +44,11 @@ class ForwardWindow:
         self._room_available = asyncio.Event()
 
     @property
+    def is_empty(self) -> bool:
+        """Whether every forward has been confirmed or has failed."""
+        return not self._sizes_by_task
+
+    @property
     def is_full(self) -> bool:
         """Whether the script must wait before it takes another message."""
         return len(self._sizes_by_task) >= MAX_WINDOW_MESSAGES or self._size_bytes >= MAX_WINDOW_BYTES

@@ -48,6 +48,9 @@ RETRY_HEADERS = frozenset((TRIES_HEADER, ORIGIN_HEADER, REDELIVERED_HEADER, DUE_
 
 _UUID_NAMESPACE = uuid.uuid5(uuid.NAMESPACE_URL, "urn:mtaq:republished")
 
+#: hashlib releases the GIL for larger inputs, which costs a synchronous script two thread switches per message.
+_HASH_CHUNK_BYTES = 2047
+
 #: Called with the exception raised in a message's block; returns whether to suppress it.
 FailureHandler = Callable[["Message", Exception], Awaitable[bool]]
 
@@ -292,7 +295,9 @@ class Message(MutableMapping[str, Any]):
         publish_number = self._publish_counts[destination] = self._publish_counts.get(destination, 0) + 1
         digest = hashlib.sha256(repr((origin, self.consumed.queue, destination, publish_number)).encode())
         if not origin.startswith(STABLE_ID_PREFIX):  # other publishers may give different messages the same ID
-            digest.update(self.consumed.body)
+            body = memoryview(self.consumed.body)
+            for start in range(0, len(body), _HASH_CHUNK_BYTES):
+                digest.update(body[start : start + _HASH_CHUNK_BYTES])
         return STABLE_ID_PREFIX + digest.hexdigest()[:32]
 
     def derived_id(self, queue: str, purpose: str) -> str | None:

@@ -17,6 +17,8 @@ DEFAULT_PREFETCH = 100
 MAX_BUFFERED_BYTES = 32 << 20
 #: The count is restored after this long without a large message.
 _RESTORE_AFTER_S = 5.0
+#: How long a busy consumer lets messages accumulate.
+LINGER_S = 0.05
 
 
 class PrefetchBuffer:
@@ -40,6 +42,7 @@ class PrefetchBuffer:
         self._stop_lock = asyncio.Lock()
         self.is_started = False
         self._wakeup = asyncio.Event()
+        self._has_batch = asyncio.Event()
 
     @property
     def is_empty(self) -> bool:
@@ -63,6 +66,16 @@ class PrefetchBuffer:
         """Add a message, or ``None`` to wake a waiting task."""
         self._size_bytes += 0 if delivery is None else len(delivery.body)
         self._deliveries.put_nowait(delivery)
+        if delivery is None or self._deliveries.qsize() * 2 >= self._prefetch_count:
+            self._has_batch.set()
+
+    async def linger(self) -> None:
+        """Wait briefly for the buffer to reach half of the prefetch count."""
+        if self._deliveries.qsize() * 2 < self._prefetch_count:
+            self._has_batch.clear()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(LINGER_S):
+                    await self._has_batch.wait()
 
     async def get(self) -> QueueDelivery | None:
         """Remove and return the oldest entry, waiting for one if necessary."""

@@ -187,6 +187,47 @@ async def test_large_messages_reduce_the_prefetch(
         assert {orjson.loads(copy.body)["n"] for copy in await take(broker, names["outbox"], 40)} == set(range(40))
 
 
+async def test_a_busy_script_waits_for_a_burst(
+    embedded: str, names: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(prefetch, "LINGER_S", 3600)
+    async with operator(embedded, names) as broker, connect(embedded) as queues:
+        gate = Gate(queues, monkeypatch)
+        messages = queues.consume(names["inbox"], prefetch=8)
+        await put(broker, names["inbox"], inbox_json(number=0))
+        async with await anext(messages) as first:  # an idle script does not wait
+            first.forward(names["outbox"])
+        following = asyncio.ensure_future(anext(messages))
+        for number in range(1, 5):
+            await asyncio.sleep(0.1)
+            assert not following.done()
+            await put(broker, names["inbox"], inbox_json(number=number))
+        assert (await following)["number"] == 1
+        gate.opened.set()
+
+
+@pytest.mark.parametrize("stops", [False, True])
+async def test_the_wait_for_a_burst_ends(
+    embedded: str, names: dict[str, str], monkeypatch: pytest.MonkeyPatch, stops: bool
+) -> None:
+    if stops:
+        monkeypatch.setattr(prefetch, "LINGER_S", 3600)
+    async with operator(embedded, names) as broker, connect(embedded) as queues:
+        gate = Gate(queues, monkeypatch)
+        messages = queues.consume(names["inbox"])
+        await put(broker, names["inbox"], inbox_json(number=0))
+        async with await anext(messages) as first:
+            first.forward(names["outbox"])
+        following = asyncio.ensure_future(messages.next())
+        await put(broker, names["inbox"], inbox_json(number=1))
+        gate.opened.set()
+        if stops:
+            queues.stop()
+            assert await following is None
+        else:
+            assert (await following)["number"] == 1
+
+
 async def test_a_script_declares_its_own_queue(address: str, names: dict[str, str]) -> None:
     async with connect(address) as queues:
         for _ in range(2):
