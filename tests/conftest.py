@@ -159,11 +159,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 @pytest.fixture(scope="session")
-def rabbitmq() -> Iterator[RabbitNode]:
-    """A RabbitMQ node shared by all tests. Use unique queue names, and never stop or block it.
-
-    This is the node of ``python -m tests.support.rabbitmq exec`` if there is one; otherwise it is started here.
-    """
+def shared_node() -> Iterator[RabbitNode]:
+    """The node of ``python -m tests.support.rabbitmq exec`` if there is one; otherwise a node that is started here."""
     directory = os.environ.get("RABBITMQ_TEST_DIR")
     if directory is not None:
         yield RabbitNode.attach(Path(directory))
@@ -171,6 +168,16 @@ def rabbitmq() -> Iterator[RabbitNode]:
     if not is_installed():
         pytest.skip(f"install {PACKAGE} (Debian package) to run this")
     with running_node() as node:
+        yield node
+
+
+@pytest.fixture(scope="module")
+def rabbitmq(shared_node: RabbitNode) -> Iterator[RabbitNode]:
+    """A RabbitMQ node shared by all tests. Use unique queue names, and never stop or block it.
+
+    Each file gets a temporary virtual host, because thousands of leftover quorum queues make the node unresponsive.
+    """
+    with shared_node.temporary_vhost() as node:
         yield node
 
 

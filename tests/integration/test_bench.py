@@ -203,7 +203,7 @@ def test_ctrl_c_stops_and_removes_everything(folder: Path) -> None:
         children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
         return any(os.path.realpath(f"/proc/{pid}/exe") == PROGRAM for pid in children)
 
-    wait_until(loading, "the load to begin")
+    wait_until(loading, "the load to begin", 280)  # it starts a RabbitMQ node and a relay first
     process.send_signal(signal.SIGINT)
     assert process.wait(PATIENCE_S) == 130, (folder / "output").read_text()
     assert left_behind(folder) == []

@@ -354,7 +354,9 @@ async def test_several_nodes(connect: Connect, rabbitmq: RabbitNode, closed_port
 
 async def test_missing_vhost(rabbitmq: RabbitNode) -> None:
     """A vhost that does not exist is named."""
-    broker = RabbitMQBroker(BrokerOptions(addresses=parse_addresses(f"{rabbitmq.address}nowhere")))
+    broker = RabbitMQBroker(
+        BrokerOptions(addresses=parse_addresses(f"amqp://guest:guest@127.0.0.1:{rabbitmq.port}/nowhere"))
+    )
     with pytest.raises(BrokerUnavailable, match="vhost 'nowhere'"):
         await broker.start()
     await broker.close()

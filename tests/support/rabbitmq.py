@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import copy
 import fcntl
 import json
 import os
@@ -44,6 +45,15 @@ _EVALUATE = """
 io:format("~0p", [Value]),
 halt().
 """
+
+_ADD_VHOST = """
+ok = rabbit_vhost:add(<<"{vhost}">>, <<"test">>),
+ok = rabbit_auth_backend_internal:set_permissions(<<"guest">>, <<"{vhost}">>, <<".*">>, <<".*">>, <<".*">>, <<"test">>).
+"""
+_DELETE_VHOST_IN_BACKGROUND = 'spawn(rabbit_vhost, delete, [<<"{vhost}">>, <<"test">>]).'
+
+#: The rabbitmqctl commands that tests apply to a virtual host.
+_VHOST_COMMANDS = frozenset(("list_queues", "delete_queue", "set_policy", "clear_policy"))
 
 #: How the temporary folders of nodes begin, by which the next run finds those that were left.
 TEMPORARY = "mtaq-rabbitmq-"
@@ -79,6 +89,7 @@ class RabbitNode:
         self.name = name
         self._settings = settings
         self._beside = beside
+        self._vhost = ""
         self._is_held = False
         self._server: subprocess.Popen[bytes] | None = None
         self._epmd: subprocess.Popen[bytes] | None = None
@@ -94,7 +105,16 @@ class RabbitNode:
     @property
     def address(self) -> str:
         """The node's ``rabbitmq-address``."""
-        return f"amqp://guest:guest@127.0.0.1:{self._ports['amqp']}/"
+        return f"amqp://guest:guest@127.0.0.1:{self._ports['amqp']}/{self._vhost}"
+
+    @contextlib.contextmanager
+    def temporary_vhost(self) -> Iterator[RabbitNode]:
+        """Yield a view of this node whose ``address`` and ``ctl`` use a new virtual host; delete it afterwards."""
+        view = copy.copy(self)
+        view._vhost = f"test-{uuid.uuid4().hex[:12]}"
+        self.evaluate(_ADD_VHOST.format(vhost=view._vhost))
+        yield view
+        self.evaluate(_DELETE_VHOST_IN_BACKGROUND.format(vhost=view._vhost))
 
     @property
     def port(self) -> int:
@@ -197,6 +217,8 @@ class RabbitNode:
 
     def ctl(self, *args: str, timeout_s: float = PATIENCE_S) -> str:
         """Run ``rabbitmqctl`` against this node and return what it prints."""
+        if self._vhost and args[0] in _VHOST_COMMANDS:
+            args = (*args, "--vhost", self._vhost)
         return self.tool("rabbitmqctl", *args, timeout_s=timeout_s)
 
     def tool(self, program: str, *args: str, timeout_s: float = PATIENCE_S) -> str:
