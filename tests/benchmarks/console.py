@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import multiprocessing
 import random
 import smtplib
 import socket
@@ -15,11 +16,11 @@ import statistics
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 import urllib.request
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
+from multiprocessing.synchronize import Event
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -119,8 +120,8 @@ def measure_console(count: int, seconds: float) -> Load:
             site = wait_until(lambda: _ask(port, "sites")[1]["sites"], "the console to know what waits")[0]["site"]
             names = {"id": _ask(port, "messages")[1]["rows"][0]["id"], "site": site}
             work = {question: _work_ms(port, pid, question.format(**names)) for question in _QUESTIONS}
-            ending = threading.Event()
-            busy = threading.Thread(target=_keep_busy, args=(folder, ending))
+            ending = multiprocessing.Event()  # in a thread, the load would delay the timed requests
+            busy = multiprocessing.Process(target=_keep_busy, args=(folder, ending), daemon=True)
             busy.start()
             answers: dict[str, list[float]] = {question: [] for question in _QUESTIONS}
             began, before, memory = time.monotonic(), cpu_s(Group((pid,))), 0.0
@@ -149,7 +150,7 @@ def _console(folder: Path, port: int) -> Iterator[int]:
         process.wait()
 
 
-def _keep_busy(folder: Path, ending: threading.Event) -> None:
+def _keep_busy(folder: Path, ending: Event) -> None:
     """Be the processes of a relay: a frame a second each, and their part of the history."""
     rng, second = random.Random(2), 0
     lines = [folder / "data" / "history" / f"mail.20260101T000000.deliver-{each}.jsonl" for each in range(PROCESSES)]

@@ -17,7 +17,9 @@ from mtaq.telemetry.query import Query
 
 PAGE_SIZE = 50
 #: Unindexed searches scan in batches until the time budget is used up; the next page continues from there.
-SCAN_BATCH_SIZE, BUDGET_S = 4000, 0.11
+SCAN_BATCH_SIZE, BUDGET_S = 4000, 0.08
+#: Undelivered messages are spread over the table, so each one costs a page read.
+_RARE_STATE_BATCH_SIZE = 1000
 #: The time for completing the other outcomes' counts.
 COUNT_BUDGET_S = 0.03
 #: Counting stops at this many matches. A condition with fewer is answered from its index.
@@ -103,7 +105,8 @@ class Scanner:
         table = "messages INDEXED BY undelivered" if is_rare_state else "messages NOT INDEXED"
         clauses = f"FROM {table} WHERE {state_clause} AND number < ? AND number >= ?"
         scan_clauses = clauses if is_rare_state else f"FROM {table} WHERE number < ? AND number >= ?"
-        batch_end_sql = f"SELECT number {scan_clauses} ORDER BY number DESC LIMIT 1 OFFSET {SCAN_BATCH_SIZE - 1}"
+        batch_size = min(SCAN_BATCH_SIZE, _RARE_STATE_BATCH_SIZE) if is_rare_state else SCAN_BATCH_SIZE
+        batch_end_sql = f"SELECT number {scan_clauses} ORDER BY number DESC LIMIT 1 OFFSET {batch_size - 1}"
         while batch_upper > lowest_row:
             batch_lower = next(
                 (row[0] for row in self._index.query(batch_end_sql, (batch_upper, lowest_row))), lowest_row
@@ -161,7 +164,7 @@ def find_page(
     deadline = time.perf_counter() + COUNT_BUDGET_S
     for state in range(len(STATES)):
         if state not in results or (wanted_state is None and state != DELIVERED and page.stopped_at is not None):
-            result = scanner.scan(state, deadline, min_batches=_MIN_BATCHES if state == DELIVERED else 1)
+            result = scanner.scan(state, deadline, min_batches=1 if wanted_state is None else _MIN_BATCHES)
             if result.counts[state] >= page.counts[state]:
                 results[state] = result
     counts = {STATES[state]: result.counts[state] for state, result in sorted(results.items())}
