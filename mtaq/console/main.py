@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ctypes
+import gc
 import ssl
 import sys
 from collections.abc import Iterator, Sequence
@@ -67,6 +68,7 @@ class WebConsole:
         trim_task = asyncio.create_task(trim_memory_loop())
         console = Console(self._settings, self._events)
         app = create_app(console, self._events)
+        gc.freeze()  # or every full collection scans the web framework's objects, and stalls the requests
         tls_listeners = [listener for listener in listeners if listener.implicit_tls]
         plain_listeners = [listener for listener in listeners if not listener.implicit_tls]
         servers = []
