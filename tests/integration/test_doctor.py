@@ -160,7 +160,7 @@ def managed() -> Iterator[tuple[RabbitNode, str]]:
         node.ctl(
             "eval", f'application:set_env(rabbitmq_management, tcp_config, [{{port, {port}}}, {{ip, "127.0.0.1"}}]).'
         )
-        node.tool("rabbitmq-plugins", "enable", "rabbitmq_management")
+        node.tool("rabbitmq-plugins", "enable", "rabbitmq_management", timeout_s=240)
         yield node, f"http://127.0.0.1:{port}"
 
 
