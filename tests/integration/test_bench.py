@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import shutil
@@ -201,7 +202,11 @@ def test_ctrl_c_stops_and_removes_everything(folder: Path) -> None:
     def loading() -> bool:
         assert process.poll() is None, (folder / "output").read_text()
         children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
-        return any(os.path.realpath(f"/proc/{pid}/exe") == PROGRAM for pid in children)
+        for pid in children:
+            with contextlib.suppress(OSError):  # it has exited
+                if Path(f"/proc/{pid}/exe").readlink() == Path(PROGRAM):
+                    return True
+        return False
 
     wait_until(loading, "the load to begin", 280)  # it starts a RabbitMQ node and a relay first
     process.send_signal(signal.SIGINT)
