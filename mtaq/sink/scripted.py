@@ -341,7 +341,7 @@ class ScriptedConnection:
             return reply
         last_recipient = self._context.recipients[-1] if self._context.recipients else ""
         lines = (line.replace("{ip}", self._context.client_ip).replace("{to}", last_recipient) for line in reply.lines)
-        return replace(reply, lines=tuple(lines))
+        return Reply(reply.code, reply.status, tuple(lines))  # ``replace`` would copy the cached encoding
 
     # TLS
 

@@ -122,6 +122,7 @@ def test_parameters_are_logged(start: Start) -> None:
 
 def test_replies_of_many_lines_and_texts_of_receivers(start: Start) -> None:
     """Lines are separated by a bar; a receiver's text names the client and the recipient."""
+    assert b"{to}" in PROVIDER_REPLIES["apple:unknown"].fault.reply.wire  # caches the template's encoding
     sink = start("mail message=1: 550 5.7.1 one | two\nrcpt to=icloud.com: apple:unknown\nmail message=3: outlook:rate")
     with greeted(sink) as wire:
         assert wire.say("MAIL FROM:<a@b.test>") == "550-5.7.1 one\n550 5.7.1 two"
