@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import math
 import sqlite3
 import time
 from collections import Counter
@@ -24,8 +25,8 @@ _RARE_STATE_BATCH_SIZE = 1000
 COUNT_BUDGET_S = 0.03
 #: Counting stops at this many matches. A condition with fewer is answered from its index.
 MAX_COUNT = 10_000
-#: These batches run however slow the machine is, so that results from a small history never depend on timing.
-_MIN_BATCHES = 5
+#: An index up to this size is searched without a time limit, so that its results never depend on timing.
+SMALL_INDEX_BYTES = 16 << 20
 #: How far rows may be out of time order.
 _TIME_MARGIN_S = 120.0
 
@@ -118,11 +119,11 @@ class Scanner:
             )
             batch_upper = batch_lower
 
-    def scan(self, state: int | None, deadline: float, *, min_batches: int = 1) -> _ScanResult:
+    def scan(self, state: int | None, deadline: float) -> _ScanResult:
         """Count the matching messages in the given state (``None`` for any), and fetch one page plus one extra row."""
         numbers: list[int] = []
         counts: Counter[int] = Counter()
-        for batches_scanned, (clauses, values, next_batch_start) in enumerate(self._iter_batches(state), 1):
+        for clauses, values, next_batch_start in self._iter_batches(state):
             # One statement, because sqlite3 reacquires the GIL for every row that it returns.
             statement = (
                 f"WITH found AS MATERIALIZED (SELECT number, state {clauses})"
@@ -134,8 +135,7 @@ class Scanner:
                     counts[row_state] += value
                 elif value is not None:
                     numbers += sorted(map(int, value.split(",")), reverse=True)
-            is_out_of_time = batches_scanned >= min_batches and time.perf_counter() > deadline
-            if is_out_of_time or counts.total() >= MAX_COUNT:
+            if time.perf_counter() > deadline or counts.total() >= MAX_COUNT:
                 return _ScanResult(numbers, counts, next_batch_start)
         return _ScanResult(numbers, counts, None)
 
@@ -159,12 +159,13 @@ def find_page(
     deliveries.
     """
     scanner, wanted_state = Scanner(index, query, domains, cursor), parse_state_filter(outcome)
-    page = scanner.scan(wanted_state, time.perf_counter() + BUDGET_S, min_batches=_MIN_BATCHES)
+    is_small = index.size_bytes() <= SMALL_INDEX_BYTES
+    page = scanner.scan(wanted_state, math.inf if is_small else time.perf_counter() + BUDGET_S)
     results = {state: page for state in range(len(STATES)) if state == wanted_state or wanted_state is None}
-    deadline = time.perf_counter() + COUNT_BUDGET_S
+    deadline = math.inf if is_small else time.perf_counter() + COUNT_BUDGET_S
     for state in range(len(STATES)):
         if state not in results or (wanted_state is None and state != DELIVERED and page.stopped_at is not None):
-            result = scanner.scan(state, deadline, min_batches=1 if wanted_state is None else _MIN_BATCHES)
+            result = scanner.scan(state, deadline)
             if result.counts[state] >= page.counts[state]:
                 results[state] = result
     counts = {STATES[state]: result.counts[state] for state, result in sorted(results.items())}

@@ -291,6 +291,20 @@ def test_failures_do_not_hide_behind_newer_mail(index: MailIndex, monkeypatch: p
         assert (found.counts["failed"], found.truncated_counts) == (6, ["all", "delivered"])
 
 
+def test_only_a_large_index_is_searched_with_a_time_limit(index: MailIndex, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a slow machine, a search of a large index stops after one batch, and the next page continues from there."""
+    monkeypatch.setattr(scan, "BUDGET_S", -1)
+    monkeypatch.setattr(scan, "SCAN_BATCH_SIZE", 20)
+    index.add([attempt("delivered", n, message_id=f"m{n}") for n in range(200)])
+    found = find(index, "billing")
+    assert (found.counts["delivered"], found.truncated_counts) == (200, [])
+
+    monkeypatch.setattr(scan, "SMALL_INDEX_BYTES", 0)
+    found = find(index, "billing")
+    assert (found.counts["delivered"], found.truncated_counts) == (20, ["all", "delivered"])
+    assert find(index, "billing", cursor=found.next).rows[0].id == "m179"
+
+
 def note(name: str, seconds: float) -> dict[str, Any]:
     """Return an event that an operator or the console causes."""
     at = (AT + timedelta(seconds=seconds)).isoformat()
