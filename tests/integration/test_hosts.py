@@ -54,6 +54,7 @@ def cluster(
             f"throttle add --domain daily.example.com --messages 1/d --burst {BURST}",
             "throttle add --domain 60.example.com --messages 60",
             "throttle add --domain 3000.example.com --messages 3000",
+            "throttle add --domain 600.example.com --messages 600 --connections 1",
             f"throttle add --domain narrow.example.com --connections {CONNECTIONS}",
             f"pool add bulk {b.ips[1]}",
             f"warm-up add --source {b.ips[1]} --domain warm.example.com --steps {WARM_UP_CAP}",
@@ -102,7 +103,7 @@ def test_a_throttle_is_shared(cluster: Cluster) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("per_minute", [60, 3000])
+@pytest.mark.parametrize("per_minute", [60, 600, 3000])
 def test_a_backlog_uses_a_throttle_without_exceeding_it(cluster: Cluster, per_minute: int) -> None:
     """Needs a quiet machine: the scheduler allows for only a second of jitter between its count and the receiver's."""
     recipients = recipients_at(str(per_minute), per_minute * 3 // 2)

@@ -34,6 +34,9 @@ MAX_INTERVAL_S = 4.0
 PACE_TOLERANCE_S = 0.25
 #: Without news from the agent for this long, the database counts as unavailable.
 STALE_S = 4.0
+#: Nothing is sent while a connection is handed over. To make up for that, the instance that waited for it may send this
+#: many times faster than a rate limit's average, for about one turn. The rate's permits still cap every window.
+CATCH_UP_SPEED, CATCH_UP_S = 1.5, 12.0
 
 
 class LocalShares:
@@ -80,8 +83,11 @@ class LocalShares:
             return 0.0
         return self._update(limit, lambda share: self._check_rate(share, limit, amount, burst, now))
 
-    def acquire_rate(self, limit: SharedLimit, amount: int = 1, *, burst: int = 1) -> float:
-        """Take *amount* permits (at most the whole limit) and return 0, or return the seconds to wait."""
+    def acquire_rate(self, limit: SharedLimit, amount: int = 1, *, burst: int = 1, speed: float = 1.0) -> float:
+        """Take *amount* permits (at most the whole limit) and return 0, or return the seconds to wait.
+
+        The interval until the next message is divided by *speed*.
+        """
         now = self.now()
 
         def acquire(share: Share) -> float:
@@ -89,6 +95,7 @@ class LocalShares:
             if not wait_s:
                 share.paced_at = max(now, share.paced_at + self._interval_s(share))
                 share.last_amount = min(amount, limit.permits)
+                share.paced_at -= self._interval_s(share) * (1 - 1 / speed)
                 share.add(share.last_amount)
                 share.wanted_until = 0.0
             return wait_s
@@ -144,11 +151,19 @@ class LocalShares:
                 if self.slots.claim_for(slot, counter, min(share.allowed, backoff_limit)):
                     share.wanted_until = min(share.wanted_until, now + WANTED_S)
                     return 0.0
+            else:
+                share.paced_at = now
             if share.allowed < backoff_limit and self._can_borrow(share):
                 return self._wait_for_permits(share, limit, 1, now, is_starved=not share.allowed)
             return POLL_S if share.allowed else math.inf
 
         return self._update(limit, acquire)
+
+    def catch_up_speed(self, limit: SharedLimit) -> float:
+        """Return how many times faster than its rate limits' average a path under this connection limit may send."""
+        now = self.now()
+        waited_at = self.table.read(limit, now).paced_at
+        return CATCH_UP_SPEED if waited_at and now - waited_at < CATCH_UP_S else 1.0
 
     def allowed_connections(self, limit: SharedLimit) -> int:
         """Return how many connections the instance may have."""

@@ -42,6 +42,7 @@ class Share:
         wanted_until: A message counts as waiting for permits until this time.
         saturated_until: The instance counts as sending at its full ``pace`` until this time.
         blocked_at: When the permits ran out; 0 if one is available.
+        paced_at: The time from which a rate's next message is spaced; for connections, when one last had no permit.
         retry_at: When the next permit becomes free anywhere in the cluster, if that is known.
         counts: The permits taken in each bucket, newest first.
     """

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from mtaq.cluster.shares.limit import SharedLimit, daily_limit, rate_limit
+from mtaq.cluster.shares.limit import SharedLimit, connection_limit, daily_limit, rate_limit
 from mtaq.cluster.shares.local import LocalShares
 from mtaq.deliver.scheduler.counters import MINUTE_S, DeliveryCounters
 from mtaq.deliver.scheduler.limiter import PathLimiter, is_active, make_rate_key
@@ -96,14 +96,25 @@ class ClusterPathLimiter(PathLimiter):
             _to_shared_limit(rate, burst), burst=burst
         )
 
-    def _try_acquire(self, prefix: str, rate: Limit | None, burst: int, now: float) -> float:
+    def _catch_up_speed(self) -> float:
+        cap = self.limits.connections
+        if not is_active(cap):
+            return 1.0
+        # The counter is the one that the dispatcher gives to the path's connection group.
+        return self.shares.catch_up_speed(connection_limit(b"connections " + cap.counter, int(cap.amount)))
+
+    def _try_acquire(self, prefix: str, rate: Limit | None, burst: int, now: float, speed: float = 1.0) -> float:
         if not is_active(rate):
             return 0.0
-        return (
-            self._peek(prefix, rate, burst, now)
-            or super()._try_acquire(prefix, rate, burst, now)
-            or self.shares.acquire_rate(_to_shared_limit(rate, burst), burst=burst)
+        if wait_s := self._peek(prefix, rate, burst, now):
+            return wait_s
+        speed *= self._catch_up_speed()
+        return super()._try_acquire(prefix, rate, burst, now, speed) or self.shares.acquire_rate(
+            _to_shared_limit(rate, burst), burst=burst, speed=speed
         )
+
+    def _spread_s(self, byte_rate: Limit, size_bytes: int) -> float:
+        return super()._spread_s(byte_rate, size_bytes) / self._catch_up_speed()
 
     def _peek_bytes(self, byte_rate: Limit, size_bytes: int, now: float) -> float:
         return self._peek_full_rate("spread", byte_rate, 1, now) or self.shares.peek_rate(
@@ -111,7 +122,7 @@ class ClusterPathLimiter(PathLimiter):
         )
 
     def _try_acquire_bytes(self, byte_rate: Limit, size_bytes: int, now: float) -> float:
-        return self.shares.acquire_rate(_to_shared_limit(byte_rate), size_bytes)
+        return self.shares.acquire_rate(_to_shared_limit(byte_rate), size_bytes, speed=self._catch_up_speed())
 
 
 def _to_shared_limit(rate: Limit, burst: int = 1) -> SharedLimit:

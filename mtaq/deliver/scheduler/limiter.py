@@ -60,7 +60,7 @@ class PathLimiter:
         if wait_s > 0 or not is_active(byte_rate):
             return wait_s
         # Losing a race with another process here only wastes the message token.
-        key, cost_s = make_rate_key("spread", byte_rate), MINUTE_S * min(1.0, size_bytes / byte_rate.amount)
+        key, cost_s = make_rate_key("spread", byte_rate), self._spread_s(byte_rate, size_bytes)
         if counters.rates.reserve(key, duration_s=cost_s, not_before_s=0.0, within_s=0.0, now=now) is None:
             return max(counters.rates.peek(key, now=now), 0.001)
         return self._try_acquire_bytes(byte_rate, size_bytes, now)
@@ -134,6 +134,9 @@ class PathLimiter:
             now=self.counters.now(),
         )
 
+    def _spread_s(self, byte_rate: Limit, size_bytes: int) -> float:
+        return MINUTE_S * min(1.0, size_bytes / byte_rate.amount)
+
     def _peek_bytes(self, byte_rate: Limit, size_bytes: int, now: float) -> float:
         return max(
             self.counters.volumes.peek(byte_rate.counter, limit=int(byte_rate.amount), count=size_bytes, now=now),
@@ -143,10 +146,10 @@ class PathLimiter:
     def _try_acquire_bytes(self, byte_rate: Limit, size_bytes: int, now: float) -> float:
         return self.counters.volumes.acquire(byte_rate.counter, limit=int(byte_rate.amount), count=size_bytes, now=now)
 
-    def _try_acquire(self, prefix: str, rate: Limit | None, burst: int, now: float) -> float:
+    def _try_acquire(self, prefix: str, rate: Limit | None, burst: int, now: float, speed: float = 1.0) -> float:
         if not is_active(rate):
             return 0.0
-        key, per_minute = make_rate_key(prefix, rate), rate.amount * 60 / MINUTE_S
+        key, per_minute = make_rate_key(prefix, rate), rate.amount * speed * 60 / MINUTE_S
         wait_s = self.counters.rates.acquire(key, per_minute=per_minute, burst=burst, now=now)
         if not wait_s:
             self.counters.volumes.add(key, now=now)  # only used to display usage
