@@ -1,16 +1,14 @@
-"""Divide the remaining sender quota among the hosts, for use while they cannot reach the database."""
+"""Divide the remaining sender quota among the hosts, for use while they cannot reach the database.
+
+A host cannot know what the others accepted after it last read the usage. The shares therefore add up to only half of
+the remainder, and a charge in the database may use that half only once every process has seen the charge.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import NamedTuple
 
 from mtaq.broker.quotas import DAY_MINUTES, HOUR_MINUTES, NO_USAGE, Quota, QuotaUsage
-
-#: A host that has not reported for this long may be cut off and using its share.
-SILENT_AFTER_S = 5.0
-#: A host that has not reported for this long is presumed dead, and loses its share.
-GONE_AFTER_S = 600.0
 
 
 class UsageSnapshot(NamedTuple):
@@ -38,45 +36,17 @@ class UsageSnapshot(NamedTuple):
         return UsageSnapshot(total, uploaded, self.minute)
 
 
-class HostCounts(NamedTuple):
-    """The number of hosts that have a share, including this one, and how many have stopped reporting."""
-
-    total: int = 1
-    silent: int = 0
+def reserve_for_shares(quota: Quota, confirmed: QuotaUsage = NO_USAGE) -> QuotaUsage:
+    """Return the most that all hosts together may accept without the database, if all know the *confirmed* usage."""
+    return QuotaUsage(max(0, quota.per_hour - confirmed.hour) // 2, max(0, quota.per_day - confirmed.day) // 2)
 
 
-def count_hosts(peer_ages_s: Iterable[float], *, connected_s: float, outage_s: float) -> HostCounts:
-    """Count the hosts that have a quota share and the silent ones, based on the age of their last reports.
+def reserve_for_other_hosts(quota: Quota, snapshot: UsageSnapshot, host_count: int) -> QuotaUsage:
+    """Return how much of the quota a host must leave for the other hosts while it cannot reach the database.
 
-    Args:
-        connected_s: The time since this process's last outage. A host that has not reported since then may have usage
-            to upload.
-        outage_s: The length of that outage, which does not count towards the age of the other hosts' reports.
+    The rest is the limit for its local counts. These include earlier outages, because a host that got a new share
+    each time it reconnected could use up the shares of hosts that are still cut off.
     """
-    gone_after_s = GONE_AFTER_S + (outage_s if connected_s < GONE_AFTER_S else 0.0)
-    ages_s = [age_s for age_s in peer_ages_s if age_s < gone_after_s]
-    return HostCounts(1 + len(ages_s), sum(age_s > min(SILENT_AFTER_S, connected_s) for age_s in ages_s))
-
-
-def reserve_for_silent_hosts(quota: Quota, snapshot: UsageSnapshot, hosts: HostCounts) -> QuotaUsage:
-    """Return the part of *quota* that a connected host must leave for hosts that have stopped reporting.
-
-    *snapshot* was taken before they stopped.
-    """
-    return QuotaUsage(
-        hosts.silent * (max(0, quota.per_hour - snapshot.total.hour) // hosts.total),
-        hosts.silent * (max(0, quota.per_day - snapshot.total.day) // hosts.total),
-    )
-
-
-def reserve_for_other_hosts(quota: Quota, snapshot: UsageSnapshot, hosts: HostCounts) -> QuotaUsage:
-    """Return how much of the quota a host must leave for the other hosts while it cannot reach the database."""
-
-    def reserve(limit: int, used: int, uploaded: int) -> int:
-        share = max(0, limit - used) // hosts.total
-        return max(limit - share, used) - uploaded
-
-    return QuotaUsage(
-        reserve(quota.per_hour, snapshot.total.hour, snapshot.uploaded.hour),
-        reserve(quota.per_day, snapshot.total.day, snapshot.uploaded.day),
-    )
+    total, uploaded = snapshot.total, snapshot.uploaded
+    shares = reserve_for_shares(quota, QuotaUsage(total.hour - uploaded.hour, total.day - uploaded.day))
+    return QuotaUsage(quota.per_hour - shares.hour // host_count, quota.per_day - shares.day // host_count)

@@ -3,18 +3,24 @@
 
 Usage is kept in one-minute buckets, as on a single host. A row's ``origin`` is 0 if it was charged in the database.
 Otherwise it identifies the host whose local count the row copies, so uploading a count twice does not double it.
+
+``mtaq_quota_readers`` has a row for each process that may charge quotas during an outage. At ``read_at``, the process
+had uploaded its local charges and knew the usage of all accounts. Older releases appear only in ``mtaq_quota_hosts``.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from datetime import datetime
 from typing import NamedTuple
 
 from mtaq.broker.quotas import DAY_MINUTES, HOUR_MINUTES, NO_USAGE, Quota, QuotaCharge, QuotaUsage
 from mtaq.cluster.database import SharedDatabase
 from mtaq.cluster.expiry import keep_deleting_expired
+
+#: A process that has not read the usage for this long is presumed dead, and loses its share.
+GONE_AFTER_S = 600
 
 _UPLOAD_PAGE_SIZE = 5000
 
@@ -25,6 +31,9 @@ _SCHEMA = (
         changed_at timestamptz NOT NULL DEFAULT now(), PRIMARY KEY (account, minute, origin))""",
     "CREATE INDEX IF NOT EXISTS mtaq_quota_usage_minute ON mtaq_quota_usage (minute)",
     "CREATE TABLE IF NOT EXISTS mtaq_quota_hosts (origin bigint PRIMARY KEY, seen_at timestamptz NOT NULL)",
+    """CREATE TABLE IF NOT EXISTS mtaq_quota_readers (
+        origin bigint, number integer, joined_at timestamptz NOT NULL, read_at timestamptz NOT NULL,
+        PRIMARY KEY (origin, number))""",
     # A function checks and charges in one round trip, so a host that is cut off never holds an account's lock.
     f"""CREATE OR REPLACE FUNCTION mtaq_charge_quota(
         charged_account bytea, amount bigint, max_hour bigint, max_day bigint, host bigint,
@@ -84,12 +93,47 @@ AND account IN (
     SELECT account FROM mtaq_quota_usage
     WHERE minute >= floor(extract(epoch FROM %(since)s) / 60)::bigint - 1
       AND changed_at > %(since)s - interval '5 s')"""
-_REPORT = """
-WITH report AS (
+_READERS = f"""
+readers AS (
+    SELECT origin, joined_at, read_at FROM mtaq_quota_readers
+    UNION ALL
+    SELECT origin, NULL, seen_at FROM mtaq_quota_hosts
+    WHERE seen_at > now() - interval '{GONE_AFTER_S} s'
+      AND origin <> %(origin)s AND origin NOT IN (SELECT origin FROM mtaq_quota_readers)
+)"""
+_REPORT = f"""
+WITH host AS (
     INSERT INTO mtaq_quota_hosts VALUES (%(origin)s, now()) ON CONFLICT (origin) DO UPDATE SET seen_at = now()
+), reader AS (
+    INSERT INTO mtaq_quota_readers VALUES (%(origin)s, %(number)s, now(), now()) ON CONFLICT DO NOTHING
+), {_READERS}
+SELECT now(), coalesce(min(read_at), now()), coalesce(min(joined_at) FILTER (WHERE origin = %(origin)s), now()),
+       1 + count(DISTINCT origin) FILTER (WHERE origin <> %(origin)s)
+FROM readers"""
+_CONFIRM = f"""
+WITH gone AS (
+    DELETE FROM mtaq_quota_readers WHERE (origin, number) IN (
+        SELECT origin, number FROM mtaq_quota_readers
+        WHERE %(may_remove_gone)s AND read_at < now() - interval '{GONE_AFTER_S} s'
+          AND (origin, number) <> (%(origin)s, %(number)s)
+        FOR UPDATE SKIP LOCKED)
 )
-SELECT now(),
-       ARRAY(SELECT extract(epoch FROM now() - seen_at)::float8 FROM mtaq_quota_hosts WHERE origin <> %(origin)s)"""
+UPDATE mtaq_quota_readers SET read_at = %(read_at)s WHERE origin = %(origin)s AND number = %(number)s"""
+_LEAVE = """
+WITH host AS (DELETE FROM mtaq_quota_hosts WHERE origin = %(origin)s)
+DELETE FROM mtaq_quota_readers WHERE origin = %(origin)s AND number = %(number)s"""
+# The oldest bucket does not count as confirmed, because it may leave the window before the result is used.
+_IS_CONFIRMED = "changed_at < oldest.read_at - interval '5 s'"
+_READ_CONFIRMATIONS = f"""
+WITH {_READERS}, oldest AS (SELECT coalesce(min(read_at), now()) AS read_at FROM readers)
+SELECT requested.account, now(), oldest.read_at,
+       coalesce(sum(recipients) FILTER (WHERE {_IN_LAST_HOUR}), 0)::bigint,
+       coalesce(sum(recipients), 0)::bigint,
+       coalesce(sum(recipients) FILTER (WHERE {_IS_CONFIRMED} AND minute > {_NOW_MINUTE} - {HOUR_MINUTES}), 0)::bigint,
+       coalesce(sum(recipients) FILTER (WHERE {_IS_CONFIRMED} AND minute > {_NOW_MINUTE} - {DAY_MINUTES}), 0)::bigint
+FROM oldest, unnest(%(accounts)b::bytea[]) AS requested (account)
+LEFT JOIN mtaq_quota_usage counted ON counted.account = requested.account AND minute >= {_NOW_MINUTE} - {DAY_MINUTES}
+GROUP BY requested.account, oldest.read_at"""
 
 
 class ChargeRequest(NamedTuple):
@@ -118,15 +162,39 @@ class ChargeResult(NamedTuple):
     usage: AccountUsage
 
 
+class Readers(NamedTuple):
+    """The processes that have a share of the quotas. Times are on the database's clock.
+
+    Attributes:
+        all_read_at: Every process has read the usage at this time or later.
+        joined_at: Since when this host has been among them.
+    """
+
+    now: datetime
+    all_read_at: datetime
+    joined_at: datetime
+    host_count: int
+
+
+class Confirmation(NamedTuple):
+    """An account's usage, and the part of it that every process is known to have seen. Times are as in ``Readers``."""
+
+    now: datetime
+    all_read_at: datetime
+    total: QuotaUsage
+    confirmed: QuotaUsage
+
+
 class QuotaTables:
     """The SQL queries on the quota tables.
 
     Attributes:
         origin: Identifies this host's local counts; negative until it is known.
+        number: Identifies this process among those with the same *origin*.
     """
 
     def __init__(self, database: SharedDatabase) -> None:
-        self.origin = -1
+        self.origin = self.number = -1
         self._database = database
         database.add_schema(*_SCHEMA)
 
@@ -175,16 +243,31 @@ class QuotaTables:
         """
         query = f"{_READ_USAGE} {'' if changed_since is None else _ONLY_CHANGED} GROUP BY account"
         rows = await self._database.query(query, {"origin": self.origin, "since": changed_since})
-        return {account.decode("utf-8", "surrogatepass"): _parse_usage(sums) for account, *sums in rows}
+        return {_decode(account): _parse_usage(sums) for account, *sums in rows}
 
-    async def report(self) -> tuple[datetime, list[float]]:
-        """Record a heartbeat for this host; return the database's time and the ages of the other hosts' heartbeats."""
-        [(now, peer_ages_s)] = await self._database.query(_REPORT, {"origin": self.origin})
-        return now, peer_ages_s
+    async def read_confirmations(self, accounts: Collection[str]) -> dict[str, Confirmation]:
+        """Return how much of each account's usage all processes have seen."""
+        if not accounts:
+            return {}
+        parameters = {"origin": self.origin, "accounts": list(map(_encode, set(accounts)))}
+        return {
+            _decode(account): Confirmation(now, all_read_at, QuotaUsage(*sums[:2]), QuotaUsage(*sums[2:]))
+            for account, now, all_read_at, *sums in await self._database.query(_READ_CONFIRMATIONS, parameters)
+        }
+
+    async def report(self) -> Readers:
+        """Record a heartbeat for this host, and add this process to the readers if it is new."""
+        [row] = await self._database.query(_REPORT, {"origin": self.origin, "number": self.number})
+        return Readers(*row)
+
+    async def confirm(self, read_at: datetime, *, may_remove_gone: bool) -> None:
+        """Record that this process knows the usage as of *read_at*, and has no local charges left to upload."""
+        row = {"origin": self.origin, "number": self.number, "read_at": read_at, "may_remove_gone": may_remove_gone}
+        await self._database.query(_CONFIRM, row)
 
     async def leave(self) -> None:
-        """Give up this host's share of the sender quotas until one of its processes reports again."""
-        await self._database.query("DELETE FROM mtaq_quota_hosts WHERE origin = %s", [self.origin])
+        """Give up this process's share of the sender quotas."""
+        await self._database.query(_LEAVE, {"origin": self.origin, "number": self.number})
 
     async def keep_deleting_expired(self) -> None:
         """Delete old rows until cancelled."""
@@ -197,6 +280,10 @@ class QuotaTables:
 def _encode(account: str) -> bytes:
     """Encode an account name for storage, since it may contain characters that PostgreSQL's ``text`` rejects."""
     return account.encode("utf-8", "surrogatepass")
+
+
+def _decode(account: bytes) -> str:
+    return account.decode("utf-8", "surrogatepass")
 
 
 def _parse_usage(sums: Sequence[int]) -> AccountUsage:

@@ -1,11 +1,12 @@
 """Sender quotas on three hosts, against a real PostgreSQL."""
 
 import asyncio
+import contextlib
 
 import pytest
 
 from mtaq.broker.quotas import Quota, QuotaExceeded, QuotaStore, QuotaUsage
-from mtaq.cluster.quota_shares import HostCounts, UsageSnapshot, count_hosts, reserve_for_other_hosts
+from mtaq.cluster.quota_shares import UsageSnapshot, reserve_for_other_hosts
 from mtaq.cluster.quotas import SharedQuotaStore
 from mtaq.model.errors import BrokerUnavailable
 from tests.support.database_link import database_links, wait_for_no_rows
@@ -25,7 +26,8 @@ async def links(postgresql, monkeypatch):
 @pytest.fixture
 async def hosts(links, tmp_path, monkeypatch):
     """Stores that are not started, so that the tests decide when they sync."""
-    monkeypatch.setattr("mtaq.cluster.quota_shares.SILENT_AFTER_S", 500.0)
+    monkeypatch.setattr("mtaq.cluster.quotas.SILENT_AFTER_S", 500.0)
+    monkeypatch.setattr("mtaq.cluster.quotas.CONFIRMATION_POLL_S", 0.01)
     monkeypatch.setattr("mtaq.cluster.quotas.TIMEOUT_S", 60.0)
     stores = [
         SharedQuotaStore(tmp_path / str(number), link.database, has_quotas=lambda: True)
@@ -37,8 +39,33 @@ async def hosts(links, tmp_path, monkeypatch):
 
 
 async def sync(*stores):
-    for store in stores * 2:  # twice, so that each sees the others' reports
+    for store in stores * 3:  # each joins, confirms that it has seen the others, and sees their confirmations
         await store._sync()
+
+
+@contextlib.asynccontextmanager
+async def syncing(*stores):
+    """Keep syncing during the block, as started stores do."""
+
+    async def keep_syncing():
+        while not is_done:
+            for store in stores:
+                await store._sync()
+            await asyncio.sleep(0.01)
+
+    is_done, task = False, asyncio.create_task(keep_syncing())
+    try:
+        yield
+    finally:
+        is_done = True
+        await task
+
+
+async def backdate(link, seconds):
+    """Make it look as if everything in the database had happened earlier, except for the quota windows."""
+    for table, columns in (("hosts", ["seen_at"]), ("readers", ["joined_at", "read_at"]), ("usage", ["changed_at"])):
+        changes = ", ".join(f"{column} = {column} - interval '{seconds} s'" for column in columns)
+        await link.database.query(f"UPDATE mtaq_quota_{table} SET {changes}")
 
 
 async def count_accepted(store, quota=ADA, tries=40):
@@ -51,9 +78,10 @@ async def test_hosts_use_a_quota_fully_and_never_exceed_it(hosts):
     hourly = Quota("token é\0", per_hour=17, per_day=100)
 
     async def keep_charging(store, quota):
-        return sum([await count_accepted(store, quota, tries=2) for _ in range(15)])
+        return sum([await count_accepted(store, quota, tries=2) for _ in range(8)])
 
-    counts = await asyncio.gather(*(keep_charging(store, quota) for quota in (ADA, hourly) for store in hosts))
+    async with syncing(*hosts):
+        counts = await asyncio.gather(*(keep_charging(store, quota) for quota in (ADA, hourly) for store in hosts))
     assert (sum(counts[:3]), sum(counts[3:])) == (30, 17)
     assert await hosts[1].all_usage() == {ADA.account: (30, 30), hourly.account: (17, 17)}
     with pytest.raises(QuotaExceeded, match=r"17 .*hour"):
@@ -61,19 +89,20 @@ async def test_hosts_use_a_quota_fully_and_never_exceed_it(hosts):
 
 
 async def test_charges_are_all_or_nothing_and_can_be_refunded(hosts):
-    charge = await hosts[0].charge(ADA, 20)
-    with pytest.raises(QuotaExceeded):
-        await hosts[1].charge(ADA, 11)
-    assert await hosts[2].usage(ADA) == (20, 20)
-    hosts[0].refund(charge)
-    await hosts[0].charge(ADA, 30)
+    async with syncing(*hosts):
+        charge = await hosts[0].charge(ADA, 20)
+        with pytest.raises(QuotaExceeded):
+            await hosts[1].charge(ADA, 11)
+        assert await hosts[2].usage(ADA) == (20, 20)
+        hosts[0].refund(charge)
+        await hosts[0].charge(ADA, 30)
 
 
 async def test_usage_leaves_the_windows_and_is_deleted(hosts, links):
     database = links[0].database
-    await hosts[0].charge(ADA, 30)
+    await hosts[0].charge(ADA, 15)
     await database.query("UPDATE mtaq_quota_usage SET minute = minute - 61")
-    assert await hosts[1].usage(ADA) == (0, 30)
+    assert await hosts[1].usage(ADA) == (0, 15)
     await database.query("UPDATE mtaq_quota_usage SET minute = minute - 1380")
     assert await hosts[1].usage(ADA) == (0, 0)
     hosts[1].start()
@@ -88,13 +117,13 @@ async def test_local_counts_are_added_once(hosts, links, tmp_path):
         restarted = SharedQuotaStore(tmp_path / "0", links[0].database, has_quotas=lambda: True)
         await sync(restarted)
         await restarted.close()
-    assert await count_accepted(hosts[1]) == 18
+    async with syncing(hosts[1]):
+        assert await count_accepted(hosts[1]) == 18
 
 
-async def test_hosts_share_the_rest_during_outages(hosts, links):
-    await sync(*hosts)
-    await hosts[0].charge(ADA, 12)
-    for tries, expected in ((2, 2), (40, 4)):  # 18 are left for the first outage, and 12 for the second
+async def test_hosts_share_half_of_the_rest_during_outages(hosts, links):
+    await hosts[0].charge(ADA, 6)
+    for tries, expected in ((1, 1), (40, 2)):  # the share is 4 at first, and 3 once the others' usage is known
         await sync(*hosts)
         for link in links:
             link.cut()
@@ -102,23 +131,115 @@ async def test_hosts_share_the_rest_during_outages(hosts, links):
         for link in links:
             await link.restore()
     assert (await hosts[0].usage(ADA)).exceeded_limit(ADA, 1)
-    await sync(hosts[0])
-    assert await count_accepted(hosts[0]) == 0  # although the others have not uploaded yet
-    await sync(*hosts)
+    async with syncing(*hosts):
+        await until(lambda: all(store._failed_at is None for store in hosts))
+        assert await count_accepted(hosts[0]) == 15
     assert await hosts[2].all_usage() == {ADA.account: (30, 30)}
 
 
-async def test_connected_hosts_keep_the_share_of_a_silent_host_free(hosts, links):
+async def test_an_outage_just_after_a_burst_does_not_exceed_the_quota(hosts, links):
+    """The other hosts have not seen the burst, so they use the shares that they had before it."""
+    await sync(*hosts)
+    burst = asyncio.create_task(count_accepted(hosts[0]))
+    await wait_for_no_rows(links[1].database, "SELECT FROM mtaq_quota_usage HAVING coalesce(sum(recipients), 0) < 30")
+    await until(lambda: hosts[0]._get_snapshot(ADA).total.day == 30)
+    for link in links:
+        link.cut()
+    accepted = [await burst, await count_accepted(hosts[1]), await count_accepted(hosts[2])]
+    assert all(accepted)
+    assert sum(accepted) <= 30
+
+
+async def test_usage_that_is_uploaded_while_a_charge_waits_is_counted(hosts, links):
     await sync(*hosts)
     links[2].cut()
-    await links[0].database.query("UPDATE mtaq_quota_hosts SET seen_at = now() - interval '501 s'")
-    await hosts[1]._sync()
-    await sync(hosts[0])
-    assert await count_accepted(hosts[0]) == 20
-    assert await count_accepted(hosts[2], tries=4) == 4
+    assert await count_accepted(hosts[2]) == 5
+    charge = asyncio.create_task(hosts[0].charge(ADA, 26))
+    await until(lambda: hosts[0]._get_snapshot(ADA).total.day == 26)
     await links[2].restore()
-    await sync(hosts[2], hosts[0])
-    assert await count_accepted(hosts[0]) == 6
+    async with syncing(*hosts):
+        with pytest.raises(QuotaExceeded):
+            await charge
+        await hosts[0].charge(ADA, 25)
+
+
+async def test_a_charge_stops_waiting_for_a_host_that_falls_silent(hosts, links):
+    await sync(*hosts)
+    charge = asyncio.create_task(hosts[0].charge(ADA, 16))
+    await until(lambda: hosts[0]._get_snapshot(ADA).total.day == 16)
+    await backdate(links[1], 501)
+    with pytest.raises(QuotaExceeded):
+        await charge
+    await hosts[0].charge(ADA, 15)
+
+
+async def test_connected_hosts_keep_the_shares_free_while_a_host_is_silent(hosts, links):
+    await hosts[0].charge(ADA, 6)
+    await backdate(links[0], 6)
+    await sync(*hosts)
+    links[2].cut()
+    await backdate(links[0], 501)
+    await sync(*hosts[:2])
+    assert await count_accepted(hosts[0]) == 12
+    assert (await hosts[1].usage(ADA)).exceeded_limit(ADA, 1)
+    assert await count_accepted(hosts[2]) == 4
+    await links[2].restore()
+    await sync(*hosts)
+    async with syncing(*hosts):
+        assert await count_accepted(hosts[0]) == 8
+
+
+async def test_a_host_that_keeps_reconnecting_gets_no_new_share(hosts, links):
+    await sync(*hosts)
+    accepted = []
+    for _ in range(3):
+        links[0].cut()
+        accepted.append(await count_accepted(hosts[0]))
+        await links[0].restore()
+        await sync(hosts[0])
+    assert accepted == [5, 0, 0]
+
+
+async def test_a_new_host_has_no_share_until_the_others_have_reduced_theirs(hosts, links):
+    await sync(*hosts[:2])
+    await sync(hosts[2])
+    links[2].cut()
+    with pytest.raises(BrokerUnavailable):
+        await hosts[2].charge(ADA, 1)
+
+
+async def test_a_restarted_process_replaces_the_dead_one(hosts, links, tmp_path):
+    await sync(*hosts[:2])
+    hosts[0]._number_lock.unlock(0)  # as when it is killed
+    await backdate(links[0], 501)
+    restarted = SharedQuotaStore(tmp_path / "0", links[0].database, has_quotas=lambda: True)
+    await sync(restarted, hosts[1])
+    async with syncing(restarted, hosts[1]):
+        assert await count_accepted(restarted) == 30
+    await restarted.close()
+
+
+async def test_a_dead_host_loses_its_share_but_not_because_of_a_long_outage(hosts, links):
+    await sync(*hosts[:2])
+    await backdate(links[0], 601)
+    await sync(hosts[0])
+    assert await count_accepted(hosts[0]) == 15
+    hosts[0]._connected_at -= 601
+    await sync(hosts[0])
+    async with syncing(hosts[0]):
+        assert await count_accepted(hosts[0]) == 15
+
+
+async def test_a_host_of_the_previous_release_has_a_share(hosts, links):
+    await sync(hosts[0])
+    await links[0].database.query("INSERT INTO mtaq_quota_hosts VALUES (1, now())")
+    await backdate(links[0], 501)
+    await sync(hosts[0])
+    assert await count_accepted(hosts[0]) == 15
+    await links[0].database.query("UPDATE mtaq_quota_hosts SET seen_at = now()")
+    await sync(hosts[0])
+    links[0].cut()
+    assert await count_accepted(hosts[0]) == 15 // 2 // 2
 
 
 async def test_a_hung_database_does_not_hang_a_charge_and_the_usage_follows(hosts, links, tmp_path, monkeypatch):
@@ -127,7 +248,7 @@ async def test_a_hung_database_does_not_hang_a_charge_and_the_usage_follows(host
     store = SharedQuotaStore(tmp_path / "impatient", links[0].database, has_quotas=lambda: True)
     await sync(store)
     links[0].freeze()
-    assert await store.usage(ADA) == (0, 0)
+    assert await store.usage(ADA) == (0, 15)  # only half of the quota is for outages
     assert not (await store.charge(ADA, 5)).is_shared
     store.start()
     await links[0].restore()
@@ -144,13 +265,8 @@ async def test_a_host_that_never_read_the_usage_accepts_nothing(hosts, links):
 
 @pytest.mark.parametrize(
     ("total", "uploaded", "minute", "available"),
-    [(0, 0, 0, 10), (28, 0, 0, 0), (12, 5, 60, 5 + 6), (40, 15, 0, 5), (30, 0, 61, 10)],
+    [(0, 0, 0, 5), (25, 0, 0, 0), (17, 5, 60, 3), (40, 5, 0, 0), (30, 0, 61, 5)],
 )
-def test_the_local_counts_may_reach_the_uploaded_usage_plus_a_share(total, uploaded, minute, available):
+def test_the_local_counts_may_reach_a_share_of_what_the_others_have_left(total, uploaded, minute, available):
     snapshot = UsageSnapshot(QuotaUsage(total, total), QuotaUsage(uploaded, uploaded), minute=0).at(minute)
-    assert 30 - reserve_for_other_hosts(Quota("user ada", 30, 0), snapshot, HostCounts(3)).hour == available
-
-
-def test_hosts_fall_silent_and_then_lose_their_share():
-    assert count_hosts([1, 3, 30, 700], connected_s=9000, outage_s=700) == HostCounts(total=4, silent=1)
-    assert count_hosts([1, 3, 30, 700], connected_s=2, outage_s=700) == HostCounts(total=5, silent=3)
+    assert 30 - reserve_for_other_hosts(Quota("user ada", 30, 0), snapshot, 3).hour == available
