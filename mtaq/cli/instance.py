@@ -18,6 +18,7 @@ from mtaq.cli.commands import COMMANDS
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.config import Settings
+from mtaq.model.queue_message import WAITING_FOR_DATABASE
 from mtaq.net.control_socket import TIMEOUT_S, send_control_request
 from mtaq.net.run_directory import RunningSupervisor, find_supervisors
 from mtaq.runtime import exits
@@ -106,6 +107,7 @@ def _run_status(args: argparse.Namespace) -> int:
     workers = observation.processes.workers
     problems = [] if observation.processes.supervisors is None else assess(observation)  # they belong to another user
     is_down = any(problem.check in ("stopped", "worker") or problem.rule == "away broker" for problem in problems)
+    is_down = is_down or any(worker.broker == WAITING_FOR_DATABASE for worker in workers)
     rows = [
         {
             "role": role,

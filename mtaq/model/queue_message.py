@@ -131,6 +131,10 @@ class QueueDelivery(Protocol):
         """Return the message to its queue for redelivery."""
 
 
+#: What a worker reports instead of a ``BrokerState`` while only the rule database keeps it from starting.
+WAITING_FOR_DATABASE = "waiting-for-database"
+
+
 class BrokerState(enum.Enum):
     """The broker's health as seen by this process."""
 

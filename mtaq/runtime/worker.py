@@ -20,14 +20,14 @@ from typing import TYPE_CHECKING, Any
 
 from mtaq.config import Settings, merge_live
 from mtaq.model.errors import BrokerError, ConfigError
-from mtaq.model.queue_message import BrokerState
+from mtaq.model.queue_message import WAITING_FOR_DATABASE, BrokerState
 from mtaq.net.control import ControlChannel
 from mtaq.net.frames import stream_stats
 from mtaq.net.listeners import Listener
 from mtaq.runtime import exits
 from mtaq.runtime.logs import open_log, start_history
 from mtaq.runtime.loop import run_in_loop
-from mtaq.telemetry.event_types import CONFIG_REFUSED
+from mtaq.telemetry.event_types import CONFIG_REFUSED, STATE_LOST
 from mtaq.telemetry.events import EventLog
 
 if TYPE_CHECKING:
@@ -206,8 +206,14 @@ async def watch_broker(
                 )
             last_state = state
         if time.monotonic() >= next_report_at:
+            incidents = events.incidents.snapshot()
+            # A service's state is down until the service has started, even if its broker is connected.
+            is_starting = state is BrokerState.DOWN and service.broker.state is not BrokerState.DOWN
+            lacks_rules = is_starting and any(incident.event == STATE_LOST.name for incident in incidents)
             control_channel.send(
-                ready=state is BrokerState.UP, broker=state.value, incidents=events.incidents.snapshot()
+                ready=state is BrokerState.UP,
+                broker=WAITING_FOR_DATABASE if lacks_rules else state.value,
+                incidents=incidents,
             )
             next_report_at = time.monotonic() + REPORT_INTERVAL_S
         await asyncio.sleep(POLL_INTERVAL_S)

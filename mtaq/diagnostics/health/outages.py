@@ -8,6 +8,7 @@ from mtaq.broker.setup import is_embedded
 from mtaq.diagnostics.finding import ERROR, WARNING
 from mtaq.diagnostics.health.observation import Observation
 from mtaq.diagnostics.health.problem import Problem, as_sentence
+from mtaq.model.queue_message import WAITING_FOR_DATABASE
 
 _ROLE_NAMES = {"receive": "SMTP server worker", "deliver": "Delivery worker"}
 _BROKER_STATES = {"blocked": "is blocking publishers", "silent": "is not confirming messages"}
@@ -54,7 +55,7 @@ def check_broker(observation: Observation) -> Iterator[Problem]:
     """Report a broker outage that the workers or the health probe have noticed."""
     workers, error = observation.processes.workers, observation.queues.error
     states = [worker.broker for worker in workers if worker.state == "running"]
-    failing_states = [state for state in states if state != "up"]
+    failing_states = [state for state in states if state not in ("up", WAITING_FOR_DATABASE)]
     incident = observation.processes.latest("broker.lost")
     if uses_embedded_queue := is_embedded(observation.settings):
         name, fix = "The embedded queue", "Check the free space and permissions of the directory in rabbitmq-address."
@@ -91,9 +92,13 @@ def check_storage(observation: Observation) -> Iterator[Problem]:
     database_incident = observation.processes.latest("state.lost")
     if database_incident is not None or observation.database_error:
         reason = as_sentence(observation.database_error if database_incident is None else database_incident.reason)
+        if any(worker.broker == WAITING_FOR_DATABASE for worker in observation.processes.workers):
+            severity, effect = ERROR, "Workers cannot start until they have loaded the rules."
+        else:
+            severity, effect = WARNING, "Running workers keep the rules that they last loaded."
         yield Problem(
-            rule="away state.lost", severity=WARNING, title="The rule database is unavailable",
-            text=f"Running workers keep the rules that they last loaded. {reason}".strip(),
+            rule="away state.lost", severity=severity, title="The rule database is unavailable",
+            text=f"{effect} {reason}".strip(),
             fix="Check the database in database-address.",
             since=None if database_incident is None else database_incident.since,
         )  # fmt: skip
