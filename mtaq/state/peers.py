@@ -24,7 +24,7 @@ from mtaq.model.errors import BrokerError, MtaqError
 from mtaq.state.blocking import run_in_thread
 from mtaq.state.engine import read_database_id
 from mtaq.store.content import open_message_store
-from mtaq.telemetry.event_types import CLUSTER_MISMATCH
+from mtaq.telemetry.event_types import CLUSTER_DUPLICATE_ID, CLUSTER_MISMATCH
 from mtaq.telemetry.events import EventLog
 
 ANNOUNCE_INTERVAL_S = 30.0
@@ -43,6 +43,7 @@ class Peer(NamedTuple):
     Attributes:
         database: ID of its rule database; empty if that cannot be read at the moment.
         store: ID of its message store; also empty if it cannot be read.
+        instance: ID of its instance in a cluster; empty on a single host and in older releases.
     """
 
     node: str
@@ -51,6 +52,7 @@ class Peer(NamedTuple):
     outbox: str
     database: str
     store: str
+    instance: str = ""
 
     @property
     def is_complete(self) -> bool:
@@ -60,6 +62,11 @@ class Peer(NamedTuple):
     def shares_queues(self, other: Peer) -> bool:
         """Return whether this process and *other* use the same queues. Independent relays may share a broker."""
         return self.outbox in (other.outbox, other.inbox) or self.inbox == other.outbox
+
+    def has_same_name(self, other: Peer) -> bool:
+        """Return whether *other* is another instance of this cluster with the same ``server-id`` and role."""
+        is_other_instance = bool(self.instance and other.instance) and self.instance != other.instance
+        return is_other_instance and (self.node, self.role) == (other.node, other.role) and self.shares_queues(other)
 
     def mismatched_keys(self, other: Peer) -> list[str]:
         """Return the configuration keys that point the two processes at different databases or stores.
@@ -124,7 +131,8 @@ async def find_peers(settings: Settings) -> set[Peer]:
 class PeerWatch:
     """Announces which rule database and message store a role uses, and logs each mismatched peer once."""
 
-    def __init__(self, settings: Settings, broker: Broker, events: EventLog, role: str) -> None:
+    def __init__(self, settings: Settings, broker: Broker, events: EventLog, role: str, instance: str = "") -> None:
+        self._instance = instance
         self._settings = settings
         self._broker = broker
         self._events = events
@@ -168,7 +176,7 @@ class PeerWatch:
                 path.unlink()
 
     async def _build_announcement(self) -> bytes:
-        own_info = await describe_self(self._settings, self._role)
+        own_info = (await describe_self(self._settings, self._role))._replace(instance=self._instance)
         # After a change such as a restore from backup, the peers' IDs are outdated too.
         if self._own_info is not None and own_info != self._own_info:
             self._peers.clear()
@@ -194,13 +202,16 @@ class PeerWatch:
             if self._own_info is not None and (keys := self._own_info.mismatched_keys(peer)):
                 self._reported_peers.add(peer)
                 self._events.write(CLUSTER_MISMATCH, peer_node=peer.node, role=peer.role, mismatch=", ".join(keys))
+            if self._own_info is not None and self._own_info.has_same_name(peer):
+                self._reported_peers.add(peer)
+                self._events.write(CLUSTER_DUPLICATE_ID, role=peer.role)
 
 
 def _parse_announcement(body: bytes) -> Peer | None:
     if not body.startswith(_ANNOUNCEMENT_PREFIX):
         return None
     try:
-        fields = json.loads(body.removeprefix(_ANNOUNCEMENT_PREFIX))
+        fields = Peer._field_defaults | json.loads(body.removeprefix(_ANNOUNCEMENT_PREFIX))
         return Peer(*(str(fields[name]) for name in Peer._fields))
     except (ValueError, KeyError, TypeError):
         return None

@@ -479,6 +479,9 @@ CLUSTER_MISMATCH = Event(
     "Another process uses the same queues but a different rule database or message store; `mismatch` says which.",
     "peer_node role mismatch",
 )
+CLUSTER_DUPLICATE_ID = Event(
+    "cluster.duplicate_id", WARNING, "Another host of the cluster runs the same role with the same `server-id`.", "role"
+)
 CLUSTER_LOST = Event(
     "cluster.lost",
     ERROR,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import uuid
 from contextlib import ExitStack
 from pathlib import Path
@@ -13,7 +14,7 @@ from mtaq.config import load
 from mtaq.diagnostics.cluster import check_peers
 from mtaq.diagnostics.finding import ERROR, OK, Finding
 from mtaq.state.engine import read_database_id
-from mtaq.state.peers import Peer
+from mtaq.state.peers import Peer, _parse_announcement
 from tests.support.instance import Relay, wait_until
 from tests.support.postgresql import PostgresServer
 
@@ -60,6 +61,33 @@ def test_independent_relays_and_unknown_ids_are_no_mismatch() -> None:
     assert own.mismatched_keys(own._replace(store="b")) == ["storage-address"]
     assert own.mismatched_keys(own._replace(store="b", inbox="in2", outbox="out2")) == []
     assert own.mismatched_keys(own._replace(database="")) == []
+
+
+def test_hosts_with_one_server_id_are_reported(tmp_path: Path, postgresql: PostgresServer) -> None:
+    """The second host finds the first one's announcement when it starts."""
+    database = postgresql.create_database()
+    with ExitStack() as stack:
+        relays = []
+        for host in ("first", "second"):
+            (tmp_path / host).mkdir()
+            relay = Relay(tmp_path / host, f"embedded://{tmp_path}/queue", verb="receive", database_address=database)
+            stack.callback(relay.cleanup)
+            relay.start()
+            relay.wait_ready()
+            relays.append(relay)
+        wait_until(lambda: any(relay.events("cluster.duplicate_id") for relay in relays), "the warning")
+
+
+def test_only_another_instance_with_the_same_role_is_a_duplicate() -> None:
+    """The announcement of an older release has no instance ID."""
+    own = Peer("one", "deliver", "inbox", "outbox", database="a", store="a", instance="1")
+    other = own._replace(instance="2")
+    assert own.has_same_name(other)
+    old_fields = {name: value for name, value in own._asdict().items() if name != "instance"}
+    old = _parse_announcement(b"peer " + json.dumps(old_fields).encode())
+    assert old is not None
+    harmless = [own, old, other._replace(node="two"), other._replace(role="receive")]
+    assert not any(map(own.has_same_name, [*harmless, other._replace(inbox="in2", outbox="out2")]))
 
 
 def test_postgresql_id_does_not_depend_on_the_address(postgresql: PostgresServer) -> None:
