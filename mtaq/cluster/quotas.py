@@ -64,6 +64,7 @@ class SharedQuotaStore(QuotaStore):
         self._sync_lock = asyncio.Lock()
         self._tasks: list[asyncio.Task[None]] = []
         self._refund_tasks: set[asyncio.Task[None]] = set()
+        self._refunds_after_outage: list[QuotaCharge] = []
         self._needs_upload = True
         self._local_charges_in_progress = 0
         self._synced_at: datetime | None = None  # on the database's clock; the other times are monotonic
@@ -145,6 +146,9 @@ class SharedQuotaStore(QuotaStore):
             try:
                 if not await self._wait_for_confirmation(quota):
                     raise QuotaExceeded(limit_description)
+            except DatabaseUnavailable:
+                self._refunds_after_outage.append(result.charge)
+                raise
             except BaseException:
                 self.refund(result.charge)
                 raise
@@ -230,6 +234,8 @@ class SharedQuotaStore(QuotaStore):
             self._take_number()
             reported_at = time.monotonic()
             readers = await self._tables.report()
+            while self._refunds_after_outage:  # each is tried once, because a failed refund may have been committed
+                await self._tables.refund(self._refunds_after_outage.pop())
             is_full_sync = reported_at >= self._next_full_sync_at
             usage = await self._tables.read_usage(None if is_full_sync else self._synced_at)
 

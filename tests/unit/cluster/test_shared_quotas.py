@@ -148,6 +148,10 @@ async def test_an_outage_just_after_a_burst_does_not_exceed_the_quota(hosts, lin
     accepted = [await burst, await count_accepted(hosts[1]), await count_accepted(hosts[2])]
     assert all(accepted)
     assert sum(accepted) <= 30
+    for link in links:
+        await link.restore()
+    await sync(*hosts)
+    assert (await hosts[0].all_usage())[ADA.account].day == sum(accepted)  # the charges that were waiting are refunded
 
 
 async def test_usage_that_is_uploaded_while_a_charge_waits_is_counted(hosts, links):
