@@ -34,7 +34,9 @@ from mtaq.telemetry.events import EventLog
 SHUTDOWN_GRACE_S = 2
 TRIM_INTERVAL_S = 20.0
 #: Limits how long the history thread can hold the GIL while a request is waiting.
-SWITCH_INTERVAL_S = 0.0005
+SWITCH_INTERVAL_S = 0.0001
+#: More objects than a batch of history events has, so that indexing rarely triggers a full garbage collection.
+GC_THRESHOLD = 10_000
 
 
 async def trim_memory_loop() -> None:
@@ -69,6 +71,7 @@ class WebConsole:
         console = Console(self._settings, self._events)
         app = create_app(console, self._events)
         gc.freeze()  # or every full collection scans the web framework's objects, and stalls the requests
+        gc.set_threshold(GC_THRESHOLD)
         tls_listeners = [listener for listener in listeners if listener.implicit_tls]
         plain_listeners = [listener for listener in listeners if not listener.implicit_tls]
         servers = []

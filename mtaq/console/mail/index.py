@@ -11,6 +11,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import orjson
+
 from mtaq.console.mail.indexing import ROWS_PER_SECOND, SCHEMA, Indexer
 from mtaq.console.stats import report_counts, site_hours
 from mtaq.telemetry.query import fold_case
@@ -121,3 +123,14 @@ class MailIndex:
         cursor = self._db.cursor()
         cursor.row_factory = sqlite3.Row
         return cursor.execute(statement, values).fetchall()
+
+    def query_columns(self, columns: Sequence[str], statement: str, values: Sequence[Any]) -> list[dict[str, Any]]:
+        """Return the named *columns* of a SELECT statement, with real numbers rounded to 15 digits.
+
+        The rows are fetched as one JSON value. ``query`` reacquires the GIL for each row, which is slow for hundreds of
+        rows while the history is being indexed.
+        """
+        members = ", ".join(f"'{column}', {column}" for column in columns)
+        sql = f"SELECT json_group_array(json_object({members})) FROM ({statement})"  # noqa: S608 - no user input
+        rows: list[dict[str, Any]] = orjson.loads(self._db.execute(sql, values).fetchone()[0])
+        return rows

@@ -18,11 +18,11 @@ from mtaq.telemetry.query import Query
 
 PAGE_SIZE = 50
 #: Unindexed searches scan in batches until the time budget is used up; the next page continues from there.
-SCAN_BATCH_SIZE, BUDGET_S = 4000, 0.08
+SCAN_BATCH_SIZE, BUDGET_S = 4000, 0.05
 #: Undelivered messages are spread over the table, so each one costs a page read.
-_RARE_STATE_BATCH_SIZE = 1000
+_RARE_STATE_BATCH_SIZE = 500
 #: The time for completing the other outcomes' counts.
-COUNT_BUDGET_S = 0.03
+COUNT_BUDGET_S = 0.02
 #: Counting stops at this many matches. A condition with fewer is answered from its index.
 MAX_COUNT = 10_000
 #: An index up to this size is searched without a time limit, so that its results never depend on timing.

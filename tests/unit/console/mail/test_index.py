@@ -305,6 +305,16 @@ def test_only_a_large_index_is_searched_with_a_time_limit(index: MailIndex, monk
     assert find(index, "billing", cursor=found.next).rows[0].id == "m179"
 
 
+def test_rows_fetched_as_json_keep_their_order_and_text(index: MailIndex) -> None:
+    """Replies come from remote servers, and may contain anything."""
+    replies = ['"quoted" \\ [1]', '{"a": 1}', "tab\tand \x1b", "größer 📨", "007", None]
+    index.add([attempt("failed", n, message_id=f"m{n}", reply_text=reply) for n, reply in enumerate(replies)])
+    statement = "SELECT answer, attempts FROM messages ORDER BY number DESC LIMIT ?"
+    rows = index.query_columns(("answer", "attempts"), statement, (10,))
+    assert rows == [{"answer": reply, "attempts": 1} for reply in reversed(replies)]
+    assert index.query_columns(("answer",), statement, (0,)) == []
+
+
 def note(name: str, seconds: float) -> dict[str, Any]:
     """Return an event that an operator or the console causes."""
     at = (AT + timedelta(seconds=seconds)).isoformat()
