@@ -23,6 +23,9 @@ SCHEMA_VERSION = 8
 #: Evict at least this much at once, so that eviction is rare.
 _MIN_EVICTION_FRACTION = 0.05
 
+#: A row from ``query`` or ``query_bulk``.
+IndexRow = sqlite3.Row | dict[str, Any]
+
 
 class MailIndex:
     """A connection to the index file. Each thread needs its own instance."""
@@ -124,13 +127,14 @@ class MailIndex:
         cursor.row_factory = sqlite3.Row
         return cursor.execute(statement, values).fetchall()
 
-    def query_columns(self, columns: Sequence[str], statement: str, values: Sequence[Any]) -> list[dict[str, Any]]:
-        """Return the named *columns* of a SELECT statement, with real numbers rounded to 15 digits.
+    def query_bulk(self, statement: str, values: Sequence[Any] = ()) -> list[dict[str, Any]]:
+        """Run a SELECT statement whose columns have distinct, simple names, and fetch all rows as one JSON value.
 
-        The rows are fetched as one JSON value. ``query`` reacquires the GIL for each row, which is slow for hundreds of
-        rows while the history is being indexed.
+        ``query`` reacquires the GIL for each value, which is slow while the history is being indexed.
         """
-        members = ", ".join(f"'{column}', {column}" for column in columns)
-        sql = f"SELECT json_group_array(json_object({members})) FROM ({statement})"  # noqa: S608 - no user input
+        columns = self._db.execute(f"SELECT * FROM ({statement}) LIMIT 0", values).description  # noqa: S608 - our own SQL
+        # Unlike SQLite's JSON functions, quote() keeps all digits of a real number.
+        members = (f"'{name}', iif(typeof({name}) = 'real', json(quote({name})), {name})" for name, *_ in columns)
+        sql = f"SELECT json_group_array(json_object({', '.join(members)})) FROM ({statement})"  # noqa: S608 - our own SQL
         rows: list[dict[str, Any]] = orjson.loads(self._db.execute(sql, values).fetchone()[0])
         return rows

@@ -9,7 +9,7 @@ import sqlite3
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from mtaq.console.mail.index import MailIndex
 from mtaq.console.mail.indexing import DELIVERED, REFUSED, STATES
@@ -42,7 +42,7 @@ class ResultPage(NamedTuple):
         next_cursor: The row number below which the search continues, or ``None`` at the end.
     """
 
-    rows: list[sqlite3.Row]
+    rows: list[dict[str, Any]]
     counts: dict[str, int]
     truncated_counts: list[str]
     next_cursor: int | None
@@ -173,7 +173,7 @@ def find_page(
     counts = {name: count for name, count in counts.items() if count or STATES.index(name) <= REFUSED}
     numbers = page.numbers[:PAGE_SIZE]
     return ResultPage(
-        index.query(
+        index.query_bulk(
             f"SELECT {ROW_COLUMNS} FROM messages WHERE number IN ({','.join(map(str, numbers))}) ORDER BY 1 DESC"
         ),
         {"all": sum(counts.values()), **counts},

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import sqlite3
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from mtaq.console.formatting import format_time
+from mtaq.console.mail.index import IndexRow
 from mtaq.console.mail.indexing import CONSUMED, DELIVERED, FAILED, REFUSED, STATES, UNKNOWN, WAITING
 from mtaq.console.schemas import MessageRow, Tone
 from mtaq.console.schemas.mail import MessageAction, Status
@@ -71,7 +71,7 @@ _RETRYABLE_CAUSES = ("full", "storage", "database", "source-ip")
 _OUTCOMES: Any = STATES
 
 
-def get_last_change_time(row: sqlite3.Row) -> float:
+def get_last_change_time(row: IndexRow) -> float:
     """Return the Unix time of a message's latest event."""
     return float(max(row["last"], row["noted"] or 0))
 
@@ -85,7 +85,7 @@ def is_in_inbox(queue: str | None, inbox: str | None) -> bool:
 
 
 def build_message_row(
-    row: sqlite3.Row, now: datetime, *, has_archive: bool = False, inbox: str | None = None
+    row: IndexRow, now: datetime, *, has_archive: bool = False, inbox: str | None = None
 ) -> MessageRow:
     """Convert a row of the message index to its response model.
 
@@ -122,7 +122,7 @@ def build_message_row(
     )  # fmt: skip
 
 
-def _describe_status(row: sqlite3.Row, status: Status, next_at: datetime | None, now: datetime) -> str:
+def _describe_status(row: IndexRow, status: Status, next_at: datetime | None, now: datetime) -> str:
     """Return a short description of the delivery status."""
     label = "Rejected" if status == "failed" and row["host"] else _STATUS_DISPLAYS[status].label
     time_text = "" if next_at is None else format_time(next_at, now=now)
@@ -140,7 +140,7 @@ def _describe_status(row: sqlite3.Row, status: Status, next_at: datetime | None,
     return label
 
 
-def _list_actions(row: sqlite3.Row, status: Status, has_archive: bool, inbox: str | None) -> list[MessageAction]:
+def _list_actions(row: IndexRow, status: Status, has_archive: bool, inbox: str | None) -> list[MessageAction]:
     has_id = not row["id"].startswith(SYNTHETIC_ID_PREFIX)
     has_result = status in ("delivered", "failed", "suppressed", "cancelled")
     is_archived = has_archive and row["client"] and (has_result or status == "purged")

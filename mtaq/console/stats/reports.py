@@ -30,11 +30,7 @@ _SUM_OUTCOMES_SQL = "SELECT sum(delivered) AS delivered, sum(failed) AS failed F
 def build_failure_report(index: MailIndex, now: datetime) -> ReportAnswer:
     """Report permanent failures by site and reply."""
     window = index.report_window(now.timestamp())
-    rows = index.query_columns(
-        ("site_name", "code", "enhanced", "said", "today", "before"),
-        _FAILURES_SQL,
-        (window.week_start, window.day_start, window.days, MAX_REPORT_ROWS),
-    )
+    rows = index.query_bulk(_FAILURES_SQL, (window.week_start, window.day_start, window.days, MAX_REPORT_ROWS))
     failed_count = index.query(_SUM_OUTCOMES_SQL, (window.day_start,))[0]["failed"] or 0
     text = (
         f"{spell_count(failed_count, 'message')} failed in the last 24 hours."
@@ -55,11 +51,7 @@ def build_failure_report(index: MailIndex, now: datetime) -> ReportAnswer:
 def build_site_report(index: MailIndex, now: datetime) -> ReportAnswer:
     """Report delivered and failed messages by site."""
     window = index.report_window(now.timestamp())
-    rows = index.query_columns(
-        ("site_name", "delivered", "failed", "delivered_before", "failed_before"),
-        _SITES_SQL,
-        (window.week_start, window.day_start, window.days, MAX_REPORT_ROWS),
-    )
+    rows = index.query_bulk(_SITES_SQL, (window.week_start, window.day_start, window.days, MAX_REPORT_ROWS))
     sums = index.query(_SUM_OUTCOMES_SQL, (window.day_start,))[0]
     delivered_count, total = sums["delivered"] or 0, (sums["delivered"] or 0) + (sums["failed"] or 0)
     text = (

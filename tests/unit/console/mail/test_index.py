@@ -309,10 +309,11 @@ def test_rows_fetched_as_json_keep_their_order_and_text(index: MailIndex) -> Non
     """Replies come from remote servers, and may contain anything."""
     replies = ['"quoted" \\ [1]', '{"a": 1}', "tab\tand \x1b", "größer 📨", "007", None]
     index.add([attempt("failed", n, message_id=f"m{n}", reply_text=reply) for n, reply in enumerate(replies)])
-    statement = "SELECT answer, attempts FROM messages ORDER BY number DESC LIMIT ?"
-    rows = index.query_columns(("answer", "attempts"), statement, (10,))
-    assert rows == [{"answer": reply, "attempts": 1} for reply in reversed(replies)]
-    assert index.query_columns(("answer",), statement, (0,)) == []
+    statement = "SELECT *, at + 0.123456 AS precise FROM messages ORDER BY number DESC LIMIT ?"
+    rows = index.query_bulk(statement, (10,))
+    assert [row["answer"] for row in rows] == replies[::-1]
+    assert rows == [dict(row) for row in index.query(statement, (10,))]
+    assert index.query_bulk(statement, (0,)) == []
 
 
 def note(name: str, seconds: float) -> dict[str, Any]:
