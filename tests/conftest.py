@@ -71,6 +71,8 @@ EXTENDED = (
     "integration/test_state_control_verbs",
     "integration/test_throttles.py::test_four_processes",
     "integration/test_throttles.py::test_healthy",
+    "integration/test_waiting_for_database",
+    "unit/cluster/test_share_turns",
     "test_compiled.py::test_no_module_has",
 )
 
