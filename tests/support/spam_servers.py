@@ -41,6 +41,7 @@ def running_spamd(folder: Path) -> Iterator[int]:
 _RSPAMD_CONF = """\
 options {{
   disable_hyperscan = true;
+  url_tld = "{folder}/tlds.dat";
   pidfile = "{folder}/rspamd.pid";
   filters = "";
   dns {{ nameserver = ["127.0.0.1:9"]; timeout = 0.1s; retransmits = 1; }}
@@ -80,6 +81,7 @@ def running_rspamd(folder: Path) -> Iterator[int]:
     """Run Rspamd and yield the port of its normal worker."""
     port = free_port()
     (folder / "rspamd.conf").write_text(_RSPAMD_CONF.format(folder=folder, port=port))
+    (folder / "tlds.dat").write_text("com\nnet\norg\n")  # compiling the full list can take minutes on a busy machine
     (folder / "rules.lua").write_text(_RSPAMD_RULES)
     with _running([RSPAMD, "-f", "-i", "-c", str(folder / "rspamd.conf")], port):
         yield port
