@@ -181,10 +181,12 @@ class Consumption:
             self._prefetch_buffer.put(delivery)
 
     async def aclose(self) -> None:
-        """Stop consuming (after a ``break``, say), requeue prefetched messages, and wait for pending confirms."""
+        """Stop consuming (after a ``break``, say), wait for pending confirms, and requeue prefetched messages."""
         self.stop()
-        await self._requeue_prefetched()
+        await self._prefetch_buffer.stop()
+        # Acknowledge first: a quorum queue can ignore acks that follow many requeues just before the channel closes.
         await self._forward_window.drain()
+        await self._requeue_prefetched()
 
     def raise_forward_error(self) -> None:
         """Raise the error from the failed ``forward`` that stopped this consumer, unless it was already raised."""
@@ -219,7 +221,6 @@ class Consumption:
         self._prefetch_buffer.put(None)
 
     async def _requeue_prefetched(self) -> None:
-        await self._prefetch_buffer.stop()
         while not self._prefetch_buffer.is_empty:
             if (delivery := await self._prefetch_buffer.get()) is not None:
                 self._held_deliveries.pop(id(delivery), None)

@@ -12,6 +12,7 @@ from typing import Any
 import orjson
 import pytest
 
+from mtaq.broker.embedded.broker import EmbeddedMessage
 from mtaq.client import BrokerUnavailable, Message, Queues, UnconfirmedPublish, connect, forwarding, prefetch, sync
 from mtaq.deliver.intake import journal_key
 from mtaq.model.outbox import decode_outbox
@@ -68,6 +69,27 @@ async def test_sync_forwards_are_drained_after_a_break(address: str, names: dict
         await asyncio.to_thread(script)
         messages = [*await take(broker, names["outbox"], 49), *await take(broker, names["inbox"], 11)]
         assert sorted(orjson.loads(message.body)["number"] for message in messages) == list(range(60))
+
+
+async def test_a_stopping_script_requeues_after_its_last_ack(
+    embedded: str, names: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A quorum queue can ignore acks that follow many requeues on a closing channel, and redeliver those messages."""
+    settled = []
+    for method in ("ack", "requeue"):
+        settle = getattr(EmbeddedMessage, method)
+        monkeypatch.setattr(
+            EmbeddedMessage, method, lambda self, settle=settle: (settled.append(settle.__name__), settle(self))
+        )
+    async with operator(embedded, names) as broker, connect(embedded) as queues:
+        await asyncio.gather(*(put(broker, names["inbox"], inbox_json(number=number)) for number in range(5)))
+        gate, messages = Gate(queues, monkeypatch), queues.consume(names["inbox"])
+        async with await anext(messages) as message:
+            message.forward(names["outbox"])
+        await until(lambda: messages.has_ready_message)
+        asyncio.get_running_loop().call_later(0.2, gate.opened.set)
+        await messages.aclose()
+    assert settled[settled.index("ack") :].count("requeue") > 0
 
 
 async def test_the_loop_runs_ahead_until_the_window_is_full(
