@@ -17,11 +17,14 @@ from datetime import datetime
 from pathlib import Path
 
 from mtaq.broker.file_locks import RangeLocks
+from mtaq.broker.port import Broker
 from mtaq.broker.quotas import NO_USAGE, Quota, QuotaCharge, QuotaExceeded, QuotaStore, QuotaUsage
 from mtaq.cluster.batcher import Batcher
 from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase
+from mtaq.cluster.quota_heartbeats import QuotaHeartbeats
 from mtaq.cluster.quota_shares import UsageSnapshot, reserve_for_other_hosts, reserve_for_shares
 from mtaq.cluster.quota_tables import GONE_AFTER_S, ChargeRequest, ChargeResult, Confirmation, QuotaTables
+from mtaq.config import Settings
 from mtaq.model.errors import BrokerUnavailable, ConfigError
 
 #: The longest that a client waits for the database.
@@ -38,12 +41,21 @@ _NO_SNAPSHOT = UsageSnapshot()
 
 
 def open_quota_store(
-    data_directory: Path, database: SharedDatabase | None, *, has_quotas: Callable[[], bool] = lambda: False
+    settings: Settings,
+    database: SharedDatabase | None,
+    broker: Broker | None = None,
+    *,
+    has_quotas: Callable[[], bool] = lambda: False,
 ) -> QuotaStore:
-    """Return the cluster's quota store, or this host's local one if there is no *database*."""
+    """Return the cluster's quota store, or this host's local one if there is no *database*.
+
+    A process that charges quotas must pass its *broker*.
+    """
+    data_directory, exchange = Path(settings.process.data_directory), settings.state.cluster_exchange
     if database is None:
         return QuotaStore(data_directory)
-    return SharedQuotaStore(data_directory, database, has_quotas=has_quotas)
+    heartbeats = QuotaHeartbeats(broker, exchange) if broker is not None and exchange else None
+    return SharedQuotaStore(data_directory, database, has_quotas=has_quotas, heartbeats=heartbeats)
 
 
 class SharedQuotaStore(QuotaStore):
@@ -51,12 +63,21 @@ class SharedQuotaStore(QuotaStore):
 
     Args:
         has_quotas: Returns whether any account has a quota. Syncing starts only then.
+        heartbeats: Without them, a process that is cut off keeps its share even after it is presumed dead.
     """
 
-    def __init__(self, data_directory: Path, database: SharedDatabase, *, has_quotas: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        data_directory: Path,
+        database: SharedDatabase,
+        *,
+        has_quotas: Callable[[], bool],
+        heartbeats: QuotaHeartbeats | None = None,
+    ) -> None:
         super().__init__(data_directory)
         self._tables = QuotaTables(database)
         self._has_quotas = has_quotas
+        self._heartbeats = heartbeats
         self._batcher = Batcher(self._charge_all, timeout_s=TIMEOUT_S)
         self._confirmation_batcher = Batcher(self._read_confirmations, timeout_s=TIMEOUT_S)
         self._number_lock_path = data_directory / "quotas" / "readers.lock"
@@ -77,7 +98,14 @@ class SharedQuotaStore(QuotaStore):
 
     def start(self) -> None:
         """Start the background tasks that sync with the database and delete expired rows."""
-        self._tasks = [asyncio.create_task(job) for job in (self._keep_syncing(), self._tables.keep_deleting_expired())]
+        jobs = [self._keep_syncing(), self._tables.keep_deleting_expired()]
+        if self._heartbeats is not None:
+            jobs.append(
+                self._heartbeats.run(
+                    has_joined=lambda: self._synced_at is not None, is_cut_off=lambda: self._failed_at is not None
+                )
+            )
+        self._tasks = [asyncio.create_task(job) for job in jobs]
 
     async def usage(self, quota: Quota) -> QuotaUsage:
         """Return the usage that counts against one account's quota, plus the amount reserved for other hosts."""
@@ -207,6 +235,8 @@ class SharedQuotaStore(QuotaStore):
     def _reserve_for_other_hosts(self, quota: Quota) -> QuotaUsage:
         if not self._host_count:
             raise BrokerUnavailable("sender quotas: the database is unavailable, and this host has no share yet")
+        if self._heartbeats is not None and self._heartbeats.has_share_expired:
+            raise BrokerUnavailable("sender quotas: the database is unavailable, and this host's share has expired")
         return reserve_for_other_hosts(quota, self._get_snapshot(quota), self._host_count)
 
     def _get_snapshot(self, quota: Quota) -> UsageSnapshot:
@@ -251,9 +281,16 @@ class SharedQuotaStore(QuotaStore):
             self._is_any_reader_silent = _is_silent(readers.all_read_at, readers.now)
             self._synced_at = readers.now
             if not (self._needs_upload or self._local_charges_in_progress):
-                # After an outage of the database, the live processes look gone too.
-                is_settled = reported_at - self._connected_at >= GONE_AFTER_S
-                await self._tables.confirm(readers.now, may_remove_gone=is_settled)
+                await self._confirm(readers.now, reported_at)
+
+    async def _confirm(self, read_at: datetime, reported_at: float) -> None:
+        """Confirm this process's snapshot, and remove the processes that are presumed dead."""
+        # Live processes look gone too after a database outage, and while they are cut off.
+        heard_at = -math.inf if self._heartbeats is None else self._heartbeats.heard_at
+        is_settled = reported_at - max(self._connected_at, heard_at) >= GONE_AFTER_S
+        await self._tables.confirm(read_at, may_remove_gone=is_settled)
+        if self._heartbeats is not None:
+            self._heartbeats.contact_at = reported_at
 
     def _take_number(self) -> None:
         """Take the host's lowest free process number, so that a restarted process replaces the one that died."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from pathlib import Path
 
 from mtaq.broker.quotas import QuotaStore
 from mtaq.cluster.database import SharedDatabase
@@ -48,8 +47,9 @@ class ConsoleState:
     def quotas(self) -> QuotaStore:
         """The store that tracks sender quota usage."""
         return open_quota_store(
-            Path(self.settings.process.data_directory),
+            self.settings,
             self.database,
+            self.queues.broker,
             has_quotas=lambda: has_quotas(self.rules.get("sender_permissions", ())),
         )
 

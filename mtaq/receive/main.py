@@ -84,8 +84,9 @@ class ReceiveWorker:
             self._database = SharedDatabase(settings.database_address, events)
             self._login_failures = SharedLoginFailures(self._database, "smtp", window_s=ABUSE_WINDOW_S)
         self._quotas = open_quota_store(
-            Path(settings.process.data_directory),
+            settings,
             self._database,
+            self._broker,
             has_quotas=lambda: has_quotas(self._state.rules.tables.get("sender_permissions", {}).values()),
         )
         uses_store = settings.storage.storage_policy in ("in", "all")

@@ -6,7 +6,6 @@ import argparse
 import asyncio
 import json
 import sys
-from pathlib import Path
 
 from mtaq.cli.helpers import add_command, print_rows, read_database
 from mtaq.cli.parser import Subparsers
@@ -59,7 +58,7 @@ def _show_quota_usage(args: argparse.Namespace, rule_type: RuleType) -> int:
 
 async def _read_statuses(rules: LiveRules, settings: Settings) -> list[QuotaStatus]:
     database = SharedDatabase(settings.database_address) if is_clustered(settings) else None
-    quotas = open_quota_store(Path(settings.process.data_directory), database)
+    quotas = open_quota_store(settings, database)
     try:
         return list_quota_status(rules, await quotas.all_usage())
     finally:
