@@ -5,9 +5,10 @@ Waits may be ``math.inf``; see ``mtaq.cluster.shares.local``.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
-from mtaq.cluster.shares.limit import SharedLimit, connection_limit, daily_limit, rate_limit
+from mtaq.cluster.shares.limit import SharedLimit, daily_limit, rate_limit
 from mtaq.cluster.shares.local import LocalShares
 from mtaq.deliver.scheduler.counters import MINUTE_S, DeliveryCounters
 from mtaq.deliver.scheduler.limiter import PathLimiter, is_active, make_rate_key
@@ -15,11 +16,20 @@ from mtaq.state.rules.throttle import EffectiveLimits, Limit
 from mtaq.state.rules.warm_up import DailyCap
 
 
-def create_limiter(limits: EffectiveLimits, daily: DailyCap | None, counters: DeliveryCounters) -> PathLimiter:
-    """Create a cluster-wide rate limiter if the counters belong to a cluster, otherwise a single-host one."""
+def create_limiter(
+    limits: EffectiveLimits,
+    daily: DailyCap | None,
+    counters: DeliveryCounters,
+    get_connection_limit: Callable[[], SharedLimit | None] = lambda: None,
+) -> PathLimiter:
+    """Create a cluster-wide rate limiter if the counters belong to a cluster, otherwise a single-host one.
+
+    Args:
+        get_connection_limit: Returns the path's current connection limit, whose handovers the rates make up for.
+    """
     if counters.shares is None:
         return PathLimiter(limits, daily, counters)
-    return ClusterPathLimiter(limits, daily, counters, counters.shares)
+    return ClusterPathLimiter(limits, daily, counters, counters.shares, get_connection_limit)
 
 
 @dataclass(frozen=True)
@@ -27,6 +37,7 @@ class ClusterPathLimiter(PathLimiter):
     """Enforces the limits of one delivery path across all instances."""
 
     shares: LocalShares
+    get_connection_limit: Callable[[], SharedLimit | None]
 
     def try_acquire_message(self, size_bytes: int) -> float:
         """Count a message and return 0, or return the seconds to wait if a limit is reached."""
@@ -97,11 +108,8 @@ class ClusterPathLimiter(PathLimiter):
         )
 
     def _catch_up_speed(self) -> float:
-        cap = self.limits.connections
-        if not is_active(cap):
-            return 1.0
-        # The counter is the one that the dispatcher gives to the path's connection group.
-        return self.shares.catch_up_speed(connection_limit(b"connections " + cap.counter, int(cap.amount)))
+        limit = self.get_connection_limit()
+        return 1.0 if limit is None else self.shares.catch_up_speed(limit)
 
     def _try_acquire(self, prefix: str, rate: Limit | None, burst: int, now: float, speed: float = 1.0) -> float:
         if not is_active(rate):

@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from mtaq.cluster.shares.limit import SharedLimit
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
 from mtaq.deliver.combine import count_within_limits, merge_transactions, plan_resend
@@ -211,12 +212,15 @@ class Dispatcher:
         key = (source, tls, route, limits, daily)
         queue = group.queues.get(key)
         if queue is None:
-            limiter = create_limiter(limits, daily, self._counters)
+            limiter = create_limiter(limits, daily, self._counters, partial(self._get_shared_limit, group))
             queue = group.queues[key] = ReadyQueue(
                 group, key, route, source, tls, limiter, created_at=self._loop.time()
             )
         queue.is_current = True
         return queue
+
+    def _get_shared_limit(self, group: ConnectionGroup) -> SharedLimit | None:
+        return group.shared_limit(self.options)
 
     # Connection lifecycle.
 
@@ -469,7 +473,10 @@ class Dispatcher:
     def _grow_pool(self, queue: ReadyQueue) -> None:
         """Open as many connections as the waiting jobs need and the limits allow."""
         while (
-            queue.jobs and self._loop.time() >= queue.throttled_until and (wait_s := queue.limiter.next_token_s()) > 0
+            queue.is_rate_limited
+            and queue.jobs
+            and self._loop.time() >= queue.throttled_until
+            and (wait_s := queue.limiter.next_token_s()) > 0
         ):
             job = queue.jobs.first  # a rate-limited job needs no connection yet
             if not job.future.done():

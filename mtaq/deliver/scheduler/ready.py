@@ -272,14 +272,12 @@ class ConnectionGroup:
                 return True
             if self.cluster_share < counters.processes and now - opened_at < SCARCE_TIME_SLICE_S:
                 return False
-        if counters.processes == 1 or now - opened_at < TIME_SLICE_S:
-            return False
-        if self.connections - len(self.yielding) <= self.fair_share(options, counters):
+        if now - opened_at < TIME_SLICE_S:
             return False
         if now >= self.checked_at + CLAIM_RETRY_S:
             self.checked_at = now
-            self.share_requested = is_share_requested(counters, self.counter)
-        return self.share_requested
+            self.share_requested = counters.processes > 1 and is_share_requested(counters, self.counter)
+        return self.share_requested and self.connections - len(self.yielding) > self.fair_share(options, counters)
 
     def _check_cluster_share(self, now: float, options: DeliverOptions, counters: DeliveryCounters) -> None:
         if now < self.cluster_checked_at + CLAIM_RETRY_S:
@@ -410,6 +408,11 @@ class ReadyQueue:
     # Admission control.
 
     @property
+    def is_rate_limited(self) -> bool:
+        """Whether messages are counted against a rate limit or a daily cap."""
+        return not self.limiter.is_unlimited
+
+    @property
     def job_count(self) -> int:
         """The number of waiting and running jobs, including followers."""
         return self.jobs.recipient_count + self.busy
@@ -490,7 +493,7 @@ class ReadyQueue:
     def check_admission(self, job: Job, options: DeliverOptions, rng: random.Random) -> Postponed | None:
         """Return ``None`` if the job can be queued now, or a ``Postponed`` exception if it must be parked."""
         limits, queued_recipients = self.limiter.limits, self.jobs.recipient_count
-        if self.limiter.is_daily_cap_reached:
+        if self.is_rate_limited and self.limiter.is_daily_cap_reached:
             return self.postpone(0.0, "warm-up")
         if job.urgent and self.jobs.urgent_count < MIN_CAPACITY:
             return None  # urgent mail bypasses the reservations of parked mail

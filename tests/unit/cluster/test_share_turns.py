@@ -97,7 +97,7 @@ class Site(FakeOpener):
         return Connection(self, self.endings)
 
 
-def start_instance(directory, store, opener, exits, log):
+def start_instance(directory, store, opener, exits, log, settings):
     directory.mkdir()
     slots = ConnectionSlots(directory / "slots", 100, direction="out")
     counters = DeliveryCounters(directory, directory)
@@ -113,7 +113,7 @@ def start_instance(directory, store, opener, exits, log):
     )
     share_agent.store = store
     dispatcher = dispatch.Dispatcher(
-        options(), connector=opener, slots=slots, counters=counters, rng=random.Random(1), on_full=lambda: None
+        settings, connector=opener, slots=slots, counters=counters, rng=random.Random(1), on_full=lambda: None
     )
     exits.callback(slots.close)
     exits.callback(counters.close)
@@ -122,11 +122,11 @@ def start_instance(directory, store, opener, exits, log):
     return share_agent, dispatcher
 
 
-async def send_backlog(directory, limits, count, names):
+async def send_backlog(directory, limits, count, names, settings):
     """Return the site after it has received *count* messages, which the broker deals to the instances in turn."""
     store, opener, log, loop = MemoryStore(names), Site(), Lines(), asyncio.get_running_loop()
     async with contextlib.AsyncExitStack() as exits:
-        instances = [start_instance(directory / name, store, opener, exits, log) for name in names]
+        instances = [start_instance(directory / name, store, opener, exits, log, settings) for name in names]
         await asyncio.gather(*(share_agent.start() for share_agent, _ in instances))
         await asyncio.sleep(3)
         dispatchers, tls = itertools.cycle(each for _, each in instances), TlsRequirement(security="optional")
@@ -162,15 +162,19 @@ async def send_backlog(directory, limits, count, names):
         *([("bytes", 60, 1, "abc"), ("messages", 600, 1, "abc"), ("messages", 600, 2, "abcde")] if LONG else []),
     ],
 )
+@pytest.mark.parametrize("limited_by", ["throttle", "configuration"])
 def test_instances_that_take_turns_with_connections_use_the_rate(
-    tmp_path, monkeypatch, unit, per_minute, connections, names
+    tmp_path, monkeypatch, unit, per_minute, connections, names, limited_by
 ):
     monkeypatch.setattr(agent, "random", random.Random(1))
     monkeypatch.setattr(agent, "time", SimpleNamespace(monotonic=lambda: 0.0, thread_time=lambda: 0.0))
     rate = Limit(per_minute * (SIZE_BYTES if unit == "bytes" else 1), b"rate")
-    limits = EffectiveLimits(connections=Limit(connections, b"open"), **{f"{unit}_per_minute": rate})
+    is_throttle = limited_by == "throttle"
+    cap = Limit(connections, b"open") if is_throttle else None
+    limits = EffectiveLimits(connections=cap, **{f"{unit}_per_minute": rate})
+    settings = options() if is_throttle else options(delivery_connections_per_site=connections)
     with asyncio.Runner(loop_factory=simulated_loop) as runner:
-        opener = runner.run(send_backlog(tmp_path, limits, per_minute * 3 // 2, names))
+        opener = runner.run(send_backlog(tmp_path, limits, per_minute * 3 // 2, names, settings))
     times = opener.arrivals
     assert opener.most_open == connections
     # No window of 61 s has more, so only a delay of over a second can make a receiver count more in 60 s.
