@@ -15,6 +15,8 @@ from mtaq.model.codec import encode_content
 from mtaq.model.coercion import coerce_properties
 
 _BYTES_TYPES = (bytes, bytearray, memoryview)
+#: orjson's result occupies up to 16 times its size. Copying it is cheaper than growing the heap for each burst.
+_MAX_COPY_BYTES = 1 << 20
 
 
 def encode_json(properties: Mapping[str, Any]) -> bytes:
@@ -31,7 +33,8 @@ def encode_json(properties: Mapping[str, Any]) -> bytes:
         document.update([encode_content(bytes(mime))])
     elif isinstance(mime, Mapping) and isinstance(attachments := mime.get("attachments"), list | tuple):
         document["mime"] = {**mime, "attachments": [_encode_attachment(item) for item in attachments]}
-    return orjson.dumps(document, default=_to_json_value)
+    body = orjson.dumps(document, default=_to_json_value)
+    return bytes(memoryview(body)) if len(body) <= _MAX_COPY_BYTES else body
 
 
 def _encode_attachment(attachment: Any) -> Any:

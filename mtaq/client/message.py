@@ -11,6 +11,7 @@ import email.policy
 import hashlib
 import time
 import uuid
+import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, MutableMapping, Sequence
 from datetime import timedelta
 from email.message import EmailMessage
@@ -29,6 +30,7 @@ from mtaq.model.codec import (
 )
 from mtaq.model.errors import BadMessage
 from mtaq.model.queue_message import (
+    INBOX_TYPE,
     OUTBOX_TYPE,
     SCRIPT_HEADER,
     STABLE_ID_PREFIX,
@@ -48,11 +50,26 @@ RETRY_HEADERS = frozenset((TRIES_HEADER, ORIGIN_HEADER, REDELIVERED_HEADER, DUE_
 
 _UUID_NAMESPACE = uuid.uuid5(uuid.NAMESPACE_URL, "urn:mtaq:republished")
 
-#: hashlib releases the GIL for larger inputs, which costs a synchronous script two thread switches per message.
-_HASH_CHUNK_BYTES = 2047
+#: hashlib and zlib release the GIL for larger inputs, which costs a synchronous script two thread switches.
+_HASH_CHUNK_BYTES, _CRC_CHUNK_BYTES = 2047, 5120
 
 #: Called with the exception raised in a message's block; returns whether to suppress it.
 FailureHandler = Callable[["Message", Exception], Awaitable[bool]]
+
+
+def _identify_body(consumed: QueueDelivery) -> list[bytes] | list[memoryview]:
+    """Return the bytes to hash in order to tell messages with the same AMQP ``message_id`` apart.
+
+    The SMTP server's IDs are unique, so only the few edited copies that another program may have made of a message can
+    share one. A checksum is enough for those, and costs an eighth of hashing the whole body.
+    """
+    body = memoryview(consumed.body)
+    if consumed.type != INBOX_TYPE:
+        return [body[start : start + _HASH_CHUNK_BYTES] for start in range(0, len(body), _HASH_CHUNK_BYTES)]
+    checksum = 0
+    for start in range(0, len(body), _CRC_CHUNK_BYTES):
+        checksum = zlib.crc32(body[start : start + _CRC_CHUNK_BYTES], checksum)
+    return [b"%d %d" % (len(body), checksum)]
 
 
 class _CompletedAwaitable:
@@ -98,6 +115,10 @@ class Message(MutableMapping[str, Any]):
 
     def __len__(self) -> int:
         return len(self._properties)
+
+    def get(self, name: str, default: Any = None) -> Any:
+        """Return a property, or *default* if it is missing."""
+        return self._properties.get(name, default)
 
     def __repr__(self) -> str:
         return f"<Message {self.get('message-id', '')} for {self.recipient} from queue {self.queue}>"
@@ -210,7 +231,7 @@ class Message(MutableMapping[str, Any]):
     def trace_headers(self) -> dict[str, str | int | bool]:
         """The tracing headers to propagate on publish. Excludes broker headers such as ``x-death``."""
         headers = self.consumed.headers
-        return {name: headers[name] for name in (TRACE_HEADER,) if name in headers}
+        return {TRACE_HEADER: headers[TRACE_HEADER]} if TRACE_HEADER in headers else {}
 
     @property
     def script_times(self) -> str:
@@ -295,9 +316,8 @@ class Message(MutableMapping[str, Any]):
         publish_number = self._publish_counts[destination] = self._publish_counts.get(destination, 0) + 1
         digest = hashlib.sha256(repr((origin, self.consumed.queue, destination, publish_number)).encode())
         if not origin.startswith(STABLE_ID_PREFIX):  # other publishers may give different messages the same ID
-            body = memoryview(self.consumed.body)
-            for start in range(0, len(body), _HASH_CHUNK_BYTES):
-                digest.update(body[start : start + _HASH_CHUNK_BYTES])
+            for chunk in _identify_body(self.consumed):
+                digest.update(chunk)
         return STABLE_ID_PREFIX + digest.hexdigest()[:32]
 
     def derived_id(self, queue: str, purpose: str) -> str | None:

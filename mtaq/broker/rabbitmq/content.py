@@ -49,9 +49,7 @@ def application_headers(table: Mapping[str, object]) -> Mapping[str, _HeaderValu
     return {
         name: value
         for name, value in table.items()
-        if isinstance(value, str | int | bool)
-        and not name.startswith(BROKER_HEADER_PREFIXES)
-        and name != PRIORITY_HEADER
+        if isinstance(value, (str, int)) and not name.startswith(BROKER_HEADER_PREFIXES) and name != PRIORITY_HEADER
     }
 
 

@@ -68,7 +68,7 @@ class Publisher:
         self._message_ids = generate_message_ids()
         self._known_exchanges = {""}
         self._exchange_checks: dict[str, asyncio.Task[bool]] = {}
-        self._in_flight: dict[str, asyncio.Event] = {}
+        self._in_flight: dict[str, asyncio.Event | None] = {}  # by message ID; with an event if a publish is waiting
         self.last_confirm_at = -math.inf
 
     async def publish(self, queue: str, message: QueueMessage, *, timeout_s: float, delay_s: float = 0.0) -> None:
@@ -119,13 +119,19 @@ class Publisher:
             await self._send(exchange, routing_key, body, message, next(self._message_ids), amqp_priority, deadline)
             return
         # Returns are matched by message_id, so publishes with the same ID must not overlap.
-        while (in_flight := self._in_flight.get(message_id)) is not None:
-            await _await_until(deadline, in_flight.wait())
-        self._in_flight[message_id] = asyncio.Event()
+        while message_id in self._in_flight:
+            finished = self._in_flight[message_id] = self._in_flight[message_id] or asyncio.Event()
+            await _await_until(deadline, finished.wait())
+        self._in_flight[message_id] = None
         try:
             await self._send(exchange, routing_key, body, message, message_id, amqp_priority, deadline)
         finally:
-            self._in_flight.pop(message_id).set()
+            self._end_publish(message_id)
+
+    def _end_publish(self, message_id: str) -> None:
+        finished = self._in_flight.pop(message_id)
+        if finished is not None:
+            finished.set()
 
     def _to_amqp_priority(self, priority: int) -> int:
         """Convert a priority to an AMQP priority that never ranks below a message with no priority."""
