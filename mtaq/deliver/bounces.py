@@ -78,11 +78,13 @@ class DsnPlanner:
             key: The message's journal key.
         """
         dsn_type = self._select_type(outcome, result, message, now - schedule.seen_at)
+        if dsn_type is None:
+            return None
         # An operator who asks for a bounce gets one, even if failures normally go only to a result queue.
         queue = message.queues.get(
             "dsn", self._names.dsn or (self._names.outbox if result.reason == CANCELLED else None)
         )
-        if queue is None or dsn_type is None or not _is_valid_address(message.envelope):
+        if queue is None or not _is_valid_address(message.envelope):
             return None
         if "dsn" not in message.queues and not self._names.may_bounce(message.properties):
             return None

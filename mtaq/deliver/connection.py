@@ -360,10 +360,7 @@ class OutboundConnection:
 
         Unsolicited data or EOF from the server makes the connection unusable.
         """
-        readable_future = self._stream.wait_readable()
-        futures: set[asyncio.Future[Any]] = {readable_future, wake}
-        await asyncio.wait(futures, timeout=idle_s, return_when=asyncio.FIRST_COMPLETED)
-        if readable_future.done():
+        if await self._stream.wait_idle(wake, self._now() + idle_s):
             self._is_broken = True
 
     async def close(self) -> None:
@@ -380,12 +377,12 @@ class OutboundConnection:
         self._stream.abort()
 
     def _peer_snapshot(self) -> PeerInfo:
-        return self._peer_info._replace(
-            messages=self.message_count or None,
-            sent_connection=self._stream.bytes_written,
-            sent_data=self._session.content_bytes_sent or None,
-            transcript=self._transcript,
-        )
+        info = self._peer_info
+        return PeerInfo(  # several times faster than _replace
+            info.host, info.mta, info.source, info.destination, info.tls_policy, info.cipher, info.certificate,
+            info.authentication, info.dsn, self.message_count or None, self._stream.bytes_written,
+            self._session.content_bytes_sent or None, info.sessions, self._transcript,
+        )  # fmt: skip
 
     def _add_transcript_note(self, text: str) -> None:
         self._transcript.append((self._now(), NOTE, text))

@@ -39,9 +39,9 @@ def journal_key(delivery: QueueDelivery) -> bytes:
     Two publishes of identical JSON are distinguished by their AMQP ``message_id``. A script's copy is identified by
     that ID alone, because the script may change the JSON differently when it processes the original again.
     """
-    digest = hashlib.sha256(delivery.publish_id.encode())
-    digest.update(b"\0")
-    if not delivery.publish_id.startswith(STABLE_ID_PREFIX):
+    publish_id = delivery.publish_id
+    digest = hashlib.sha256(publish_id.encode() + b"\0")
+    if not publish_id.startswith(STABLE_ID_PREFIX):
         digest.update(delivery.body)
     return digest.digest()
 

@@ -49,6 +49,7 @@ class TcpStream(asyncio.Protocol):
         self._reading_paused = False
         self._writing_paused = False
         self._at_eof = False
+        self._is_idle = False
         self._error: OSError | None = None
         self._read_waiter: asyncio.Future[None] | None = None
         self._read_deadline: float | None = None  # deadline of the pending read
@@ -89,11 +90,31 @@ class TcpStream(asyncio.Protocol):
             self._transport.resume_reading()
         return data
 
+    async def wait_idle(self, wake: asyncio.Future[Any], deadline: float) -> bool:
+        """Wait for the *wake* future, input or the *deadline*; return whether ``read`` would not block."""
+        self._is_idle, self._read_deadline = True, deadline
+        self._timer.set(deadline)
+        wake.add_done_callback(self._end_idle)
+        try:
+            await self.wait_readable()
+        finally:
+            self._is_idle, self._read_deadline = False, None
+        return self._is_readable()
+
+    def _end_idle(self, wake: asyncio.Future[Any]) -> None:
+        if self._is_idle:
+            self._wake_reader()
+
+    def _is_readable(self) -> bool:
+        return bool(self._buffer) or self._at_eof or self._error is not None
+
     def _on_deadline(self, now: float) -> None:
         if self._read_deadline is None or self._read_waiter is None:
             return
         if now < self._read_deadline:
             self._timer.set(self._read_deadline)
+        elif self._is_idle:
+            self._wake_reader()
         else:  # after a stall the reply may already be here, and missing a 250 would duplicate the mail
             self._loop.call_later(TIMEOUT_GRACE_S, _fail_with_timeout, self._read_waiter)
 
@@ -104,7 +125,7 @@ class TcpStream(asyncio.Protocol):
         """
         if self._read_waiter is None or self._read_waiter.done():
             self._read_waiter = self._loop.create_future()
-            if self._buffer or self._at_eof or self._error is not None:
+            if self._is_readable():
                 self._read_waiter.set_result(None)
         return self._read_waiter
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import os
 import signal
 import sys
 import time
@@ -83,6 +84,8 @@ async def run_worker(role: str, fd: int) -> None:
     service = build_service(role, settings, startup_message, events)
     await service.start()
     tune_garbage_collector()
+    if role == "deliver":
+        use_batch_scheduling()
     tasks = [
         asyncio.create_task(
             handle_control_messages(control_channel, service, settings, startup_message, events, stop_event)
@@ -117,6 +120,16 @@ def tune_garbage_collector() -> None:
     gc.freeze()
     gc.set_threshold(10_000, 10, 10)
     gc.enable()
+
+
+def use_batch_scheduling() -> None:
+    """Stop this thread from preempting others whenever a reply arrives, so that a busy host handles replies in batches.
+
+    Its share of the CPU does not change. A scheduling policy that the operator chose is kept.
+    """
+    with contextlib.suppress(OSError):  # a sandbox may forbid it
+        if os.sched_getscheduler(0) == os.SCHED_OTHER:
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 def build_service(

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from dataclasses import dataclass
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Final
 
 from mtaq.model.errors import RemoteProtocolError
 from mtaq.model.reply import Reply
@@ -55,6 +56,9 @@ class ReplyParser:
                 raise RemoteProtocolError(_LINE_TOO_LONG_ERROR)
             line = _parse_line(raw_line.rstrip(b"\r"))
             if not self._lines:
+                if not line.more_follows:
+                    yield line.reply
+                    continue
                 self._status = line.status
             # A status code that differs from the first line's is kept as text.
             self._lines.append(line.rest if line.status == self._status else line.text)
@@ -68,13 +72,15 @@ class ReplyParser:
             raise RemoteProtocolError(_LINE_TOO_LONG_ERROR)
 
 
-class _ReplyLine(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class _ReplyLine:
     """One line of a reply.
 
     Attributes:
         text: The sanitized text after the reply code.
         status: The leading enhanced status code, if its class matches the reply code (RFC 2034 §3).
         rest: *text* without the status code.
+        reply: The reply that consists of this line alone.
     """
 
     code: int
@@ -82,6 +88,7 @@ class _ReplyLine(NamedTuple):
     text: str
     status: str | None
     rest: str
+    reply: Reply
 
 
 @lru_cache(maxsize=256)  # most reply lines repeat
@@ -91,10 +98,12 @@ def _parse_line(raw_line: bytes) -> _ReplyLine:
         raise RemoteProtocolError(f"not an SMTP reply: {sanitize_text(raw_line[:80])!r}")
     digits, separator, rest = match.groups()
     code, text = int(digits), sanitize_text(rest or b"")
-    status = _match_status(text)
-    if status is None or int(status[1]) != code // 100:
-        return _ReplyLine(code, separator == b"-", text, None, text)
-    return _ReplyLine(code, separator == b"-", text, status[0], text[status.end() :].lstrip())
+    status_match = _match_status(text)
+    status: str | None = None
+    remainder = text
+    if status_match is not None and int(status_match[1]) == code // 100:
+        status, remainder = status_match[0], text[status_match.end() :].lstrip()
+    return _ReplyLine(code, separator == b"-", text, status, remainder, Reply(code, status, (remainder,)))
 
 
 def sanitize_text(text: bytes) -> str:

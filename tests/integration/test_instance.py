@@ -156,6 +156,8 @@ def test_both_roles_share_the_processors(tmp_path: Path) -> None:
         relay.wait_ready()
         half = max(1, len(os.sched_getaffinity(0)) // 2)
         assert [len(relay.worker_pids(role)) for role in ("receive", "deliver")] == [half, half]
+        policies = [os.sched_getscheduler(relay.worker_pids(role)[0]) for role in ("receive", "deliver")]
+        assert policies == [os.SCHED_OTHER, os.SCHED_BATCH] or os.sched_getscheduler(0) != os.SCHED_OTHER
         relay.options["smtp-connections-in"] = 7
         relay.write_configuration()
         assert mtaq("reload", "--config", str(relay.configuration)).returncode == 0

@@ -137,6 +137,35 @@ def test_waiting_has_an_end(run: Callable[[Any], Any]) -> None:
     run(main())
 
 
+def test_an_idle_stream_waits_for_work_input_or_its_deadline(run: Callable[[Any], Any]) -> None:
+    async def main() -> None:
+        loop, speak = asyncio.get_running_loop(), asyncio.Event()
+
+        async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            await speak.wait()
+            writer.write(b"421 closing\r\n")
+            await reader.read()
+
+        async with Peer(serve) as port:
+            stream = await connect("127.0.0.1", port)
+            late_wake, wake = loop.create_future(), loop.create_future()
+            assert not await stream.wait_idle(late_wake, loop.time())
+            loop.call_soon(wake.set_result, True)
+            assert not await stream.wait_idle(wake, loop.time() + 600)
+
+            arrival = stream.wait_readable()
+            late_wake.set_result(True)
+            await asyncio.sleep(0)
+            assert not arrival.done()  # a wakeup after the wait must not look like input
+
+            speak.set()
+            assert await stream.wait_idle(loop.create_future(), loop.time() + 600)
+            assert await stream.read() == b"421 closing\r\n"
+            stream.abort()
+
+    run(main())
+
+
 def test_foreign_source_is_unusable(run: Callable[[Any], Any]) -> None:
     """A source that is not this host's is an error of its own; one of the other family is an ordinary one."""
 

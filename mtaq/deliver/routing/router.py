@@ -12,6 +12,7 @@ import random
 import ssl
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from itertools import groupby
 
 from mtaq.config import DeliverOptions, Security
@@ -35,6 +36,8 @@ from mtaq.state.values import normalize_address
 MAX_HOSTS = 20
 #: Maximum addresses tried per attempt.
 MAX_TARGETS = 20
+#: Routes are cached, because building and comparing them is slow, and identical objects need no comparison.
+_ROUTE_CACHE_SIZE = 4096
 
 #: Takes the place of the default route for a domain with a DNS override.
 _OVERRIDE_RULE = RouteRule(name="", direct=True, created_at=utc_now())
@@ -152,7 +155,7 @@ class Router:
         elif "routes" in rules.tables:
             rule = match_route(rules, domain, "" if sender is None else normalize_address(sender), message.tags)
         if rule is None:
-            rule = self.default_rule if dns_override(rules, domain) is None else _OVERRIDE_RULE
+            rule = _OVERRIDE_RULE if rules.tables and dns_override(rules, domain) is not None else self.default_rule
         fallback_chain = [rule]
         while (name := fallback_chain[-1].fallback) is not None:
             fallback = self._find_rule(name)
@@ -184,15 +187,14 @@ class Router:
             return self._get_smarthost_route(rule)
         options, security = self.options, rule.security
         if options.smtp_sink_address is not None:
-            return Route(domain, (), options.delivery_port, security=security)
+            return _build_sink_route(domain, options.delivery_port, security)
         if domain.startswith("["):
             address = domain[1:-1].removeprefix("IPv6:")
             return Route(address, (MxHost(0, address),), options.delivery_port, security=security)
         override = dns_override(self._rules, domain)
         if override is not None:
             return _build_override_route(override, options.delivery_port, security)
-        hosts = await self._lookup_mx(domain)
-        return Route(",".join(sorted(host.name for host in hosts)), hosts, options.delivery_port, security=security)
+        return _build_mx_route(await self._lookup_mx(domain), options.delivery_port, security)
 
     def _get_smarthost_route(self, rule: RouteRule) -> Route:
         cached_entry = self._smarthost_routes.get(rule.name)
@@ -215,7 +217,7 @@ class Router:
             raise HostFailure(_make_dns_timeout_result(str(error))) from error
         except ValueError as error:
             raise HostFailure(_make_dns_error_result(550, "5.1.2", f"{domain}: {error}")) from error
-        return _normalize_preferences(hosts)
+        return tuple(hosts)
 
     async def resolve_targets(self, route: Route) -> list[Target]:
         """Return the route's addresses in MX preference order, shuffling hosts of equal preference.
@@ -295,6 +297,17 @@ class Router:
                 for ip in addresses
             ]
         return targets[:MAX_TARGETS]
+
+
+@lru_cache(maxsize=_ROUTE_CACHE_SIZE)
+def _build_mx_route(hosts: tuple[MxHost, ...], port: int, security: Security | None) -> Route:
+    hosts = _normalize_preferences(hosts)
+    return Route(",".join(sorted(host.name for host in hosts)), hosts, port, security=security)
+
+
+@lru_cache(maxsize=_ROUTE_CACHE_SIZE)
+def _build_sink_route(domain: str, port: int, security: Security | None) -> Route:
+    return Route(domain, (), port, security=security)
 
 
 def _normalize_preferences(hosts: Sequence[MxHost]) -> tuple[MxHost, ...]:
