@@ -109,25 +109,27 @@ class TcpStream(asyncio.Protocol):
         return bool(self._buffer) or self._at_eof or self._error is not None
 
     def _on_deadline(self, now: float) -> None:
-        if self._read_deadline is None or self._read_waiter is None:
+        deadline, waiter = self._read_deadline, self._read_waiter
+        if deadline is None or waiter is None:
             return
-        if now < self._read_deadline:
-            self._timer.set(self._read_deadline)
+        if now < deadline:
+            self._timer.set(deadline)
         elif self._is_idle:
             self._wake_reader()
         else:  # after a stall the reply may already be here, and missing a 250 would duplicate the mail
-            self._loop.call_later(TIMEOUT_GRACE_S, _fail_with_timeout, self._read_waiter)
+            self._loop.call_later(TIMEOUT_GRACE_S, _fail_with_timeout, waiter)
 
     def wait_readable(self) -> asyncio.Future[None]:
         """Return a future that resolves when ``read`` would not block.
 
         The future is shared with ``read``, so a pending read that times out or is cancelled also fails or cancels it.
         """
-        if self._read_waiter is None or self._read_waiter.done():
-            self._read_waiter = self._loop.create_future()
+        waiter = self._read_waiter
+        if waiter is None or waiter.done():
+            waiter = self._read_waiter = self._loop.create_future()
             if self._is_readable():
-                self._read_waiter.set_result(None)
-        return self._read_waiter
+                waiter.set_result(None)
+        return waiter
 
     def write(self, data: bytes) -> None:
         """Queue *data* for sending. Connection errors are reported by ``drain`` and ``read``."""
