@@ -16,10 +16,12 @@ from statistics import mean
 import httpx
 import pytest
 
+from mtaq.broker import BrokerOptions, open_broker
+from mtaq.broker.address import parse_addresses
 from tests.support.fake_mx import Script
-from tests.support.hosts import SUBNET, Cluster, Host, busiest_minute, message, running_hosts
+from tests.support.hosts import DATABASE_IP, SUBNET, Cluster, Host, busiest_minute, message, running_hosts
 from tests.support.instance import wait_until
-from tests.support.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S, until
 from tests.support.pgbouncer import running_pgbouncer
 from tests.support.postgresql import PostgresServer
 from tests.support.rabbitmq import RabbitNode
@@ -258,3 +260,17 @@ def test_a_kill_duplicates_only_the_transactions_in_progress(cluster: Cluster) -
     # A connection can have one outcome waiting for its commit, and the next message in progress.
     assert duplicates <= 2 * CONNECTIONS or cluster.events("cluster.lost")
     victim.wait_ready()
+
+
+async def test_a_host_that_is_cut_off_sends_quota_heartbeats(cluster: Cluster, rabbitmq: RabbitNode) -> None:
+    """They keep its share reserved; see ``test_quota_heartbeats``."""
+    host, bodies = cluster.hosts[1], []
+    broker = open_broker(BrokerOptions(addresses=parse_addresses(rabbitmq.address)))
+    await broker.start()
+    try:
+        broker.subscribe(host.options["cluster-exchange"], bodies.append)
+        await until(lambda: bodies)
+        with host.partitioned_from(DATABASE_IP):
+            await until(lambda: b"lease quotas" in bodies)
+    finally:
+        await broker.close()
