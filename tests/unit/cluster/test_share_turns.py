@@ -31,6 +31,8 @@ pytestmark = pytest.mark.plain  # its connections are fakes
 SIZE_BYTES = 100
 TRANSACTION = Transaction(reverse_path=None, forward_paths=(Address("bob", "example.com"),), content=bytes(SIZE_BYTES))
 CONNECT_S, TRANSACTION_S = 1.0, 0.01
+#: The last messages of a backlog return from the delay queues with gaps, which lowers the average of a short one.
+BACKLOG_MINUTES = 4 if LONG else 1.5
 
 
 class SimulatedClock(selectors.SelectSelector):
@@ -174,7 +176,7 @@ def test_instances_that_take_turns_with_connections_use_the_rate(
     limits = EffectiveLimits(connections=cap, **{f"{unit}_per_minute": rate})
     settings = options() if is_throttle else options(delivery_connections_per_site=connections)
     with asyncio.Runner(loop_factory=simulated_loop) as runner:
-        opener = runner.run(send_backlog(tmp_path, limits, per_minute * 3 // 2, names, settings))
+        opener = runner.run(send_backlog(tmp_path, limits, int(per_minute * BACKLOG_MINUTES), names, settings))
     times = opener.arrivals
     assert opener.most_open == connections
     # No window of 61 s has more, so only a delay of over a second can make a receiver count more in 60 s.
