@@ -116,10 +116,6 @@ class Message(MutableMapping[str, Any]):
     def __len__(self) -> int:
         return len(self._properties)
 
-    def get(self, name: str, default: Any = None) -> Any:
-        """Return a property, or *default* if it is missing."""
-        return self._properties.get(name, default)
-
     def __repr__(self) -> str:
         return f"<Message {self.get('message-id', '')} for {self.recipient} from queue {self.queue}>"
 
