@@ -14,6 +14,7 @@ from hypothesis import HealthCheck, find, settings, strategies
 
 from tests.support import forkserver
 from tests.support import postgresql as postgres
+from tests.support.directories import public_directory
 from tests.support.patience import PATIENCE_S
 from tests.support.programs import has_program
 from tests.support.rabbitmq import PACKAGE, RabbitNode, is_installed, running_node
@@ -185,6 +186,13 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
             pytest.skip("changes the system: run ./scripts/test --all --install as root")
         if marker.name == "long" and not LONG:
             pytest.skip("run ./scripts/test --long")
+
+
+@pytest.fixture
+def public_path() -> Iterator[Path]:
+    """Like ``tmp_path``, but other users can enter it."""
+    with public_directory() as directory:
+        yield directory
 
 
 @pytest.fixture(scope="session")

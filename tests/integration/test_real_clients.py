@@ -21,6 +21,7 @@ from typing import Any, Literal
 import pytest
 
 from tests.benchmarks.postfix import Postfix, can_run_postfix
+from tests.support.directories import public_directory
 from tests.support.front_door import EXCHANGER, PASSWORD, SUBMISSION, USER, FrontDoor, messages
 from tests.support.haproxy import DEFAULTS, PROGRAM, Haproxy
 from tests.support.instance import free_port, wait_until
@@ -138,12 +139,12 @@ class Scene:
 
 
 @pytest.fixture(scope="module")
-def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
+def scene() -> Iterator[Scene]:
     """What all clients share."""
     if PROGRAM is None:
         pytest.skip("install haproxy (Debian package) to run this")
     with ExitStack() as stack:
-        yield Scene(tmp_path_factory.mktemp("scene"), stack)
+        yield Scene(stack.enter_context(public_directory()), stack)
 
 
 def run(command: list[str], text: str = "", **environment: str) -> str:
@@ -367,9 +368,6 @@ def smarthost(scene: Scene) -> Iterator[Smarthost]:
     """Postfix, which every test of it shares."""
     if not can_run_postfix():
         pytest.skip("install postfix (Debian package) and be root to run this")
-    for parent in list(scene.folder.parents)[:3]:
-        parent.chmod(parent.stat().st_mode | 0o055)
-    scene.folder.chmod(0o755)
     postfix = Smarthost(scene)
     postfix.start()
     try:

@@ -17,6 +17,7 @@ import pytest
 
 from tests.benchmarks.postfix import can_run_postfix
 from tests.support.delivery import World, options, outbox_json
+from tests.support.directories import public_directory
 from tests.support.peers_haraka import Haraka, can_run_haraka
 from tests.support.peers_mail import DOMAIN, LATER, MOST_BYTES, NOBODY, Peer
 from tests.support.peers_postfix import GREYLISTED, PostfixReceiver
@@ -60,20 +61,18 @@ Result = dict[str, Any]
 
 
 @pytest.fixture(scope="module", params=PEERS)
-def peer(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
+def peer(request: pytest.FixtureRequest) -> Iterator[Peer]:
     """A server that all tests share."""
     can_run, make, otherwise = PEERS[request.param]
     if not can_run():
         pytest.skip(otherwise)
-    folder = tmp_path_factory.mktemp("peer")
-    for parent in [folder, *list(folder.parents)[:3]]:
-        parent.chmod(parent.stat().st_mode | 0o055)
-    server = make(folder)
-    try:
-        server.start()
-        yield server
-    finally:
-        server.stop()
+    with public_directory() as directory:
+        server = make(directory)
+        try:
+            server.start()
+            yield server
+        finally:
+            server.stop()
 
 
 @pytest.fixture

@@ -155,10 +155,9 @@ def test_the_hand_of_root(mtaq, settings, tmp_path):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become somebody else")
-def test_the_user_is_dropped_to(settings, tmp_path):
+def test_the_user_is_dropped_to(settings, public_path):
     """With ``user`` the verbs are that user, folders included; somebody else is refused with 77."""
-    for folder in (tmp_path, *list(tmp_path.parents)[:3]):
-        folder.chmod(folder.stat().st_mode | 0o055)
+    settings = settings | {key: str(public_path / key) for key in settings if key.endswith("-directory")}
     python, environment = python_for_everybody()
     arguments = [f"--{key}={value}" for key, value in settings.items()]
 

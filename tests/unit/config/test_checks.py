@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-import pwd
-import stat
+import shutil
+from pathlib import Path
 
 import pytest
 import trustme
@@ -81,22 +81,11 @@ def test_certificate_and_key_that_do_not_fit(certificate, tmp_path):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can look with another user's eyes")
-def test_key_that_the_user_cannot_read(certificate, tmp_path_factory):
-    """A key that only root can read is a mistake when another user will have to."""
-    key = certificate[1].removeprefix("smtp-key=")
-    folder = os.path.dirname(key)
-    nobody = pwd.getpwnam("nobody").pw_name
-    opened = [folder, os.path.dirname(folder), os.path.dirname(os.path.dirname(folder))]
-    before = {path: stat.S_IMODE(os.stat(path).st_mode) for path in [key, folder, *opened]}
-    try:
-        for path in opened:
-            os.chmod(path, before[path] | 0o055)
-        os.chmod(key, 0o600)
-        found = mistakes(*certificate, f"user={nobody}")
-        assert [line for line in found if "smtp-key" in line and f"cannot be read by user {nobody}" in line]
-    finally:
-        for path, mode in before.items():
-            os.chmod(path, mode)
+def test_key_must_be_readable_by_the_configured_user(certificate, public_path):
+    key = Path(shutil.copy(certificate[1].removeprefix("smtp-key="), public_path))
+    key.chmod(0o600)
+    errors = mistakes(certificate[0], f"smtp-key={key}", "user=nobody")
+    assert [line for line in errors if "smtp-key" in line and "cannot be read by user nobody" in line]
 
 
 def test_user_must_exist():
@@ -214,15 +203,12 @@ def test_spool_folders(tmp_path):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can look as somebody else")
-def test_spool_folders_belong_to_the_user(tmp_path):
-    """The user who works on them must be able to write there."""
-    tmp_path.chmod(0o755)
-    for parent in list(tmp_path.parents)[:3]:
-        parent.chmod(parent.stat().st_mode | 0o055)
-    (tmp_path / "spool").mkdir(mode=0o755)
-    assert "not writable" in mistakes("user=nobody", f"spool-directory={tmp_path}/spool")[0]
-    (tmp_path / "spool").chmod(0o777)
-    assert loaded("user=nobody", f"spool-directory={tmp_path}/spool")
+def test_spool_directory_must_be_writable_by_the_configured_user(public_path):
+    spool = public_path / "spool"
+    spool.mkdir(mode=0o755)
+    assert "not writable" in mistakes("user=nobody", f"spool-directory={spool}")[0]
+    spool.chmod(0o777)
+    assert loaded("user=nobody", f"spool-directory={spool}")
 
 
 @pytest.mark.parametrize("queue", ["inbox", "outbox", "dead", "outbox.delay.3", "mine", "results"])
