@@ -40,7 +40,8 @@ settings.load_profile("mtaq")
 #: Path prefixes of quick tests that reach the rare branches of compiled modules.
 COMPILED = (
     "conformance/test_address", "conformance/test_smtp", "protocol/", "unit/broker/", "unit/deliver/", "unit/receive/",
-    "unit/smtp/", "unit/telemetry/", "integration/test_deliver.", "integration/test_deliver_", "integration/test_dsn",
+    "unit/localdb/", "unit/smtp/", "unit/telemetry/",
+    "integration/test_deliver.", "integration/test_deliver_", "integration/test_dsn",
     "integration/test_fault_matrix", "integration/test_message_properties", "integration/test_net",
     "integration/test_outcomes", "integration/test_tls_policies", "integration/test_tricks",
 )  # fmt: skip

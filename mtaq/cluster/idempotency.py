@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Sequence
 from pathlib import Path
 
-from mtaq.broker.idempotency import IdempotencyKeys, KeyClaim
 from mtaq.cluster.batcher import Batcher
 from mtaq.cluster.database import TIMEOUT_S, DatabaseUnavailable, SharedDatabase
 from mtaq.cluster.expiry import keep_deleting_expired
+from mtaq.localdb.idempotency import IdempotencyKeys, KeyClaim
 from mtaq.model.errors import BrokerUnavailable
 
 UPLOAD_PAGE_SIZE = 2000

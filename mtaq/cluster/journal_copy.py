@@ -13,8 +13,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from mtaq.broker.claims import Claims
-from mtaq.broker.journal import Journal, ListedEntry
 from mtaq.cluster.journal_table import (
     NO_OWNER,
     SETTLED,
@@ -24,6 +22,8 @@ from mtaq.cluster.journal_table import (
     encode_outcome,
     to_row_key,
 )
+from mtaq.localdb.claims import Claims
+from mtaq.localdb.journal import Journal, ListedEntry
 from mtaq.telemetry.event_types import DELIVERY_UNCERTAIN
 from mtaq.telemetry.events import EventLog
 

@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 import orjson
 
-from mtaq.broker.journal import RETENTION_S, UNSETTLED_RETENTION_S
 from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase
+from mtaq.localdb.journal import RETENTION_S, UNSETTLED_RETENTION_S
 
 #: The states of a row. Its owner is sending the content, or has recorded an outcome and is publishing the results.
 SENDING, RECORDED = "s", "r"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from mtaq.broker.quotas import DAY_MINUTES, HOUR_MINUTES, NO_USAGE, Quota, QuotaUsage
+from mtaq.localdb.quotas import DAY_MINUTES, HOUR_MINUTES, NO_USAGE, Quota, QuotaUsage
 
 
 class UsageSnapshot(NamedTuple):

@@ -15,9 +15,9 @@ from collections.abc import Collection, Sequence
 from datetime import datetime
 from typing import NamedTuple
 
-from mtaq.broker.quotas import DAY_MINUTES, HOUR_MINUTES, NO_USAGE, Quota, QuotaCharge, QuotaUsage
 from mtaq.cluster.database import SharedDatabase
 from mtaq.cluster.expiry import keep_deleting_expired
+from mtaq.localdb.quotas import DAY_MINUTES, HOUR_MINUTES, NO_USAGE, Quota, QuotaCharge, QuotaUsage
 
 #: A process that has not read the usage for this long is presumed dead, and loses its share.
 GONE_AFTER_S = 600

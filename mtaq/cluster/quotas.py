@@ -16,15 +16,15 @@ from collections.abc import Callable, Sequence
 from datetime import datetime
 from pathlib import Path
 
-from mtaq.broker.file_locks import RangeLocks
 from mtaq.broker.port import Broker
-from mtaq.broker.quotas import NO_USAGE, Quota, QuotaCharge, QuotaExceeded, QuotaStore, QuotaUsage
 from mtaq.cluster.batcher import Batcher
 from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase
 from mtaq.cluster.quota_heartbeats import QuotaHeartbeats
 from mtaq.cluster.quota_shares import UsageSnapshot, reserve_for_other_hosts, reserve_for_shares
 from mtaq.cluster.quota_tables import GONE_AFTER_S, ChargeRequest, ChargeResult, Confirmation, QuotaTables
 from mtaq.config import Settings
+from mtaq.localdb.file_locks import RangeLocks
+from mtaq.localdb.quotas import NO_USAGE, Quota, QuotaCharge, QuotaExceeded, QuotaStore, QuotaUsage
 from mtaq.model.errors import BrokerUnavailable, ConfigError
 
 #: The longest that a client waits for the database.

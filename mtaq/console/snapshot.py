@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from mtaq.broker.quotas import QuotaStore
 from mtaq.cluster.database import SharedDatabase
 from mtaq.cluster.quotas import open_quota_store
 from mtaq.config import Settings
@@ -15,6 +14,7 @@ from mtaq.console.mail.history_reader import HistoryReader
 from mtaq.console.queues.monitor import QueueMonitor
 from mtaq.console.stats.limits import SharedCounters, reopen_if_replaced
 from mtaq.console.stats.traffic import SILENT_AFTER_S, ProcessStatus, TrafficStats
+from mtaq.localdb.quotas import QuotaStore
 from mtaq.state.rule import Rule
 from mtaq.state.rules.sender import has_quotas
 

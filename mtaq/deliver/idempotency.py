@@ -15,11 +15,11 @@ import time
 import uuid
 from collections.abc import Awaitable, Callable
 
-from mtaq.broker.idempotency import IdempotencyKeys
 from mtaq.cluster.database import DatabaseUnavailable
 from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.delays.parking import Postponed
 from mtaq.deliver.intake import REDELIVERED_HEADER
+from mtaq.localdb.idempotency import IdempotencyKeys
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.message import OutboxMessage
 from mtaq.model.queue_message import QueueDelivery

@@ -9,10 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from mtaq.broker.claims import Claims
 from mtaq.broker.health import connect_with_retry
-from mtaq.broker.idempotency import IdempotencyKeys
-from mtaq.broker.journal import Journal
 from mtaq.broker.port import Broker
 from mtaq.broker.setup import POST_DECLARE_DELAY_S, create_broker, is_embedded
 from mtaq.cluster.database import SharedDatabase, is_clustered
@@ -39,6 +36,9 @@ from mtaq.deliver.store_sweep import sweep_store
 from mtaq.deliver.tls.contexts import smtp_client_context
 from mtaq.deliver.tls.setup import TlsManager
 from mtaq.dns.resolver import create_resolver
+from mtaq.localdb.claims import Claims
+from mtaq.localdb.idempotency import IdempotencyKeys
+from mtaq.localdb.journal import Journal
 from mtaq.model.queue_message import BrokerState, QueueSpec
 from mtaq.model.times import utc_now
 from mtaq.net.addresses import is_local_ip, is_private, list_host_ips, local_networks

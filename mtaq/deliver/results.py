@@ -22,7 +22,6 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from mtaq.broker.journal import Journal, JournalEntry
 from mtaq.broker.port import Broker
 from mtaq.deliver.bounces import build_dsn, is_undeliverable_bounce
 from mtaq.deliver.classify import id_seed
@@ -31,6 +30,7 @@ from mtaq.deliver.idempotency import copy_owner_headers
 from mtaq.deliver.intake import REDELIVERED_HEADER, identifying_log_fields
 from mtaq.deliver.names import DeliveryNames
 from mtaq.deliver.shared_journal import SharedJournal
+from mtaq.localdb.journal import Journal, JournalEntry
 from mtaq.mime.extract import extracted
 from mtaq.mime.headers import body_start
 from mtaq.model.errors import BrokerError, BrokerUnavailable, TooLarge, UnconfirmedPublish

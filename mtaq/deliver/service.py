@@ -15,9 +15,6 @@ from enum import Enum
 from functools import partial
 from typing import Final
 
-from mtaq.broker.claims import Claims
-from mtaq.broker.idempotency import IdempotencyKeys
-from mtaq.broker.journal import Journal
 from mtaq.broker.port import Broker, Consumer
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt import AttemptRunner
@@ -67,6 +64,9 @@ from mtaq.deliver.shared_journal import SharedClaim, SharedJournal
 from mtaq.deliver.signing import SigningPlanner
 from mtaq.deliver.tls.policy import TlsPolicies
 from mtaq.dns.resolver import Resolver
+from mtaq.localdb.claims import Claims
+from mtaq.localdb.idempotency import IdempotencyKeys
+from mtaq.localdb.journal import Journal
 from mtaq.model.dns import DnsLookup
 from mtaq.model.errors import BadMessage
 from mtaq.model.message import OutboxMessage

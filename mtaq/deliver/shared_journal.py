@@ -26,8 +26,6 @@ from typing import TYPE_CHECKING, Any
 
 import orjson
 
-from mtaq.broker.claims import Claims
-from mtaq.broker.journal import Journal, JournalEntry
 from mtaq.broker.port import Broker
 from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase
 from mtaq.cluster.journal_copy import JournalCopier
@@ -49,6 +47,8 @@ from mtaq.cluster.lease import Lease
 from mtaq.deliver.intake import copy_count, is_first_delivery, journal_key
 from mtaq.deliver.other_instances import UnsharedPeers
 from mtaq.deliver.scheduler.dispatch import ShuttingDown
+from mtaq.localdb.claims import Claims
+from mtaq.localdb.journal import Journal, JournalEntry
 from mtaq.model.errors import BrokerUnavailable, ClaimConflict
 from mtaq.model.outcome import Outcome
 from mtaq.model.queue_message import BrokerState, QueueDelivery

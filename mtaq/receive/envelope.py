@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from mtaq.broker.quotas import Quota
 from mtaq.config.inbound import DomainRequirement
 from mtaq.limits.clients import client_key
+from mtaq.localdb.quotas import Quota
 from mtaq.model.address import Address, format_address
 from mtaq.model.reply import Reply
 from mtaq.net.counters import CountTable

@@ -15,7 +15,7 @@ from datetime import datetime
 from typing import Any, Final
 
 from mtaq.broker.port import Broker
-from mtaq.broker.quotas import QuotaCharge
+from mtaq.localdb.quotas import QuotaCharge
 from mtaq.mime.headers import body_start, find_special_headers
 from mtaq.mime.tidy import HIDDEN_HEADERS, remove_hidden_headers
 from mtaq.model.codec import STORED_PROPERTIES

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from mtaq.broker.quotas import Quota, QuotaCharge, QuotaExceeded, QuotaStore
+from mtaq.localdb.quotas import Quota, QuotaCharge, QuotaExceeded, QuotaStore
 from mtaq.mime.headers import header_end
 from mtaq.model.address import Address, address_parts
 from mtaq.model.errors import BrokerError, ConfigError

@@ -12,9 +12,9 @@ from pathlib import Path
 import orjson
 import pytest
 
-from mtaq.broker.claims import Claims
-from mtaq.broker.journal import Journal
 from mtaq.deliver.report import REDELIVERED
+from mtaq.localdb.claims import Claims
+from mtaq.localdb.journal import Journal
 from mtaq.model.errors import BrokerUnavailable, NoSuchDomain, ResolverTimeout, TopologyMismatch
 from mtaq.model.queue_message import BrokerState
 from mtaq.model.times import format_time

@@ -12,8 +12,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from mtaq.broker.claims import Claims
 from mtaq.broker.embedded import EmbeddedBroker
+from mtaq.localdb.claims import Claims
 from mtaq.model.errors import QueueFull
 from mtaq.model.queue_message import QueueSpec
 from tests.support.queues import Inbox, parcel

@@ -13,12 +13,12 @@ import pytest
 
 from mtaq.broker import Broker, BrokerOptions
 from mtaq.broker.address import parse_addresses
-from mtaq.broker.claims import Claims
 from mtaq.broker.embedded import EmbeddedBroker
-from mtaq.broker.journal import Journal
 from mtaq.broker.port import Consumer
 from mtaq.broker.rabbitmq import RabbitMQBroker
 from mtaq.broker.rabbitmq.ladder import MAX_DELAY_UNITS
+from mtaq.localdb.claims import Claims
+from mtaq.localdb.journal import Journal
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.queue_message import QueueDelivery, QueueMessage, QueueSpec
 from mtaq.model.times import format_time

@@ -19,8 +19,8 @@ import pytest
 from reference.forms import Property
 from reference.schema import OUTBOX
 
-from mtaq.broker.idempotency import IdempotencyKeys
 from mtaq.config.storage import StorageOptions, parse_storage_address
+from mtaq.localdb.idempotency import IdempotencyKeys
 from mtaq.model.times import format_time
 from mtaq.net.tls import client_context
 from mtaq.state.rules.pool import Pool, PoolMember

@@ -14,10 +14,10 @@ import pytest
 import trustme
 from reference.schema import ATTEMPT
 
-from mtaq.broker.idempotency import IdempotencyKeys
 from mtaq.deliver import connector
 from mtaq.deliver.attempt import FD_SHORTAGE_DELAY_S
 from mtaq.deliver.category import categorize_reply
+from mtaq.localdb.idempotency import IdempotencyKeys
 from mtaq.model.errors import BrokerUnavailable, OutOfFiles
 from mtaq.net.tls import client_context
 from mtaq.sink.script import PROVIDER_REPLIES

@@ -14,9 +14,6 @@ from urllib.parse import urlsplit
 import orjson
 import pytest
 
-from mtaq.broker.claims import Claims
-from mtaq.broker.idempotency import IdempotencyKeys
-from mtaq.broker.journal import Journal
 from mtaq.cluster import journal_copy, journal_gaps, lease
 from mtaq.cluster.database import SharedDatabase
 from mtaq.cluster.journal_table import JournalTable
@@ -24,6 +21,9 @@ from mtaq.deliver import other_instances, shared_journal
 from mtaq.deliver.idempotency import OWNER_HEADER
 from mtaq.deliver.other_instances import PeerInstances
 from mtaq.deliver.shared_journal import SharedJournal
+from mtaq.localdb.claims import Claims
+from mtaq.localdb.idempotency import IdempotencyKeys
+from mtaq.localdb.journal import Journal
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.queue_message import BrokerState
 from mtaq.telemetry.events import EventLog

@@ -16,7 +16,6 @@ from typing import Any, cast
 
 import orjson
 
-from mtaq.broker.journal import JournalEntry
 from mtaq.config import DeliverOptions, DeliveryTimeouts
 from mtaq.config.storage import StorageOptions
 from mtaq.deliver.contents import ContentLoader
@@ -24,6 +23,7 @@ from mtaq.deliver.names import DeliveryNames
 from mtaq.deliver.routing.router import NetworkContext
 from mtaq.deliver.service import DeliveryResources, DeliveryService
 from mtaq.deliver.tls.policy import TlsPolicies
+from mtaq.localdb.journal import JournalEntry
 from mtaq.model.dns import MxHost
 from mtaq.model.errors import BrokerUnavailable, NoSuchDomain, TooLarge, UnconfirmedPublish
 from mtaq.model.outcome import Outcome

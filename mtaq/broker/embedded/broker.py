@@ -36,8 +36,8 @@ from mtaq.broker.embedded.operations import (
 from mtaq.broker.embedded.properties import encode_properties
 from mtaq.broker.embedded.scan import PAGE_SIZE, scan
 from mtaq.broker.embedded.store import FetchedMessages, QueueStore
-from mtaq.broker.group_commit import GroupCommit, OnState
 from mtaq.broker.port import NO_HEADERS, ScanSelector
+from mtaq.localdb.group_commit import GroupCommit, OnState
 from mtaq.model.errors import TooLarge
 from mtaq.model.queue_message import (
     URGENT_PRIORITY,

@@ -20,8 +20,8 @@ from mtaq.broker.embedded.operations import (
     ScannedRow,
 )
 from mtaq.broker.embedded.properties import decode_properties, encode_properties
-from mtaq.broker.group_commit import GroupCommit
 from mtaq.broker.port import REMOVE, Removal, ScanSelector
+from mtaq.localdb.group_commit import GroupCommit
 from mtaq.model.errors import UnconfirmedPublish
 from mtaq.model.queue_message import QueueDepth, ScanCounts
 

@@ -2,7 +2,7 @@
 
 Each transaction acknowledges, publishes, releases and fetches messages, in that order. This module also shares messages
 fairly between processes and recovers the messages of dead processes. The SQL is in ``tables``; batching and error
-recovery are in ``mtaq.broker.group_commit``.
+recovery are in ``mtaq.localdb.group_commit``.
 
 A message is delivered only after its ownership is committed, so it is always marked as redelivered after a crash.
 In-memory state is updated after the commit, so a failed batch changes nothing.
@@ -19,7 +19,6 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from mtaq.broker.disk_space import measure_disk_space
 from mtaq.broker.embedded import siblings, tables
 from mtaq.broker.embedded.admission import DiskBudget
 from mtaq.broker.embedded.clock import QueueClock
@@ -41,8 +40,9 @@ from mtaq.broker.embedded.operations import (
     StopConsuming,
     Subscription,
 )
-from mtaq.broker.file_locks import RangeLocks
-from mtaq.broker.sqlite_file import FIRST_FREE_BYTE, SqliteFile, make_private_directory
+from mtaq.localdb.disk_space import measure_disk_space
+from mtaq.localdb.file_locks import RangeLocks
+from mtaq.localdb.sqlite_file import FIRST_FREE_BYTE, SqliteFile, make_private_directory
 from mtaq.model.errors import TopologyMismatch, UnconfirmedPublish
 from mtaq.model.queue_message import MAX_URGENT_STREAK, URGENT_PRIORITY, QueueSpec
 

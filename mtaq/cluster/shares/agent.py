@@ -15,7 +15,6 @@ from collections import Counter
 from functools import partial
 from pathlib import Path
 
-from mtaq.broker.file_locks import RangeLocks
 from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase
 from mtaq.cluster.lease import Lease, read_instance_id
 from mtaq.cluster.shares.limit import Kind, SharedLimit
@@ -24,6 +23,7 @@ from mtaq.cluster.shares.rebalance import Grant, Rebalancer, restore_home_share
 from mtaq.cluster.shares.records import ROSTER_KEY, Holder, PermitPool, Roster, pool_key
 from mtaq.cluster.shares.store import REPORT_INTERVAL_S, RecordChange, ShareStore, Snapshot
 from mtaq.cluster.shares.table import BUCKETS, Share
+from mtaq.localdb.file_locks import RangeLocks
 from mtaq.telemetry.events import EventLog
 
 #: The pause between rounds: while permits are changing hands, normally, and at most.

@@ -9,12 +9,12 @@ from dataclasses import replace
 from typing import Any
 
 from mtaq.admin.inject import Injection
-from mtaq.broker.quotas import Quota, QuotaCharge, QuotaExceeded, QuotaStore
 from mtaq.config import Settings
 from mtaq.console.auth.viewer import viewer
 from mtaq.console.problems import FieldError
 from mtaq.console.snapshot import ConsoleState
 from mtaq.deliver.intake import build_transaction, parse_envelope
+from mtaq.localdb.quotas import Quota, QuotaCharge, QuotaExceeded, QuotaStore
 from mtaq.mime.headers import iter_fields
 from mtaq.mime.words import decode_header_bytes
 from mtaq.model.errors import BadMessage, BrokerError, ConfigError

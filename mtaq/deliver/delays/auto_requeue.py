@@ -16,11 +16,11 @@ from collections.abc import AsyncIterator, Callable
 from datetime import datetime
 from pathlib import Path
 
-from mtaq.broker.file_locks import open_private
 from mtaq.broker.port import Broker
 from mtaq.deliver.cancellation import close_when_drained
 from mtaq.deliver.delays.release import RELEASING_RULE_TYPES, ReleasePolicy
 from mtaq.deliver.delays.requeue import REPUBLISH_HEADERS
+from mtaq.localdb.file_locks import open_private
 from mtaq.model.errors import BrokerError
 from mtaq.model.queue_message import ScanCounts
 from mtaq.net.counters import uptime_s

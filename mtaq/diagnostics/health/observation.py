@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 
 from mtaq.broker.address import EmbeddedAddress, parse_addresses
 from mtaq.broker.connect import connection
-from mtaq.broker.disk_space import DiskSpace, measure_disk_space
 from mtaq.broker.setup import required_queues
 from mtaq.cluster.database import SharedDatabase
 from mtaq.cluster.ip_owners import IpOwners, UnavailableIp, relay_name
@@ -23,6 +22,7 @@ from mtaq.diagnostics.certificates import CertificateInfo, read_certificates
 from mtaq.diagnostics.directories import nearest_existing_path
 from mtaq.diagnostics.health.processes import TIMEOUT_S, ProcessHealth, query_processes
 from mtaq.diagnostics.health.recent_mail import RecentMail, read_recent_mail
+from mtaq.localdb.disk_space import DiskSpace, measure_disk_space
 from mtaq.model.errors import MtaqError
 from mtaq.model.queue_message import QueueDepth
 from mtaq.state.blocking import run_in_thread

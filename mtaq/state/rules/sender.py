@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Literal, NamedTuple
 
-from mtaq.broker.quotas import Quota, QuotaUsage
+from mtaq.localdb.quotas import Quota, QuotaUsage
 from mtaq.mailauth.from_field import find_author_addresses
 from mtaq.model.address import Address
 from mtaq.smtp.grammar import parse_domain

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from mtaq.broker.embedded import tables
 from mtaq.broker.embedded.operations import Publish
-from mtaq.broker.file_locks import RangeLocks
-from mtaq.broker.sqlite_file import SqliteFile
+from mtaq.localdb.file_locks import RangeLocks
+from mtaq.localdb.sqlite_file import SqliteFile
 from mtaq.model.queue_message import QueueSpec
 
 

@@ -5,9 +5,9 @@ import contextlib
 
 import pytest
 
-from mtaq.broker.quotas import Quota, QuotaExceeded, QuotaStore, QuotaUsage
 from mtaq.cluster.quota_shares import UsageSnapshot, reserve_for_other_hosts
 from mtaq.cluster.quotas import SharedQuotaStore
+from mtaq.localdb.quotas import Quota, QuotaExceeded, QuotaStore, QuotaUsage
 from mtaq.model.errors import BrokerUnavailable
 from tests.support.database_link import database_links, wait_for_no_rows
 from tests.support.patience import until

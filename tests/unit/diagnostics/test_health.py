@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from mtaq.broker.disk_space import DiskSpace
 from mtaq.config import load
 from mtaq.diagnostics.certificates import CertificateInfo
 from mtaq.diagnostics.health.assessment import assess
@@ -17,6 +16,7 @@ from mtaq.diagnostics.health.observation import Disk, Observation, QueueStatus
 from mtaq.diagnostics.health.problem import Problem
 from mtaq.diagnostics.health.processes import ProcessHealth, WorkerHealth
 from mtaq.diagnostics.health.recent_mail import read_recent_mail
+from mtaq.localdb.disk_space import DiskSpace
 from mtaq.model.queue_message import QueueDepth
 from mtaq.net.run_directory import RunningSupervisor
 from mtaq.state.rules.pause import Pause

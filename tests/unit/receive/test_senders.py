@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import replace
 from pathlib import Path
 
-from mtaq.broker.quotas import QuotaStore
+from mtaq.localdb.quotas import QuotaStore
 from mtaq.model.address import Address
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.receive.intake import Intake, IntakeOptions

@@ -12,12 +12,12 @@ import orjson
 import pytest
 
 from mtaq.admin.inject import Injection, prepare_injection
-from mtaq.broker.quotas import QuotaStore
 from mtaq.config import load
 from mtaq.console.auth.sender_permissions import enforce_sender_permissions
 from mtaq.console.auth.viewer import Viewer, viewer
 from mtaq.console.problems import FieldError
 from mtaq.deliver.intake import build_transaction, parse_envelope
+from mtaq.localdb.quotas import QuotaStore
 from mtaq.mailauth.from_field import find_author_addresses
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.outbox import decode_outbox

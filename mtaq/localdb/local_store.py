@@ -13,9 +13,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
-from mtaq.broker.file_locks import RangeLocks
-from mtaq.broker.group_commit import GroupCommit
-from mtaq.broker.sqlite_file import SqliteFile, make_private_directory
+from mtaq.localdb.file_locks import RangeLocks
+from mtaq.localdb.group_commit import GroupCommit
+from mtaq.localdb.sqlite_file import SqliteFile, make_private_directory
 
 T = TypeVar("T")
 

@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from mtaq.broker.quotas import Quota, QuotaExceeded, QuotaStore, QuotaUsage
+from mtaq.localdb.quotas import Quota, QuotaExceeded, QuotaStore, QuotaUsage
 from mtaq.model.errors import BrokerUnavailable
 
 ADA = Quota("user ada", per_hour=3, per_day=5)
 
 CHARGE_REPEATEDLY = """
 import asyncio, pathlib, sys
-from mtaq.broker.quotas import Quota, QuotaStore
+from mtaq.localdb.quotas import Quota, QuotaStore
 
 async def main():
     store, quota = QuotaStore(pathlib.Path(sys.argv[1])), Quota("user ada", 100, 0)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from mtaq.broker.claims import Claims
+from mtaq.localdb.claims import Claims
 
 PROJECT = Path(__file__).parents[3]
 ONE, OTHER = b"\x01" * 32, b"\xff" * 32
@@ -67,7 +67,7 @@ def test_two_holders_of_one_process_exclude_each_other(claims: Claims, path: Pat
 def test_a_killed_process_frees_its_claims(claims: Claims, path: Path) -> None:
     """The kernel does it, at once."""
     code = f"""
-from mtaq.broker.claims import *
+from mtaq.localdb.claims import *
 claims = Claims(Path({str(path)!r}))
 print(claims.try_claim({ONE!r}), flush=True)
 input()
@@ -119,7 +119,7 @@ def test_an_expected_twin_is_remembered_by_all_and_for_good(path: Path, claims: 
 
 def test_a_table_with_too_many_marks_is_begun_anew(claims: Claims, monkeypatch: pytest.MonkeyPatch) -> None:
     """It must not end with everything marked: every message would have the journal asked."""
-    monkeypatch.setattr("mtaq.broker.claims._MAX_DUPLICATE_MARKS", 3)
+    monkeypatch.setattr("mtaq.localdb.claims._MAX_DUPLICATE_MARKS", 3)
     keys = [bytes([number]) * 32 for number in range(1, 5)]
     for key in keys:
         claims.mark_possible_duplicate(key)

@@ -1,6 +1,6 @@
 """A durable, host-wide store of claimed idempotency keys.
 
-A claim is synced to disk before anything is sent, and lasts for its TTL. See ``mtaq.broker.local_store`` for errors.
+A claim is synced to disk before anything is sent, and lasts for its TTL. See ``mtaq.localdb.local_store`` for errors.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from mtaq.broker.local_store import LocalStore, StoreSpec
+from mtaq.localdb.local_store import LocalStore, StoreSpec
 
 FORMAT_VERSION = 1
 

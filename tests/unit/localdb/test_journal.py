@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from mtaq.broker import journal as journal_module
-from mtaq.broker.journal import Journal, JournalEntry
+from mtaq.localdb import journal as journal_module
+from mtaq.localdb.journal import Journal, JournalEntry
 from mtaq.model.errors import BrokerUnavailable, ConfigError
 from mtaq.model.queue_message import BrokerState
 
@@ -82,7 +82,7 @@ async def test_what_was_recorded_survives_a_kill(tmp_path: Path) -> None:
     code = f"""
 import asyncio, os
 from pathlib import Path
-from mtaq.broker.journal import Journal
+from mtaq.localdb.journal import Journal
 async def main():
     journal = Journal(Path({str(tmp_path)!r}))
     await journal.start()

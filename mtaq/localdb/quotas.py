@@ -17,7 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from mtaq.broker.local_store import LocalStore, StoreSpec
+from mtaq.localdb.local_store import LocalStore, StoreSpec
 
 FORMAT_VERSION = 1
 HOUR_MINUTES, DAY_MINUTES = 60, 1440

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from mtaq.broker import idempotency as module
-from mtaq.broker.idempotency import IdempotencyKeys
+from mtaq.localdb import idempotency as module
+from mtaq.localdb.idempotency import IdempotencyKeys
 from mtaq.model.errors import BrokerUnavailable, ConfigError
 
 PROJECT = Path(__file__).parents[3]
@@ -23,7 +23,7 @@ KEY = b"k" * 32
 _CLAIMANT = """
 import asyncio, sys
 from pathlib import Path
-from mtaq.broker.idempotency import IdempotencyKeys
+from mtaq.localdb.idempotency import IdempotencyKeys
 
 async def main(folder, owner):
     keys = IdempotencyKeys(Path(folder))

@@ -22,9 +22,9 @@ from typing import Any, NamedTuple, cast
 
 import orjson
 
-from mtaq.broker.file_locks import RangeLocks
-from mtaq.broker.group_commit import GroupCommit, OnState
-from mtaq.broker.sqlite_file import SqliteFile, make_private_directory
+from mtaq.localdb.file_locks import RangeLocks
+from mtaq.localdb.group_commit import GroupCommit, OnState
+from mtaq.localdb.sqlite_file import SqliteFile, make_private_directory
 from mtaq.model.outcome import Outcome
 
 FORMAT_VERSION = 1

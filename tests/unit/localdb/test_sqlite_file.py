@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from mtaq.broker.file_locks import RangeLocks
-from mtaq.broker.sqlite_file import SqliteFile
+from mtaq.localdb.file_locks import RangeLocks
+from mtaq.localdb.sqlite_file import SqliteFile
 from tests.support.patience import PATIENCE_S
 
 SCHEMA = "CREATE TABLE t (x INTEGER)"

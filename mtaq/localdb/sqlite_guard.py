@@ -13,7 +13,7 @@ import os
 import time
 from pathlib import Path
 
-from mtaq.broker.file_locks import try_lock_shared, unlock_all
+from mtaq.localdb.file_locks import try_lock_shared, unlock_all
 
 #: Lock offsets from SQLite's file format: the database's shared range and the ``-shm`` "dead man's switch".
 _SHARED_LOCK_OFFSET, _SHARED_LOCK_SIZE = 2**30 + 2, 510

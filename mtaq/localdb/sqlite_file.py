@@ -1,6 +1,6 @@
 """A durable SQLite database (WAL, full sync) shared by the processes of one host.
 
-All methods block, so they run in the ``mtaq.broker.group_commit`` thread.
+All methods block, so they run in the ``mtaq.localdb.group_commit`` thread.
 
 Writers serialize on two external locks instead of SQLite's busy handler. This is fair, cuts the retry delay from up to
 100 ms to 0.5 ms, and keeps writes from overlapping another process's checkpoint, which could corrupt the file before
@@ -19,9 +19,9 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from mtaq.broker.disk_space import measure_disk_space
-from mtaq.broker.file_locks import RangeLocks, open_private
-from mtaq.broker.sqlite_guard import SqliteGuard
+from mtaq.localdb.disk_space import measure_disk_space
+from mtaq.localdb.file_locks import RangeLocks, open_private
+from mtaq.localdb.sqlite_guard import SqliteGuard
 from mtaq.model.errors import ConfigError
 
 _WRITE_LOCK, _TURNSTILE_LOCK = 0, 1  # lock file offsets; callers may use those from FIRST_FREE_BYTE up

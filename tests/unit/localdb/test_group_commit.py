@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator, Sequence
 
 import pytest
 
-from mtaq.broker import group_commit
-from mtaq.broker.group_commit import GroupCommit
+from mtaq.localdb import group_commit
+from mtaq.localdb.group_commit import GroupCommit
 from mtaq.model.errors import BrokerUnavailable, ConfigError
 from mtaq.model.queue_message import BrokerState
 from tests.support.patience import PATIENCE_S

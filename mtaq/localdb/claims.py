@@ -22,7 +22,7 @@ import os
 import struct
 from pathlib import Path
 
-from mtaq.broker.file_locks import RangeLocks, open_private
+from mtaq.localdb.file_locks import RangeLocks, open_private
 
 #: Size of the duplicate bitmap, and the number of marks after which it is cleared.
 _DUPLICATE_BITS = 1 << 23
