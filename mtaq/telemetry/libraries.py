@@ -11,6 +11,9 @@ import re
 from mtaq.telemetry.event_types import LIBRARY, Fields
 from mtaq.telemetry.events import EventLog, exception_fields
 
+#: Records of this logger become ``bug`` events. It is for mtaq's own code that has no event log.
+BUG_LOGGER = "mtaq.bug"
+
 _URL_CREDENTIALS_PATTERN = re.compile(r"(://[^:/@\s]*):[^@/\s]*@")
 
 
@@ -31,7 +34,10 @@ class LibraryHandler(logging.Handler):
                 fields["traceback"] = _mask_passwords(details["traceback"] or "")
         except Exception:  # bad format arguments; log the raw message
             fields = {"logger": record.name, "reason": _mask_passwords(str(record.msg))}
-        self._events.write(LIBRARY, **fields)
+        if record.name == BUG_LOGGER:
+            self._events.bug(error=fields.get("error"), traceback=fields.get("traceback"))
+        else:
+            self._events.write(LIBRARY, **fields)
 
 
 def _mask_passwords(text: str) -> str:
