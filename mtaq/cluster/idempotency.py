@@ -11,6 +11,7 @@ from mtaq.cluster.database import TIMEOUT_S, DatabaseUnavailable, SharedDatabase
 from mtaq.cluster.expiry import keep_deleting_expired
 from mtaq.localdb.idempotency import IdempotencyKeys, KeyClaim
 from mtaq.model.errors import BrokerUnavailable
+from mtaq.telemetry.tasks import BackgroundTasks
 
 UPLOAD_PAGE_SIZE = 2000
 UPLOAD_RETRY_S = 1.0
@@ -45,15 +46,15 @@ class SharedIdempotencyKeys(IdempotencyKeys):
         self._database = database
         self._is_first = is_first
         self._batcher = Batcher(self._claim_all, timeout_s=TIMEOUT_S)
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = BackgroundTasks()
         database.add_schema(*_SCHEMA)
 
     async def start(self) -> None:
         """Open the local claims, if there are any, and start uploading them."""
         await super().start()
         if self._is_first:
-            jobs = self._upload_local_claims(), keep_deleting_expired(self._database, "mtaq_idempotency_keys")
-            self._tasks = [asyncio.create_task(job) for job in jobs]
+            self._tasks.keep_running(self._upload_local_claims)
+            self._tasks.keep_running(lambda: keep_deleting_expired(self._database, "mtaq_idempotency_keys"))
 
     async def claim(self, key: bytes, owner: str, *, ttl_s: int) -> str:
         """See ``IdempotencyKeys.claim``.
@@ -67,9 +68,7 @@ class SharedIdempotencyKeys(IdempotencyKeys):
 
     async def close(self) -> None:
         """Stop the background tasks and close the local claims."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.stop()
         await super().close()
 
     async def _claim_all(self, claims: Sequence[KeyClaim]) -> list[str]:

@@ -6,7 +6,6 @@ renew the lease for it. An expired lease therefore means that the process is dea
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import math
 import secrets
@@ -16,6 +15,7 @@ from pathlib import Path
 from mtaq.broker.port import Broker
 from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase
 from mtaq.model.errors import BrokerError
+from mtaq.telemetry.tasks import BackgroundTasks
 
 RENEW_INTERVAL_S = 1.0
 #: How long a renewal lasts. It covers the time a process needs to notice an outage and tell its peers.
@@ -75,7 +75,7 @@ class Lease:
         self._exchange = exchange
         self._disconnected_peer_ids: set[int] = set()
         self._renewed_at = self._renewing_since = -math.inf
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = BackgroundTasks()
         database.add_schema(_SCHEMA)
 
     @property
@@ -96,13 +96,12 @@ class Lease:
         with contextlib.suppress(DatabaseUnavailable):
             await self._database.query(_DELETE_OLD)
         await self._renew()
-        self._tasks = [asyncio.create_task(self._keep_renewing()), asyncio.create_task(self._send_heartbeats())]
+        self._tasks.every(RENEW_INTERVAL_S, self._renew, delay_s=RENEW_INTERVAL_S)
+        self._tasks.every(RENEW_INTERVAL_S, self._send_heartbeat, delay_s=RENEW_INTERVAL_S, ignore=(BrokerError,))
 
     async def stop(self) -> None:
         """Give up the lease, so that peers need not wait for it to expire."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.stop()
         with contextlib.suppress(DatabaseUnavailable):
             await self._database.query(_RELEASE, [self.id])
 
@@ -115,11 +114,6 @@ class Lease:
             if peer_id != self.id and peer_id.bit_length() <= 63:
                 self._disconnected_peer_ids.add(peer_id)
         return True
-
-    async def _keep_renewing(self) -> None:
-        while True:
-            await asyncio.sleep(RENEW_INTERVAL_S)
-            await self._renew()
 
     async def _renew(self) -> None:
         peers, self._disconnected_peer_ids = list(self._disconnected_peer_ids), set()
@@ -134,11 +128,8 @@ class Lease:
             self._renewing_since = now
         self._renewed_at = now
 
-    async def _send_heartbeats(self) -> None:
-        """Ask the peers to renew this lease whenever this process cannot."""
-        while self._broker is not None and self._exchange:
-            await asyncio.sleep(RENEW_INTERVAL_S)
-            if not self.is_current:
-                heartbeat = b"%b%d" % (HEARTBEAT_PREFIX, self.id)
-                with contextlib.suppress(BrokerError):
-                    await self._broker.broadcast(self._exchange, heartbeat, timeout_s=RENEW_INTERVAL_S)
+    async def _send_heartbeat(self) -> None:
+        """Ask the peers to renew this lease if this process cannot."""
+        if self._broker is not None and self._exchange and not self.is_current:
+            heartbeat = b"%b%d" % (HEARTBEAT_PREFIX, self.id)
+            await self._broker.broadcast(self._exchange, heartbeat, timeout_s=RENEW_INTERVAL_S)

@@ -26,6 +26,7 @@ from mtaq.config import Settings
 from mtaq.localdb.file_locks import RangeLocks
 from mtaq.localdb.quotas import NO_USAGE, Quota, QuotaCharge, QuotaExceeded, QuotaStore, QuotaUsage
 from mtaq.model.errors import BrokerUnavailable, ConfigError
+from mtaq.telemetry.tasks import BackgroundTasks
 
 #: The longest that a client waits for the database.
 TIMEOUT_S = 3.0
@@ -83,8 +84,8 @@ class SharedQuotaStore(QuotaStore):
         self._number_lock_path = data_directory / "quotas" / "readers.lock"
         self._number_lock: RangeLocks | None = None
         self._sync_lock = asyncio.Lock()
-        self._tasks: list[asyncio.Task[None]] = []
-        self._refund_tasks: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks()
+        self._refund_tasks = BackgroundTasks()
         self._refunds_after_outage: list[QuotaCharge] = []
         self._needs_upload = True
         self._local_charges_in_progress = 0
@@ -98,14 +99,15 @@ class SharedQuotaStore(QuotaStore):
 
     def start(self) -> None:
         """Start the background tasks that sync with the database and delete expired rows."""
-        jobs = [self._keep_syncing(), self._tables.keep_deleting_expired()]
-        if self._heartbeats is not None:
-            jobs.append(
-                self._heartbeats.run(
+        # If the local counts are unusable, the next charge reports that.
+        self._tasks.every(SYNC_INTERVAL_S, self._sync_if_needed, ignore=(BrokerUnavailable, ConfigError))
+        self._tasks.keep_running(self._tables.keep_deleting_expired)
+        if (heartbeats := self._heartbeats) is not None:
+            self._tasks.keep_running(
+                lambda: heartbeats.run(
                     has_joined=lambda: self._synced_at is not None, is_cut_off=lambda: self._failed_at is not None
                 )
             )
-        self._tasks = [asyncio.create_task(job) for job in jobs]
 
     async def usage(self, quota: Quota) -> QuotaUsage:
         """Return the usage that counts against one account's quota, plus the amount reserved for other hosts."""
@@ -146,17 +148,14 @@ class SharedQuotaStore(QuotaStore):
     def refund(self, charge: QuotaCharge) -> None:
         """Refund a quota charge in the background. If the database fails first, the charge is not refunded."""
         if charge.is_shared:
-            task = asyncio.create_task(self._refund_shared(charge))
-            self._refund_tasks.add(task)
-            task.add_done_callback(self._refund_tasks.discard)
+            self._refund_tasks.start(self._refund_shared(charge))
         else:
             super().refund(charge)
 
     async def close(self) -> None:
         """Upload the remaining local counts and give up this host's share, if the database is available."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, *self._refund_tasks, return_exceptions=True)
+        await self._tasks.stop()
+        await self._refund_tasks.wait()
         if self._synced_at is not None:
             with contextlib.suppress(DatabaseUnavailable, BrokerUnavailable):
                 await self._upload()
@@ -202,8 +201,7 @@ class SharedQuotaStore(QuotaStore):
 
     async def _charge_all(self, requests: Sequence[ChargeRequest]) -> list[tuple[ChargeResult, QuotaUsage]]:
         """Return each request's result, and the part of its quota that is reserved for outages."""
-        if self._refund_tasks:
-            await asyncio.wait(self._refund_tasks)
+        await self._refund_tasks.wait()
         if self._needs_upload or self._synced_at is None:
             await self._sync()
         reserves = await self._reserve_for_shares(requests)  # first, so that the totals include the confirmed usage
@@ -246,16 +244,12 @@ class SharedQuotaStore(QuotaStore):
         if self._failed_at is None:
             self._failed_at = time.monotonic()
 
-    async def _keep_syncing(self) -> None:
-        while True:
-            if self._synced_at is not None or self._failed_at is not None or self._has_quotas():
-                try:
-                    await self._sync()
-                except DatabaseUnavailable:
-                    self._record_failure()
-                except (BrokerUnavailable, ConfigError):
-                    pass  # the local counts are unusable; the next charge reports that
-            await asyncio.sleep(SYNC_INTERVAL_S)
+    async def _sync_if_needed(self) -> None:
+        if self._synced_at is not None or self._failed_at is not None or self._has_quotas():
+            try:
+                await self._sync()
+            except DatabaseUnavailable:
+                self._record_failure()
 
     async def _sync(self) -> None:
         """Upload the local counts, refresh the snapshots, and confirm both to the other processes."""

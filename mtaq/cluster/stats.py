@@ -11,6 +11,7 @@ import orjson
 from mtaq.broker.port import Broker
 from mtaq.model.errors import BrokerError
 from mtaq.net.frames import Frame
+from mtaq.telemetry.tasks import BackgroundTasks
 
 BROADCAST_INTERVAL_S = 1.0
 BROADCAST_TIMEOUT_S = 5.0
@@ -39,7 +40,8 @@ class StatsRelay:
         self._exchange = exchange
         self._frames: list[Frame] = []
         self._processes: dict[str, Frame] = {}
-        self._task = asyncio.create_task(self._run())
+        self._tasks = BackgroundTasks()
+        self._tasks.keep_running(self._run)
 
     def add(self, line: str) -> None:
         """Queue a frame (a batch of counters, as JSON) for the next broadcast."""
@@ -52,8 +54,7 @@ class StatsRelay:
 
         A clean shutdown is announced to the consoles, so that they do not report the processes as unresponsive.
         """
-        self._task.cancel()
-        await asyncio.wait([self._task])
+        await self._tasks.stop()
         now = time.time()
         final_frame_fields = {"at": int(now), "from": now, "until": now, "counts": [], "notes": [], "stopped": True}
         frames = self._frames + [process | final_frame_fields for process in self._processes.values() if is_clean]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shlex
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from datetime import timedelta
@@ -87,8 +88,11 @@ from mtaq.state.rules.dkim import DkimKey
 from mtaq.state.rules.token import ApiToken, hash_token, new_token
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.metrics import ComputedGauge
+from mtaq.telemetry.tasks import BackgroundTasks
 
 REFRESH_INTERVAL_S = 2.0
+#: How often to look for DKIM and PTR records that are due for a check.
+DNS_POLL_INTERVAL_S = 1.0
 #: How long the summary of dead letters is cached.
 DEAD_LETTER_CACHE_S = 30.0
 QUERY_TIMEOUT_S = 10.0
@@ -128,7 +132,7 @@ class Console:
         self.database = SharedDatabase(settings.database_address, events) if is_clustered(settings) else None
         self._events = events
         self._index_path = data_directory / "console.db"
-        self._live_streams = LiveStreams()
+        self._live_streams = LiveStreams(events)
         history = HistoryReader(
             data_directory / "history",
             self._index_path,
@@ -156,11 +160,11 @@ class Console:
         self.uploads = Uploads()
         self.cleanups: list[Callable[[], None]] = []
         self.jobs: list[Callable[[], Coroutine[Any, Any, None]]] = []
-        self.identity = IdentityStatus(self._state, settings, events, self.keys)
+        self.identity = IdentityStatus(self._state, settings, self.keys)
         self._health = HealthMonitor(self._state, events)
         self._backfill = Backfill(self._state.traffic, history.replies, data_directory / "history", history.sharing)
         self._dead_letter_cache: tuple[float, list[DeadGroup]] = (-DEAD_LETTER_CACHE_S, [])
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = BackgroundTasks(events)
 
     async def start(self) -> None:
         """Start collecting statistics from the relay.
@@ -172,20 +176,14 @@ class Console:
         await self._frame_server.start()
         self._state.history.start()
         self._state.quotas.start()
-        coroutines = [
-            self._state.queues.run(),
-            self._refresh_loop(),
-            self._live_streams.run(),
-            DepartureWatcher(self._state, self.message_queries, self._events).run(),
-            self.identity.run(),
-            self._chart_store.run(),
-            self._health.run(),
-            self._backfill.run(),
-            *(job() for job in self.jobs),
-        ]
+        self._tasks.every(REFRESH_INTERVAL_S, self._refresh)
+        self._tasks.every(DNS_POLL_INTERVAL_S, self.identity.refresh)
+        DepartureWatcher(self._state, self.message_queries).start(self._tasks)
+        for job in self._state.queues.run, self._live_streams.run, self._chart_store.run, self._health.run, *self.jobs:
+            self._tasks.keep_running(job)
+        self._tasks.start(self._backfill.run())  # a restart would count the replies again
         if self.settings_now.state.cluster_exchange is not None:
-            coroutines.append(self._cluster_stats.run())
-        self._tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
+            self._tasks.start(self._cluster_stats.run())
 
     def _on_frame(self, frame: dict[str, Any]) -> None:
         self._state.traffic.add_frame(frame)
@@ -194,28 +192,21 @@ class Console:
     async def stop(self) -> None:
         """Stop the background tasks and save the statistics."""
         self._frame_server.close()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.stop()
         await self._state.quotas.close()
         if self.database is not None:
             await self.database.close()
         await asyncio.to_thread(self._chart_store.save)
         await asyncio.to_thread(self._state.history.close)
 
-    async def _refresh_loop(self) -> None:
-        """Refresh the rules and evaluate alerts periodically."""
-        while True:
-            try:
-                with contextlib.suppress(StateUnavailable, TimeoutError):
-                    await self._reload_rules()
-                for cleanup in self.cleanups:
-                    await asyncio.to_thread(cleanup)
-                await asyncio.to_thread(self._state.resources.sample, time.time())
-                self._health.reassess(time.time())
-            except Exception as error:  # keep the task alive; the next refresh may succeed
-                self._events.bug(error)
-            await asyncio.sleep(REFRESH_INTERVAL_S)
+    async def _refresh(self) -> None:
+        """Refresh the rules and evaluate alerts."""
+        with contextlib.suppress(StateUnavailable, TimeoutError):
+            await self._reload_rules()
+        for cleanup in self.cleanups:
+            await asyncio.to_thread(cleanup)
+        await asyncio.to_thread(self._state.resources.sample, time.time())
+        self._health.reassess(time.time())
 
     async def _reload_rules(self) -> None:
         """Reload the cached rule types that have changed."""
@@ -414,7 +405,7 @@ class Console:
         text = f"The {noun} {'would be' if dry_run else 'was'} removed. Changes take effect within two seconds."
         return Effect(
             sentences=[Chip(text=text)],
-            command=f"mtaq {rule_type.command} remove {id}",
+            command=f"mtaq {rule_type.command} remove {shlex.quote(id)}",
             done=not dry_run,
             ids=[id],
             token=None,

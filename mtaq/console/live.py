@@ -16,6 +16,7 @@ from typing import Any
 from mtaq.console.auth.domain_filter import filter_event
 from mtaq.console.schemas import TailBatch
 from mtaq.model.times import utc_now
+from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.query import Query, parse_query
 
 #: Events per second. Above this rate they are sampled, and the total is reported.
@@ -33,6 +34,7 @@ class _Topic:
     def __init__(self, render: Renderer) -> None:
         self.render = render
         self.subscribers = 0
+        self.is_failing = False
         self.next_update: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
 
@@ -43,7 +45,8 @@ class TooManyQueries(Exception):
 class LiveStreams:
     """Publishes live updates to subscribers."""
 
-    def __init__(self) -> None:
+    def __init__(self, events: EventLog) -> None:
+        self._events = events
         self._topics: dict[object, _Topic] = {}
         self._tails: dict[object, _Tail] = {}
 
@@ -52,8 +55,15 @@ class LiveStreams:
         while True:
             await asyncio.sleep(1 - time.time() % 1)
             for topic in list(self._topics.values()):
-                update, topic.next_update = topic.next_update, asyncio.get_running_loop().create_future()
-                update.set_result(await topic.render())
+                try:
+                    content = await topic.render()
+                except Exception as error:  # top-level handler: this topic skips an update, and the others go on
+                    if not topic.is_failing:
+                        self._events.bug(error)
+                    topic.is_failing = True
+                else:
+                    topic.next_update.set_result(content)
+                    topic.next_update, topic.is_failing = asyncio.get_running_loop().create_future(), False
 
     async def subscribe(self, key: object, render: Renderer) -> AsyncIterator[bytes]:
         """Yield an update once a second. *render* is called only once per update for all subscribers to a key."""

@@ -29,6 +29,7 @@ from mtaq.model.errors import ConfigError
 from mtaq.net.certificates import ServerTls, TlsOptions
 from mtaq.net.listeners import Listener
 from mtaq.telemetry.events import EventLog
+from mtaq.telemetry.tasks import BackgroundTasks
 
 #: How long in-flight requests may take to finish at shutdown.
 SHUTDOWN_GRACE_S = 2
@@ -67,7 +68,8 @@ class WebConsole:
             OSError: Another console is already running for this instance.
         """
         sys.setswitchinterval(SWITCH_INTERVAL_S)
-        trim_task = asyncio.create_task(trim_memory_loop())
+        tasks = BackgroundTasks(self._events)
+        tasks.start(trim_memory_loop())
         console = Console(self._settings, self._events)
         app = create_app(console, self._events)
         gc.freeze()  # or every full collection scans the web framework's objects, and stalls the requests
@@ -85,13 +87,11 @@ class WebConsole:
             asyncio.create_task(server.serve([listener.sock for listener in server_listeners]))
             for server, server_listeners in servers
         ]
-        stop_task = asyncio.create_task(stop.wait())
-        await asyncio.wait({*server_tasks, stop_task}, return_when=asyncio.FIRST_COMPLETED)
-        stop_task.cancel()
+        await asyncio.wait({*server_tasks, tasks.start(stop.wait())}, return_when=asyncio.FIRST_COMPLETED)
         for server, _ in servers:
             server.should_exit = True
         await asyncio.gather(*server_tasks)
-        trim_task.cancel()
+        await tasks.stop()
         await console.stop()
 
     def _create_server(self, app: ASGIApp, tls: ServerTls | None = None) -> uvicorn.Server:

@@ -46,6 +46,7 @@ from mtaq.state.state import create_state, subscribe_to_changes
 from mtaq.store.content import open_message_store
 from mtaq.telemetry.event_types import LOGIN_BACK_END_LOST, SPAM_FILTER_LOST
 from mtaq.telemetry.events import EventLog
+from mtaq.telemetry.tasks import BackgroundTasks
 
 
 def local_authserv_ids(settings: Settings) -> frozenset[str]:
@@ -100,9 +101,7 @@ class ReceiveWorker:
         self._ports: list[ListeningPort] = []
         self._spool_intake: SpoolIntake | None = None
         self._spool_watcher: SpoolWatcher | None = None
-        self._hostname_task: asyncio.Task[None] | None = None
-        self._broker_watch_task: asyncio.Task[None] | None = None
-        self._login_expiry_task: asyncio.Task[None] | None = None
+        self._tasks = BackgroundTasks(events)
 
     @property
     def broker(self) -> Broker:
@@ -149,7 +148,7 @@ class ReceiveWorker:
             slot_wait_s=settings.listen.smtp_connections_wait,
         )
         if settings.reception.smtp_hostname is None:
-            self._hostname_task = asyncio.create_task(self._hostnames.resolve(list_host_ips(), self._resolver))
+            self._tasks.start(self._hostnames.resolve(list_host_ips(), self._resolver))
         self._ports = [self._build_port(listener, settings) for listener in self._listeners]
         self._service = service
         self._watch_spool(service, settings)
@@ -165,9 +164,9 @@ class ReceiveWorker:
         subscribe_to_changes(self._settings, self._broker, self._state)
         self._quotas.start()
         if self._login_failures is not None:
-            self._login_expiry_task = asyncio.create_task(self._login_failures.run())
+            self._tasks.keep_running(self._login_failures.run)
         await self._broker_health.open()
-        self._broker_watch_task = asyncio.create_task(self._broker_health.watch())
+        self._tasks.keep_running(self._broker_health.watch)
         assert self._service is not None
         for listener in self._listeners:
             listener.listen()
@@ -192,9 +191,7 @@ class ReceiveWorker:
 
     async def stop(self) -> None:
         """Finish running transactions and close all resources."""
-        for task in (self._hostname_task, self._broker_watch_task, self._login_expiry_task):
-            if task is not None:
-                task.cancel()
+        await self._tasks.stop()
         services = [service for service in (self._spool_watcher, self._service) if service is not None]
         await asyncio.gather(*(service.stop(GRACE_S) for service in services))
         if self._hooks is not None:

@@ -50,6 +50,7 @@ from mtaq.store.content import MessageStore
 from mtaq.telemetry.event_types import PROXY_REFUSED, SESSION_CLOSED, SESSION_REFUSED, STORE_LOST
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.metrics import counter, gauge
+from mtaq.telemetry.tasks import cancel_and_wait
 
 T = TypeVar("T")
 
@@ -241,9 +242,7 @@ class SmtpServer:
             self._sweep_timer.cancel()
         for connection in list(self._connections):
             connection.abort()
-        for task in self.tasks:
-            task.cancel()
-        await asyncio.gather(*self.tasks, return_exceptions=True)
+        await cancel_and_wait(*self.tasks)
         self._update_metrics()
 
     def show(self, topic: str) -> list[dict[str, Any]]:

@@ -35,6 +35,7 @@ from mtaq.state.suppressions import SuppressionReader
 from mtaq.state.values import client_network, expiry_after
 from mtaq.telemetry.event_types import BLOCK_ADDED, STATE_LOST, STATE_RESTORED
 from mtaq.telemetry.events import EventLog
+from mtaq.telemetry.tasks import BackgroundTasks
 
 T = TypeVar("T")
 
@@ -97,7 +98,7 @@ class State:
         self.rules = LiveRules(clock, self._wake_event.set)
         self._suppressions = SuppressionReader(self.rules)
         self._cancellations = CancellationSync(self.rules)
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = BackgroundTasks(events)
         self._pending_call: asyncio.Future[Any] | None = None
 
     def is_local(self, address: Address) -> bool:
@@ -149,19 +150,15 @@ class State:
         Raises:
             ConfigError: The database is unusable.
         """
-        while True:
-            if await self._sync(is_first=True):
-                break
+        while not await self._sync(is_first=True):  # noqa: ASYNC110 - polls a server
             await asyncio.sleep(_RETRY_DELAY_S)
-        self._task = asyncio.create_task(self._run())
+        self._tasks.keep_running(self._run)
 
     async def stop(self) -> None:
         """Try briefly to save pending rules, then close the database. Safe to call twice."""
-        task, self._task = self._task, None
-        if task is None:
+        if not self._tasks:
             return
-        task.cancel()
-        await asyncio.wait([task])
+        await self._tasks.stop()
         with contextlib.suppress(TimeoutError, StateUnavailable):
             async with asyncio.timeout(_CLOSE_TIMEOUT_S):
                 if self._pending_call is not None:

@@ -27,6 +27,7 @@ from mtaq.broker.rabbitmq.link import RPC_TIMEOUT_S, AmqpLink, translate_errors
 from mtaq.broker.rabbitmq.wire import Wire
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.queue_message import QueueDelivery
+from mtaq.telemetry.tasks import cancel_and_wait
 
 _LOG = logging.getLogger(__name__)
 
@@ -216,9 +217,7 @@ class RabbitMQConsumer:
     async def close(self) -> None:
         """Stop immediately, requeuing unacknowledged messages."""
         await self._stop_task()
-        for task in self._inflate_tasks:
-            task.cancel()
-        await asyncio.gather(*self._inflate_tasks, return_exceptions=True)
+        await cancel_and_wait(*self._inflate_tasks)
         if self._acks is not None:
             await self._acks.close()
 

@@ -17,6 +17,7 @@ from aiormq.channel import Channel
 from mtaq.broker.options import BrokerOptions
 from mtaq.broker.rabbitmq.link import RPC_TIMEOUT_S, AmqpLink, translate_errors
 from mtaq.model.errors import BrokerUnavailable
+from mtaq.telemetry.tasks import BackgroundTasks
 
 _LOG = logging.getLogger(__name__)
 
@@ -65,12 +66,12 @@ class FanoutSubscription:
         self._exchange = exchange
         self._on_broadcast = on_broadcast
         self._last_logged_error = ""
-        self._task = asyncio.create_task(self._run())
+        self._tasks = BackgroundTasks()
+        self._tasks.keep_running(self._run)
 
     async def stop(self) -> None:
         """Cancel the subscription."""
-        self._task.cancel()
-        await asyncio.wait([self._task])
+        await self._tasks.stop()
 
     async def _run(self) -> None:
         while True:
@@ -81,9 +82,6 @@ class FanoutSubscription:
                 if self._link.is_up:
                     delay_s = _REJECTED_RETRY_DELAY_S
                     self._log_error(error)
-            except Exception as error:  # the subscription must not die silently
-                delay_s = _REJECTED_RETRY_DELAY_S
-                self._report_error(f"error while listening to {self._exchange}", error)
             await asyncio.sleep(delay_s)
 
     async def _listen(self) -> None:
@@ -121,7 +119,8 @@ class FanoutSubscription:
         try:
             self._on_broadcast(body)
         except Exception as error:  # a callback bug must not end the subscription
-            self._report_error(f"error while handling a broadcast from {self._exchange}", error)
+            message = f"error while handling a broadcast from {self._exchange}"
+            asyncio.get_running_loop().call_exception_handler({"message": message, "exception": error})
 
     def _log_error(self, error: BrokerUnavailable) -> None:
         """Log each distinct subscription error once. Outages are logged elsewhere."""
@@ -133,6 +132,3 @@ class FanoutSubscription:
                 error,
                 _REJECTED_RETRY_DELAY_S,
             )
-
-    def _report_error(self, message: str, error: Exception) -> None:
-        asyncio.get_running_loop().call_exception_handler({"message": message, "exception": error})

@@ -30,6 +30,7 @@ from mtaq.broker.rabbitmq.topology import Topology
 from mtaq.broker.rabbitmq.urgent import UrgentQueues
 from mtaq.model.errors import BrokerUnavailable, TooLarge, UnconfirmedPublish
 from mtaq.model.queue_message import URGENT_PRIORITY, QueueMessage, urgent_queue
+from mtaq.telemetry.tasks import cancel_and_wait
 
 T = TypeVar("T")
 
@@ -90,10 +91,7 @@ class Publisher:
 
     async def close(self) -> None:
         """Cancel background checks left by abandoned publishes."""
-        check_tasks = list(self._exchange_checks.values())
-        for task in check_tasks:
-            task.cancel()
-        await asyncio.gather(*check_tasks, return_exceptions=True)
+        await cancel_and_wait(*self._exchange_checks.values())
 
     async def _has_urgent_queue(self, queue: str) -> bool:
         return not self._link.is_blocked and bool(await self._urgent_queues.exists_for(queue))

@@ -17,6 +17,7 @@ from mtaq.broker.rabbitmq.link import AmqpLink
 from mtaq.broker.rabbitmq.topology import Topology
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.queue_message import URGENT_PRIORITY, QueueDelivery, urgent_queue
+from mtaq.telemetry.tasks import cancel_and_wait
 
 #: How often to check whether a missing urgent queue has been created.
 RECHECK_INTERVAL_S = 60.0
@@ -101,8 +102,7 @@ class UrgentFirstConsumer:
     async def _stop_dispatching(self) -> None:
         for consumer in self._consumers:
             consumer.stop_dispatching()
-        self._task.cancel()
-        await asyncio.wait([self._task])
+        await cancel_and_wait(self._task)
 
     async def _run(self) -> None:
         urgent_prefetch = max(1, self._prefetch // 4)

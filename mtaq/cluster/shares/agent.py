@@ -25,6 +25,7 @@ from mtaq.cluster.shares.store import REPORT_INTERVAL_S, RecordChange, ShareStor
 from mtaq.cluster.shares.table import BUCKETS, Share
 from mtaq.localdb.file_locks import RangeLocks
 from mtaq.telemetry.events import EventLog
+from mtaq.telemetry.tasks import BackgroundTasks
 
 #: The pause between rounds: while permits are changing hands, normally, and at most.
 FAST_INTERVAL_S, INTERVAL_S, MAX_INTERVAL_S = 0.1, 0.25, 1.5
@@ -32,8 +33,6 @@ FAST_INTERVAL_S, INTERVAL_S, MAX_INTERVAL_S = 0.1, 0.25, 1.5
 ROUND_CPU_FRACTION, USAGE_CPU_FRACTION = 0.05, 0.005
 #: How long a starting worker waits for the instance to get partitions, and a stopping one to hand them over.
 HANDOVER_TIMEOUT_S = 2.0
-#: The pause after an internal error.
-BUG_RETRY_S = 10.0
 #: The period covered by a rate's reported usage.
 USAGE_WINDOW_S = 61.0
 
@@ -54,7 +53,6 @@ class ShareAgent:
         self.store = ShareStore(database)
         self._shares = shares
         self._lease = lease
-        self._events = events
         self._instance = lease.instance
         self._data_directory_id = read_instance_id(data_directory)
         self._lock_path = run_directory / "delivery-shares.lock"
@@ -69,7 +67,7 @@ class ShareAgent:
         self._reported_at = self._next_usage_count_at = self._permits_kept_at = -math.inf
         self._has_waiting_instance = False  # whether an instance is waiting for its first permits of a pool
         self._stopping = False
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = BackgroundTasks(events)
 
     async def start(self) -> None:
         """Start syncing, and wait briefly for the instance to be assigned its partitions of the delivery limits.
@@ -77,7 +75,7 @@ class ShareAgent:
         Start the worker's lease before calling this.
         """
         shares, started_at = self._shares, self._shares.now()
-        self._task = asyncio.create_task(self._run())
+        self._tasks.keep_running(self._run)
         while shares.now() - started_at < HANDOVER_TIMEOUT_S:
             if shares.table.partitions and shares.table.synced_at >= started_at:
                 break
@@ -88,10 +86,8 @@ class ShareAgent:
 
         Stop the worker's lease before calling this, or the shares are not handed over.
         """
-        task, self._task = self._task, None
-        if task is not None:
-            task.cancel()
-            await asyncio.wait([task])
+        if self._tasks:
+            await self._tasks.stop()
             self._resign()  # another worker may turn out to be the last
             with contextlib.suppress(DatabaseUnavailable, OSError):
                 await self._leave()
@@ -122,10 +118,6 @@ class ShareAgent:
                 interval_s = await self.sync()
             except (DatabaseUnavailable, OSError):  # a locked share, or no file descriptor for the lock
                 interval_s = INTERVAL_S
-            except Exception as error:  # top-level handler: mail keeps flowing within the last shares
-                self._events.bug(error)
-                await asyncio.sleep(BUG_RETRY_S)
-                continue
             # The jitter keeps agents from colliding again. A request ends the pause early, unless rounds are costly.
             pause_s = interval_s * random.uniform(0.8, 1.2)  # noqa: S311
             min_pause_s = pause_s if interval_s > INTERVAL_S else FAST_INTERVAL_S / 2

@@ -17,12 +17,10 @@ from mtaq.dns.resolver import create_resolver
 from mtaq.model.dns import DnsQuery
 from mtaq.model.times import utc_now
 from mtaq.state.rules.dkim import DkimKey
-from mtaq.telemetry.events import EventLog
 
 #: With many records, the interval grows to one second per record.
 RECHECK_INTERVAL_S = 120
 DNS_TIMEOUT_S = 10.0
-POLL_INTERVAL_S = 1.0
 _BATCH_SIZE = 10
 
 
@@ -50,8 +48,7 @@ PTR_NOT_CHECKED = PtrStatus("unknown", "Not looked up yet.")
 class DnsMonitor:
     """Periodically checks DKIM and PTR records and caches the results."""
 
-    def __init__(self, state: ConsoleState, settings: Settings, events: EventLog) -> None:
-        self._events = events
+    def __init__(self, state: ConsoleState, settings: Settings) -> None:
         self._state = state
         self._settings = settings
         self._resolver = create_resolver(settings)
@@ -69,15 +66,6 @@ class DnsMonitor:
     def addresses(self) -> dict[str, str]:
         """Return the EHLO name of each source IP; an empty name means the system hostname."""
         return list_source_ips(self._settings, self._state.rules, self._state.traffic.source_addresses())
-
-    async def run(self) -> None:
-        """Check new and stale records until cancelled."""
-        while True:
-            try:
-                await self.refresh()
-            except Exception as error:  # keep the task alive; the next check may succeed
-                self._events.bug(error)
-            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def refresh(self) -> None:
         """Check one batch of the records that are due."""

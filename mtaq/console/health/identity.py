@@ -21,7 +21,6 @@ from mtaq.model.times import utc_now
 from mtaq.state.rules.dkim import DkimKey, build_txt_record, format_zone_line
 from mtaq.state.rules.pool import Pool
 from mtaq.state.rules.warm_up import WarmUp, get_cap_for_day
-from mtaq.telemetry.events import EventLog
 
 _DAY_S = 86_400
 
@@ -43,13 +42,12 @@ class IdentityStatus:
         self,
         state: ConsoleState,
         settings: Settings,
-        events: EventLog,
         load_keys: Callable[[], Awaitable[Sequence[DkimKey]]],
     ) -> None:
         self._state = state
         self._load_keys = load_keys
-        self._dns = DnsMonitor(state, settings, events)
-        self.run, self.refresh = self._dns.run, self._dns.refresh
+        self._dns = DnsMonitor(state, settings)
+        self.refresh = self._dns.refresh
 
     async def signing(self) -> SigningAnswer:
         """Return the DKIM keys with their DNS status, and the TLS certificates."""

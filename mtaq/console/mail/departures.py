@@ -8,7 +8,6 @@ their history, one of their consoles does this for all.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import sqlite3
 import time
 from collections.abc import Sequence
@@ -22,7 +21,8 @@ from mtaq.model.errors import BrokerError
 from mtaq.model.queue_message import RESULT_TYPE, ScannedMessage
 from mtaq.model.times import utc_now
 from mtaq.telemetry.event_types import MESSAGE_CONSUMED, MESSAGE_MISSING, OUTBOX_DEAD, Event
-from mtaq.telemetry.events import EventLog, Record
+from mtaq.telemetry.events import Record
+from mtaq.telemetry.tasks import BackgroundTasks
 
 CHECK_INTERVAL_S = 3.0
 #: Time for a script to pass a message on, and for delivery to log it.
@@ -48,24 +48,18 @@ _IS_AWAITING_SCRIPT_SQL = "SELECT 1 FROM messages WHERE id = ? AND cause = 'scri
 class DepartureWatcher:
     """Compares the waiting messages in the index with the depths of their queues."""
 
-    def __init__(self, state: ConsoleState, queries: MessageQueries, events: EventLog) -> None:
+    def __init__(self, state: ConsoleState, queries: MessageQueries) -> None:
         self._state = state
         self._queries = queries
-        self._events = events
         self._drained_at: dict[str, float] = {}
         self._outbox_empty_since: float | None = None
         self._dead_letter_count = 0
         self._needs_rescan = False
 
-    async def run(self) -> None:
-        """Check the queues periodically until cancelled."""
-        while True:
-            await asyncio.sleep(CHECK_INTERVAL_S)
-            try:
-                with contextlib.suppress(BrokerError, TimeoutError, sqlite3.Error):  # reported as health problems
-                    await self.check(time.time())
-            except Exception as error:  # keep the task alive; the next check may succeed
-                self._events.bug(error)
+    def start(self, tasks: BackgroundTasks) -> None:
+        """Check the queues periodically. Outages are left to the health checks."""
+        outages = BrokerError, TimeoutError, sqlite3.Error
+        tasks.every(CHECK_INTERVAL_S, lambda: self.check(time.time()), delay_s=CHECK_INTERVAL_S, ignore=outages)
 
     async def check(self, now: float) -> None:
         """Record the messages that had left their queues before *now*."""

@@ -24,6 +24,7 @@ from mtaq.model.queue_message import BrokerState, QueueDelivery, QueueDepth, Que
 from mtaq.net.addresses import can_bind, local_networks
 from mtaq.telemetry.event_types import DELIVERY_NO_HOST_QUEUE
 from mtaq.telemetry.events import EventLog
+from mtaq.telemetry.tasks import BackgroundTasks
 
 POLL_S = 1.0
 #: Before mail waits or fails for lack of an owner, information older than this is read again.
@@ -81,7 +82,7 @@ class ClusterHosts:
         self._logged_problem = ""
         self._awaited_ips: set[str] = set()
         self._consumers: dict[tuple[int, bool], list[Consumer]] = {}  # by number, and whether the queue is ours
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = BackgroundTasks(events)
         self._stopping = False
 
     @property
@@ -154,32 +155,23 @@ class ClusterHosts:
 
     def start(self, on_message: Callable[[QueueDelivery], None]) -> None:
         """Start consuming this host's queue and those of dead hosts, and watch for changes in IP ownership."""
-        self._task = asyncio.create_task(self._run(on_message))
+        self._tasks.keep_running(lambda: self._run(on_message))
 
     async def stop(self) -> None:
         """Stop consuming. Delivered messages can still be acknowledged or passed to other hosts."""
         self._stopping = True
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait([self._task])
+        await self._tasks.stop()
         await asyncio.gather(*(consumer.stop() for pair in self._consumers.values() for consumer in pair))
 
     async def _run(self, on_message: Callable[[QueueDelivery], None]) -> None:
         while not self._stopping:  # a query that fails while it is being cancelled swallows the cancellation
-            try:
-                await self._update_consumers(on_message)
-                await asyncio.sleep(POLL_S)
-                self._local_ips, self._shared_ips = await asyncio.to_thread(read_local_ips)
-                with contextlib.suppress(DatabaseUnavailable):
-                    await self._synchronize()
-                if (
-                    self._declared_queue_number != self.number
-                    or time.monotonic() - self._declared_at >= DECLARE_INTERVAL_S
-                ):
-                    await self._declare_queues()
-            except Exception as error:  # top-level handler: the last known owners still apply
-                self._events.bug(error)
-                await asyncio.sleep(DECLARE_INTERVAL_S)
+            await self._update_consumers(on_message)
+            await asyncio.sleep(POLL_S)
+            self._local_ips, self._shared_ips = await asyncio.to_thread(read_local_ips)
+            with contextlib.suppress(DatabaseUnavailable):
+                await self._synchronize()
+            if self._declared_queue_number != self.number or time.monotonic() - self._declared_at >= DECLARE_INTERVAL_S:
+                await self._declare_queues()
 
     @property
     def _problem(self) -> str:

@@ -20,6 +20,7 @@ from mtaq.model.dns import DnsLookup, DnsQuery
 from mtaq.telemetry.event_types import MTA_STS_UNAVAILABLE
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.metrics import counter
+from mtaq.telemetry.tasks import cancel_and_wait
 
 #: Maximum time that a message waits for a policy (RFC 8461 §3.3).
 FETCH_TIMEOUT_S = 60.0
@@ -92,10 +93,7 @@ class StsPolicyCache:
 
     async def stop(self) -> None:
         """Cancel running fetches."""
-        tasks = list(self._fetch_tasks.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*self._fetch_tasks.values())
 
     def _should_refresh(self, cached_policy: CachedPolicy) -> bool:
         half_life = timedelta(seconds=cached_policy.policy.max_age_s / 2)

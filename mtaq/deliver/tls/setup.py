@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from mtaq.broker.port import Broker
@@ -25,6 +23,7 @@ from mtaq.smtp.grammar import parse_domain
 from mtaq.state.rule_set import LiveRules
 from mtaq.state.rules.dkim import dkim_keys
 from mtaq.telemetry.events import EventLog
+from mtaq.telemetry.tasks import BackgroundTasks
 
 #: How often to check for MTA-STS policies that expire soon.
 POLICY_REFRESH_INTERVAL_S = 3600.0
@@ -57,7 +56,7 @@ class TlsManager:
         self._events = events
         self._hostname = hostname
         self._is_first_worker = is_first
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = BackgroundTasks(events)
         self._reporter = self._build_reporter(resolver, broker, number)
         self._sts = self._build_sts_cache(resolver)
         self.policies = TlsPolicies(
@@ -127,19 +126,9 @@ class TlsManager:
             await self._reporter.session_counter.load()
             if self._is_first_worker:
                 self._reporter.may_send()  # warn about a missing DKIM key before reports are due
-            self._tasks.append(asyncio.create_task(self._run_periodically(self._reporter.run_once, FLUSH_INTERVAL_S)))
+            self._tasks.every(FLUSH_INTERVAL_S, self._reporter.run_once, delay_s=FLUSH_INTERVAL_S)
         if self._is_first_worker:
-            self._tasks.append(
-                asyncio.create_task(self._run_periodically(self._refresh_policies, POLICY_REFRESH_INTERVAL_S))
-            )
-
-    async def _run_periodically(self, action: Callable[[], Awaitable[None]], interval_s: float) -> None:
-        while True:
-            await asyncio.sleep(interval_s)
-            try:
-                await action()
-            except Exception as error:  # top-level handler: try again at the next interval
-                self._events.bug(error, role="deliver")
+            self._tasks.every(POLICY_REFRESH_INTERVAL_S, self._refresh_policies, delay_s=POLICY_REFRESH_INTERVAL_S)
 
     async def _refresh_policies(self) -> None:
         if "mta-sts" in self.policies.policies:
@@ -153,9 +142,7 @@ class TlsManager:
 
     async def stop(self) -> None:
         """Stop the background tasks and save the session counts."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.stop()
         await self._sts.stop()
         if self._reporter is not None:
             await self._reporter.stop()

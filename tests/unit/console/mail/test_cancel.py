@@ -143,8 +143,7 @@ async def test_unread_dead_letters_make_the_status_unknown(
     await relay.receive("a", queue="local")
     for number in range(dead_letters):
         await relay.publish("dead", f"dead-{number}", "bob@example.com")
-    unused_log: Any = None
-    await departures.DepartureWatcher(relay.state, relay.queries, unused_log).check(time.time())
+    await departures.DepartureWatcher(relay.state, relay.queries).check(time.time())
     assert await relay.history.catch_up(60)
     assert [row.status for row in (await relay.queries.search("")).rows] == [status]
 
