@@ -25,7 +25,7 @@ from mtaq.cli.parser import Subparsers
 from mtaq.cli.run import become_user, create_directories, try_create_directories
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.config import Settings
-from mtaq.model.errors import BrokerError, ConfigError
+from mtaq.model.errors import BrokerError, ConfigError, describe_error
 from mtaq.model.times import format_time
 from mtaq.runtime import exits
 from mtaq.state.blocking import run_in_thread
@@ -134,7 +134,7 @@ def audit_operation(settings: Settings, author: Author, command: str) -> None:
             )
         )
     except (ConfigError, StateUnavailable, TimeoutError, OSError) as error:
-        print(f"mtaq: cannot write the audit log: {error}", file=sys.stderr)
+        print(f"mtaq: cannot write the audit log: {describe_error(error)}", file=sys.stderr)
 
 
 def _run_or_exit(

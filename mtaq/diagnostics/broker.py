@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import AsyncIterator, Mapping, Sequence
 
 from mtaq.broker.address import EmbeddedAddress, RabbitMQAddress, parse_addresses
@@ -55,7 +56,8 @@ async def _check_topology(settings: Settings, broker: Broker, depths: Mapping[st
         except AccessRefused as error:
             findings.append(Finding(WARNING, f"cannot verify the queue arguments: {error}"))
         except TopologyMismatch as error:
-            findings.append(Finding(ERROR, str(error), f"mtaq queue export {spec.name} > {spec.name}.jsonl"))
+            name = shlex.quote(spec.name)
+            findings.append(Finding(ERROR, str(error), f"mtaq queue export {name} > {name}.jsonl"))
     return findings or [Finding(OK, f"all {len(specs)} queues exist and have the expected arguments")]
 
 

@@ -11,6 +11,7 @@ from mtaq.broker.rabbitmq.management import ManagementApi, ManagementError, Queu
 from mtaq.broker.rabbitmq.topology import DELIVERY_LIMIT
 from mtaq.config import Settings
 from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
+from mtaq.model.errors import describe_error
 
 _MAX_LISTED_QUEUES = 5
 
@@ -34,7 +35,7 @@ async def check_policies(settings: Settings, address: RabbitMQAddress, names: Se
             return report_skipped_check(
                 f"the management API at {api} denied access; the user needs the `management` tag"
             )
-        return report_skipped_check(f"the management API at {api} is unavailable ({str(error) or 'timed out'})")
+        return report_skipped_check(f"the management API at {api} is unavailable ({describe_error(error)})")
     return list(find_unsafe_policies(queues, address.vhost)) or [
         Finding(OK, "no policy deletes messages from mtaq's queues")
     ]

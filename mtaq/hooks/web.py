@@ -13,6 +13,7 @@ from typing import Any
 from mtaq.config.hooks import MAX_TIMEOUT_S, HttpTarget
 from mtaq.hooks.code import HOOK_POINTS, HookBackend, HookFailure, HookPoint, HookResponse
 from mtaq.hooks.json_text import compute_response_size_limit, decode_response, encode_request
+from mtaq.model.errors import describe_error
 from mtaq.net.http import HttpResponse, request
 
 HEADERS = {"Content-Type": "application/json", "Accept": "application/json"}
@@ -41,7 +42,7 @@ class WebHook(HookBackend):
                     max_response_bytes=compute_response_size_limit(point, body),
                 )
             except (OSError, ValueError) as error:
-                raise HookFailure(f"request failed: {error}".replace(self._url, self.label)) from error
+                raise HookFailure(f"request failed: {describe_error(error)}".replace(self._url, self.label)) from error
         return await parse_http_response(response)
 
 

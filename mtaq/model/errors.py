@@ -135,6 +135,11 @@ class OutOfFiles(ResolverTimeout):
     """No socket could be opened. This is a temporary local failure, unrelated to the remote host."""
 
 
+def describe_error(error: BaseException) -> str:
+    """Return the text of *error*, which is never empty. The ``TimeoutError`` of ``asyncio`` has none of its own."""
+    return str(error) or ("timed out" if isinstance(error, TimeoutError) else type(error).__name__)
+
+
 def is_out_of_files(error: OSError) -> bool:
     """Return whether *error* means that file descriptors or socket memory ran out."""
     return error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)

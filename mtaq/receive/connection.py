@@ -15,7 +15,7 @@ from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from mtaq.limits.memory import MemoryLease
-from mtaq.model.errors import StoreError
+from mtaq.model.errors import StoreError, describe_error
 from mtaq.model.message import ConnectionInfo
 from mtaq.model.reply import Reply
 from mtaq.receive.decisions import call_command_hook
@@ -333,7 +333,7 @@ class SmtpConnection(asyncio.Protocol):
             if not is_tls_established(tls_transport):
                 raise ConnectionResetError("the client disconnected")
         except Exception as error:  # any failure closes the connection
-            self.close_reason = f"TLS handshake failed: {error}"
+            self.close_reason = f"TLS handshake failed: {describe_error(error)}"
             plain_transport.abort()
             self.connection_lost(error)  # the event loop does not call this during a handshake
             return

@@ -31,7 +31,7 @@ from mtaq.broker.address import RabbitMQAddress
 from mtaq.broker.options import BrokerOptions
 from mtaq.broker.rabbitmq.log_filter import short_url
 from mtaq.broker.rabbitmq.wire import Wire
-from mtaq.model.errors import BrokerUnavailable
+from mtaq.model.errors import BrokerUnavailable, describe_error
 from mtaq.version import __version__
 
 _LOG = logging.getLogger(__name__)
@@ -52,7 +52,7 @@ def translate_errors(action: str) -> Iterator[None]:
     except TimeoutError as error:
         raise BrokerUnavailable(f"{action}: {str(error) or 'the broker is not responding'}") from error
     except CONNECTION_EXCEPTIONS as error:
-        raise BrokerUnavailable(f"{action}: {str(error) or type(error).__name__}") from error
+        raise BrokerUnavailable(f"{action}: {describe_error(error)}") from error
     except asyncio.CancelledError as error:
         # aiormq raises CancelledError in waiters when the connection drops, so check for a real cancellation.
         task = asyncio.current_task()
@@ -240,7 +240,7 @@ class _NodeRotation(TransportFactory):
                 failures[f"{host}:{port}"] = error
         if len(failures) == 1:
             raise next(iter(failures.values()))
-        summary = "; ".join(f"{node}: {error or type(error).__name__}" for node, error in failures.items())
+        summary = "; ".join(f"{node}: {describe_error(error)}" for node, error in failures.items())
         raise ConnectionError(summary) from next(iter(failures.values()))
 
 

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import json
 import os
+import shlex
 import stat
 import sys
 from typing import BinaryIO
@@ -188,7 +189,7 @@ def _import(args: argparse.Namespace) -> int:
         return None
 
     try:
-        error_message = run_with_broker(args, operation, audit_command=f"mtaq queue import {args.queue}")
+        error_message = run_with_broker(args, operation, audit_command=f"mtaq queue import {shlex.quote(args.queue)}")
     except BaseException:
         progress.finish()
         print(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import shlex
 import sys
 
 from mtaq.admin.dead_letters import NON_MAIL_TYPES
@@ -67,7 +68,7 @@ def _move(args: argparse.Namespace) -> int:
         finally:
             progress.finish()
 
-    audit_command = "" if args.dry_run else f"mtaq queue move {args.queue} {args.to}{selection}"
+    audit_command = "" if args.dry_run else f"mtaq queue move {shlex.join([args.queue, args.to])}{selection}"
     result = run_with_broker(args, operation, audit_command=audit_command)
     count = selection.count if args.dry_run else result.moved
     if args.json:
@@ -124,7 +125,7 @@ def _run_purge(args: argparse.Namespace) -> int:
         record_events(settings, MESSAGE_PURGED, purged_records, at=utc_now())
         return result
 
-    command = f"mtaq queue purge {args.queue}{selection}"
+    command = f"mtaq queue purge {shlex.quote(args.queue)}{selection}"
     result = run_with_broker(args, operation, audit_command=lambda counts: f"{counts.moved:,} deleted: {command}")
     if args.json:
         print(json.dumps({"looked-at": result.seen, "deleted": result.moved}))

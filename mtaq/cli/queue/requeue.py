@@ -127,7 +127,7 @@ def _requeue(args: argparse.Namespace) -> int:
         return await requeue_dead(broker, source, queues.rabbitmq_outbox, selection.select, dry_run=args.dry_run)
 
     try:
-        command = f"mtaq requeue --from {args.source}" if args.source else "mtaq requeue"
+        command = f"mtaq requeue --from {shlex.quote(args.source)}" if args.source else "mtaq requeue"
         result = run_with_broker(args, operation, audit_command="" if args.dry_run else f"{command}{selection}")
     except BadMessage as error:
         exit_with_usage_error("requeue", error)

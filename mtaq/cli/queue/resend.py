@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import shlex
 import sys
 
 from mtaq.admin.resend import ResendResult, resend_messages
@@ -49,7 +50,7 @@ def _run_resend(args: argparse.Namespace) -> int:
         return await resend_messages(broker, settings, args.ids, unfinished=pending_ids, dry_run=args.dry_run)
 
     results = run_with_broker(
-        args, operation, audit_command="" if args.dry_run else f"mtaq resend {' '.join(args.ids)}"
+        args, operation, audit_command="" if args.dry_run else f"mtaq resend {shlex.join(args.ids)}"
     )
     if args.json:
         print(

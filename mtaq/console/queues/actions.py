@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 
 import orjson
 
@@ -91,8 +92,8 @@ async def requeue(state: ConsoleState, reason: str, limit: int | None, *, dry_ru
     if result.rejected:
         text = f"{spell_count(result.rejected, 'message')} could not be moved: the destination queue returned an error."
         sentences.append(Chip(text=text, tone="lost"))
-    match_option = f" --match 'reason={reason}'" if reason else ""
-    return Effect(sentences=sentences, command=f"mtaq requeue{match_option}", done=not dry_run, ids=[])
+    options = [*(["--match", f"reason={reason}"] if reason else ()), *(["--limit", str(limit)] if limit else ())]
+    return Effect(sentences=sentences, command=shlex.join(["mtaq", "requeue", *options]), done=not dry_run, ids=[])
 
 
 async def flush(state: ConsoleState, *, site: str, ids: list[str], dry_run: bool) -> Effect:
@@ -104,5 +105,5 @@ async def flush(state: ConsoleState, *, site: str, ids: list[str], dry_run: bool
     count = (await flush_deferred(state.queues.broker, state.settings, selection, dry_run=dry_run)).moved
     verb = "would be" if dry_run else "is" if count == 1 else "are"
     text = f"{spell_count(count, 'message')} {verb} queued for immediate retry."
-    command = f"mtaq flush {site}" if site else "mtaq flush " + " ".join(f"--id {id}" for id in ids)
+    command = "mtaq flush " + (shlex.quote(site) if site else " ".join(f"--id {shlex.quote(id)}" for id in ids))
     return Effect(sentences=[Chip(text=text)], command=command, done=not dry_run, ids=ids)

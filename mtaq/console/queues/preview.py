@@ -7,6 +7,7 @@ role.
 from __future__ import annotations
 
 import asyncio
+import shlex
 from typing import Any
 
 import orjson
@@ -53,7 +54,7 @@ async def read_queue(
     delayed_flag = " --delayed" if delayed else ""
     return QueueMessages(
         queue=name, headline=_build_headline(name, len(messages), depth, delayed=delayed), messages=messages,
-        command=f"mtaq queue peek {name} --limit {limit}{delayed_flag}",
+        command=f"mtaq queue peek {shlex.quote(name)} --limit {limit}{delayed_flag}",
     )  # fmt: skip
 
 

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from mtaq.deliver.tls.mta_sts import MAX_POLICY_BYTES
 from mtaq.deliver.tls.session import ResultType
-from mtaq.model.errors import ResolverError
+from mtaq.model.errors import ResolverError, describe_error
 from mtaq.net.http import HttpResponse, request
 
 #: Timeout per IP address; the caller sets the overall timeout.
@@ -65,7 +65,7 @@ class PolicyFetcher:
             except ssl.SSLCertVerificationError as error:
                 failure = PolicyUnavailable("sts-webpki-invalid", f"{host}: {error.verify_message or error}")
             except (OSError, ValueError) as error:
-                failure = _make_fetch_error(f"{host}: {error or type(error).__name__}")
+                failure = _make_fetch_error(f"{host}: {describe_error(error)}")
             else:
                 return _extract_policy_body(host, response)
         raise failure
