@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AsyncExitStack, closing
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -12,26 +13,22 @@ from typing import Any
 from mtaq.broker.health import connect_with_retry
 from mtaq.broker.port import Broker
 from mtaq.broker.setup import POST_DECLARE_DELAY_S, create_broker, is_embedded
-from mtaq.cluster.database import SharedDatabase, is_clustered
+from mtaq.cluster.database import is_clustered
 from mtaq.cluster.idempotency import SharedIdempotencyKeys
-from mtaq.cluster.ip_owners import IpOwners, relay_name
-from mtaq.cluster.lease import Lease, read_instance_id
-from mtaq.cluster.shares.agent import ShareAgent
 from mtaq.cluster.shares.local import LocalShares
 from mtaq.config import Settings
 from mtaq.config.process import GRACE_S
+from mtaq.deliver.cluster import Cluster
 from mtaq.deliver.contents import ContentLoader
 from mtaq.deliver.delays.auto_requeue import AutoRequeuer
 from mtaq.deliver.delays.release import ReleasePolicy
 from mtaq.deliver.names import DeliveryNames
 from mtaq.deliver.other_instances import PeerInstances
-from mtaq.deliver.routing.hosts import ClusterHosts
 from mtaq.deliver.routing.router import NetworkContext
 from mtaq.deliver.rules import DeliveryRules
 from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.deliver.senders import is_sender_credible, is_trusted
 from mtaq.deliver.service import DeliveryResources, DeliveryService
-from mtaq.deliver.shared_journal import SharedJournal
 from mtaq.deliver.store_sweep import sweep_store
 from mtaq.deliver.tls.contexts import smtp_client_context
 from mtaq.deliver.tls.setup import TlsManager
@@ -48,6 +45,7 @@ from mtaq.state.state import ANNOUNCE_TIMEOUT_S, create_state
 from mtaq.store.content import open_message_store
 from mtaq.telemetry.event_types import JOURNAL_LOST, JOURNAL_RESTORED
 from mtaq.telemetry.events import EventLog
+from mtaq.telemetry.tasks import BackgroundTasks
 
 #: Timeout for ARC key lookups when the chain was not validated on receipt.
 ARC_LOOKUP_TIMEOUT_S = 20.0
@@ -56,7 +54,7 @@ MAX_ACK_DELAY_S = 0.02
 
 
 class DeliveryWorker:
-    """A delivery worker and the resources it owns."""
+    """A delivery worker and the resources it owns. They are closed in the reverse order of their registration."""
 
     def __init__(self, settings: Settings, events: EventLog, *, number: int, is_first: bool = True) -> None:
         """Prepare worker *number*. The first worker of each supervisor also runs the periodic tasks."""
@@ -65,59 +63,43 @@ class DeliveryWorker:
         self._broker = create_broker(settings, f"deliver {number}", settle_within_s=MAX_ACK_DELAY_S)
         self._state = create_state(settings, self._broker, events, for_delivery=True)
         self._hostnames = Hostnames(self._state)
-        self._database: SharedDatabase | None = None
-        self._lease: Lease | None = None
-        if is_clustered(settings):
-            self._database = SharedDatabase(settings.database_address, events)
-            self._lease = Lease(
-                self._database,
-                instance=read_instance_id(Path(settings.process.run_directory)),
-                role="deliver",
-                broker=self._broker,
-                exchange=settings.state.cluster_exchange,
-            )
-        directory = Path(settings.process.data_directory) / "journal"
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._journal = Journal(directory, on_state=self._log_journal_state)
-        self._claims = Claims(directory / "claims")
-        exchange = settings.state.cluster_exchange
-        announce = partial(self._broker.broadcast, exchange, timeout_s=ANNOUNCE_TIMEOUT_S) if exchange else None
-        self._shared_journal: SharedJournal | None = None
-        if self._database is not None and self._lease is not None:
-            self._shared_journal = SharedJournal(
-                directory,
-                self._journal,
-                self._claims,
-                database=self._database,
-                lease=self._lease,
-                broker=self._broker,
-                exchange=exchange,
-                events=events,
-            )
-        self._peers = self._shared_journal.peers if self._shared_journal else PeerInstances(directory, announce)
-        self._store = open_message_store(settings.storage)
-        keys_directory = directory.with_name("idempotency")
-        self._idempotency_keys = (
-            IdempotencyKeys(keys_directory)
-            if self._database is None
-            else SharedIdempotencyKeys(keys_directory, self._database, is_first=is_first)
-        )
-        self._slots = open_slots(settings, "out")
+        self._exit_stack = stack = AsyncExitStack()
         run_directory, data_directory = Path(settings.process.run_directory), Path(settings.process.data_directory)
-        self._counters = DeliveryCounters(run_directory, data_directory)
-        self._share_agent: ShareAgent | None = None
-        if self._database is not None and self._lease is not None:
+        journal_directory, keys_directory = data_directory / "journal", data_directory / "idempotency"
+        journal_directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._journal = Journal(journal_directory, on_state=self._log_journal_state)
+        self._counters = stack.enter_context(closing(DeliveryCounters(run_directory, data_directory)))
+        self._slots = stack.enter_context(closing(open_slots(settings, "out")))
+        self._claims = stack.enter_context(closing(Claims(journal_directory / "claims")))
+        self._store = open_message_store(settings.storage)
+        if self._store is not None:
+            stack.push_async_callback(self._store.close)
+        self._cluster: Cluster | None = None
+        self._peers: PeerInstances
+        self._idempotency_keys: IdempotencyKeys
+        if is_clustered(settings):
             shares = self._counters.shares = LocalShares(run_directory, self._slots, self._counters.daily_counts)
-            self._share_agent = ShareAgent(
-                shares, self._database, self._lease, events, run_directory=run_directory, data_directory=data_directory
+            self._cluster = Cluster(
+                settings, self._broker, events, journal=self._journal, claims=self._claims, shares=shares
             )
+            stack.push_async_callback(self._cluster.leave)
+            self._peers = self._cluster.journal.peers
+            self._idempotency_keys = SharedIdempotencyKeys(keys_directory, self._cluster.database, is_first=is_first)
+        else:
+            exchange = settings.state.cluster_exchange
+            announce = partial(self._broker.broadcast, exchange, timeout_s=ANNOUNCE_TIMEOUT_S) if exchange else None
+            self._peers = PeerInstances(journal_directory, announce)
+            self._idempotency_keys = IdempotencyKeys(keys_directory)
+        stack.push_async_callback(self._idempotency_keys.close)
+        stack.push_async_callback(self._journal.close)
+        if self._cluster is not None:
+            stack.push_async_callback(self._cluster.journal.stop)
+        stack.push_async_callback(self._broker.close)
+        stack.push_async_callback(self._state.stop)
         self._service: DeliveryService | None = None
         self._worker_number = number
         self._is_first_worker = is_first
-        self._tls: TlsManager | None = None
-        self._auto_requeuer: AutoRequeuer | None = None
-        self._release_policy: ReleasePolicy | None = None
-        self._store_sweep_task: asyncio.Task[None] | None = None
+        self._reload_callbacks: list[Callable[[Settings], None]] = []
 
     @property
     def broker(self) -> Broker:
@@ -143,16 +125,10 @@ class DeliveryWorker:
         await asyncio.gather(connect_with_retry(self._broker, self._events), self._state.start())
         if self._settings.state.cluster_exchange:
             self._broker.subscribe(self._settings.state.cluster_exchange, self._on_broadcast)
-        if self._lease is not None:
-            await self._lease.start()
-        if self._share_agent is not None:
-            await self._share_agent.start()
-        if self._shared_journal is not None:
-            await self._shared_journal.start()
         settings, resolver = self._settings, create_resolver(self._settings)
         if settings.reception.smtp_hostname is None:
             await self._hostnames.resolve([*list_host_ips(), *settings.deliver.smtp_default_ips], resolver)
-        queues, hosts = settings.queues, await self._join_cluster()
+        queues, hosts = settings.queues, await self._cluster.join() if self._cluster else None
         tls = TlsManager(
             settings,
             resolver=resolver,
@@ -165,7 +141,7 @@ class DeliveryWorker:
         )
         resources = DeliveryResources(
             broker=self._broker,
-            journal=self._shared_journal or self._journal,
+            journal=self._cluster.journal if self._cluster else self._journal,
             claims=self._claims,
             content_loader=ContentLoader(self._store, settings.storage, events=self._events, clock=utc_now),
             idempotency_keys=self._idempotency_keys,
@@ -204,23 +180,22 @@ class DeliveryWorker:
             prefetch=queues.rabbitmq_qos,
         )
         service = DeliveryService(settings.deliver, names, resources)
+        stack = self._exit_stack
         await tls.start()
+        stack.push_async_callback(tls.stop)
         service.start()
-        self._service, self._tls = service, tls
-        self._auto_requeuer = self._build_auto_requeuer()
-        self._auto_requeuer.start()
+        stack.push_async_callback(service.stop, GRACE_S)
+        stack.push_async_callback(self._peers.announce_shutdown)
+        self._service = service
+        self._reload_callbacks += [lambda settings: service.reload(settings.deliver), tls.reload]
+        requeuer = self._build_auto_requeuer()
+        requeuer.start()
+        stack.push_async_callback(requeuer.stop)
         if hosts is not None:
-            hosts.on_available = self._auto_requeuer.request_sweep
+            hosts.on_available = requeuer.request_sweep
         if self._store is not None and settings.storage.storage_policy != "none" and self._is_first_worker:
-            self._store_sweep_task = asyncio.create_task(sweep_store(self._store, self._broker, settings, self._events))
-
-    async def _join_cluster(self) -> ClusterHosts | None:
-        relay = relay_name(self._settings)
-        if relay is None or self._database is None or self._lease is None:
-            return None
-        hosts = ClusterHosts(self._settings, IpOwners(self._database, relay), self._lease, self._broker, self._events)
-        await hosts.join()
-        return hosts
+            tasks = await stack.enter_async_context(BackgroundTasks(self._events))
+            tasks.start(sweep_store(self._store, self._broker, settings, self._events))
 
     def _may_bounce(self, properties: Mapping[str, Any]) -> bool:
         return not self._settings.uses_default_dsn_queue or is_sender_credible(properties, self._settings)
@@ -232,53 +207,22 @@ class DeliveryWorker:
     def reload(self, settings: Settings) -> None:
         """Apply the reloadable settings to new attempts."""
         self._settings = settings
-        if self._service is not None:
-            self._service.reload(settings.deliver)
-        if self._tls is not None:
-            self._tls.reload(settings)
-        if self._release_policy is not None:
-            self._release_policy.reload(settings.deliver)
+        for callback in self._reload_callbacks:
+            callback(settings)
 
     async def stop(self) -> None:
         """Finish running attempts, requeue the remaining messages, and close all resources."""
-        if self._store_sweep_task is not None:
-            self._store_sweep_task.cancel()
-        if self._auto_requeuer is not None:
-            await self._auto_requeuer.stop()
-        if self._service is not None:
-            await self._peers.announce_shutdown()
-            await self._service.stop(GRACE_S)
-        if self._tls is not None:
-            await self._tls.stop()
-        await self._state.stop()
-        await self._broker.close()
-        if self._shared_journal is not None:
-            await self._shared_journal.stop()
-        await self._journal.close()
-        await self._idempotency_keys.close()
-        if self._lease is not None:
-            await self._lease.stop()
-        if self._share_agent is not None:
-            await self._share_agent.stop()
-        if self._database is not None:
-            await self._database.close()
-        if self._store is not None:
-            await self._store.close()
-        self._claims.close()
-        self._slots.close()
-        self._counters.close()
+        await self._exit_stack.aclose()
 
     def _on_broadcast(self, body: bytes) -> None:
-        if self._lease is not None and self._lease.handle_broadcast(body):
-            return
-        if self._shared_journal is not None and self._shared_journal.handle_broadcast(body):
+        if self._cluster is not None and self._cluster.handle_broadcast(body):
             return
         self._state.on_change_notification(body)
         self._peers.handle_announcement(body)
 
     def _build_auto_requeuer(self) -> AutoRequeuer:
         rules = self._state.rules
-        release_policy = self._release_policy = ReleasePolicy(
+        release_policy = ReleasePolicy(
             self._settings.deliver,
             rules=rules,
             # Only used for jitter.
@@ -286,6 +230,7 @@ class DeliveryWorker:
             counters=self._counters,
             clock=utc_now,
         )
+        self._reload_callbacks.append(lambda settings: release_policy.reload(settings.deliver))
         requeuer = AutoRequeuer(
             release_policy,
             broker=self._broker,
