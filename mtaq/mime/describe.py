@@ -22,6 +22,7 @@ MAX_TEXT_LENGTH = 262_144
 _MAX_TEXT_BYTES = 8 * MAX_TEXT_LENGTH
 _MAX_NAME_LENGTH = 255
 _MAX_HEADER_BYTES = 16_384
+_BODY_KINDS = {"text/plain": "text", "text/html": "html"}
 
 BODY_PROPERTIES = ("text", "html", "attachments", "truncated")
 """The properties that ``parse_full`` can return."""
@@ -36,7 +37,7 @@ def parse_full(content: bytes) -> dict[str, Any]:
     ``truncated`` is true if anything was omitted.
     """
     summary = _BodySummary(content)
-    for entity in _iter_leaves(content, summary):
+    for entity, _ in summary.iter_leaves():
         summary.add(entity)
     return summary.to_json()
 
@@ -45,81 +46,105 @@ class Attachment(NamedTuple):
     """A decoded attachment. The filename comes from the sender, and may be empty or contain a path."""
 
     filename: str
-    media_type: str
-    data: bytes
+    content_type: str
+    content: bytes
+
+    @property
+    def media_type(self) -> str:
+        """The former name of ``content_type``."""
+        return self.content_type
+
+    @property
+    def data(self) -> bytes:
+        """The former name of ``content``."""
+        return self.content
 
 
 def iter_attachments(content: bytes) -> Iterator[Attachment]:
-    """Yield the attachments that ``parse_full`` lists, with their data."""
-    summary = _BodySummary(content)
-    for entity in _iter_leaves(content, summary):
-        disposition, name = summary.disposition(entity)
-        if _classify_text_part(entity, disposition, name) is None:
-            data = decode_body(content[entity.body_start : entity.end], entity.encoding)
-            yield Attachment(name[:_MAX_NAME_LENGTH], entity.media_type, data)
-            if is_tnef(entity.media_type, data):
-                yield from (Attachment(*embedded_file) for embedded_file in unpack(data)[0])
+    """Yield a message's attachments. Kept for copies of the examples that predate ``message.attachments``."""
+    from mtaq.mime.body import Body
+
+    return iter(Body(content).attachments)
 
 
-def _classify_text_part(entity: Entity, disposition: str, name: str) -> str | None:
-    """Return ``text`` or ``html`` for a body part, and ``None`` for an attachment."""
-    if disposition == "attachment" or name:
-        return None
-    return {"text/plain": "text", "text/html": "html"}.get(entity.media_type)
+class PartReader:
+    """Finds, classifies and decodes the parts of a message.
 
-
-def _iter_leaves(content: bytes, summary: _BodySummary) -> Iterator[Entity]:
-    """Yield the leaf parts in order. Attached messages count as leaves."""
-    stack = [(0, len(content), 0)]
-    for _ in range(MAX_PARTS):
-        if not stack:
-            return
-        start, end, depth = stack.pop()
-        entity = parse_entity(content, start, end)
-        children = list(iter_child_spans(content, entity)) if entity.media_type.startswith("multipart/") else []
-        if not children:
-            yield entity
-        elif depth == MAX_DEPTH:
-            summary.truncated = True
-        else:
-            stack += [(*span, depth + 1) for span in reversed(children)]
-    summary.truncated = summary.truncated or bool(stack)
-
-
-class _BodySummary:
-    """Accumulates the text bodies and attachments of a message."""
+    Attributes:
+        truncated: Whether anything was omitted.
+    """
 
     def __init__(self, content: bytes) -> None:
         self._content = content
         self.truncated = False
-        self._texts: dict[str, list[str]] = {"text": [], "html": []}
-        self._attachments: list[dict[str, Any]] = []
+
+    def iter_leaves(self) -> Iterator[tuple[Entity, int]]:
+        """Yield the leaf parts in order, each with the offset of its outermost ``multipart/alternative``, or its own.
+
+        Attached messages count as leaves.
+        """
+        stack: list[tuple[int, int, int, int | None]] = [(0, len(self._content), 0, None)]
+        for _ in range(MAX_PARTS):
+            if not stack:
+                return
+            start, end, depth, group = stack.pop()
+            entity = parse_entity(self._content, start, end)
+            media_type = entity.media_type
+            children = list(iter_child_spans(self._content, entity)) if media_type.startswith("multipart/") else []
+            if group is None and (not children or media_type == "multipart/alternative"):
+                group = start
+            if not children:
+                yield entity, group or 0
+            elif depth == MAX_DEPTH:
+                self.truncated = True
+            else:
+                stack += [(*span, depth + 1, group) for span in reversed(children)]
+        self.truncated = self.truncated or bool(stack)
+
+    def classify(self, entity: Entity) -> tuple[str | None, str, str]:
+        """Return ``text``, ``html`` or ``None`` for an attachment, then the disposition (RFC 2183) and filename."""
+        value = self._get_header(entity, b"content-disposition")
+        disposition = value.partition(";")[0].strip().lower()
+        if disposition not in ("", "inline"):
+            disposition = "attachment"
+        name = parse_parameters(value).get("filename")
+        name = name or parse_parameters(self._get_header(entity, b"content-type")).get("name", "")
+        kind = None if disposition == "attachment" or name else _BODY_KINDS.get(entity.media_type)
+        return kind, disposition, name[:_MAX_NAME_LENGTH]
+
+    def decode_text(self, entity: Entity, data: bytes) -> str:
+        """Decode the *data* of a text part, guessing the charset if the part declares none."""
+        fallback = None
+        if not data.isascii():
+            fallback = (find_html_charset(data) if entity.media_type == "text/html" else None) or self._message_charset
+        return decode(data, parse_parameters(entity.text(b"content-type")).get("charset"), fallback=fallback)
 
     @cached_property
     def _message_charset(self) -> str | None:
         return find_message_charset(self._content)
 
-    def add(self, entity: Entity) -> None:
-        data = decode_body(self._content[entity.body_start : entity.end], entity.encoding)
-        disposition, name = self.disposition(entity)
-        if kind := _classify_text_part(entity, disposition, name):
-            self._add_text(kind, data, parse_parameters(entity.text(b"content-type")).get("charset"))
-        else:
-            self._add_attachment(entity, data, disposition, name)
-
-    def disposition(self, entity: Entity) -> tuple[str, str]:
-        """Return the disposition (RFC 2183) and filename, each empty if absent."""
-        value = self._get_header(entity, b"content-disposition")
-        disposition = value.partition(";")[0].strip().lower()
-        name = parse_parameters(value).get("filename")
-        name = name or parse_parameters(self._get_header(entity, b"content-type")).get("name", "")
-        return (disposition if disposition in ("attachment", "inline") else "attachment" if disposition else ""), name
-
     def _get_header(self, entity: Entity, name: bytes) -> str:
         value = next(iter(entity.values(name)), b"")[:_MAX_HEADER_BYTES]
         return decode(value, fallback=None if value.isascii() else self._message_charset)
 
-    def _add_text(self, kind: str, data: bytes, charset: str | None) -> None:
+
+class _BodySummary(PartReader):
+    """Accumulates the text bodies and attachments of a message."""
+
+    def __init__(self, content: bytes) -> None:
+        super().__init__(content)
+        self._texts: dict[str, list[str]] = {"text": [], "html": []}
+        self._attachments: list[dict[str, Any]] = []
+
+    def add(self, entity: Entity) -> None:
+        data = decode_body(self._content[entity.body_start : entity.end], entity.encoding)
+        kind, disposition, name = self.classify(entity)
+        if kind is not None:
+            self._add_text(kind, entity, data)
+        else:
+            self._add_attachment(entity, data, disposition, name)
+
+    def _add_text(self, kind: str, entity: Entity, data: bytes) -> None:
         remaining_chars = MAX_TEXT_LENGTH - sum(map(len, self._texts[kind]))
         if remaining_chars <= 0:
             self.truncated = self.truncated or bool(data)
@@ -127,10 +152,7 @@ class _BodySummary:
         if len(data) > _MAX_TEXT_BYTES:  # cut before an ASCII byte or a UTF-8 lead byte, so that UTF-8 stays valid
             end = next((i for i in range(_MAX_TEXT_BYTES - 4, _MAX_TEXT_BYTES) if data[i] >> 6 != 2), _MAX_TEXT_BYTES)
             data, self.truncated = data[:end], True
-        fallback_charset = None
-        if not data.isascii():
-            fallback_charset = (find_html_charset(data) if kind == "html" else None) or self._message_charset
-        text = decode(data, charset, fallback=fallback_charset)
+        text = self.decode_text(entity, data)
         self.truncated = self.truncated or len(text) > remaining_chars
         if text:
             self._texts[kind].append(text[:remaining_chars])
@@ -159,7 +181,7 @@ class _BodySummary:
 
 
 def _describe_attachment(name: str, media_type: str, data: bytes) -> dict[str, Any]:
-    attachment: dict[str, Any] = {"filename": name[:_MAX_NAME_LENGTH]} if name else {}
+    attachment: dict[str, Any] = {"filename": name} if name else {}
     return attachment | {
         "type": media_type,
         "size": len(data),

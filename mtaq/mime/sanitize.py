@@ -61,7 +61,7 @@ _CHARSET_WORD = re.compile(rb"charset", re.IGNORECASE)
 #: Charsets in which bytes below 128 are always ASCII. Others are converted to UTF-8.
 _is_ascii_compatible = re.compile(r"utf-8|ascii|iso8859-\d+|cp125\d|koi8-[ru]").fullmatch
 # Follows HTML's tokenization rules from every possible tag start.
-_has_long_tag = re.compile(
+has_long_tag = re.compile(
     r"<[A-Za-z][^\t\n\f />]*+(?:[\t\n\f /]*+[^\t\n\f />][^\t\n\f />=]*+"
     r"(?>(?:[\t\n\f ]*+=[\t\n\f ]*+(?:\"[^\"]*+\"?|'[^']*+'?|[^\t\n\f >]*+))?))"
     rf"{{{MAX_ATTRIBUTES}}}"
@@ -348,5 +348,5 @@ def _is_within_parser_limits(text: str) -> bool:
         len(text) <= MAX_CHARACTERS
         and text.count("<") <= MAX_TAGS
         and text.count("&") <= MAX_REFERENCES
-        and not _has_long_tag(text)
+        and not has_long_tag(text)
     )

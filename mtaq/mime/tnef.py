@@ -1,4 +1,4 @@
-"""Extract attachments from TNEF containers, Outlook's ``winmail.dat`` (MS-OXTNEF).
+"""Extract the attachments and the body from TNEF containers, Outlook's ``winmail.dat`` (MS-OXTNEF).
 
 ``tnefparse`` trusts the counts in its input, so this module walks the objects, limits reads and opens embedded messages
 itself. Malformed data is skipped and reported as incomplete rather than raised.
@@ -16,11 +16,14 @@ from tnefparse import properties as mapi
 from tnefparse.codepage import Codepage
 from tnefparse.mapi import IMESSAGE_SIG, decode_mapi
 
-from mtaq.mime.charsets import decode
+from mtaq.mime.charsets import decode, find_html_charset
+from mtaq.mime.rtf import extract_rtf
 
 MAX_BYTES = 32 * 1024 * 1024
 MAX_ATTACHMENTS = 1_000
 MAX_DEPTH = 3
+#: Compressed RTF expands up to eight times, and is decoded in Python.
+MAX_RTF_BYTES = 256 * 1024
 
 _TNEF_SIGNATURE = b"\x78\x9f\x3e\x22"
 _MAX_OBJECTS = 10_000
@@ -56,7 +59,7 @@ def unpack(data: bytes, depth: int = 0) -> tuple[list[TnefAttachment], bool]:
     try:
         for tnef_object in _iter_objects(data):
             if tnef_object.name == TNEF.ATTOEMCODEPAGE:
-                codepage = Codepage(int.from_bytes(tnef_object.data[:4], "little")).best_guess() or codepage
+                codepage = _read_codepage(tnef_object) or codepage
             elif tnef_object.name == TNEF.ATTATTACHRENDDATA:
                 raw_attachments.append({})
             elif tnef_object.level == TNEF.LVL_ATTACHMENT and raw_attachments:
@@ -70,6 +73,48 @@ def unpack(data: bytes, depth: int = 0) -> tuple[list[TnefAttachment], bool]:
         attachments += inner_files
         is_complete = is_complete and is_inner_complete
     return attachments[:MAX_ATTACHMENTS], is_complete and len(attachments) <= MAX_ATTACHMENTS
+
+
+def read_body(data: bytes) -> tuple[str, str] | None:
+    """Return the text and the HTML of the message, each empty if absent, or ``None`` if they cannot be read."""
+    import compressed_rtf
+
+    if len(data) > MAX_BYTES:
+        return None
+    codepage, values = "cp1252", dict[int, Any]()
+    try:
+        for tnef_object in _iter_objects(data):
+            if tnef_object.name == TNEF.ATTOEMCODEPAGE:
+                codepage = _read_codepage(tnef_object) or codepage
+            elif tnef_object.name == TNEF.ATTBODY:
+                values.setdefault(mapi.MAPI_BODY, tnef_object.data)
+            elif tnef_object.name == TNEF.ATTMAPIPROPS:
+                properties = _decode_properties(tnef_object, codepage)
+                values |= {each.name: each.data for each in properties if each.name in _BODY_PROPERTIES}
+        text = values.get(mapi.MAPI_BODY) or values.get(mapi.MAPI_UNCOMPRESSED_BODY, "")
+        text = decode(text, codepage) if isinstance(text, bytes) else text
+        html = values.get(mapi.MAPI_BODY_HTML, "")
+        if isinstance(html, bytes):
+            charset = f"cp{values.get(mapi.MAPI_INTERNET_CODEPAGE)}"
+            html = decode(html, charset, fallback=find_html_charset(html) or codepage)
+        if not html and (rtf := values.get(mapi.MAPI_RTF_COMPRESSED)):
+            if len(rtf) > MAX_RTF_BYTES:
+                return None
+            rtf_text, html = extract_rtf(compressed_rtf.decompress(rtf + bytes(16)))  # tnefparse strips trailing NULs
+            text = rtf_text or text
+        return text.rstrip("\0"), html.rstrip("\0")
+    except Exception:  # both libraries raise arbitrary errors on malformed input
+        return None
+
+
+def _read_codepage(tnef_object: TNEFObject) -> Any:
+    return Codepage(int.from_bytes(tnef_object.data[:4], "little")).best_guess()
+
+
+def _decode_properties(tnef_object: TNEFObject, codepage: str) -> Any:
+    if int.from_bytes(tnef_object.data[:4], "little") > _MAX_PROPERTIES:
+        raise ValueError("too many MAPI properties")
+    return decode_mapi(_GuardedBytes(tnef_object.data), codepage)
 
 
 class _GuardedBytes(bytes):
@@ -104,10 +149,8 @@ def _read_attachment_properties(tnef_object: TNEFObject, codepage: str) -> dict[
         return {"octets": tnef_object.data}
     if tnef_object.name != TNEF.ATTATTACHMENT:
         return {}
-    if int.from_bytes(tnef_object.data[:4], "little") > _MAX_PROPERTIES:
-        raise ValueError("too many attachment properties")
     properties: dict[str, Any] = {}
-    for attribute in decode_mapi(_GuardedBytes(tnef_object.data), codepage):
+    for attribute in _decode_properties(tnef_object, codepage):
         if attribute.name in _PROPERTY_NAMES:
             properties[_PROPERTY_NAMES[attribute.name]] = attribute.data
         elif attribute.name == mapi.MAPI_ATTACH_DATA_OBJ:  # ``data`` would strip trailing NULs
@@ -115,6 +158,13 @@ def _read_attachment_properties(tnef_object: TNEFObject, codepage: str) -> dict[
     return properties
 
 
+_BODY_PROPERTIES = (
+    mapi.MAPI_BODY,
+    mapi.MAPI_UNCOMPRESSED_BODY,
+    mapi.MAPI_BODY_HTML,
+    mapi.MAPI_RTF_COMPRESSED,
+    mapi.MAPI_INTERNET_CODEPAGE,
+)
 _PROPERTY_NAMES = {
     mapi.MAPI_ATTACH_LONG_FILENAME: "long name",
     mapi.MAPI_ATTACH_FILENAME: "title",

@@ -6,6 +6,7 @@ import base64
 import hashlib
 import logging
 
+import compressed_rtf
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -13,8 +14,9 @@ from tnefparse import TNEF
 from tnefparse import properties as mapi
 from tnefparse.mapi import IMESSAGE_SIG
 
+from mtaq.mime.body import Body
 from mtaq.mime.describe import parse_full
-from mtaq.mime.tnef import MAX_ATTACHMENTS, unpack
+from mtaq.mime.tnef import MAX_ATTACHMENTS, MAX_RTF_BYTES, read_body, unpack
 
 SIGNATURE = b"\x78\x9f\x3e\x22\x01\x00"
 
@@ -140,6 +142,7 @@ def test_any_octets(octets: bytes, place: int) -> None:
     unpack(SIGNATURE + octets)
     unpack(TWO[:place] + octets + TWO[place:])
     unpack(TWO[:place])
+    read_body(SIGNATURE + item(TNEF.ATTMAPIPROPS, octets, level=1))
 
 
 def test_nothing_of_the_content_is_logged(caplog: pytest.LogCaptureFixture) -> None:
@@ -147,3 +150,69 @@ def test_nothing_of_the_content_is_logged(caplog: pytest.LogCaptureFixture) -> N
     with caplog.at_level(logging.DEBUG):
         unpack(SIGNATURE + CODEPAGE + attachment(b"a", b"one") + item(TNEF.ATTATTACHMENT, b"\x01\0\0\0secret" * 9))
     assert caplog.records == []
+
+
+def message_properties(*properties: bytes) -> bytes:
+    return item(TNEF.ATTMAPIPROPS, number(len(properties)) + b"".join(properties), level=1)
+
+
+def rtf_body(rtf: bytes) -> bytes:
+    return message_properties(data_property(mapi.MAPI_RTF_COMPRESSED, compressed_rtf.compress(rtf)))
+
+
+def read_mail(container: bytes, text: bytes = b"") -> Body:
+    return Body(
+        b"Content-Type: multipart/mixed; boundary=b\r\n\r\n--b\r\n\r\n" + text + b"\r\n--b\r\n"
+        b"Content-Type: application/ms-tnef; name=winmail.dat\r\nContent-Transfer-Encoding: base64\r\n\r\n"
+        + base64.encodebytes(container)
+        + b"\r\n--b--\r\n"
+    )
+
+
+UTF8_CODEPAGE = number(0x0003, 2) + number(mapi.MAPI_INTERNET_CODEPAGE, 2) + number(65001)
+
+
+@pytest.mark.parametrize(
+    ("objects", "text", "html"),
+    [
+        (item(TNEF.ATTBODY, b"gr\xfcn\0", level=1), "grün", ""),
+        (message_properties(text_property(mapi.MAPI_BODY, "5 €")), "5 €", ""),
+        (
+            message_properties(UTF8_CODEPAGE, data_property(mapi.MAPI_BODY_HTML, "12<div>34 €</div>".encode())),
+            "12\n34 €",
+            "12<div>34 €</div>",
+        ),
+        (
+            rtf_body(
+                rb"{\rtf1\ansi\ansicpg1252{\fonttbl{\f0\fcharset0 Arial;}{\f1\fcharset128 Mincho;}}{\*\generator X;}"
+                rb"\f0 gr\'fcn \{1\}\par {\f1 \'93\'fa\'96\'7b}\tab \u8364?5 \u-10179?\u-8704?{\pict\bin2 }}}!}"
+            ),
+            "grün {1}\r\n日本\t€5 😀!",
+            "",
+        ),
+        (
+            rtf_body(
+                rb"{\rtf1\ansi\ansicpg1251\fromhtml1{\*\htmltag64 <p>}\htmlrtf {\b\htmlrtf0 \'e4\'e0\htmlrtf }\par"
+                rb"\htmlrtf0{\*\htmltag72 </p>}}"
+            ),
+            "да",
+            "<p>да</p>",
+        ),
+    ],
+    ids=["attribute", "text property", "HTML property", "RTF", "HTML in RTF"],
+)
+def test_body_is_read_from_the_container(objects: bytes, text: str, html: str) -> None:
+    body = read_mail(SIGNATURE + CODEPAGE + objects + attachment(b"a.txt", b"one"))
+    assert (body.text, body.html) == (text, html)
+    assert body.attachments == [("a.txt", "application/octet-stream", b"one")]
+
+
+def test_text_part_is_preferred_to_its_copy_in_the_container() -> None:
+    assert read_mail(SIGNATURE + rtf_body(rb"{\rtf1 hello}"), text=b"Hello").text == "Hello"
+
+
+@pytest.mark.parametrize("rtf", [b"not compressed RTF", b"x" * (MAX_RTF_BYTES + 1)], ids=["corrupt", "too large"])
+def test_container_is_kept_if_its_body_cannot_be_read(rtf: bytes) -> None:
+    container = SIGNATURE + message_properties(data_property(mapi.MAPI_RTF_COMPRESSED, rtf)) + attachment(b"a", b"1")
+    files = {each.filename: each.content for each in read_mail(container).attachments}
+    assert files == {"winmail.dat": container, "a": b"1"}

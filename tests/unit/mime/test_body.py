@@ -1,0 +1,144 @@
+"""The text, HTML, attachments and reply text of a message."""
+
+from email.message import EmailMessage
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from mtaq.mime.body import Body
+from mtaq.mime.describe import MAX_TEXT_LENGTH
+from mtaq.mime.markup import MAX_TAGS, text_of_html
+from mtaq.mime.quotes import MAX_LINES, remove_quotes
+from mtaq.mime.rtf import extract_rtf
+
+
+def test_alternatives_and_attachments():
+    mail = EmailMessage()
+    mail.set_content("grün", charset="iso-8859-1", cte="quoted-printable")
+    mail.add_alternative("<p>green</p>", subtype="html")
+    mail.add_attachment(b"\0\xff", "application", "pdf", filename="Prüfung.pdf")
+    mail.add_attachment("notes", filename="notes.txt")
+    body = Body(mail.as_bytes())
+    assert (body.text, body.html) == ("grün\n", "<p>green</p>\n")
+    assert [(each.filename, each.content_type, each.content) for each in body.attachments] == [
+        ("Prüfung.pdf", "application/pdf", b"\0\xff"),
+        ("notes.txt", "text/plain", b"notes\n"),
+    ]
+
+
+def test_blank_plain_alternative_is_ignored():
+    mail = EmailMessage()
+    mail.set_content(" ")
+    mail.add_alternative("<p>green</p>", subtype="html")
+    assert Body(mail.as_bytes()).text == "green"
+
+
+def test_plain_footer_does_not_hide_an_html_body():
+    content = (
+        b"Content-Type: multipart/mixed; boundary=b\r\n\r\n"
+        b"--b\r\nContent-Type: text/html\r\n\r\n<p>Question</p>\r\n--b\r\n\r\nFooter\r\n--b--\r\n"
+    )
+    assert Body(content).text == "Question\nFooter"
+
+
+def test_long_text_is_not_truncated():
+    assert len(Body(b"\r\n" + b"x" * (MAX_TEXT_LENGTH + 1)).text) == MAX_TEXT_LENGTH + 1
+
+
+@pytest.mark.parametrize(
+    ("markup", "text"),
+    [
+        ("12<div>34", "12\n34"),
+        ("1<center>2</center>3<hr>4<section>5</section>", "1\n2\n3\n4\n5"),
+        ("<table><tr><th>Item<td>7<td>500<tr><td>8</table>", "Item 7 500\n8"),
+        ("can<b>cel</b> <span>1</span><span>2</span>", "cancel 12"),
+        ("<title>T</title><style>p{}</style><!--[if mso]><xml>96</xml><![endif]--><script>s</script>a", "a"),
+        ('<div style="DISPLAY: none">preview</div><p style="margin-top:9999em;padding-left:9999em">a', "a"),
+        ("a &lt; b &amp;lt; c < d&#1;", "a < b &lt; c < d"),
+        ('<a href="https://x.test/?a=1&amp;copy=2">Reset</a>.', "Reset <https://x.test/?a=1&copy=2>."),
+        ('<a href="https://x.test/">x.test</a>', "x.test"),
+        ("new<blockquote>a &amp;lt;<blockquote>b</blockquote></blockquote>more", "new\n> a &lt;\n> b\nmore"),
+        ('<?xml version="1.0" encoding="koi8-r"?><meta charset="koi8-r">grün', "grün"),
+        ("<html><body>one</body></html><p>footer", "one\n\nfooter"),
+        ("", ""),
+    ],
+)
+def test_html_becomes_readable_text(markup, text):
+    assert text_of_html(markup) == text
+
+
+@pytest.mark.parametrize(
+    "prefix",
+    ["<font>" * 3000, "<br>" * MAX_TAGS, "<p " + " ".join(f"a{n}" for n in range(600)) + ">"],
+    ids=["depth", "tags", "attributes"],
+)
+def test_html_past_the_limits_keeps_all_words(prefix):
+    markup = f"<title>T</title><!-- <p>no -->{prefix}12<div>3<b>4</b></div><td>5 &lt; 6</td><td>7"
+    assert text_of_html(markup).split() == ["12", "34", "5", "<", "6", "7"]
+
+
+def test_nested_lists_do_not_multiply_the_size():
+    markup = "<ul>" * 200 + "a<br>" * 500
+    assert len(text_of_html(markup)) < 5 * len(markup)
+
+
+HTML_PIECES = ["<a href='http://x&#1;'>", "</a>", "<blockquote>", "<td>", "<li>", "<ol>", "<pre>", "<o:p>", "&#xffff;"]
+RTF_PIECES = [b"{", b"}", rb"\u-1", rb"\uc-5", rb"\bin9", rb"\'", rb"\ansicpg0", rb"\*", rb"\htmltag", b"\\"]
+
+
+@given(st.lists(st.sampled_from(HTML_PIECES) | st.text(max_size=5)).map("".join))
+def test_any_html_gives_valid_text(markup):
+    remove_quotes(text_of_html(markup)).encode()
+
+
+@given(st.lists(st.sampled_from(RTF_PIECES) | st.binary(max_size=5)).map(b"".join))
+def test_any_rtf_gives_valid_text(rtf):
+    "".join(extract_rtf(rtf)).encode()
+
+
+ATTRIBUTION = "On Mon, 2 Mar 2026 at 10:00, Support <help@example.com> wrote:"
+HEADERS = "From: Support <help@example.com>\nSent: Monday, 2 March 2026 10:00\nTo: Ann\nSubject: Ticket\n\nOld"
+
+
+@pytest.mark.parametrize(
+    ("text", "reply"),
+    [
+        (f"Yes.\r\n\r\n{ATTRIBUTION}\r\n\r\n> Old\r\n>\r\n>> Older\r\n", "Yes."),
+        (f"{ATTRIBUTION}\n> Old\n\nYes.", "Yes."),
+        (f"Hi\n\n{ATTRIBUTION}\n> Size?\n\nLarge\n\n> Colour?\n\nRed\n-- \nAnn", "Hi\n\nLarge\n\nRed\n--\nAnn"),
+        ("Yes.\n\nOn Mon, 2 Mar 2026 at 10:00, Support <\nhelp@example.com> wrote:\n\n> Old", "Yes."),
+        (f"On 3 March, please.\n{ATTRIBUTION}\n> Old", "On 3 March, please."),
+        (f"Yes.\n{ATTRIBUTION}\nOld", "Yes."),
+        ("Ja.\n\nAm 02.03.26 um 10:00 schrieb Support:\n> Alt", "Ja."),
+        ("Oui.\n\nLe 2 mars 2026, Support a écrit\xa0:\n> Vieux", "Oui."),
+        ("はい。\n\n2026年3月2日(月) 10:00 Support <help@example.com>:\n> 前", "はい。"),
+        (f"Yes.\n\n-----Original Message-----\n{HEADERS}", "Yes."),
+        (f"Yes.\n\n________________________________\n{HEADERS}", "Yes."),
+        (f"Order: 17\nPhone: 555\n\n{HEADERS}", "Order: 17\nPhone: 555"),
+        (f"Date: Friday\n\n{HEADERS}", "Date: Friday"),
+        ("Ja.\n\nVon: Support\nGesendet: Montag\nAn: Ann\nBetreff: Ticket\n\nAlt", "Ja."),
+    ],
+)
+def test_quoted_original_is_removed(text, reply):
+    assert remove_quotes(text) == reply
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "Please book:\nFrom: Oslo\nTo: Rome\nDate: Friday\n\nThanks",
+        "On the form I wrote:\nsize 12",
+        "Yes.\n________________________________\nAnn, Sales",
+        "We need\n>= 5 boxes",
+        "line\n" * 2 * MAX_LINES + "end",
+    ],
+    ids=["headers", "attribution", "separator", "comparison", "long"],
+)
+def test_text_that_resembles_a_quote_is_kept(text):
+    assert remove_quotes(text) == text
+
+
+def test_reply_text_of_html_only_mail():
+    markup = f"<div>Yes.</div><div>{ATTRIBUTION.replace('<', '&lt;')}<br></div><blockquote>Old</blockquote>Thanks"
+    assert Body(b"Content-Type: text/html\r\n\r\n" + markup.encode()).reply_text == "Yes.\nThanks"
