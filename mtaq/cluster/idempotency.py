@@ -9,8 +9,8 @@ from pathlib import Path
 from mtaq.cluster.batcher import Batcher
 from mtaq.cluster.database import TIMEOUT_S, DatabaseUnavailable, SharedDatabase
 from mtaq.cluster.expiry import keep_deleting_expired
+from mtaq.localdb.group_commit import DiskError
 from mtaq.localdb.idempotency import IdempotencyKeys, KeyClaim
-from mtaq.model.errors import BrokerUnavailable
 from mtaq.telemetry.tasks import BackgroundTasks
 
 UPLOAD_PAGE_SIZE = 2000
@@ -92,5 +92,5 @@ class SharedIdempotencyKeys(IdempotencyKeys):
                     return
                 await self._claim_all(claims)
                 last_key = claims[-1].key
-            except (BrokerUnavailable, DatabaseUnavailable):
+            except (DiskError, DatabaseUnavailable):
                 await asyncio.sleep(UPLOAD_RETRY_S)

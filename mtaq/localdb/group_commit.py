@@ -4,7 +4,7 @@ There is no batching delay. The next batch accumulates while the current one syn
 a single write. A ``BatchStore`` defines the operations.
 
 Operations are either awaited (``execute``) or fire-and-forget (``post``). If a batch fails, awaited operations raise
-``BrokerUnavailable`` and posted ones are retained. The store is then reopened every half second until it works.
+``DiskError`` and posted ones are retained. The store is then reopened every half second until it works.
 """
 
 from __future__ import annotations
@@ -31,6 +31,13 @@ _CLOSE_TIMEOUT_S = 15.0
 
 #: Called in the event loop with each new state and its reason, which is empty for UP.
 OnState = Callable[[BrokerState, str], None]
+
+
+class DiskError(BrokerUnavailable):
+    """A local database cannot be read or written. A retry may succeed.
+
+    The base class is what scripts catch when the database is the embedded queue.
+    """
 
 
 class BatchStore(Protocol[_OpIn, _ResultOut]):
@@ -106,7 +113,7 @@ class GroupCommit(Generic[Op, Result]):
 
         Raises:
             ConfigError: Propagated from the store.
-            BrokerUnavailable: The store cannot be opened.
+            DiskError: The store cannot be opened.
         """
         self._loop = asyncio.get_running_loop()
         self._open_future: asyncio.Future[None] = self._loop.create_future()
@@ -121,10 +128,10 @@ class GroupCommit(Generic[Op, Result]):
         Cancelling the future withdraws the operation if it has not started.
 
         Raises:
-            BrokerUnavailable: The store is not open. Write failures are raised by the future.
+            DiskError: The store is not open. Write failures are raised by the future.
         """
         if not self._is_accepting:
-            raise BrokerUnavailable(f"{self._name} is not open")
+            raise DiskError(f"{self._name} is not open")
         future: asyncio.Future[Result] = self._loop.create_future()
         self._pending.put(_QueuedOperation(op, future, size_bytes))
         return future
@@ -133,7 +140,7 @@ class GroupCommit(Generic[Op, Result]):
         """Submit *op* and wait up to *timeout_s* for its result.
 
         Raises:
-            BrokerUnavailable: The write failed or timed out; after a timeout it may still be applied.
+            DiskError: The write failed or timed out; after a timeout it may still be applied.
         """
         future = self.submit(op, size_bytes=size_bytes)
         deadline = self._loop.time() + timeout_s
@@ -149,9 +156,7 @@ class GroupCommit(Generic[Op, Result]):
             if deadline > now:
                 self._timer.set(deadline)
             elif not future.done():
-                future.set_exception(
-                    BrokerUnavailable(f"{self._name}: the write did not complete within {timeout_s:g} s")
-                )
+                future.set_exception(DiskError(f"{self._name}: the write did not complete within {timeout_s:g} s"))
 
     def post(self, op: Op) -> None:
         """Queue *op* without waiting. It is applied in order and retried until the process exits."""
@@ -220,7 +225,7 @@ class GroupCommit(Generic[Op, Result]):
 
     def _write(self, operations: Sequence[Op]) -> Sequence[Result | Exception]:
         if self.state is BrokerState.DOWN and time.monotonic() < self._retry_at:
-            raise BrokerUnavailable("a recent write failed; waiting to retry")
+            raise DiskError("a recent write failed; waiting to retry")
         try:
             results = self._call_store(operations)
         except Exception as error:
@@ -242,7 +247,7 @@ class GroupCommit(Generic[Op, Result]):
     def _wrap_error(self, error: Exception) -> Exception:
         if isinstance(error, ConfigError):
             return error
-        failure = BrokerUnavailable(f"{self._name}: {error}")
+        failure = DiskError(f"{self._name}: {error}")
         failure.__cause__ = error
         return failure
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from mtaq.localdb.local_store import LocalStore, StoreSpec
+from mtaq.localdb.local_store import PRUNE_BATCH_SIZE, LocalStore, StoreSpec
 
 FORMAT_VERSION = 1
 
@@ -23,7 +23,7 @@ CREATE TABLE claims (
 ) WITHOUT ROWID;
 CREATE INDEX by_end ON claims (expires_at);
 """
-_PRUNE = "DELETE FROM claims WHERE key IN (SELECT key FROM claims WHERE expires_at <= ? ORDER BY expires_at LIMIT 1000)"
+_PRUNE = "DELETE FROM claims WHERE key IN (SELECT key FROM claims WHERE expires_at <= ? ORDER BY expires_at LIMIT ?)"
 
 
 class KeyClaim(NamedTuple):
@@ -51,7 +51,7 @@ class IdempotencyKeys:
                 path=directory / "claims.db",
                 schema=_SCHEMA,
                 format_version=FORMAT_VERSION,
-                prune=self._prune,
+                prune=lambda connection: connection.execute(_PRUNE, (self._now(), PRUNE_BATCH_SIZE)).rowcount,
                 prune_interval_s=10.0,
                 timeout_s=30.0,
             )
@@ -61,7 +61,7 @@ class IdempotencyKeys:
         """Open the database if it exists, so that errors surface at startup.
 
         Raises:
-            BrokerUnavailable: It cannot be opened.
+            DiskError: It cannot be opened.
             ConfigError: It was written by a newer version.
         """
         if self._store.exists():
@@ -74,7 +74,7 @@ class IdempotencyKeys:
             ttl_s: The lifetime of a new claim. Existing claims are not extended.
 
         Raises:
-            BrokerUnavailable: The claim's state is unknown.
+            DiskError: The claim's state is unknown.
             ConfigError: The database was written by a newer version.
         """
 
@@ -112,8 +112,3 @@ class IdempotencyKeys:
         query = "SELECT key, owner, expires_at - :now FROM claims WHERE key = :key AND expires_at > :now"
         row = connection.execute(query, {"key": key, "now": self._now()}).fetchone()
         return None if row is None else KeyClaim(*row)
-
-    def _prune(self, connection: sqlite3.Connection) -> None:
-        """Delete up to 1,000 expired claims, keeping the transaction short."""
-        connection.execute(_PRUNE, (self._now(),))
-        connection.execute("PRAGMA incremental_vacuum(256)").fetchall()

@@ -6,7 +6,7 @@ its results must be published again; a settled one needs only the ack.
 
 All processes of a host share one file. Entries expire after 7 days, or 60 if unsettled. Nothing expires in the first
 hour after startup, so that redeliveries after long downtime or a clock correction are still recognized. Disk errors
-raise ``BrokerUnavailable`` and are retried automatically.
+raise ``DiskError`` and are retried automatically.
 
 A cluster uses this journal only during database outages; see ``mtaq.deliver.shared_journal``.
 """
@@ -22,9 +22,8 @@ from typing import Any, NamedTuple, cast
 
 import orjson
 
-from mtaq.localdb.file_locks import RangeLocks
 from mtaq.localdb.group_commit import GroupCommit, OnState
-from mtaq.localdb.sqlite_file import SqliteFile, make_private_directory
+from mtaq.localdb.local_store import PRUNE_BATCH_SIZE, PrunedStore, StoreSpec
 from mtaq.model.outcome import Outcome
 
 FORMAT_VERSION = 1
@@ -56,10 +55,7 @@ _LIST = """
     SELECT key, data, settled, recorded_at FROM entries
     WHERE recorded_at BETWEEN :since AND :until AND (recorded_at < :until OR key < :key)
     ORDER BY recorded_at DESC, key DESC LIMIT :limit"""
-_PRUNE_BATCH_SIZE = 1000
 _PRUNE_INTERVAL_S = 10.0
-#: Prune interval while there is a backlog, so that pruning keeps up with writes.
-_PRUNE_BACKLOG_INTERVAL_S = 0.1
 _FIRST_PRUNE_DELAY_S = 3600.0
 
 
@@ -122,7 +118,19 @@ class Journal(GroupCommit[_Operation, _Result]):
             on_state: Called when writes fail and when they recover.
             clock: Returns Unix time, for retention.
         """
-        super().__init__(_JournalStore(directory, clock), name=f"delivery journal {directory}", on_state=on_state)
+
+        def prune(connection: sqlite3.Connection) -> int:
+            now = int(clock())
+            return connection.execute(
+                _PRUNE, (now - RETENTION_S, now - UNSETTLED_RETENTION_S, PRUNE_BATCH_SIZE)
+            ).rowcount
+
+        spec = StoreSpec(
+            name="delivery journal", path=directory / "journal.db", schema=_SCHEMA, format_version=FORMAT_VERSION,
+            prune=prune, prune_interval_s=_PRUNE_INTERVAL_S, first_prune_delay_s=_FIRST_PRUNE_DELAY_S,
+            timeout_s=_TIMEOUT_S,
+        )  # fmt: skip
+        super().__init__(_JournalStore(spec, clock), name=f"{spec.name} {directory}", on_state=on_state)
 
     def record(self, key: bytes, outcome: Mapping[str, object], *, settled: bool = False) -> Awaitable[object]:
         """Durably record an outcome, replacing any earlier entry.
@@ -133,7 +141,7 @@ class Journal(GroupCommit[_Operation, _Result]):
             settled: True if the outcome has no retries, bounces or results to publish.
 
         Raises:
-            BrokerUnavailable: The write failed.
+            DiskError: The write failed.
         """
         return self.execute(_RecordOperation(key, orjson.dumps(outcome), settled), timeout_s=_TIMEOUT_S)
 
@@ -145,7 +153,7 @@ class Journal(GroupCommit[_Operation, _Result]):
         """Return the entry recorded for *key* by any process, or ``None``.
 
         Raises:
-            BrokerUnavailable: The read failed, so it is unknown whether an entry exists.
+            DiskError: The read failed, so it is unknown whether an entry exists.
         """
         return cast("Awaitable[JournalEntry | None]", self.execute(_LookupOperation(key), timeout_s=_TIMEOUT_S))
 
@@ -158,7 +166,7 @@ class Journal(GroupCommit[_Operation, _Result]):
             after: The last entry of the previous page.
 
         Raises:
-            BrokerUnavailable: The read failed.
+            DiskError: The read failed.
         """
         until, key = (2**62, b"") if after is None else (after.recorded_at, after.key)
         return cast(
@@ -166,38 +174,21 @@ class Journal(GroupCommit[_Operation, _Result]):
         )
 
 
-class _JournalStore:
-    """The ``BatchStore`` for the journal."""
-
-    idle_timeout_s = _PRUNE_INTERVAL_S
-
-    def __init__(self, directory: Path, clock: Callable[[], float]) -> None:
-        self._directory = directory
+class _JournalStore(PrunedStore[_Operation, _Result]):
+    def __init__(self, spec: StoreSpec, clock: Callable[[], float]) -> None:
+        super().__init__(spec)
         self._clock = clock
-        self._locks: RangeLocks | None = None
-        self._file: SqliteFile | None = None
-        self._next_prune_at = time.monotonic() + _FIRST_PRUNE_DELAY_S
 
     def open(self) -> None:
-        if self._locks is None or self._file is None:
-            make_private_directory(self._directory)
-            self._locks = RangeLocks(self._directory / "locks")
-            self._file = SqliteFile(
-                self._directory / "journal.db", self._locks, schema=_SCHEMA, format_version=FORMAT_VERSION
-            )
-        self._file.open()
-        with self._file.transaction() as connection:
+        super().open()
+        assert self._file is not None
+        with self._file.transaction() as connection:  # proves that the disk has room
             connection.execute("UPDATE probe SET content = randomblob(65536)")
 
-    def execute_batch(self, operations: Sequence[_Operation]) -> Sequence[_Result]:
-        assert self._file is not None, "not open"
-        if all(isinstance(operation, _LookupOperation) for operation in operations):
-            return self._apply(self._file.connection, operations)
-        with self._file.transaction() as connection:
-            self._prune(connection)
-            return self._apply(connection, operations)
+    def writes(self, operation: _Operation) -> bool:
+        return not isinstance(operation, _LookupOperation)
 
-    def _apply(self, connection: sqlite3.Connection, operations: Sequence[_Operation]) -> list[_Result]:
+    def apply(self, connection: sqlite3.Connection, operations: Sequence[_Operation]) -> list[_Result]:
         """Apply *operations* in order, combining consecutive ones of the same type.
 
         Fewer statements matter because the thread must reacquire the GIL after each one.
@@ -222,32 +213,6 @@ class _JournalStore:
                     )
                 results += [None] * len(chunk)
         return results
-
-    def idle(self) -> None:
-        assert self._file is not None, "not open"
-        with self._file.transaction() as connection:
-            self._prune(connection)
-
-    def _prune(self, connection: sqlite3.Connection) -> None:
-        """Delete up to 1,000 old entries, keeping the transaction short."""
-        if (now := time.monotonic()) >= self._next_prune_at:
-            wall_time = int(self._clock())
-            pruned_count = connection.execute(
-                _PRUNE, (wall_time - RETENTION_S, wall_time - UNSETTLED_RETENTION_S, _PRUNE_BATCH_SIZE)
-            ).rowcount
-            connection.execute("PRAGMA incremental_vacuum(256)").fetchall()
-            self._next_prune_at = now + (
-                _PRUNE_BACKLOG_INTERVAL_S if pruned_count == _PRUNE_BATCH_SIZE else _PRUNE_INTERVAL_S
-            )
-
-    def close(self) -> None:
-        if self._file is not None:
-            self._file.close()
-
-    def shutdown(self) -> None:
-        self.close()
-        if self._locks is not None:
-            self._locks.close()
 
 
 def _list_entries(connection: sqlite3.Connection, request: _ListOperation) -> list[ListedEntry]:

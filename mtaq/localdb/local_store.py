@@ -1,6 +1,6 @@
 """A small SQLite database that the processes of one host share, created on first use and written with group commit.
 
-Operations are functions that run in the commit thread. Disk errors raise ``BrokerUnavailable`` and are retried
+Operations are functions that run in the commit thread. Disk errors raise ``DiskError`` and are retried
 automatically; a database written by a newer version raises ``ConfigError``.
 """
 
@@ -9,23 +9,30 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from mtaq.localdb.file_locks import RangeLocks
 from mtaq.localdb.group_commit import GroupCommit
 from mtaq.localdb.sqlite_file import SqliteFile, make_private_directory
 
 T = TypeVar("T")
+Op = TypeVar("Op")
+
+#: The most rows that one prune should delete, to keep its transaction short.
+PRUNE_BATCH_SIZE = 1000
+#: The interval between prunes while they delete full batches, so that they keep up with the writes.
+PRUNE_BACKLOG_INTERVAL_S = 0.1
 
 
 class StoreSpec(NamedTuple):
-    """The definition of a ``LocalStore`` database.
+    """The definition of a database.
 
     Attributes:
         name: Used in error messages.
-        prune: Deletes expired rows; called every *prune_interval_s* inside a transaction.
+        prune: Deletes expired rows and returns their number; called every *prune_interval_s* inside a transaction.
         timeout_s: The longest wait for an operation.
     """
 
@@ -33,9 +40,10 @@ class StoreSpec(NamedTuple):
     path: Path
     schema: str
     format_version: int
-    prune: Callable[[sqlite3.Connection], object]
+    prune: Callable[[sqlite3.Connection], int]
     prune_interval_s: float
     timeout_s: float
+    first_prune_delay_s: float = 0.0
 
 
 class _Operation(NamedTuple):
@@ -49,7 +57,7 @@ class LocalStore:
     def __init__(self, spec: StoreSpec) -> None:
         self._spec = spec
         self._committer: GroupCommit[_Operation, Any] = GroupCommit(
-            _BatchRunner(spec), name=f"{spec.name} {spec.path.parent}"
+            _FunctionStore(spec), name=f"{spec.name} {spec.path.parent}"
         )
         self._start_task: asyncio.Task[None] | None = None
 
@@ -86,17 +94,26 @@ class LocalStore:
         await self._committer.close()
 
 
-class _BatchRunner:
-    """The ``BatchStore`` of a ``LocalStore``."""
+class PrunedStore(ABC, Generic[Op, T]):
+    """A ``BatchStore`` in a SQLite file, which deletes expired rows as it goes. Subclasses define the operations."""
 
     def __init__(self, spec: StoreSpec) -> None:
         self.idle_timeout_s = spec.prune_interval_s
         self._spec = spec
         self._locks: RangeLocks | None = None
         self._file: SqliteFile | None = None
-        self._next_prune_at = 0.0
+        self._next_prune_at = time.monotonic() + spec.first_prune_delay_s
+
+    @abstractmethod
+    def writes(self, operation: Op) -> bool:
+        """Return whether *operation* needs the write lock."""
+
+    @abstractmethod
+    def apply(self, connection: sqlite3.Connection, operations: Sequence[Op]) -> Sequence[T]:
+        """Run *operations* in order, and return a result for each."""
 
     def open(self) -> None:
+        """Open the database, creating it if needed."""
         spec = self._spec
         if self._locks is None or self._file is None:
             make_private_directory(spec.path.parent)
@@ -105,30 +122,42 @@ class _BatchRunner:
         self._file.open()
         self.idle()
 
-    def execute_batch(self, operations: Sequence[_Operation]) -> Sequence[object]:
+    def execute_batch(self, operations: Sequence[Op]) -> Sequence[T]:
+        """Run *operations*, and prune if that is due. A batch that only reads takes no lock."""
         assert self._file is not None, "not open"
-        if not any(operation.writes for operation in operations) and time.monotonic() < self._next_prune_at:
-            return [operation.run(self._file.connection) for operation in operations]
+        if operations and not any(map(self.writes, operations)) and time.monotonic() < self._next_prune_at:
+            return self.apply(self._file.connection, operations)
         with self._file.transaction() as connection:
             self._prune(connection)
-            return [operation.run(connection) for operation in operations]
+            return self.apply(connection, operations)
 
     def idle(self) -> None:
-        assert self._file is not None, "not open"
-        with self._file.transaction() as connection:
-            self._prune(connection)
+        """Prune if that is due."""
+        self.execute_batch(())
 
     def _prune(self, connection: sqlite3.Connection) -> None:
         if (now := time.monotonic()) >= self._next_prune_at:
-            self._spec.prune(connection)
-            self._next_prune_at = now + self._spec.prune_interval_s
+            has_backlog = self._spec.prune(connection) >= PRUNE_BATCH_SIZE
+            connection.execute("PRAGMA incremental_vacuum(256)").fetchall()
+            self.idle_timeout_s = PRUNE_BACKLOG_INTERVAL_S if has_backlog else self._spec.prune_interval_s
+            self._next_prune_at = now + self.idle_timeout_s
 
     def close(self) -> None:
+        """Close the file; it can be opened again."""
         if self._file is not None:
             self._file.close()
 
     def shutdown(self) -> None:
+        """Close the file and its locks."""
         self.close()
         if self._locks is not None:
             self._locks.close()
             self._locks = self._file = None
+
+
+class _FunctionStore(PrunedStore[_Operation, object]):
+    def writes(self, operation: _Operation) -> bool:
+        return operation.writes
+
+    def apply(self, connection: sqlite3.Connection, operations: Sequence[_Operation]) -> Sequence[object]:
+        return [operation.run(connection) for operation in operations]

@@ -84,7 +84,7 @@ class QuotaExceeded(Exception):
 class QuotaStore:
     """One process's access to the quota counts. Create it after forking, and only once.
 
-    Its methods raise ``BrokerUnavailable`` on a disk error, and ``ConfigError`` if a newer version wrote the database.
+    Its methods raise ``DiskError`` on a disk error, and ``ConfigError`` if a newer version wrote the database.
     """
 
     def __init__(self, data_directory: Path, *, clock: Callable[[], float] = time.time) -> None:
@@ -165,8 +165,9 @@ class QuotaStore:
     def _get_current_minute(self) -> int:
         return int(self._clock() // 60)
 
-    def _prune(self, connection: sqlite3.Connection) -> None:
-        connection.execute("DELETE FROM usage WHERE minute < ?", (self._get_current_minute() - DAY_MINUTES,))
+    def _prune(self, connection: sqlite3.Connection) -> int:
+        minute = self._get_current_minute()
+        return connection.execute("DELETE FROM usage WHERE minute < ?", (minute - DAY_MINUTES,)).rowcount
 
 
 def _read_usage(connection: sqlite3.Connection, minute: int, account: str = "") -> dict[str, QuotaUsage]:

@@ -7,14 +7,16 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
 import pytest
 
 from mtaq.localdb import idempotency as module
 from mtaq.localdb.idempotency import IdempotencyKeys
+from mtaq.localdb.local_store import StoreSpec
 from mtaq.model.errors import BrokerUnavailable, ConfigError
+from tests.support.patience import until
 
 PROJECT = Path(__file__).parents[3]
 KEY = b"k" * 32
@@ -137,3 +139,12 @@ async def test_closing_what_was_never_asked_does_nothing(tmp_path: Path) -> None
     async with opened(tmp_path / "keys") as keys:
         await keys.start()
     assert not (tmp_path / "keys").exists()
+
+
+async def test_backlog_of_expired_keys_is_pruned_without_waiting_for_the_interval(tmp_path, monkeypatch):
+    monkeypatch.setattr(module, "StoreSpec", lambda **spec: StoreSpec(**spec | {"prune_interval_s": 86400}))
+    async with opened(tmp_path) as keys:
+        await asyncio.gather(*(keys.claim(b"%032d" % number, "owner", ttl_s=1) for number in range(3500)))
+    async with opened(tmp_path, now=2e9):
+        with closing(sqlite3.connect(tmp_path / "claims.db")) as connection:
+            await until(lambda: connection.execute("SELECT count(*) FROM claims").fetchall() == [(0,)])

@@ -183,7 +183,7 @@ async def test_many_at_once_keep_their_order(tmp_path: Path, schema: str) -> Non
 async def test_forgetting_keeps_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """More old entries than go at a time do not wait for the next round."""
     monkeypatch.setattr(journal_module, "_FIRST_PRUNE_DELAY_S", 0.0)
-    monkeypatch.setattr(journal_module, "_PRUNE_BACKLOG_INTERVAL_S", 0.0)
+    monkeypatch.setattr("mtaq.localdb.local_store.PRUNE_BACKLOG_INTERVAL_S", 0.0)
     async with opened(tmp_path, now=1e9) as journal:
         await asyncio.gather(*(journal.record(key, ENTRY, settled=True) for key in MANY_KEYS))
     async with opened(tmp_path, now=1e9 + 8 * DAY_S) as journal:
