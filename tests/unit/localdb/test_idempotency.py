@@ -145,6 +145,7 @@ async def test_backlog_of_expired_keys_is_pruned_without_waiting_for_the_interva
     monkeypatch.setattr(module, "StoreSpec", lambda **spec: StoreSpec(**spec | {"prune_interval_s": 86400}))
     async with opened(tmp_path) as keys:
         await asyncio.gather(*(keys.claim(b"%032d" % number, "owner", ttl_s=1) for number in range(3500)))
-    async with opened(tmp_path, now=2e9):
+    async with opened(tmp_path, now=2e9) as keys:
+        await keys.start()
         with closing(sqlite3.connect(tmp_path / "claims.db")) as connection:
             await until(lambda: connection.execute("SELECT count(*) FROM claims").fetchall() == [(0,)])
