@@ -1,15 +1,14 @@
-"""Queues that were declared before the cluster had all its nodes stay where they are, and the log says so."""
+"""Queues that were declared before the cluster had all its nodes are logged as under-replicated."""
 
 from __future__ import annotations
-
-from datetime import UTC, datetime
 
 import pytest
 
 from mtaq.broker.setup import prepare_queues
 from mtaq.config import load
-from mtaq.telemetry.events import EventLog, Record
+from tests.support.ports import free_port
 from tests.support.rabbitmq_cluster import best_server, running_cluster
+from tests.unit.receive.fakes import event_log
 
 SERVER = best_server()
 
@@ -22,29 +21,23 @@ pytestmark = [
 ]
 
 
-class Lines(list[Record]):
-    """A log in memory."""
-
-    def write(self, _level: int, record: Record) -> None:
-        """Keep a line."""
-        self.append(record)
-
-
-async def told(address: str) -> list[tuple[str, str]]:
-    """Prepare the queues as an instance does at its start; return those that it complains of, and why."""
-    lines = Lines()
-    settings = load(path=None, environ={}, overrides=[f"--rabbitmq-address={address}", "--smtp-range=127.0.0.1"])
-    await prepare_queues(settings, EventLog(lines, node="test", clock=lambda: datetime.now(UTC)))
-    return [(line["queue"], line["reason"]) for line in lines if line["event"] == "queue.few_members"]
+async def read_warnings(address, management_port):
+    events, lines = event_log()
+    overrides = [f"--rabbitmq-address={address}", f"--rabbitmq-management=http://127.0.0.1:{management_port}"]
+    await prepare_queues(load(path=None, environ={}, overrides=overrides), events)
+    return [(line["queue"], line["reason"]) for line in lines.records if line["event"] == "queue.few_members"]
 
 
-async def test_queues_that_stay_on_the_first_node_are_named_until_they_have_grown() -> None:
-    """Two nodes that join later keep no queue by themselves; ``rabbitmq-queues grow`` mends it."""
+async def test_under_replicated_queues_are_logged_until_they_have_grown():
     with running_cluster(1) as cluster:
-        first = cluster.nodes[0]
-        assert await told(cluster.address) == []  # a single node is configured, so nobody counts on a second
+        first, port = cluster.nodes[0], free_port()
+        assert await read_warnings(cluster.address, port) == []
         cluster.grow("later1@localhost", "later2@localhost")
-        assert await told(cluster.address) == [("dead, outbox, inbox", f"only on {first.name}")]
+        assert await read_warnings(cluster.address, port) == []  # startup does not depend on the plugin
+        listener = f'[{{port, {port}}}, {{ip, "127.0.0.1"}}]'
+        first.ctl("eval", f"application:set_env(rabbitmq_management, tcp_config, {listener}).")
+        first.tool("rabbitmq-plugins", "enable", "rabbitmq_management", timeout_s=240)
+        assert await read_warnings(cluster.address, port) == [("dead, outbox, inbox", f"only on {first.name}")]
         for node in cluster.nodes[1:]:
             first.tool("rabbitmq-queues", "grow", node.name, "all", timeout_s=240)
-        assert await told(cluster.address) == []
+        assert await read_warnings(cluster.address, port) == []

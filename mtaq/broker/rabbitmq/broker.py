@@ -7,6 +7,7 @@ is opened on first use. Both reconnect automatically; publishes raise ``BrokerUn
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
@@ -20,7 +21,7 @@ from mtaq.broker.rabbitmq.fanout import FanoutSubscription, broadcast
 from mtaq.broker.rabbitmq.ladder import RUNGS, rung_name
 from mtaq.broker.rabbitmq.link import AmqpLink
 from mtaq.broker.rabbitmq.log_filter import install_log_filter
-from mtaq.broker.rabbitmq.members import queue_members
+from mtaq.broker.rabbitmq.management import ManagementApi
 from mtaq.broker.rabbitmq.publish import Publisher
 from mtaq.broker.rabbitmq.scan import QueueScanner, ScanRequest
 from mtaq.broker.rabbitmq.topology import Topology
@@ -34,6 +35,9 @@ from mtaq.model.queue_message import (
     get_parent_outbox,
     urgent_queue,
 )
+
+#: Startup waits this long if a firewall drops connections to the management API.
+_MEMBERS_TIMEOUT_S = 5.0
 
 
 class RabbitMQBroker:
@@ -188,11 +192,15 @@ class RabbitMQBroker:
         return replace(depth, delayed=delayed)
 
     async def members(self, queues: Sequence[str]) -> Mapping[str, frozenset[str]]:
-        """Return the nodes that replicate each queue. Requires RabbitMQ 4.0 or later."""
-        if self._publish_link.server_version < (4,):
-            return {}
-        assert isinstance(self._options.addresses, RabbitMQAddress)
-        return await queue_members(self._publish_link, self._options.addresses, queues)
+        """Return the nodes that replicate each quorum queue, if the management API is available."""
+        address = replace(self._address, nodes=self._publish_link.nodes)  # the first configured node may be down
+        api = ManagementApi.locate(address, self._options.management_url, verify=self._options.verify)
+        if api is not None:
+            with contextlib.suppress(OSError):  # includes TimeoutError
+                async with asyncio.timeout(_MEMBERS_TIMEOUT_S):
+                    members = {queue.get("name"): queue.get("members") for queue in await api.list_queues(queues)}
+                return {queue: frozenset(nodes) for queue in queues if (nodes := members.get(queue))}
+        return {}
 
     async def broadcast(self, exchange: str, body: bytes, *, timeout_s: float) -> None:
         """Publish *body* to a fanout exchange."""

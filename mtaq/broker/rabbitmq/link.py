@@ -18,8 +18,6 @@ from aio_pika.exceptions import CONNECTION_EXCEPTIONS
 from aiormq.abc import AbstractConnection
 from aiormq.channel import Channel
 from aiormq.connection import (
-    Connection,
-    SSLContextProvider,
     TCPTransportFactory,
     TLSTransportFactory,
     TransportFactory,
@@ -147,15 +145,6 @@ class AmqpLink:
                 channel = await connection.channel(publisher_confirms=confirms, on_return_raises=False)
         assert isinstance(channel, Channel)
         return channel, wire
-
-    async def open_raw_stream(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Open a raw TCP or TLS stream to a node, for AMQP 1.0. The caller must close it."""
-        context_provider = SSLContextProvider(
-            ssl_context=None, ssl_certs=Connection(self._url).ssl_certs, loop=asyncio.get_running_loop()
-        )
-        return await _NodeRotation(self._address, self._timeout_s).create(
-            self._url, ssl_context_provider=context_provider
-        )
 
     async def close(self) -> None:
         """Close the connection within a few seconds. Never raises."""
