@@ -28,8 +28,16 @@ MAX_RECIPIENTS = 100
 
 #: Common mailer daemon names. A substring test rules out most mail before the regex runs.
 _DAEMON_NAMES = (b"mailer-daemon", b"mailerdaemon", b"postmaster", b"mail delivery", b"postoffice", b"post_office")
-_is_from_daemon = re.compile(rb"^from:[^\n]*(?:" + b"|".join(_DAEMON_NAMES) + rb")", re.MULTILINE).search
+_is_from_daemon = re.compile(rb"^from:(?:.|\n[ \t])*(?:" + b"|".join(_DAEMON_NAMES) + rb")", re.MULTILINE).search
 _is_auto_reply = re.compile(rb"^auto-submitted:[ \t]*auto-replied", re.MULTILINE).search
+#: The marks of an automatic response (RFC 3834 §5 and its predecessors). Mail servers put them on bounces too.
+_is_automatic = re.compile(
+    rb"^(?:auto-submitted:[ \t]*auto-|x-auto-?(?:reply|respond|response-suppress)|precedence:[ \t]*auto.?reply)",
+    re.MULTILINE,
+).search
+_has_auto_reply_subject = re.compile(
+    rb"^subject:[ \t]*(?:auto(?:matic|mated)?[ -]?(?:reply|response)|auto:|out of (?:the )?office)", re.MULTILINE
+).search
 _is_address = re.compile(r"[A-Za-z0-9.!#$%&'*+/=?^_`|~-]{1,64}@[A-Za-z0-9._-]{1,255}").fullmatch
 _LONG_LINE = re.compile(rb"([^\n]{%d})[^\n]+" % MAX_LINE_BYTES)
 
@@ -66,6 +74,8 @@ def parse_nonstandard_bounce(content: bytes, parts: Iterable[ReportPart], recipi
     Raises:
         NotAReport: The format is not recognized.
     """
+    if _is_personal_auto_reply(lowercase_header(content)):
+        raise NotAReport("an automatic reply")
     temporary_failures, permanent_failures = _scan_failures(content)
     recipients = [_make_recipient_entry(address, "delayed") for address in temporary_failures]
     recipients += [_make_recipient_entry(address, "failed") for address in permanent_failures]
@@ -77,6 +87,13 @@ def parse_nonstandard_bounce(content: bytes, parts: Iterable[ReportPart], recipi
     if original_summary is not None:
         properties["original"] = original_summary
     return Report("dsn", properties)
+
+
+def _is_personal_auto_reply(header: bytes) -> bool:
+    """Return whether this is a mailbox's automatic reply, whose text may name addresses that did not fail."""
+    if b"x-failed-recipients:" in header:
+        return False
+    return bool(_has_auto_reply_subject(header) or (_is_automatic(header) and not _is_from_daemon(header)))
 
 
 def _make_recipient_entry(address: str, action: str) -> dict[str, str]:

@@ -118,3 +118,25 @@ def test_hostile_bounces(caplog: pytest.LogCaptureFixture) -> None:
             read(head + QMAIL[:60] + b"\r\n\r\n" + text, "")
             read(head + text, "")
     assert caplog.records == []
+
+
+@pytest.mark.parametrize(
+    "header",
+    [
+        b"From: ann@remote.example\r\nAuto-Submitted: auto-replied",
+        b"From: ann@remote.example\r\nAuto-Submitted: auto-generated",
+        b"From: ann@remote.example\r\nX-Autoreply: yes",
+        b"From: ann@remote.example\r\nPrecedence: auto_reply",
+        b"From: ann@remote.example\r\nSubject: Out of Office: Spring",
+        b"From: postmaster@remote.example\r\nSubject: Automatic reply: Spring",
+    ],
+)
+def test_auto_reply_that_names_a_colleague_is_not_a_bounce(header: bytes) -> None:
+    text = b"\r\n\r\nI have left the company. Please resend your message to:\r\n\r\nsales@remote.example\r\n"
+    assert read(header + text, "", recipient=VERP) is None
+
+
+@pytest.mark.parametrize("author", [b"MAILER-DAEMON@", b"Server\r\n <MAILER-DAEMON@"])
+def test_bounce_from_a_daemon_may_be_marked_as_auto_replied(author: bytes) -> None:
+    report = read(b"Auto-Submitted: auto-replied\r\n" + QMAIL.replace(b"MAILER-DAEMON@", author), "")
+    assert report["recipients"] == [{"final-recipient": "gone@remote.example", "action": "failed"}]
