@@ -60,14 +60,18 @@ class EnvelopeHandler:
         policy, user = context.policy, context.connection.user
         if policy.options.smtp_auth_required and user is None:
             return self._reject(codes.AUTH_REQUIRED, context, mail_command.reverse_path)
-        if user is not None and self._sender_guard is not None:
+        # A probe can never send content, so it is exempt from the checks on the sender's address.
+        is_exempt = bool(policy.options.smtp_probe_senders) and is_probe(mail_command.reverse_path, policy.options)
+        if user is not None and self._sender_guard is not None and not is_exempt:
             sender_rejection = self._sender_guard.check_sender(user, mail_command.reverse_path)
             if sender_rejection is not None:
                 return self._reject(sender_rejection.reply, context, mail_command.reverse_path)
         limit = policy.options.smtp_rate_per_ip
         if limit is not None and self._is_rate_limited(limit, context.connection.remote_ip):
             return self._reject(codes.RATE_EXCEEDED, context, mail_command.reverse_path)
-        if policy.hook is None and _passes_without_lookup(mail_command.reverse_path, policy.options.smtp_sender_domain):
+        if is_exempt or (
+            policy.hook is None and _passes_without_lookup(mail_command.reverse_path, policy.options.smtp_sender_domain)
+        ):
             return codes.SENDER_OK
         return self._check_sender(mail_command, context)
 

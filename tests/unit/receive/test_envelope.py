@@ -171,3 +171,15 @@ def test_probes_are_answered_and_send_nothing() -> None:
     world = World(smtp_probe_senders="ada@example.org")
     assert world.recipient() is codes.RECIPIENT_OK
     assert world.transaction.rejection is codes.PROBES_ONLY
+
+
+async def test_probe_skips_the_sender_checks_but_not_the_recipient_hook() -> None:
+    hook = Hook(lambda _: reject())
+    world = World(hook, smtp_probe_senders=str(NOWHERE), smtp_sender_domain="resolvable")
+    assert await known(world.sender(NOWHERE)) is codes.SENDER_OK
+    assert hook.asked == []
+    assert (await known(world.sender(ADA))).code == 550
+    assert await known(world.sender(NOWHERE._replace(local_part="y"))) is codes.BAD_SENDER_DOMAIN
+    world.transaction = MailTransaction(reverse_path=NOWHERE)
+    assert (await known(world.recipient())).code == 550
+    assert world.transaction.rejection is codes.PROBES_ONLY
