@@ -86,6 +86,19 @@ def _split_path_and_parameters(match: re.Match[bytes] | None, strict: bool) -> t
     return path, parameters or b""
 
 
+def remove_trailing_dot(path: bytes, *, lenient: bool) -> bytes:
+    """Remove the DNS-style trailing dot from a path that ends in one. A name without a domain is left unchanged.
+
+    Raises:
+        ValueError: *lenient* is false, or there is more than one dot.
+    """
+    if b"@" not in path:
+        return path
+    if not lenient or path.endswith(b".."):
+        raise ValueError("the domain ends in a dot")
+    return path[:-1]
+
+
 def parse_reverse_path(path: bytes, *, strict: bool, smtputf8: bool, allow_unqualified: bool = False) -> Address | None:
     """Parse the address in MAIL; return ``None`` for the null reverse-path.
 
@@ -191,13 +204,10 @@ def parse_domain(text: str) -> str:
     Raises:
         ValueError: The domain name is invalid (RFC 5321 §2.3.5, RFC 5890 §2.3).
     """
-    text = text.removesuffix(".")
-    if text.isascii():
-        if len(text) > MAX_DOMAIN_LENGTH or not _is_ldh_domain(text):
-            raise ValueError("the domain is not valid")
-        domain = text.lower()
-        return _to_u_labels(domain) if "xn--" in domain else domain
-    return parse_domain(_to_a_labels(text))
+    domain = (text if text.isascii() else _to_a_labels(text)).removesuffix(".").lower()
+    if len(domain) > MAX_DOMAIN_LENGTH or not _is_ldh_domain(domain):
+        raise ValueError("the domain is not valid")
+    return _to_u_labels(domain) if "xn--" in domain else domain
 
 
 def _to_a_labels(text: str) -> str:

@@ -399,10 +399,10 @@ class ServerSession:
         if text and not self.esmtp and not options.lenient:
             return self._count_error(codes.UNKNOWN_PARAMETER)
         self._is_mail_command_repaired = self._is_helo_invalid or not self.helo or (bool(text) and not self.esmtp)
-        if options.lenient and path.endswith(b"."):  # DNS-style trailing dot
-            path = path[:-1]
-            self._is_mail_command_repaired = True
         try:
+            if path.endswith(b"."):
+                path = grammar.remove_trailing_dot(path, lenient=options.lenient)
+                self._is_mail_command_repaired |= options.lenient
             parameters = parse_mail_parameters(text, options, secure=self.secure)
             reverse_path = grammar.parse_reverse_path(
                 path,
@@ -433,10 +433,11 @@ class ServerSession:
             return self._count_error(codes.BAD_RCPT)
         if len(transaction.forward_paths) >= options.max_recipients:
             return codes.TOO_MANY_RECIPIENTS  # RFC 5321 §4.5.3.1.10
-        if options.lenient and path.endswith(b"."):
-            path = path[:-1]
-            transaction.repaired = ("commands",)
         try:
+            if path.endswith(b"."):
+                path = grammar.remove_trailing_dot(path, lenient=options.lenient)
+                if options.lenient:
+                    transaction.repaired = ("commands",)
             dsn = parse_rcpt_parameters(text, options)
             forward_path = grammar.parse_forward_path(
                 path,

@@ -66,7 +66,7 @@ async def test_a_session_agrees_with_the_grammar(suite: str, case: dict[str, Any
     text = case["address"]
     # A lone surrogate has no UTF-8; what some programs send for it is no UTF-8 either.
     line = f"RCPT TO:<{text}>\r\n".encode("utf-8", "surrogatepass")
-    transport = SessionTransport(replace(DEFAULT_OPTIONS, strict_addresses=strict))
+    transport = SessionTransport(replace(DEFAULT_OPTIONS, strict_addresses=strict, lenient=not strict))
     await transport.send(b"EHLO c.test\r\nMAIL FROM:<> SMTPUTF8\r\n")
     for _ in range(3):
         await transport.read_reply()
