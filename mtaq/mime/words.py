@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import contextlib
 import re
 
 from mtaq.mime.charsets import decode, find_codec
@@ -15,7 +16,10 @@ from mtaq.mime.charsets import decode, find_codec
 #: RFC 2047 §2 allows 75 characters per word. The delimiters take 12, and base64 adds a third.
 _BYTES_PER_WORD = 45
 
-_ENCODED_WORD_PATTERN = re.compile(r"=\?([!-)+->@-~]{1,40})(?:\*[!->@-~]{0,40})?\?([BbQq])\?([ !->@-~]{0,2000})\?=")
+_ENCODED_WORD_PATTERN = re.compile(
+    r"=\?([!-)+->@-~]{1,40})(?:\*[!->@-~]{0,40})?\?([BbQq])\?([^\x00-\x1f?\x7f]{0,2000})\?="
+)
+_Q_PIECE = re.compile(r"[ -~]+|[^ -~]+")
 _GAP_BETWEEN_WORDS = re.compile(r"(\?=)[ \t]+(?==\?)")
 _WORD_START = re.compile(r"=\?[^?]{0,100}\?[BbQq]\?")
 _Q_OCTET = re.compile(rb"=([0-9A-Fa-f]{2})")
@@ -38,9 +42,10 @@ def decode_words(text: str) -> str:
     position = 0
     text = _GAP_BETWEEN_WORDS.sub(r"\1", text)
     for match in _ENCODED_WORD_PATTERN.finditer(text):
-        charset, payload = match[1].lower(), _decode_payload(match[2], match[3])
-        if payload is None or find_codec(charset) is None:
+        word = _decode_word(match[1].lower(), match[2], match[3])
+        if word is None:
             continue
+        charset, payload = word
         gap_text = text[position : match.start()]
         if pending_word is not None and not gap_text and pending_word[0] == charset:
             pending_word = (charset, pending_word[1] + payload)
@@ -73,14 +78,28 @@ def _encode_word(payload: bytes) -> str:
     return f"=?utf-8?B?{base64.b64encode(payload).decode('ascii')}?="
 
 
-def _decode_payload(encoding: str, text: str) -> bytes | None:
-    data = text.encode("ascii")
-    if encoding in "Qq":
-        return _Q_OCTET.sub(lambda match: bytes.fromhex(match[1].decode()), data.replace(b"_", b" "))
-    try:
-        return binascii.a2b_base64(data + b"=" * (-len(data) % 4))
-    except binascii.Error:
+def _decode_word(charset: str, encoding: str, text: str) -> tuple[str, bytes] | None:
+    """Return the charset and the bytes of an encoded-word, or ``None`` if it is invalid."""
+    codec = find_codec(charset)
+    if codec is None:
         return None
+    if encoding in "Bb":
+        try:
+            return charset, binascii.a2b_base64(text + "=" * (-len(text) % 4))
+        except ValueError:
+            return None
+    # Some programs leave 8-bit text unescaped. It was decoded along with the header: with the word's charset, as
+    # Latin-1, or as UTF-8 if the label is wrong.
+    for label, raw_codec in ((charset, codec), (charset, "latin-1"), ("utf-8", "utf-8")):
+        with contextlib.suppress(UnicodeError):
+            return label, b"".join(_decode_q_piece(piece, raw_codec) for piece in _Q_PIECE.findall(text))
+    return None
+
+
+def _decode_q_piece(piece: str, raw_codec: str) -> bytes:
+    if not piece.isascii():
+        return piece.encode(raw_codec)
+    return _Q_OCTET.sub(lambda match: bytes.fromhex(match[1].decode()), piece.encode("ascii").replace(b"_", b" "))
 
 
 def _decode_pending_word(word: tuple[str, bytes] | None) -> str:

@@ -23,6 +23,13 @@ from mtaq.mime.words import decode_header_bytes, decode_words, encode_words
         ("=?utf-8?B?w7w=?==?utf-8?B?w58=?=", "üß"),
         ("=?utf-8?B?w?= =?utf-8?Q?=C3?= =?utf-8?Q?=BC?=", "=?utf-8?B?w?=ü"),
         ("=?utf-8?Q?=C3?= =?utf-8?Q?=BC?=", "ü"),  # a character cut in two
+        ("=?utf-8?Q?Grüße_=C3=A0_tous?=", "Grüße à tous"),  # raw 8-bit text
+        ("=?iso-8859-1?Q?Grüße_=E0_tous?=", "Grüße à tous"),
+        ("=?koi8-r?Q?да_=C4=C1?=", "да да"),
+        ("=?koi8-r?Q?\xc4\xc1?=", "да"),  # the header was decoded as Latin-1
+        ("=?iso-8859-1?Q?日本_a?=", "日本 a"),
+        ("=?shift_jis?Q?ダ_a?=", "ダ a"),  # its second byte is an underscore
+        ("=?utf-8?B?ü?=", "=?utf-8?B?ü?="),
         ("=?nonsense?Q?a?=", "=?nonsense?Q?a?="),
         ("=?zlib?B?eJwDAAAAAAE=?=", "=?zlib?B?eJwDAAAAAAE=?="),
         ("=?idna?Q?xn--a?=", "=?idna?Q?xn--a?="),
