@@ -62,3 +62,31 @@ def test_what_has_no_other_way_is_cut(content: bytes) -> None:
     cut = shorten_long_lines(content)
     assert longest(cut) <= MAX_LINE_BYTES
     assert cut.replace(b"\r\n ", b"") == content
+
+
+def multipart(content_type: bytes, boundary: bytes, part: bytes = b"\r\nhello") -> bytes:
+    return b"%b\r\n\r\n--%b\r\n%b\r\n--%b--\r\n" % (content_type, boundary, part, boundary)
+
+
+def leaf_texts(content: bytes) -> list[str]:
+    return [part.get_payload() for part in email.message_from_bytes(content).walk() if not part.is_multipart()]
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("separator", [b";", b"; "])
+@pytest.mark.parametrize("boundary", [b"0123456789abcdef", b"next part of it"])
+def test_boundary_parameter_is_never_split(boundary: bytes, separator: bytes, is_nested: bool) -> None:
+    for length in range(925, 1010):
+        parameters = (b"Content-Type: multipart/mixed", b"x=" + b"x" * length, b'boundary="%b"' % boundary)
+        content = multipart(separator.join(parameters), boundary)
+        if is_nested:
+            content = multipart(b"Content-Type: multipart/mixed; boundary=outer", b"outer", content)
+        shortened = shorten_long_lines(content)
+        assert longest(shortened) <= MAX_LINE_BYTES
+        assert leaf_texts(shortened) == ["hello"]
+
+
+def test_overlong_boundary_is_left_intact() -> None:
+    boundary = b"b" * 1200
+    content = multipart(b'Content-Type: multipart/mixed; boundary="%b"' % boundary, boundary)
+    assert leaf_texts(shorten_long_lines(content)) == ["hello"]
