@@ -189,8 +189,8 @@ class ReceiveOptions:
     smtp_repair: tuple[Repair, ...] = option(
         parse_repairs, "all", unit="keywords, `,`", per_port=True, reload=True, example="long-lines,bcc",
         doc="Repairs to apply to malformed mail, logged in the `repaired` field: `all`, `none`, or any of "
-            "`line-ends`, `long-lines`, `date`, `message-id`, `bcc` and `commands`. `line-ends`, `date` and "
-            "`message-id` apply only to trusted clients.")
+            "`line-ends`, `long-lines`, `blank-line`, `from`, `to`, `date`, `message-id`, `bcc` and `commands`. "
+            "Only `long-lines`, `bcc` and `commands` apply to untrusted clients.")
     smtp_sender_domain: DomainRequirement = option(
         choice("any", "qualified", "resolvable"), "qualified", per_port=True, reload=True, rfc="RFC 5321 §2.3.5",
         doc="How to validate the envelope sender's domain. `any` accepts everything; `qualified` requires a domain "
@@ -201,8 +201,8 @@ class ReceiveOptions:
         doc="How to validate recipient domains, as for `smtp-sender-domain`. Invalid ones get `550 5.1.2`.")
     smtp_probe_senders: tuple[Address, ...] = option(
         parse_envelope_senders, "", unit="addresses, `;`", reload=True, example="double-bounce@relay.example.com",
-        doc="Envelope senders used for address verification probes: RCPT is answered normally, but DATA gets `554 "
-            "5.7.1`.")
+        doc="Envelope senders used for address verification probes. They skip the sender checks and the sender "
+            "hook. RCPT is answered normally, but DATA gets `554 5.7.1`.")
     smtp_maxsize: int = option(
         parse_byte_count, "100MB", unit="bytes", per_port=True, reload=True, rfc="RFC 1870",
         doc="Maximum message size, advertised with SIZE; larger messages get `552 5.3.4`. The advertised size is "

@@ -17,7 +17,7 @@ RejectingCheck = Literal["spf", "dmarc", "spam"]
 RecipientClass = Literal["local", "nonlocal"]
 """The recipient classes that can get an Authentication-Results header."""
 
-Repair = Literal["line-ends", "long-lines", "date", "message-id", "bcc", "commands"]
+Repair = Literal["line-ends", "long-lines", "blank-line", "from", "to", "date", "message-id", "bcc", "commands"]
 """The repairs available for malformed mail."""
 
 REPAIRS: tuple[Repair, ...] = get_args(Repair)

@@ -14,6 +14,7 @@ class Origin:
 
     Attributes:
         client_ip: The client's IP; ``None`` for spooled mail.
+        client_name: The client's forward-confirmed reverse DNS name; empty if unknown.
         helo: The client's EHLO or HELO name.
         envelope: The envelope sender; ``None`` for the null sender.
         recipients: The envelope recipients.
@@ -24,6 +25,7 @@ class Origin:
     """
 
     client_ip: str | None
+    client_name: str = ""
     helo: str
     envelope: Address | None
     recipients: tuple[str, ...] = ()

@@ -28,7 +28,8 @@ _TEXT_FIELD: Final = re.compile(_FIELD.pattern.decode("ascii"), re.MULTILINE)
 _TEXT_FOLD: Final = re.compile(_FOLD_PATTERN.pattern.decode("ascii"))
 #: Matches lowercased headers. Starting with a literal newline is five times faster than ``^``.
 _SPECIAL_HEADERS: Final = re.compile(
-    rb"\n(x-mq-|(?:received|date|message-id|dkim-signature|bcc|resent-bcc|content-length|return-path)(?=[ \t]*+:))"
+    rb"\n(x-mq-|(?:received|from|to|cc|date|message-id|dkim-signature|bcc|resent-bcc|content-length|return-path)"
+    rb"(?=[ \t]*+:)|(?![!-9;-~]++[ \t]*+:|[ \t]|\Z))"
 )
 #: Control characters that lenient parsers ignore inside a name.
 _CONTROL_BYTES: Final = bytes({*range(32), 127} - {*b"\t\n\r\x0b\x0c"})
@@ -79,10 +80,10 @@ def iter_fields(content: bytes, *, unlimited: bool = False) -> Iterator[Field]:
 def find_special_headers(content: bytes) -> list[bytes]:
     """Return the lowercase names of the headers that the SMTP server acts on, once per occurrence.
 
-    This single scan lets later steps skip unnecessary work. ``x-mq-`` represents any line with that prefix, and
-    ``authentication-results`` is reported if the name appears anywhere, even obfuscated. Only the first
-    ``MAX_TRACE_BYTES`` are scanned; if the header section is larger, those two names are always reported, since they
-    may occur in the unscanned part.
+    This single scan lets later steps skip unnecessary work. An empty name represents a line that is not a header.
+    ``x-mq-`` represents any line with that prefix, and ``authentication-results`` is reported if the name appears
+    anywhere, even obfuscated. Only the first ``MAX_TRACE_BYTES`` are scanned; if the header section is larger, those
+    two names are always reported, since they may occur in the unscanned part.
     """
     header_section = b"\n" + content[: header_end(content, MAX_TRACE_BYTES)].lower()
     names: list[bytes] = _SPECIAL_HEADERS.findall(header_section)

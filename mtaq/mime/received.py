@@ -38,6 +38,7 @@ def build_received_header(
     transaction_id: str,
     recipient: str,
     now: datetime,
+    client_name: str = "",
 ) -> bytes:
     """Return a folded ``Received`` header, including its CRLF.
 
@@ -47,12 +48,14 @@ def build_received_header(
         recipient: Must be empty if there are several, to avoid disclosing them (RFC 5321 §7.2). A non-ASCII
             address is omitted without SMTPUTF8.
         now: The timezone-aware time of acceptance.
+        client_name: The client's forward-confirmed reverse DNS name, if known.
     """
     protocol = "SMTP"  # RFC 3848, RFC 6531 §4.3
     if esmtp:
         protocol = ("UTF8SMTP" if smtputf8 else "ESMTP") + ("S" if tls else "") + ("A" if is_authenticated else "")
+    tls_version = "" if tls is None else tls.version
     lines = [
-        _format_from_and_by_clauses(helo, remote_ip, hostname, protocol, "" if tls is None else tls.version),
+        _format_from_and_by_clauses(helo, client_name, remote_ip, hostname, protocol, tls_version),
         f"id {transaction_id}",
     ]
     is_encodable = recipient.isascii() or protocol.startswith("UTF8")
@@ -71,12 +74,15 @@ def build_received_header(
 
 
 @lru_cache(maxsize=256)
-def _format_from_and_by_clauses(helo: str, remote_ip: str, hostname: str, protocol: str, tls_version: str) -> str:
+def _format_from_and_by_clauses(
+    helo: str, client_name: str, remote_ip: str, hostname: str, protocol: str, tls_version: str
+) -> str:
     """Format the ``from`` and ``by`` lines of ``Received``, which are the same for every message in a session."""
     safe_helo = _UNSAFE_CHARS.sub("?", helo[:_MAX_NAME_LENGTH]) or "unknown"
     version = f" ({_UNSAFE_CHARS.sub('?', tls_version)})" if tls_version else ""
+    name = f"{_UNSAFE_CHARS.sub('?', client_name)} " if client_name else ""
     return (
-        f"Received: from {safe_helo} ({_format_address_literal(remote_ip)})\r\n\tby "
+        f"Received: from {safe_helo} ({name}{_format_address_literal(remote_ip)})\r\n\tby "
         f"{_UNSAFE_CHARS.sub('?', hostname)} with {protocol}{version}"
     )
 

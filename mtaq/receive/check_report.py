@@ -30,9 +30,15 @@ class InconclusiveResult:
 
 @dataclass(frozen=True)
 class CheckReport:
-    """The results of the requested checks, in ``checks[]`` order."""
+    """The outcome of a message's checks.
+
+    Attributes:
+        results: The results of the requested checks, in ``checks[]`` order.
+        client_name: The client's forward-confirmed reverse DNS name, if it was looked up and exists.
+    """
 
     results: Mapping[Check, CheckResult]
+    client_name: str = ""
 
     @cached_property
     def items(self) -> Mapping[Check, list[dict[str, Any]]]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Coroutine
+from dataclasses import replace
 from functools import cache, partial
 from typing import Any, NamedTuple, TypeVar
 
@@ -21,7 +22,7 @@ from mtaq.mailauth.dkim_message import SignedMessage, is_large
 from mtaq.mailauth.dmarc import evaluate_dmarc, find_policy, make_invalid_author_result
 from mtaq.mailauth.dmarc_walk import DmarcTree
 from mtaq.mailauth.from_field import find_author_domains
-from mtaq.mailauth.iprev import check_iprev
+from mtaq.mailauth.iprev import IprevResult, check_iprev
 from mtaq.mailauth.lookup import run_dns_steps
 from mtaq.mailauth.origin import Origin
 from mtaq.mailauth.spf import SpfResult, check_spf
@@ -40,6 +41,8 @@ T = TypeVar("T")
 TIMEOUT_S = 20.0
 #: Fraction of the deadline available for DNS queries.
 DNS_TIMEOUT_FRACTION = 0.9
+#: How long the spam check waits for the client's reverse DNS name before it scans without one.
+CLIENT_NAME_TIMEOUT_S = 5.0
 #: Limit on concurrent parsing threads, which leaves the rest of the pool for other work.
 MAX_PARSER_THREADS = 2
 
@@ -78,7 +81,7 @@ class CheckRunner:
     ) -> CheckReport:
         """Check the unmodified *content*. Never raises.
 
-        DMARC also runs SPF and DKIM, but only the checks in *requested_checks* are reported.
+        DMARC also runs SPF and DKIM, and the spam check also runs iprev, but only *requested_checks* are reported.
 
         Args:
             spam: The spam filter; without one the spam check is skipped.
@@ -89,17 +92,21 @@ class CheckRunner:
             check for check in CHECKS if check in requested_checks and _is_applicable(check, origin, spam)
         ]
         message_checks = _MessageChecks(self, content, origin, make_lookup, spam, stored)
-        tasks = message_checks.start(
-            {*applicable_checks, "spf", "dkim"} if "dmarc" in applicable_checks else {*applicable_checks}
-        )
+        needed_checks = set(applicable_checks)
+        if "dmarc" in needed_checks:
+            needed_checks |= {"spf", "dkim"}
+        if "spam" in needed_checks and origin.client_ip is not None:
+            needed_checks.add("iprev")
+        tasks = message_checks.start(needed_checks)
         try:
             if tasks:
-                await asyncio.wait(tasks.values(), timeout=self._timeout_s)
+                await asyncio.wait([tasks[check] for check in applicable_checks], timeout=self._timeout_s)
         finally:
             cancelled_tasks = [task for task in tasks.values() if not task.done() and task.cancel()]
         if cancelled_tasks:
             await asyncio.gather(*cancelled_tasks, return_exceptions=True)
-        report = CheckReport({check: self._get_task_result(check, tasks[check]) for check in applicable_checks})
+        results = {check: self._get_task_result(check, tasks[check]) for check in applicable_checks}
+        report = CheckReport(results, message_checks.client_name)
         self._record_results(report, origin)
         return report
 
@@ -168,6 +175,7 @@ class _MessageChecks:
         self._make_lookup = make_lookup
         self._spam_filter = spam
         self._stored_body = stored_body
+        self.client_name = ""  # set when iprev passes
         self._tasks: dict[Check, asyncio.Task[CheckResult]] = {}
         self._parse_task: asyncio.Task[_ParsedSignatures] | None = None
 
@@ -206,8 +214,11 @@ class _MessageChecks:
         )
         return await run_dns_steps(dns_steps, self._make_lookup())
 
-    async def _check_iprev(self) -> CheckResult:
-        return await run_dns_steps(check_iprev(self._origin.client_ip or ""), self._make_lookup())
+    async def _check_iprev(self) -> IprevResult:
+        result = await run_dns_steps(check_iprev(self._origin.client_ip or ""), self._make_lookup())
+        if result.result == "pass":
+            self.client_name = result.name
+        return result
 
     async def _check_dkim(self) -> DkimResult:
         lookup = self._make_lookup()
@@ -223,9 +234,12 @@ class _MessageChecks:
 
     async def _check_spam(self) -> CheckResult:
         assert self._spam_filter is not None
+        if "iprev" in self._tasks:  # filters penalize a client whose name they are not given
+            await asyncio.wait([self._tasks["iprev"]], timeout=CLIENT_NAME_TIMEOUT_S)
+        origin = replace(self._origin, client_name=self.client_name)
         if self._stored_body is None:
-            return await self._spam_filter.scan(self._content, self._origin)
-        return await self._spam_filter.scan_stored(self._content, self._stored_body, self._origin)
+            return await self._spam_filter.scan(self._content, origin)
+        return await self._spam_filter.scan_stored(self._content, self._stored_body, origin)
 
     async def _check_dmarc(self) -> CheckResult:
         author_domains = find_author_domains(self._content)

@@ -36,10 +36,10 @@ from mtaq.receive.message import (
 )
 from mtaq.receive.publish import publish_all
 from mtaq.receive.rejected_mail import RejectedMailSaver
+from mtaq.receive.repairs import add_missing_headers, build_missing_from, insert_blank_line, merge_repeated_recipients
 from mtaq.receive.reports import ReportReader
 from mtaq.receive.senders import SenderGuard
 from mtaq.receive.steps import (
-    add_missing_headers,
     apply_mq_headers,
     build_trace_headers,
     drop_forged_results,
@@ -171,6 +171,7 @@ class Intake:
                 raise MessageRejected(codes.MAIL_LOOP, stage="content", reason="too many Received headers")
             if policy.checks is not None and options.smtp_check:
                 await run_checks(message, context, policy.checks)  # before the content is modified
+            header_names = self._repair_structure(message, context, header_names)
             header_properties = apply_mq_headers(message, context) if b"x-mq-" in header_names else _NO_PROPERTIES
             if b"authentication-results" in header_names:
                 await drop_forged_results(message, context)
@@ -178,12 +179,14 @@ class Intake:
                 message.content = remove_hidden_headers(message.content)
                 message.repaired += ("bcc",)
             if senders is not None:
-                senders.check_message(user, message, header_properties)
+                senders.check_message(
+                    user, message, header_properties, build_missing_from(message, context, header_names)
+                )
             await update_extracted(message, options.smtp_parse)
             if (context.hook is not None or policy.pipeline is not None) and await call_message_hooks(message, context):
                 await update_extracted(message, options.smtp_parse)
                 header_names = find_special_headers(message.content)
-            if b"date" not in header_names or b"message-id" not in header_names:
+            if b"date" not in header_names or b"message-id" not in header_names or b"from" not in header_names:
                 add_missing_headers(message, context, header_names)
             if key is not None and message.key is None:  # a hook replaced the content
                 await self._discard_stored(key)
@@ -208,6 +211,16 @@ class Intake:
             self._log_dropped(drop, message, context)
         await self._discard_stored(key)
         return reply
+
+    def _repair_structure(self, message: ReceivedMessage, context: SessionContext, names: list[bytes]) -> list[bytes]:
+        """Repair the header section, given the *names* from ``find_special_headers``, and return the new names."""
+        if (b"" in names or b"from" not in names) and insert_blank_line(message, context, names):
+            names = find_special_headers(message.content)
+            if message.key is not None:
+                self._attach_stored_body(message, message.key)
+        if names.count(b"to") > 1 or names.count(b"cc") > 1:
+            merge_repeated_recipients(message, context, names)
+        return names
 
     def _refund_quota(self, charge: QuotaCharge | None) -> None:
         """Give back the quota for a rejected message, so that retries during an outage do not use it up."""

@@ -52,7 +52,7 @@ _INDIRECT_PROPERTIES = {
 }
 """Non-string properties that are set through other headers, with the error message for each."""
 
-_is_property_name = re.compile(r"[a-z0-9]+(?:-[a-z0-9]+)*").fullmatch
+_is_property_name = re.compile(r"[a-z0-9][a-z0-9_.]*(?:-[a-z0-9_.]+)*").fullmatch
 # Control characters, Unicode line separators, and surrogates.
 _find_control_char = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]").search
 _is_timestamp = re.compile(
@@ -173,7 +173,9 @@ class _PropertyBuilder:
         if name is None:
             raise BadField(safe_name, "not a header field")
         if not _is_property_name(name) or len(name) > MAX_NAME_LENGTH:
-            raise BadField(safe_name, f"expected a name of 1 to {MAX_NAME_LENGTH} letters, digits and single dashes")
+            raise BadField(
+                safe_name, f"expected a name of 1 to {MAX_NAME_LENGTH} letters, digits, _, . and single dashes"
+            )
         if name in RESERVED:
             self.ignored.append(name)
             return
@@ -238,7 +240,7 @@ class _HeaderSpec(NamedTuple):
 def _sanitize_header_name(lines: bytes) -> str:
     """Return a header's name, sanitized for use in an SMTP reply."""
     name = lines[: MAX_NAME_LENGTH + len(PREFIX)].partition(b":")[0].decode("latin-1").lower().strip()
-    return re.sub("[^a-z0-9-]", "?", name)
+    return re.sub("[^a-z0-9_.-]", "?", name)
 
 
 def _make_stateless_parser(parse: Callable[[str], Any]) -> Callable[[str, _PropertyBuilder], Any]:

@@ -61,8 +61,13 @@ class SenderGuard:
         limit = usage.exceeded_limit(quota, len(distinct_recipients))  # duplicates are merged later
         return None if limit is None else _make_quota_rejection(limit, "rcpt")
 
-    def check_message(self, user: str | None, message: ReceivedMessage, header_properties: Mapping[str, Any]) -> None:
+    def check_message(
+        self, user: str | None, message: ReceivedMessage, header_properties: Mapping[str, Any], added_from: bytes = b""
+    ) -> None:
         """Check the final sender, the From header, and the properties that ``x-mq-*`` headers have set.
+
+        Args:
+            added_from: The From header that will be added to a message that has none.
 
         Raises:
             MessageRejected: *user* may not send this message.
@@ -74,7 +79,7 @@ class SenderGuard:
         violation = (
             permissions.check_envelope(Address(parts["local"], parts["domain"]) if message.envelope else None)
             or permissions.check_properties(header_properties)
-            or permissions.check_from_header(message.content)
+            or permissions.check_from_header(added_from + message.content)
         )
         if violation is None and permissions.rule.allowed_senders and _has_unread_headers(message):
             violation = Violation("from", "the header section is too long")

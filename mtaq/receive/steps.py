@@ -7,7 +7,6 @@ A step may modify the message or raise ``MessageRejected``.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
 from functools import partial
 from typing import Any, Final
 
@@ -19,7 +18,7 @@ from mtaq.mailauth.spf_received import format_received_spf
 from mtaq.mime.extract import EXTRACTED_NAMES, extract_shared_fields
 from mtaq.mime.headers import header_end
 from mtaq.mime.mq_fields import strip_mq_fields
-from mtaq.mime.received import build_missing_headers, build_received_header, build_return_path_header
+from mtaq.mime.received import build_received_header, build_return_path_header
 from mtaq.model.address import Address, address_parts
 from mtaq.receive.check_rejection import find_check_rejection
 from mtaq.receive.checks import CheckRunner
@@ -106,31 +105,11 @@ async def update_extracted(message: ReceivedMessage, parse_mode: str) -> None:
     message.properties["extracted"] = extracted
 
 
-def add_missing_headers(message: ReceivedMessage, context: SessionContext, header_names: Collection[bytes]) -> None:
-    """Add missing Date and Message-ID headers to mail from trusted clients (RFC 6409 §8).
-
-    Large mailbox providers require these headers.
-    """
-    policy, connection = context.policy, context.connection
-    if context.spool is None and not policy.is_internal_client(
-        connection.remote_ip, authenticated=connection.user is not None
-    ):
-        return
-    message_id = f"{message.transaction_id}@{context.hostname}"
-    missing_headers = build_missing_headers(
-        message.content, header_names, now=message.received_at, message_id=message_id
-    )
-    for name, line in missing_headers.items():
-        if name in policy.options.smtp_repair:
-            message.added_headers += line
-            message.repaired += (name,)
-
-
 def build_trace_headers(message: ReceivedMessage, context: SessionContext, *, is_final: bool) -> bytes:
     """Return the headers to prepend to *message*; *is_final* means local delivery.
 
     The order is Return-Path for local delivery (RFC 5321 §4.4), check results if enabled (RFC 8601 §4.1, RFC 7208
-    §9.1), Received, and any added Date and Message-ID. The results thus sit directly above the hop that produced them.
+    §9.1), Received, and any headers added by repairs. The results thus sit directly above the hop that produced them.
     """
     policy, connection, recipients = context.policy, context.connection, message.recipients
     smtputf8 = bool(message.properties.get("smtputf8"))
@@ -145,6 +124,7 @@ def build_trace_headers(message: ReceivedMessage, context: SessionContext, *, is
         transaction_id=message.transaction_id,
         recipient=str(recipients[0].address) if len(recipients) == 1 else "",
         now=message.received_at,
+        client_name="" if message.checks is None else message.checks.client_name,
     )
     if message.checks is not None and ("local" if is_final else "nonlocal") in policy.options.smtp_auth_results:
         result_headers = format_authres(policy.authserv_id(context.hostname), message.checks.verdicts(), utf8=smtputf8)

@@ -55,6 +55,7 @@ def build_request_headers(origin: Origin) -> dict[str, str]:
     """Return the envelope as Rspamd request headers, omitting values that are invalid in HTTP."""
     headers = {
         "IP": origin.client_ip,
+        "Hostname": origin.client_name,
         "Helo": origin.helo if origin.client_ip else None,
         "From": f"<{format_address(origin.envelope)}>",
         "Rcpt": _format_recipients(origin.recipients),

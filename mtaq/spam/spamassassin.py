@@ -67,6 +67,7 @@ def build_trace_headers(origin: Origin) -> bytes:
         transaction_id=origin.queue_id,
         recipient="",
         now=origin.received_at,
+        client_name=origin.client_name,
     )
 
 

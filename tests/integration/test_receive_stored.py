@@ -51,7 +51,8 @@ def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Relay]:
     folder = tmp_path_factory.mktemp("relay")
     there = Relay(
         folder, f"embedded://{folder / 'queue'}", verb="receive", smtp_threads=1, smtp_maxsize=1_000_000,
-        storage_address=f"dir://{folder / 'store'}", storage_threshold=200_000, smtp_repair="date,message-id",
+        storage_address=f"dir://{folder / 'store'}", storage_threshold=200_000,
+        smtp_repair="date,message-id,blank-line",
     )  # fmt: skip
     there.start()
     there.wait_ready()
@@ -98,6 +99,13 @@ def test_a_large_message_is_taken_by_data_and_by_chunks(relay: Relay, client: Cl
     assert received(relay)[1].endswith(LARGE)
     assert client.data(b"Subject: small\r\n\r\nhello\r\n").startswith("250")
     assert received(relay)[1].endswith(b"\r\n\r\nhello\r\n")
+
+
+def test_missing_blank_line_is_inserted_in_stored_content(relay: Relay, client: Client):
+    assert client.data(b"Subject: large\r\n" + LINE * 8000).startswith("250")
+    properties, content = received(relay)
+    assert properties["mime-header"].endswith("Subject: large\r\n\r\n")
+    assert content.endswith(LARGE)
 
 
 @pytest.mark.parametrize(

@@ -122,6 +122,7 @@ def test_the_envelope_sender_is_checked_at_mail(site: Site) -> None:
     [
         ("From: Ada <ada@example.com>\nx-mq-tag: news\nx-mq-security: optional", 250),
         ("From: boss@example.com", 550),
+        ("Subject: the envelope sender becomes the author", 250),
         ("From: ada@example.com\nx-mq-envelope: boss@example.com", 550),
         ("From: ada@example.com\nx-mq-pool: vip", 550),
         ("From: ada@example.com\nx-mq-route: vip", 550),

@@ -13,12 +13,15 @@ import pytest
 from mtaq.mailauth.spam import SpamResult
 from mtaq.receive.check_rejection import find_check_rejection
 from mtaq.receive.check_report import CheckReport
+from mtaq.receive.checks import CheckRunner
 from mtaq.spam.filter import SpamEngine, SpamFilter
 from mtaq.spam.rspamd import Rspamd
 from mtaq.spam.spamassassin import SpamAssassin
 from tests.support.patience import PATIENCE_S
 from tests.support.ports import free_port
 from tests.support.spam_servers import GTUBE, RSPAMD, SPAMD, running_rspamd, running_spamd
+from tests.unit.receive.checking import Dns
+from tests.unit.receive.fakes import event_log
 from tests.unit.spam.fakes import ORIGIN
 
 pytestmark = pytest.mark.peers
@@ -76,6 +79,18 @@ async def test_spamd_on_ham(spamd: int) -> None:
     assert result.score is not None
     assert result.score < 5
     assert not {"NO_RELAYS", "NO_RECEIVED", "UNPARSEABLE_RELAY"} & set(result.rules)
+
+
+@pytest.mark.parametrize(("address", "is_confirmed"), [("193.0.6.139", True), ("193.0.6.140", False)])
+async def test_spamd_reports_rdns_none_only_without_confirmed_reverse_dns(
+    spamd: int, address: str, is_confirmed: bool
+) -> None:
+    dns = Dns({("139.6.0.193.in-addr.arpa", "PTR"): ("mail.example.org",), ("mail.example.org", "A"): (address,)})
+    spam = SpamFilter(spamassassin(spamd), on_unavailable=print, timeout_s=PATIENCE_S)
+    report = await CheckRunner(dns, events=event_log()[0], timeout_s=PATIENCE_S).run(HAM, GLOBAL, ["spam"], spam=spam)
+    [result] = report.to_json()
+    assert result["spam"] == "ham"
+    assert ("RDNS_NONE" in result["rules"]) is not is_confirmed
 
 
 async def test_spamd_at_the_largest(spamd: int) -> None:

@@ -16,6 +16,7 @@ from mtaq.mime.addresses import ADDRESS_TOKEN, extract_addresses
 from mtaq.mime.edit import edit_headers
 from mtaq.mime.headers import header_end, iter_fields
 from mtaq.mime.recipients import parse_mailboxes
+from mtaq.mime.tidy import find_fields_end, starts_with_known_headers
 from mtaq.mime.words import encode_words
 from mtaq.model.address import Address
 from mtaq.model.table import to_utf8
@@ -23,13 +24,6 @@ from mtaq.smtp.grammar import parse_mailbox
 
 _LINE_END = re.compile(rb"\r\n|\r|\n")
 _LONE_DOT = re.compile(rb"(?:\A|(?<=\n))\.\r\n")
-#: The leading header fields. Anything after them is the body, even if the blank line is missing.
-_LEADING_FIELDS = re.compile(rb"(?>(?:[!-9;-~]++[ \t]*+:[^\n]*+(?:\n[ \t][^\n]*+)*+(?:\n|\Z))*)")
-#: Well-known header names, to tell real headers from body text such as "Error: disk full".
-_KNOWN_HEADER = re.compile(
-    rb"(?im)^(?:resent-.*|x-.*|content-.*|from|sender|reply-to|to|cc|bcc|subject|date|message-id|mime-version"
-    rb"|received|return-path|in-reply-to|references|auto-submitted|precedence|list-.*)[ \t]*:"
-)
 #: Blank lines and mbox separators before the headers.
 _PREAMBLE_PATTERN = re.compile(rb"(?>(?:[ \t]*\r\n|>*From [^\n]*\n)+)")
 #: An mbox separator with its date, which is recognizable even if no headers follow.
@@ -66,15 +60,10 @@ def _read_line_until_dot(source: BinaryIO) -> bytes:
 def _strip_preamble(content: bytes) -> bytes:
     """Remove blank lines and mbox separators that precede the headers."""
     preamble = _PREAMBLE_PATTERN.match(content)
-    if preamble is not None and _has_known_header(content, preamble.end()):
+    if preamble is not None and starts_with_known_headers(content, preamble.end()):
         return content[preamble.end() :]
     separator = _MBOX_SEPARATOR.match(content)
     return content if separator is None else content[separator.end() :]
-
-
-def _has_known_header(content: bytes, start: int) -> bool:
-    header_match = _LEADING_FIELDS.match(content, start)
-    return header_match is not None and _KNOWN_HEADER.search(header_match[0]) is not None
 
 
 def add_missing_headers(
@@ -87,7 +76,7 @@ def add_missing_headers(
         hostname: The domain of a generated ``Message-ID``.
         full_name: The display name for a generated ``From``.
     """
-    end = _find_headers_end(content)
+    end = find_fields_end(content)
     if not content.startswith(b"\r\n", end):
         content = content[:end] + b"\r\n" + content[end:]
     present_names = {field.name.lower() for field in iter_fields(content, unlimited=True) if field.value}
@@ -108,14 +97,6 @@ def _format_mailbox(address: Address, name: str | None) -> str:
     if not _is_phrase(name):
         name = '"' + name.replace("\\", "\\\\").replace('"', '\\"') + '"'
     return f"{name} <{address}>"
-
-
-def _find_headers_end(content: bytes) -> int:
-    """Return the offset at which the headers end, or 0 if the first lines only resemble headers."""
-    match = _LEADING_FIELDS.match(content)
-    if match is None or not (content.startswith(b"\r\n", match.end()) or _KNOWN_HEADER.search(match[0])):
-        return 0
-    return match.end()
 
 
 def qualify_addresses(content: bytes, hostname: str) -> bytes:

@@ -209,3 +209,16 @@ async def test_the_content_stays() -> None:
     spam = Filter(HAM)
     await run(("spam",), spam=spam)
     assert spam.seen == [CONTENT]
+
+
+@pytest.mark.parametrize(("check", "name"), [("spam", "client.test"), ("iprev", "client.test"), ("spf", "")])
+async def test_client_name_is_looked_up_only_for_spam_and_iprev(check: Check, name: str) -> None:
+    report, _ = await run([check])
+    assert report.client_name == name
+    assert list(report.results) == [check]
+
+
+async def test_spam_check_does_not_depend_on_reverse_dns(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "CLIENT_NAME_TIMEOUT_S", 0)
+    report, _ = await run(["spam"], dns=Dns(silent=frozenset({"7.100.51.198.in-addr.arpa"})), timeout_s=3600)
+    assert (words(report), report.client_name) == ({"spam": "ham"}, "")

@@ -184,8 +184,6 @@ def test_x_mq_mime_and_other_reserved_names(name: str) -> None:
         b"a-",
         b"-a",
         b"a--b",
-        b"a_b",
-        b"a.b",
         b"__proto__",
         b"a/b",
         b"\xe9",
@@ -195,9 +193,9 @@ def test_x_mq_mime_and_other_reserved_names(name: str) -> None:
     ],
 )
 def test_names_that_are_none(name: bytes) -> None:
-    """Only letters, digits and single dashes make a name; the reply shows nothing else of it."""
+    """The reply echoes only the characters that a name may contain."""
     error = refused(name + b": b")
-    assert set(error.name) <= set("abcdefghijklmnopqrstuvwxyz0123456789-?")
+    assert set(error.name) <= set("abcdefghijklmnopqrstuvwxyz0123456789_.-?")
     assert error.name.startswith("x-mq-")
     assert len(error.name) <= MAX_NAME_LENGTH + 5
 
