@@ -6,10 +6,10 @@ import functools
 from collections.abc import Callable
 
 from mtaq.broker.port import Broker
-from mtaq.deliver.intake import REDELIVERED_HEADER
 from mtaq.model.errors import BadMessage, UnconfirmedPublish
 from mtaq.model.queue_message import (
     OUTBOX_TYPE,
+    REDELIVERED_HEADER,
     REPORT_TYPE,
     RESULT_TYPE,
     QueueMessage,

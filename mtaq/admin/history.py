@@ -47,11 +47,11 @@ def record_events(settings: Settings, event: Event, records: Iterable[Record], *
             writer.write()
 
 
-def record_injection(settings: Settings, body: bytes, owner: str, at: datetime) -> None:
+def record_injection(settings: Settings, body: bytes, copy_id: str, owner: str, at: datetime) -> None:
     """Record in the history who injected a message. The body must be valid outbox JSON. This call blocks."""
     properties = orjson.loads(body)
     record = describe_envelope(properties) | describe_content(properties)
-    record |= {"queue": settings.queues.rabbitmq_outbox, "user": owner or None}
+    record |= {"copy_id": copy_id, "queue": settings.queues.rabbitmq_outbox, "user": owner or None}
     record_events(settings, MESSAGE_INJECTED, [record], at=at)
 
 

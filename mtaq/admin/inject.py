@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-from dataclasses import replace
 from typing import NamedTuple
 
 import orjson
@@ -13,14 +12,16 @@ from mtaq.admin.history import record_injection
 from mtaq.broker.port import Broker
 from mtaq.config import Settings
 from mtaq.deliver.attempt_result import HostFailure
-from mtaq.deliver.intake import parse_envelope, validate_result_queues
+from mtaq.deliver.claimed import validate_result_queues
+from mtaq.deliver.intake import parse_envelope
+from mtaq.model.copies import compute_checksum, find_parent_id, format_amqp_id
 from mtaq.model.errors import BadMessage, BrokerUnavailable, StoreError
 from mtaq.model.identity import RANDOM_BYTES, recipient_id, transaction_id
-from mtaq.model.outbox import decode_outbox, encode_outbox
+from mtaq.model.outbox import build_outbox_properties, decode_outbox
 from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage
 from mtaq.model.times import utc_now
 from mtaq.store.content import open_message_store
-from mtaq.store.offload import OFFLOAD_THRESHOLD_BYTES, offload_content
+from mtaq.store.offload import OFFLOAD_THRESHOLD_BYTES, offload_queue_message
 from mtaq.templating.render import check_template
 
 PUBLISH_TIMEOUT_S = 30.0
@@ -33,6 +34,7 @@ class Injection(NamedTuple):
     """A validated message, ready to be published."""
 
     message_id: str
+    copy_id: str
     recipient: str
     queue_message: QueueMessage
 
@@ -48,7 +50,7 @@ def new_message_id(settings: Settings) -> str:
 
 
 def prepare_injection(body: bytes, settings: Settings) -> Injection:
-    """Validate outbox JSON as a delivery worker would, and assign a message ID if it has none.
+    """Validate outbox JSON as a delivery worker would, and assign a copy ID, which is also the default message ID.
 
     Raises:
         BadMessage: The message is invalid; ``InvalidEnvelope`` if the problem is an address.
@@ -60,14 +62,17 @@ def prepare_injection(body: bytes, settings: Settings) -> Injection:
     except HostFailure as error:
         raise InvalidEnvelope(error.result.description) from error
     check_template(message, now=utc_now())
-    message_id = message.message_id or new_message_id(settings)
+    copy_id = new_message_id(settings)
+    message_id = message.message_id or copy_id
+    properties = build_outbox_properties(message, {"message-id": message_id})
     queue_message = QueueMessage(
-        body=encode_outbox(message, {} if message.message_id else {"message-id": message_id}),
+        body=orjson.dumps(properties),
         type=OUTBOX_TYPE,
         correlation_id=message_id if len(message_id.encode()) <= _MAX_ID_BYTES else "",
+        publish_id=format_amqp_id(copy_id, compute_checksum(properties), find_parent_id(properties)),
         priority=min(max(message.priority, 0), _MAX_PRIORITY),
     )
-    return Injection(message_id, message.recipient, queue_message)
+    return Injection(message_id, copy_id, message.recipient, queue_message)
 
 
 async def inject_message(broker: Broker, settings: Settings, injection: Injection, *, owner: str = "") -> None:
@@ -82,7 +87,7 @@ async def inject_message(broker: Broker, settings: Settings, injection: Injectio
     queue_message = await _store_large_content(injection.queue_message, settings)
     injected_at = utc_now()  # before any delivery event
     await broker.publish(settings.queues.rabbitmq_outbox, queue_message, timeout_s=PUBLISH_TIMEOUT_S)
-    await asyncio.to_thread(record_injection, settings, queue_message.body, owner, injected_at)
+    await asyncio.to_thread(record_injection, settings, queue_message.body, injection.copy_id, owner, injected_at)
 
 
 async def _store_large_content(queue_message: QueueMessage, settings: Settings) -> QueueMessage:
@@ -91,7 +96,7 @@ async def _store_large_content(queue_message: QueueMessage, settings: Settings) 
     if not is_large or (store := open_message_store(settings.storage)) is None:
         return queue_message
     try:
-        return replace(queue_message, body=orjson.dumps(await offload_content(orjson.loads(queue_message.body), store)))
+        return await offload_queue_message(queue_message, store)
     except StoreError as error:
         raise BrokerUnavailable(f"cannot write to the message store: {error}") from error
     finally:

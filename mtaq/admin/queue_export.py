@@ -11,16 +11,19 @@ import base64
 import contextlib
 import hashlib
 import json
+import secrets
 import uuid
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
 from mtaq.admin.dead_letters import NON_MAIL_TYPES
 from mtaq.broker.port import Broker
 from mtaq.model.codec import CONTENT_PROPERTIES, is_stored
+from mtaq.model.copies import AMQP_ID_PREFIX, LEGACY_ID_PREFIX
 from mtaq.model.errors import BadMessage, ContentLost, UnconfirmedPublish
-from mtaq.model.queue_message import QueueMessage, ScannedMessage
+from mtaq.model.queue_message import IMPORT_HEADER, QueueMessage, ScannedMessage
 from mtaq.model.stored_key import StoredKey, parse_key
 from mtaq.model.times import format_time, parse_time, utc_now
 from mtaq.store.content import MessageStore
@@ -192,18 +195,24 @@ def compute_fingerprint(publish_id: str, body: bytes) -> bytes:
 
 
 async def publish_exported(broker: Broker, queue: str, messages: Sequence[ExportedMessage]) -> None:
-    """Publish the messages to *queue* concurrently, and wait for all publisher confirms."""
-    now = utc_now()
+    """Publish the messages to *queue* concurrently, and wait for all publisher confirms.
+
+    Mail that mtaq has identified is marked as imported, so that it gets another attempt if it has since failed.
+    """
+    now, import_header = utc_now(), {IMPORT_HEADER: secrets.token_hex(8)}
 
     async def publish(message: ExportedMessage) -> None:
         delay_s = 0.0 if message.due is None else max(0.0, (message.due - now).total_seconds())
+        queue_message = message.queue_message
+        if (queue_message.publish_id or "").startswith((AMQP_ID_PREFIX, LEGACY_ID_PREFIX)):
+            queue_message = replace(queue_message, headers={**queue_message.headers, **import_header})
         try:
-            await broker.publish(queue, message.queue_message, timeout_s=_PUBLISH_TIMEOUT_S, delay_s=delay_s)
+            await broker.publish(queue, queue_message, timeout_s=_PUBLISH_TIMEOUT_S, delay_s=delay_s)
         except UnconfirmedPublish:
             if not delay_s:
                 raise
             # The queue has no delay queues. Delivery still honors the due time in the JSON.
-            await broker.publish(queue, message.queue_message, timeout_s=_PUBLISH_TIMEOUT_S)
+            await broker.publish(queue, queue_message, timeout_s=_PUBLISH_TIMEOUT_S)
 
     results = await asyncio.gather(*(publish(message) for message in messages), return_exceptions=True)
     for result in results:

@@ -25,8 +25,6 @@ from mtaq.broker import Broker
 from mtaq.client.forwarding import ForwardWindow, Publication
 from mtaq.client.message import (
     DUE_HEADER,
-    ORIGIN_HEADER,
-    REDELIVERED_HEADER,
     RETRY_HEADERS,
     TRIES_HEADER,
     FailureHandler,
@@ -42,7 +40,7 @@ from mtaq.model.errors import (
     TooLarge,
     TopologyMismatch,
 )
-from mtaq.model.queue_message import OUTBOX_TYPE, QueueDelivery, QueueMessage, QueueSpec
+from mtaq.model.queue_message import OUTBOX_TYPE, REDELIVERED_HEADER, QueueDelivery, QueueMessage, QueueSpec
 from mtaq.store.content import MessageStore
 
 #: Delay after a broker outage, and between checks for a missing queue.
@@ -168,9 +166,7 @@ class Consumption:
         if was_held:
             message = Message(delivery, {}, self.handle_failure)
             headers = {name: value for name, value in delivery.headers.items() if name in RETRY_HEADERS}
-            await self._settle(
-                message, self._publish(self._queue, _copy_original(message, headers, delivery.publish_id))
-            )
+            await self._settle(message, self._publish(self._queue, _copy_original(message, headers)))
         else:
             self._held_deliveries[id(delivery)] = delivery
             asyncio.get_running_loop().call_later(min(remaining_s, _MAX_HOLD_S), self._release_held, delivery)
@@ -316,15 +312,10 @@ class Consumption:
         await asyncio.sleep(_RETRY_DELAY_S)
 
     async def _publish_retry(self, message: Message, failure_count: int) -> None:
-        headers: dict[str, str | int | bool] = {
-            TRIES_HEADER: failure_count,
-            REDELIVERED_HEADER: True,
-            ORIGIN_HEADER: message.origin,
-        }
+        headers: dict[str, str | int | bool] = {TRIES_HEADER: failure_count, REDELIVERED_HEADER: True}
         if delay_s := self._retry_delay_s(failure_count):
             headers[DUE_HEADER] = int((time.time() + delay_s) * 1000)
-        copy = _copy_original(message, headers, message.derived_id(self._queue, f"try {failure_count}"))
-        await self._publish(self._queue, copy)
+        await self._publish(self._queue, _copy_original(message, headers))
 
     def _retry_delay_s(self, failure_count: int) -> float:
         delays_s = self._retry_delays_s
@@ -332,10 +323,7 @@ class Consumption:
 
     async def _publish_dead_letter(self, message: Message, reason: str) -> None:
         headers = {"reason": reason[:1000], "queue": self._queue}
-        await self._publish(
-            self._dead_letter_queue,
-            _copy_original(message, headers, message.derived_id(self._dead_letter_queue, "dead")),
-        )
+        await self._publish(self._dead_letter_queue, _copy_original(message, headers))
 
     # Former names.
     afresh = copy_for_retry
@@ -343,14 +331,14 @@ class Consumption:
     failed = handle_failure
 
 
-def _copy_original(message: Message, headers: Mapping[str, str | int | bool], publish_id: str | None) -> QueueMessage:
-    """Copy the message as it was received, ignoring the script's changes."""
+def _copy_original(message: Message, headers: Mapping[str, str | int | bool]) -> QueueMessage:
+    """Copy the message as it was received, with the same identity and without the script's changes."""
     delivery = message.consumed
     return QueueMessage(
         body=delivery.body,
         type=delivery.type or OUTBOX_TYPE,
         correlation_id=delivery.correlation_id,
-        publish_id=publish_id,
+        publish_id=message.amqp_id,
         priority=delivery.priority,
         headers={**message.trace_headers, **headers},
     )

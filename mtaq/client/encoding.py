@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import operator
+import os
 from collections.abc import Mapping
 from datetime import timedelta
 from decimal import Decimal
@@ -13,10 +14,37 @@ import orjson
 
 from mtaq.model.codec import encode_content
 from mtaq.model.coercion import coerce_properties
+from mtaq.model.copies import compute_checksum, find_parent_id, format_amqp_id
+from mtaq.model.identity import RANDOM_BYTES, recipient_id, transaction_id
+from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage
+from mtaq.model.times import utc_now
 
 _BYTES_TYPES = (bytes, bytearray, memoryview)
 #: orjson's result occupies up to 16 times its size. Copying it is cheaper than growing the heap for each burst.
 _MAX_COPY_BYTES = 1 << 20
+
+
+def new_copy_id() -> str:
+    """Return the ID for a message that a script creates."""
+    return recipient_id(transaction_id("script", now=utc_now(), random_bytes=os.urandom(RANDOM_BYTES)), 1)
+
+
+def encode_new_message(properties: Mapping[str, Any], copy_id: str, priority: int | None = None) -> QueueMessage:
+    """Encode a message that is not a consumed one.
+
+    Raises:
+        TypeError: A value has no JSON representation.
+    """
+    body = encode_json(properties)
+    if not isinstance(properties.get("mime"), str) or "data" in properties or "headers" in properties:
+        properties = orjson.loads(body)  # the checksum must be that of the JSON types
+    return QueueMessage(
+        body=body,
+        type=OUTBOX_TYPE,
+        correlation_id=correlation_id(properties) or copy_id,
+        publish_id=format_amqp_id(copy_id, compute_checksum(properties), find_parent_id(properties)),
+        priority=resolve_priority(properties, priority),
+    )
 
 
 def encode_json(properties: Mapping[str, Any]) -> bytes:

@@ -8,10 +8,8 @@ from __future__ import annotations
 import asyncio
 import email
 import email.policy
-import hashlib
 import time
 import uuid
-import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, MutableMapping, Sequence
 from datetime import timedelta
 from email.message import EmailMessage
@@ -28,12 +26,15 @@ from mtaq.model.codec import (
     get_stored_header,
     is_stored,
 )
+from mtaq.model.copies import LEGACY_ID_PREFIX, compute_checksum, derive_copy_id, format_amqp_id, identify
 from mtaq.model.errors import BadMessage
+from mtaq.model.legacy_ids import legacy_script_copy_id
 from mtaq.model.queue_message import (
     INBOX_TYPE,
     OUTBOX_TYPE,
+    REDELIVERED_HEADER,
+    RESULT_TYPE,
     SCRIPT_HEADER,
-    STABLE_ID_PREFIX,
     TRACE_HEADER,
     QueueDelivery,
     QueueMessage,
@@ -43,33 +44,14 @@ from mtaq.store.content import MessageStore
 
 #: Headers set on a message that is republished after a failure.
 TRIES_HEADER = "tries"  #: how many times its consumer has failed
-ORIGIN_HEADER = "origin"  #: AMQP message_id of the first copy
-REDELIVERED_HEADER = "redelivered"  #: an earlier copy may have been acted on
+ORIGIN_HEADER = "origin"  #: AMQP message_id of the first copy; mtaq 0.2 gave each try a new one
 DUE_HEADER = "due"  #: retry time, in Unix milliseconds
 RETRY_HEADERS = frozenset((TRIES_HEADER, ORIGIN_HEADER, REDELIVERED_HEADER, DUE_HEADER))
 
 _UUID_NAMESPACE = uuid.uuid5(uuid.NAMESPACE_URL, "urn:mtaq:republished")
 
-#: hashlib and zlib release the GIL for larger inputs, which costs a synchronous script two thread switches.
-_HASH_CHUNK_BYTES, _CRC_CHUNK_BYTES = 2047, 5120
-
 #: Called with the exception raised in a message's block; returns whether to suppress it.
 FailureHandler = Callable[["Message", Exception], Awaitable[bool]]
-
-
-def _identify_body(consumed: QueueDelivery) -> list[bytes] | list[memoryview]:
-    """Return the bytes to hash in order to tell messages with the same AMQP ``message_id`` apart.
-
-    The SMTP server's IDs are unique, so only the few edited copies that another program may have made of a message can
-    share one. A checksum is enough for those, and costs an eighth of hashing the whole body.
-    """
-    body = memoryview(consumed.body)
-    if consumed.type != INBOX_TYPE:
-        return [body[start : start + _HASH_CHUNK_BYTES] for start in range(0, len(body), _HASH_CHUNK_BYTES)]
-    checksum = 0
-    for start in range(0, len(body), _CRC_CHUNK_BYTES):
-        checksum = zlib.crc32(body[start : start + _CRC_CHUNK_BYTES], checksum)
-    return [b"%d %d" % (len(body), checksum)]
 
 
 class _CompletedAwaitable:
@@ -90,6 +72,9 @@ class Message(MutableMapping[str, Any]):
     def __init__(self, consumed: QueueDelivery, properties: dict[str, Any], failed: FailureHandler) -> None:
         self.consumed = consumed
         self._properties = properties
+        #: The AMQP ``message_id`` to keep when the message is retried or dead-lettered.
+        self.amqp_id = self.origin or str(uuid.uuid4())
+        self._identity = identify(self.amqp_id, consumed.body, properties)  # before the script changes anything
         self._on_failure = failed
         self._is_settled = False
         self._in_with_block = False
@@ -118,6 +103,11 @@ class Message(MutableMapping[str, Any]):
 
     def __repr__(self) -> str:
         return f"<Message {self.get('message-id', '')} for {self.recipient} from queue {self.queue}>"
+
+    @property
+    def copy_id(self) -> str:
+        """The ID of this copy. It is the parent ID of every copy that the script publishes from it."""
+        return self._identity.id if self.consumed.type != RESULT_TYPE else self._identity.parent_id
 
     @property
     def envelope(self) -> str:
@@ -298,23 +288,23 @@ class Message(MutableMapping[str, Any]):
             headers=headers,
         )
 
-    def next_message_id(self, queue: str) -> str | None:
-        """Return the AMQP message_id for the next publish of this message, or ``None`` to generate one.
+    def next_message_id(self, queue: str) -> str:
+        """Return the AMQP message_id for the next publish of this message, which holds the new copy's ID.
 
-        The ID depends on the consumed message, both queues, the envelope and the number of such copies so far. A script
-        that processes the message again therefore produces the same ID, whatever else it changes, and delivery sends
-        only one of the copies.
+        The ID depends on the consumed message, both queues, the copy's checksum and the number of such copies so far. A
+        script that processes the message again therefore produces the same ID, and delivery sends only one of them.
         """
-        origin = self.origin
-        if not origin:
-            return None
-        destination = (queue, self.envelope, self.recipient)
-        publish_number = self._publish_counts[destination] = self._publish_counts.get(destination, 0) + 1
-        digest = hashlib.sha256(repr((origin, self.consumed.queue, destination, publish_number)).encode())
-        if not origin.startswith(STABLE_ID_PREFIX):  # other publishers may give different messages the same ID
-            for chunk in _identify_body(self.consumed):
-                digest.update(chunk)
-        return STABLE_ID_PREFIX + digest.hexdigest()[:32]
+        identity, consumed = self._identity, self.consumed
+        checksum = compute_checksum(self._properties)
+        is_legacy = self.amqp_id.startswith(LEGACY_ID_PREFIX) or (
+            consumed.type == INBOX_TYPE and not identity.is_issued_by_mtaq
+        )
+        destination = (queue, self.envelope, self.recipient if is_legacy else checksum)
+        number = self._publish_counts[destination] = self._publish_counts.get(destination, 0) + 1
+        if is_legacy:  # mtaq 0.2 queued it, and a script of that version may have forwarded it already
+            return legacy_script_copy_id(consumed, self.amqp_id, destination, number)
+        seed = identity.key + f"{consumed.queue}\0{queue}\0{checksum}\0{number}".encode()
+        return format_amqp_id(derive_copy_id(identity.id, seed), checksum, self.copy_id)
 
     def derived_id(self, queue: str, purpose: str) -> str | None:
         """Return an AMQP message_id derived from ``origin``, or ``None`` if the origin is unknown."""

@@ -16,26 +16,24 @@ from datetime import UTC, datetime, timedelta
 from email.message import EmailMessage
 from typing import Any, TypedDict, Unpack, overload
 
-import orjson
-
 from mtaq.broker import Broker, BrokerOptions, open_broker
 from mtaq.broker.address import EmbeddedAddress, parse_addresses
 from mtaq.client.batches import BatchConsumption
 from mtaq.client.consumption import DEFAULT_RETRY_DELAYS_S, Consumption, MessageFactory
-from mtaq.client.encoding import correlation_id, encode_json, resolve_priority, to_seconds
+from mtaq.client.encoding import encode_json, encode_new_message, new_copy_id, to_seconds
 from mtaq.client.environment import storage_from_environment
 from mtaq.client.forwarding import Publication
 from mtaq.client.mail import build_outbox_messages
-from mtaq.client.message import REDELIVERED_HEADER, Message
+from mtaq.client.message import Message
 from mtaq.client.prefetch import DEFAULT_PREFETCH
 from mtaq.client.renamed import renamed_arguments
 from mtaq.client.results import DeliveryResult
 from mtaq.config.storage import parse_storage_address
 from mtaq.model.errors import BadMessage, ConfigError, TopologyMismatch
 from mtaq.model.identity import RANDOM_BYTES
-from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage, QueueSpec
+from mtaq.model.queue_message import REDELIVERED_HEADER, QueueMessage, QueueSpec
 from mtaq.store.content import MessageStore
-from mtaq.store.offload import OFFLOAD_THRESHOLD_BYTES, offload_content
+from mtaq.store.offload import OFFLOAD_THRESHOLD_BYTES, offload_content, offload_queue_message
 
 #: The RabbitMQ 3.x message size limit; a broker with a lower limit rejects the publish.
 _MAX_SIZE_BYTES = 128 << 20
@@ -271,19 +269,13 @@ class Queues:
         if isinstance(message, Message):
             queue_message = message.encode(queue, priority)
         else:
-            queue_message = QueueMessage(
-                body=encode_json(message),
-                type=OUTBOX_TYPE,
-                correlation_id=correlation_id(message),
-                priority=resolve_priority(message, priority),
-            )
+            queue_message = encode_new_message(message, new_copy_id(), priority)
         await self._publish(Publication(queue, queue_message, to_seconds(delay)))
 
     async def _publish(self, publication: Publication) -> None:
         queue, queue_message, delay_s = publication
         if self._store is not None and len(queue_message.body) > OFFLOAD_THRESHOLD_BYTES:
-            properties = await offload_content(orjson.loads(queue_message.body), self._store)
-            queue_message = replace(queue_message, body=orjson.dumps(properties))
+            queue_message = await offload_queue_message(queue_message, self._store)
         if delay_s > 0:  # a broker crash as the delay expires can duplicate the message
             queue_message = replace(queue_message, headers={**queue_message.headers, REDELIVERED_HEADER: True})
         await self.publish_encoded(queue, queue_message, delay_s=delay_s)
@@ -333,7 +325,8 @@ class Queues:
             ]
         for start in range(0, len(messages), _MAX_CONCURRENT_PUBLISHES):
             chunk = messages[start : start + _MAX_CONCURRENT_PUBLISHES]
-            publishes = (self.publish(outbox, message, delay=delay) for message in chunk)
+            queue_messages = (encode_new_message(message, message["message-id"]) for message in chunk)
+            publishes = (self._publish(Publication(outbox, item, to_seconds(delay))) for item in queue_messages)
             for error in await asyncio.gather(*publishes, return_exceptions=True):
                 if error is not None:
                     raise error

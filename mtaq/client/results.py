@@ -21,7 +21,7 @@ KNOWN_PROPERTIES = frozenset((
     "idempotency-key", "inlinecss", "ips", "keepmime", "key", "maxattempts", "maxdelivertime", "message-id", "mime",
     "mime-base64", "nextattempt", "pool", "priority", "queues", "received", "recipient", "refused", "requiretls",
     "results", "retries", "security", "seen", "size", "smarthost", "smtputf8", "spool", "tags",
-    "mime-header", "mime-header-base64", "idempotency-scope",
+    "mime-header", "mime-header-base64", "idempotency-scope", "copy-id", "parent-copy-id",
 ))  # fmt: skip
 
 
@@ -37,7 +37,8 @@ class DeliveryResult:
         category: The failure category, such as ``bad-mailbox``; empty if delivered.
         time: The time of the result, in UTC.
         attempt: The attempt number, starting at 1.
-        message_id: The ID of the outbox message.
+        message_id: The ``message-id`` of the outbox message, which a script's copies share.
+        copy_id: The ID of this copy.
         tags: The tags of the outbox message.
         properties: The custom properties of the outbox message.
         message: The complete JSON message.
@@ -51,6 +52,7 @@ class DeliveryResult:
     time: datetime
     attempt: int
     message_id: str
+    copy_id: str = ""
     tags: tuple[str, ...]
     properties: Mapping[str, Any]
     message: Message = field(repr=False, compare=False)
@@ -73,6 +75,7 @@ class DeliveryResult:
                 time=parse_time(last_result["time"]),
                 attempt=last_result["attempt"],
                 message_id=message.get("message-id") or "",
+                copy_id=message.get("copy-id") or "",
                 tags=tuple(message.get("tags") or ()),
                 properties={name: value for name, value in message.items() if name not in KNOWN_PROPERTIES},
                 message=message,

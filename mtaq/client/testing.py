@@ -13,7 +13,7 @@ import os
 import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -24,7 +24,7 @@ import orjson
 from mtaq.client import queues as async_client
 from mtaq.client import sync as sync_client
 from mtaq.client.consumption import Consumption
-from mtaq.client.encoding import correlation_id, encode_json
+from mtaq.client.encoding import encode_new_message, new_copy_id
 from mtaq.client.mail import find_sender
 from mtaq.client.message import Message
 from mtaq.mime.recipients import extract_recipients
@@ -154,7 +154,7 @@ def _call_script(function: Callable[..., Any]) -> None:
 
 
 def _encode_inbox_message(properties: Mapping[str, Any]) -> QueueMessage:
-    return QueueMessage(body=encode_json(properties), type=INBOX_TYPE, correlation_id=correlation_id(properties))
+    return replace(encode_new_message(properties, new_copy_id()), type=INBOX_TYPE, priority=0)
 
 
 async def _propagate_error(message: Message, error: Exception) -> bool:

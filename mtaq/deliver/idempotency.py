@@ -18,11 +18,11 @@ from collections.abc import Awaitable, Callable
 from mtaq.cluster.database import DatabaseUnavailable
 from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.delays.parking import Postponed
-from mtaq.deliver.intake import REDELIVERED_HEADER
 from mtaq.localdb.idempotency import IdempotencyKeys
 from mtaq.model.errors import BrokerUnavailable
+from mtaq.model.legacy_ids import legacy_journal_key
 from mtaq.model.message import OutboxMessage
-from mtaq.model.queue_message import QueueDelivery
+from mtaq.model.queue_message import REDELIVERED_HEADER, QueueDelivery
 
 #: AMQP header that preserves the owner ID of a parked message without ``message-id``.
 OWNER_HEADER = "idempotency-owner"
@@ -48,17 +48,15 @@ class DuplicateFilter:
         self._wait_for_store = wait
         self._outage_started_at: float | None = None
 
-    async def check(
-        self, delivery: QueueDelivery, key: bytes, message: OutboxMessage, *, ttl_s: int
-    ) -> AttemptResult | None:
-        """Return a failed result if the message is a duplicate, otherwise ``None``; *key* is its journal key.
+    async def check(self, delivery: QueueDelivery, message: OutboxMessage, *, ttl_s: int) -> AttemptResult | None:
+        """Return a failed result if the message is a duplicate, otherwise ``None``.
 
         Raises:
             Postponed: The cluster's database is unavailable.
         """
         if message.idempotency_key is None or message.attempts:
             return None
-        our_id = _make_owner_id(delivery, key, message)
+        our_id = _make_owner_id(delivery, message)
         while True:
             try:
                 owner_id = await self._keys.claim(_compute_claim_digest(message), our_id, ttl_s=ttl_s)
@@ -81,11 +79,11 @@ class DuplicateFilter:
         return min(max(MIN_OUTAGE_DELAY_S, (now - self._outage_started_at) / 2), MAX_OUTAGE_DELAY_S)
 
 
-def owner_headers(delivery: QueueDelivery, key: bytes, message: OutboxMessage) -> dict[str, str | int | bool]:
+def owner_headers(delivery: QueueDelivery, message: OutboxMessage) -> dict[str, str | int | bool]:
     """Return the AMQP headers that preserve a parked message's claim on its idempotency key."""
     if message.idempotency_key is None or message.attempts or message.message_id:
         return {}
-    owner_id = _make_owner_id(delivery, key, message)
+    owner_id = _make_owner_id(delivery, message)
     if EXACT_OWNER_HEADER in delivery.headers:
         return {OWNER_HEADER: owner_id, EXACT_OWNER_HEADER: owner_id}
     return {OWNER_HEADER: owner_id}
@@ -106,13 +104,13 @@ def _compute_claim_digest(message: OutboxMessage) -> bytes:
     return digest.digest()
 
 
-def _make_owner_id(delivery: QueueDelivery, key: bytes, message: OutboxMessage) -> str:
+def _make_owner_id(delivery: QueueDelivery, message: OutboxMessage) -> str:
     if message.message_id:
         return f"{_ID_PREFIX}{message.message_id}"
     saved_id = delivery.headers.get(EXACT_OWNER_HEADER) or delivery.headers.get(OWNER_HEADER)
     if isinstance(saved_id, str) and saved_id.startswith(_KEY_PREFIX):
         return saved_id
-    return f"{_KEY_PREFIX}{key.hex()}:{uuid.uuid4().hex}"
+    return f"{_KEY_PREFIX}{legacy_journal_key(delivery).hex()}:{uuid.uuid4().hex}"
 
 
 def _may_have_other_id(delivery: QueueDelivery) -> bool:

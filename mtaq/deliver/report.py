@@ -10,13 +10,14 @@ from typing import Final, Literal
 
 from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.category import failure_scope
+from mtaq.deliver.claimed import ClaimedMessage
 from mtaq.deliver.delays.parking import PARKING_REASONS, UNRECORDED_HEADER, UNTIL_HEADER, Postponed
-from mtaq.deliver.intake import REDELIVERED_HEADER
-from mtaq.deliver.results import ClaimedMessage
+from mtaq.deliver.journal import DuplicateRisk
 from mtaq.mime.headers import unfold
 from mtaq.mime.words import decode_header_bytes, decode_words
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outcome import Outcome
+from mtaq.model.queue_message import REDELIVERED_HEADER
 from mtaq.model.times import parse_time
 from mtaq.telemetry.batched_counter import BatchedCounter
 from mtaq.telemetry.event_types import (
@@ -62,10 +63,6 @@ THROTTLE_LOG_INTERVAL_S: Final = 60.0
 MAX_TRACKED_SITES: Final = 1000
 
 
-#: Why a message may already have been sent: a process died while sending it, or another instance consumed it.
-DuplicateRisk = Literal["interrupted", "elsewhere"]
-
-
 class DeliveryLogger:
     """Logs and counts delivery outcomes and parked messages."""
 
@@ -86,6 +83,8 @@ class DeliveryLogger:
             DELIVERY_PARKED,
             _build_history_detail(claimed_message, ()),
             message_id=message.message_id,
+            copy_id=message.copy_id,
+            parent_copy_id=_get_parent_id(claimed_message),
             reverse_path=message.envelope,
             forward_path=message.recipient,
             tags=",".join(message.tags) or None,
@@ -105,6 +104,7 @@ class DeliveryLogger:
         self._events.write(
             DELIVERY_REROUTED,
             message_id=message.message_id,
+            copy_id=message.copy_id,
             forward_path=message.recipient,
             egress_source=source,
             queue=queue,
@@ -121,6 +121,8 @@ class DeliveryLogger:
                 DELIVERY_PARKED,
                 _build_history_detail(claimed_message, ()),
                 message_id=message.message_id,
+                copy_id=message.copy_id,
+                parent_copy_id=_get_parent_id(claimed_message),
                 reverse_path=message.envelope,
                 forward_path=message.recipient,
                 tags=",".join(message.tags) or None,
@@ -144,21 +146,24 @@ class DeliveryLogger:
             self._events.write(
                 DELIVERY_UNCERTAIN,
                 message_id=message.message_id,
+                copy_id=message.copy_id,
                 attempt=message.attempts + 1,
                 reverse_path=message.envelope,
                 forward_path=message.recipient,
                 reason=sent_status,
             )
 
-    def log_duplicate(self, message: OutboxMessage, outcome: str) -> None:
+    def log_duplicate(self, claimed_message: ClaimedMessage, outcome: Outcome) -> None:
         """Log the redelivery of a message that already has an outcome."""
+        message = claimed_message.message
         self._events.write(
             DELIVERY_DUPLICATE,
             message_id=message.message_id,
+            copy_id=message.copy_id if claimed_message.delivery.publish_id else outcome.get("id"),
             attempt=message.attempts + 1,
             reverse_path=message.envelope,
             forward_path=message.recipient,
-            outcome=outcome,
+            outcome=outcome["outcome"],
         )
 
     def log_outcome(self, claimed_message: ClaimedMessage, attempt_result: AttemptResult, outcome: Outcome) -> None:
@@ -171,6 +176,8 @@ class DeliveryLogger:
         )
         fields: Fields = {
             "message_id": message.message_id,
+            "copy_id": message.copy_id,
+            "parent_copy_id": _get_parent_id(claimed_message),
             "attempt": result["attempt"],
             "reverse_path": message.envelope,
             "forward_path": message.recipient,
@@ -208,12 +215,19 @@ class DeliveryLogger:
         self._events.write(
             MESSAGE_RETURNED,
             message_id=message.message_id,
+            copy_id=message.copy_id,
             attempt=message.attempts + 1,
             reverse_path=message.envelope,
             forward_path=message.recipient,
             notice=dsn["kind"],
             queue=dsn["queue"],
         )
+
+
+def _get_parent_id(claimed_message: ClaimedMessage) -> str | None:
+    """Return the parent's copy ID, unless ``message_id`` already says it, as it does for most copies."""
+    parent_id = claimed_message.identity.parent_id
+    return parent_id if parent_id and parent_id != claimed_message.message.message_id else None
 
 
 def _extract_subject(message: OutboxMessage, header_section: bytes) -> object:

@@ -17,33 +17,36 @@ import hashlib
 import math
 import uuid
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Final, TypeVar
 
+import orjson
+
 from mtaq.broker.port import Broker
-from mtaq.deliver.bounces import build_dsn, is_undeliverable_bounce
+from mtaq.deliver.bounces import DsnMessage, build_dsn, is_undeliverable_bounce
+from mtaq.deliver.claimed import ClaimedMessage, ensure_id, format_next_amqp_id
 from mtaq.deliver.classify import id_seed
 from mtaq.deliver.delays.parking import Headers, copy_parking_headers, site_headers
 from mtaq.deliver.idempotency import copy_owner_headers
-from mtaq.deliver.intake import REDELIVERED_HEADER, identifying_log_fields
 from mtaq.deliver.names import DeliveryNames
-from mtaq.deliver.shared_journal import SharedJournal
-from mtaq.localdb.journal import Journal, JournalEntry
 from mtaq.mime.extract import extracted
 from mtaq.mime.headers import body_start
+from mtaq.model.copies import CopyIdentity, compute_checksum, format_amqp_id, identify_body
 from mtaq.model.errors import BrokerError, BrokerUnavailable, TooLarge, UnconfirmedPublish
+from mtaq.model.legacy_ids import legacy_follow_up_id
 from mtaq.model.message import OutboxMessage
-from mtaq.model.outbox import apply_outbox_changes, encode_outbox, encode_result
+from mtaq.model.outbox import apply_outbox_changes, build_outbox_properties, encode_result
 from mtaq.model.outcome import Outcome
 from mtaq.model.queue_message import (
     DSN_TYPE,
+    IMPORT_HEADER,
     OUTBOX_TYPE,
     OUTCOME_HEADER,
+    REDELIVERED_HEADER,
     RESULT_TYPE,
     SCRIPT_HEADER,
-    STABLE_ID_PREFIX,
     TRACE_HEADER,
     QueueDelivery,
     QueueMessage,
@@ -66,38 +69,14 @@ MAX_REASON_CHARS: Final = 500
 MAX_CORRELATION_ID_BYTES: Final = 255
 
 
-@dataclass(slots=True)
-class ClaimedMessage:
-    """An outbox message that this process has claimed.
-
-    Attributes:
-        copy_number: Its ordinal among identical messages without an AMQP ``message_id``; 0 if it has one.
-    """
-
-    delivery: QueueDelivery
-    key: bytes
-    message: OutboxMessage
-    copy_number: int = 0
-
-    def assign_identity(self, outcome: Outcome) -> None:
-        """Add a copy number and a unique ID to the outcome, to distinguish messages that share a journal key."""
-        outcome["number"], outcome["identity"] = self.copy_number, uuid.uuid4().hex
-
-    @property
-    def priority(self) -> int:
-        """The AMQP priority, falling back to the priority in the JSON."""
-        return self.delivery.priority or min(max(self.message.priority, 0), 255)
-
-
 class ResultPublisher:
-    """Journals outcomes and publishes their retries, bounces and results."""
+    """Publishes the retries, bounces and results of outcomes, and dead letters."""
 
     def __init__(
         self,
         names: DeliveryNames,
         *,
         broker: Broker,
-        journal: Journal | SharedJournal,
         declare: Callable[[str], Awaitable[None]] | None,
         events: EventLog,
         clock: Callable[[], datetime],
@@ -105,33 +84,25 @@ class ResultPublisher:
     ) -> None:
         self._names = names
         self._broker = broker
-        self._journal = journal
         self._declare_queue = declare
         self._events = events
         self._clock = clock
         self._sleep = sleep
 
-    async def record(self, claimed_message: ClaimedMessage, outcome: Outcome) -> None:
-        """Write *outcome* to the journal, retrying until it is durable."""
-        message = _apply_changes(claimed_message, outcome) if "changes" in outcome else claimed_message.message
-        queues = self._result_queues(message, outcome)
-        is_settled = not queues and "notice" not in outcome and outcome["outcome"] != "deferred"
-        is_settled = is_settled and not is_undeliverable_bounce(message, outcome)
-        await self._retry_while_unavailable(self._journal.record, claimed_message.key, outcome, settled=is_settled)
-
-    async def find_entry(self, key: bytes) -> JournalEntry | None:
-        """Return the journal entry for *key*, retrying until the journal is available."""
-        return await self._retry_while_unavailable(self._journal.look_up, key)
+    def has_follow_ups(self, claimed_message: ClaimedMessage, outcome: Outcome) -> bool:
+        """Return whether ``publish_outcome`` has anything to publish."""
+        if outcome["outcome"] in ("deferred", "parked") or "notice" in outcome:
+            return True
+        message = _apply_outcome(claimed_message, outcome).message
+        return bool(self._result_queues(message, outcome)) or is_undeliverable_bounce(message, outcome)
 
     async def publish_outcome(self, claimed_message: ClaimedMessage, outcome: Outcome) -> None:
-        """Publish the retry, DSN and result for a journaled outcome, then mark its journal entry as settled."""
+        """Publish the parked copy, or the retry, DSN and result, of an outcome."""
+        claimed_message = _apply_outcome(claimed_message, outcome)
         if outcome["outcome"] == "parked":
             await self._publish_parked(claimed_message, outcome)
-            self._journal.settle(claimed_message.key)
             return
         unpublished_queues: list[str | None] = []  # publishes that even the dead-letter queue rejected
-        if "changes" in outcome:
-            claimed_message = replace(claimed_message, message=_apply_changes(claimed_message, outcome))
         if outcome["outcome"] == "deferred":
             unpublished_queues.append(await self._publish_retry(claimed_message, outcome))
         if "notice" in outcome:
@@ -155,9 +126,8 @@ class ResultPublisher:
                         )
                     )
         if any(unpublished_queues):
-            await self._dead_letter_original(claimed_message.delivery, "; ".join(filter(None, unpublished_queues)))
-        if queues or unpublished_queues:
-            self._journal.settle(claimed_message.key)
+            reason = "; ".join(filter(None, unpublished_queues))
+            await self._dead_letter_original(claimed_message.delivery, claimed_message.identity, reason)
 
     def _result_queues(self, message: OutboxMessage, outcome: Outcome) -> list[str]:
         """Return the queues that receive the result."""
@@ -170,42 +140,21 @@ class ResultPublisher:
             queues = [overrides.get("failure", names.failure), overrides.get("results", names.results)]
         return [name for name in queues if name]
 
-    async def park(
-        self, claimed_message: ClaimedMessage, until: datetime, headers: Headers | None = None, queue: str = ""
-    ) -> None:
-        """Republish the message with a delay and *headers*, then ack it. This does not count as an attempt.
-
-        If *queue* names a host queue, the message goes there without a delay, or to the outbox if that queue rejects
-        it.
-        """
-        outcome: Outcome = {"outcome": "parked", "next": until.isoformat()}
-        if queue:
-            outcome["queue"] = queue
-        if headers is not None:
-            outcome["headers"] = headers
-        if claimed_message.delivery.publish_id:  # the copy keeps the ID and therefore the key
-            await self._publish_parked(claimed_message, outcome)
-        else:
-            claimed_message.assign_identity(outcome)
-            await self._retry_while_unavailable(self._journal.record, claimed_message.key, outcome)
-            await self.publish_outcome(claimed_message, outcome)
-        claimed_message.delivery.ack()
-
     async def _publish_parked(self, claimed_message: ClaimedMessage, outcome: Outcome) -> None:
+        """Publish a parked copy to its host queue, if it has one that accepts it, and otherwise with a delay."""
         queue_message = _copy_for_republish(
             claimed_message.delivery, _truncate_id(claimed_message.message.message_id), outcome.get("headers")
         )
         queue_message = replace(queue_message, priority=claimed_message.priority)
         if not claimed_message.delivery.publish_id:
-            queue_message = replace(queue_message, publish_id=_derive_publish_id(claimed_message, outcome, b"parked"))
+            queue_message = replace(queue_message, publish_id=_derive_amqp_id(claimed_message, outcome, b"parked"))
         if "queue" in outcome and await self._publish(outcome["queue"], queue_message) is None:
             return
         until = datetime.fromisoformat(outcome["next"])
         rejection = await self._publish(self._names.outbox, queue_message, until=until, max_rejections=MAX_REJECTIONS)
         if rejection is not None:
-            await self._dead_letter(
-                claimed_message.delivery, f"not due yet, but the delay queue rejected it: {rejection}"
-            )
+            reason = f"not due yet, but the delay queue rejected it: {rejection}"
+            await self.dead_letter(claimed_message.delivery, reason, claimed_message)
 
     async def delay_contested(self, delivery: QueueDelivery, delay_s: float) -> bool:
         """Delay a message claimed by another process and ack it; return false if the broker rejects the copy."""
@@ -215,22 +164,32 @@ class ResultPublisher:
         delivery.ack()
         return True
 
-    async def dead_letter(self, delivery: QueueDelivery, reason: str) -> None:
-        """Move an invalid message unchanged to the dead-letter queue and ack it."""
-        await self._dead_letter(delivery, reason)
-        delivery.ack()
+    async def dead_letter(
+        self, delivery: QueueDelivery, reason: str, claimed_message: ClaimedMessage | None = None
+    ) -> None:
+        """Copy a message unchanged to the dead-letter queue. Without *claimed_message*, it could not be parsed."""
+        if claimed_message is None:
+            identity = ensure_id(identify_body(delivery.publish_id, delivery.body))
+        else:
+            identity = claimed_message.identity
+        self._log_dead_letter(_read_log_fields(delivery), identity, len(delivery.body), reason)
+        await self._dead_letter_original(delivery, identity, reason)
 
-    async def _dead_letter(self, delivery: QueueDelivery, reason: str) -> None:
-        self._log_dead_letter(identifying_log_fields(delivery), len(delivery.body), reason)
-        await self._dead_letter_original(delivery, reason)
-
-    async def _dead_letter_original(self, delivery: QueueDelivery, reason: str) -> None:
+    async def _dead_letter_original(self, delivery: QueueDelivery, identity: CopyIdentity, reason: str) -> None:
+        # It needs a new step, because the journal may have an outcome for this one. Only duplicates may share it.
+        is_unique = identity.is_issued_by_mtaq and IMPORT_HEADER not in delivery.headers
+        step_seed = hashlib.sha256(identity.key + b"dead").digest() if is_unique else uuid.uuid4().bytes
         queue_message = QueueMessage(
             body=delivery.body,
             type=delivery.type or OUTBOX_TYPE,
             correlation_id=delivery.correlation_id,
+            publish_id=format_next_amqp_id(identity, step_seed),
             priority=delivery.priority,
-            headers={**_get_trace_headers(delivery), "reason": reason[:MAX_REASON_CHARS]},
+            headers={
+                **_get_trace_headers(delivery),
+                **copy_owner_headers(delivery),
+                "reason": reason[:MAX_REASON_CHARS],
+            },
         )
         await self._publish(self._names.dead, queue_message, max_rejections=math.inf)
 
@@ -241,11 +200,12 @@ class ResultPublisher:
             "nextattempt": _build_next_attempt_property(claimed_message.message, outcome),
             "seen": outcome["seen"],
         }
-        publish_id = _derive_publish_id(claimed_message, outcome, b"retry")
         message = (
             _without_content(claimed_message.message, outcome["key"]) if "key" in outcome else claimed_message.message
         )
-        queue_message = _build_follow_up(claimed_message, encode_outbox(message, changes), OUTBOX_TYPE, publish_id)
+        properties = build_outbox_properties(message, changes)
+        amqp_id = _derive_amqp_id(claimed_message, outcome, b"retry", compute_checksum(properties))
+        queue_message = _build_follow_up(claimed_message, orjson.dumps(properties), OUTBOX_TYPE, amqp_id)
         headers = {**queue_message.headers, **site_headers(outcome.get("site", ""))}
         queue_message = replace(queue_message, priority=claimed_message.priority, headers=headers)
         due_at = parse_time(outcome["next"])
@@ -268,7 +228,7 @@ class ResultPublisher:
             body=dsn.body,
             type=DSN_TYPE,
             correlation_id=dsn.message_id,
-            publish_id=_derive_publish_id(claimed_message, outcome, b"notice"),
+            publish_id=_derive_dsn_amqp_id(claimed_message, outcome, dsn),
             headers={**_get_trace_headers(claimed_message.delivery), REDELIVERED_HEADER: True},
         )
         rejection = await self._publish(queue, queue_message)
@@ -281,12 +241,11 @@ class ResultPublisher:
 
     async def _dead_letter_bounce(self, claimed_message: ClaimedMessage, outcome: Outcome) -> str | None:
         """Dead-letter an undeliverable bounce, removing its retry state so that it starts over if requeued."""
-        properties = dict(claimed_message.message.properties)
+        properties = build_outbox_properties(claimed_message.message, {})
         for name in ("results", "seen", "nextattempt"):
             properties.pop(name, None)
-        queue_message = _build_follow_up(
-            claimed_message, encode_outbox(replace(claimed_message.message, properties=properties), {}), DSN_TYPE
-        )
+        amqp_id = _derive_amqp_id(claimed_message, outcome, b"dead", compute_checksum(properties))
+        queue_message = _build_follow_up(claimed_message, orjson.dumps(properties), DSN_TYPE, amqp_id)
         return await self._dead_letter_follow_up(
             claimed_message, queue_message, f"undeliverable bounce: {outcome['result']['description']}"
         )
@@ -309,7 +268,7 @@ class ResultPublisher:
             rejection = await self._publish(queue, queue_message)
         if rejection is not None and not isinstance(rejection, TooLarge) and self._declare_queue is not None:
             try:
-                await self._retry_while_unavailable(self._declare_queue, queue)
+                await self.retry_while_unavailable(self._declare_queue, queue)
                 rejection = await self._publish(queue, queue_message)
             except BrokerError as error:
                 rejection = error
@@ -329,17 +288,18 @@ class ResultPublisher:
             "reverse_path": message.envelope,
             "forward_path": message.recipient,
         }
-        self._log_dead_letter(log_fields, len(queue_message.body), reason)
-        dead_letter = replace(
-            queue_message, publish_id=None, headers={**queue_message.headers, "reason": reason[:MAX_REASON_CHARS]}
-        )
+        self._log_dead_letter(log_fields, claimed_message.identity, len(queue_message.body), reason)
+        dead_letter = replace(queue_message, headers={**queue_message.headers, "reason": reason[:MAX_REASON_CHARS]})
         rejection = await self._publish(self._names.dead, dead_letter, max_rejections=MAX_REJECTIONS)
         return None if rejection is None else reason
 
-    def _log_dead_letter(self, log_fields: Mapping[str, str | None], size_bytes: int, reason: str) -> None:
+    def _log_dead_letter(
+        self, log_fields: Mapping[str, str | None], identity: CopyIdentity, size_bytes: int, reason: str
+    ) -> None:
         self._events.write(
             OUTBOX_DEAD,
             message_id=log_fields["message_id"],
+            copy_id=identity.id,
             reverse_path=log_fields["reverse_path"],
             forward_path=log_fields["forward_path"],
             queue=self._names.dead,
@@ -371,20 +331,46 @@ class ResultPublisher:
             await self._sleep(BACKOFF_S[min(retry_count, len(BACKOFF_S) - 1)])
             retry_count += 1
 
-    async def _retry_while_unavailable(self, action: Callable[..., Awaitable[T]], *args: Any, **kwargs: Any) -> T:
+    async def retry_while_unavailable(self, action: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Retry *action* with backoff while the journal or broker is unavailable."""
         retry_count = 0
         while True:
             try:
-                return await action(*args, **kwargs)
+                return await action(*args)
             except BrokerUnavailable:
                 retry_count += 1
             await self._sleep(BACKOFF_S[min(retry_count, len(BACKOFF_S)) - 1])
 
 
-def _apply_changes(claimed_message: ClaimedMessage, outcome: Outcome) -> OutboxMessage:
-    """Return the message with a response pattern's changes applied."""
-    return apply_outbox_changes(claimed_message.message, outcome["changes"])
+def _apply_outcome(claimed_message: ClaimedMessage, outcome: Outcome) -> ClaimedMessage:
+    """Return the message with a response pattern's changes applied, and with the copy ID that the outcome has.
+
+    The IDs differ if a message without an AMQP ``message_id`` was redelivered after its outcome was journaled.
+    """
+    identity, message = claimed_message.identity, claimed_message.message
+    copy_id = outcome.get("id", identity.id)
+    if "changes" not in outcome and copy_id == identity.id:
+        return claimed_message
+    message = replace(message, properties={**message.properties, "copy-id": copy_id})
+    identity = CopyIdentity(copy_id, identity.parent_id, identity.checksum, identity.key)
+    return replace(
+        claimed_message, identity=identity, message=apply_outbox_changes(message, outcome.get("changes", {}))
+    )
+
+
+def _read_log_fields(delivery: QueueDelivery) -> dict[str, str | None]:
+    """Extract whichever identifying log fields can be read from an invalid message."""
+    try:
+        document = orjson.loads(delivery.body)
+    except ValueError:
+        document = None
+    items = document.items() if isinstance(document, dict) else ()
+    strings = {name: value for name, value in items if isinstance(value, str)}
+    return {
+        "message_id": strings.get("message-id") or delivery.correlation_id or None,
+        "reverse_path": strings.get("envelope"),
+        "forward_path": strings.get("recipient"),
+    }
 
 
 def _without_content(message: OutboxMessage, key: str) -> OutboxMessage:
@@ -408,7 +394,7 @@ def _copy_for_republish(
         priority=delivery.priority,
         headers={
             **_get_trace_headers(delivery),
-            **({SCRIPT_HEADER: delivery.headers[SCRIPT_HEADER]} if SCRIPT_HEADER in delivery.headers else {}),
+            **{name: delivery.headers[name] for name in (SCRIPT_HEADER, IMPORT_HEADER) if name in delivery.headers},
             **copy_owner_headers(delivery),
             **(copy_parking_headers(delivery.headers) if headers is None else headers),
             REDELIVERED_HEADER: True,
@@ -471,13 +457,16 @@ def _truncate_id(message_id: str) -> str:
     return message_id.encode()[:MAX_CORRELATION_ID_BYTES].decode(errors="ignore")
 
 
-def _derive_publish_id(claimed_message: ClaimedMessage, outcome: Outcome, purpose: bytes) -> str:
-    """Derive a deterministic AMQP ``message_id`` from an outcome's identity.
+def _derive_amqp_id(claimed_message: ClaimedMessage, outcome: Outcome, purpose: bytes, checksum: str = "") -> str:
+    """Return the AMQP ``message_id`` of an outcome's retry, parked copy or dead letter, the same after a crash."""
+    seed = id_seed(claimed_message.key, outcome) + purpose
+    if "id" not in outcome:  # mtaq 0.2 journaled it, and may have published it
+        return legacy_follow_up_id(claimed_message.delivery.publish_id, seed)
+    return format_next_amqp_id(claimed_message.identity, hashlib.sha256(seed).digest(), checksum)
 
-    If the message's own ID has ``STABLE_ID_PREFIX``, so does the derived ID. Duplicates of such a message may differ in
-    their JSON, so their retries and DSNs must also be recognized by ID alone.
-    """
-    digest = hashlib.sha256(id_seed(claimed_message.key, outcome) + purpose).digest()[:16]
-    if claimed_message.delivery.publish_id.startswith(STABLE_ID_PREFIX):
-        return STABLE_ID_PREFIX + digest.hex()
-    return str(uuid.UUID(bytes=digest, version=4))
+
+def _derive_dsn_amqp_id(claimed_message: ClaimedMessage, outcome: Outcome, dsn: DsnMessage) -> str:
+    """Return the AMQP ``message_id`` of a DSN, which is a new copy whose parent is the message that it reports on."""
+    if "id" not in outcome:
+        return _derive_amqp_id(claimed_message, outcome, b"notice")
+    return format_amqp_id(dsn.message_id, compute_checksum(orjson.loads(dsn.body)), claimed_message.identity.id)

@@ -11,7 +11,6 @@ import random
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from enum import Enum
 from functools import partial
 from typing import Final
 
@@ -21,12 +20,14 @@ from mtaq.deliver.attempt import AttemptRunner
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
 from mtaq.deliver.bounces import DsnPlanner
 from mtaq.deliver.cancellation import check_cancelled, complete_cancellation
+from mtaq.deliver.claimed import ClaimedMessage, is_first_delivery, read_delivery, validate_result_queues
 from mtaq.deliver.classify import build_outcome
 from mtaq.deliver.combine import count_copies
 from mtaq.deliver.connector import Connector
 from mtaq.deliver.contents import ContentLoader, needs_store
 from mtaq.deliver.delays.parking import (
     UNTIL_HEADER,
+    Headers,
     ParkingState,
     Postponed,
     build_parking_headers,
@@ -35,19 +36,10 @@ from mtaq.deliver.delays.parking import (
 from mtaq.deliver.delays.requeue import REQUEUE_HEADER
 from mtaq.deliver.delays.schedule import Schedule, schedule_message
 from mtaq.deliver.idempotency import DuplicateFilter, owner_headers
-from mtaq.deliver.intake import (
-    REDELIVERED_HEADER,
-    copy_count,
-    is_distinct_copy,
-    is_first_delivery,
-    journal_key,
-    needs_journal_lookup,
-    parse_outbox_message,
-    validate_result_queues,
-)
+from mtaq.deliver.journal import Claim, DeliveryJournal, EarlierAttempt
 from mtaq.deliver.names import DeliveryNames
-from mtaq.deliver.report import DeliveryLogger, DuplicateRisk, is_in_history
-from mtaq.deliver.results import ClaimedMessage, ResultPublisher
+from mtaq.deliver.report import DeliveryLogger, is_in_history
+from mtaq.deliver.results import ResultPublisher
 from mtaq.deliver.routing.accounts import SmarthostAccounts
 from mtaq.deliver.routing.hosts import ClusterHosts
 from mtaq.deliver.routing.lookups import SlowLookupLimiter
@@ -60,7 +52,6 @@ from mtaq.deliver.scheduler.backoff import Overload, early_retry_s
 from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.deliver.scheduler.dispatch import Dispatcher, ShuttingDown
 from mtaq.deliver.scheduler.ready import ReadyQueue
-from mtaq.deliver.shared_journal import SharedClaim, SharedJournal
 from mtaq.deliver.signing import SigningPlanner
 from mtaq.deliver.tls.policy import TlsPolicies
 from mtaq.dns.resolver import Resolver
@@ -68,11 +59,12 @@ from mtaq.localdb.claims import Claims
 from mtaq.localdb.idempotency import IdempotencyKeys
 from mtaq.localdb.journal import Journal
 from mtaq.model.dns import DnsLookup
-from mtaq.model.errors import BadMessage
+from mtaq.model.errors import BadMessage, ClaimConflict
 from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import apply_outbox_changes
 from mtaq.model.outcome import Outcome
-from mtaq.model.queue_message import URGENT_PRIORITY, BrokerState, QueueDelivery
+from mtaq.model.queue_message import IMPORT_HEADER, URGENT_PRIORITY, QueueDelivery
+from mtaq.model.times import parse_time
 from mtaq.net.slots import ConnectionSlots
 from mtaq.state.rule_set import LiveRules
 from mtaq.telemetry.event_types import DELIVERY_BACKOFF, DELIVERY_HOST_OFFLINE, DELIVERY_UNCHANGED, DELIVERY_WAITING
@@ -102,28 +94,13 @@ _EXPIRED_RESULT: Final = AttemptResult(
 )
 
 
-class ClaimStatus(Enum):
-    """The result of claiming a message.
-
-    Attributes:
-        UNCONTESTED: This process holds the claim, and no other copy of the message is known.
-        CONTESTED: This process holds the claim, but another copy may have been processed meanwhile.
-        DELAYED: Another process kept the claim, so the message was delayed and acknowledged.
-    """
-
-    UNCONTESTED = "uncontested"
-    CONTESTED = "contested"
-    DELAYED = "delayed"
-
-
 @dataclass(kw_only=True)
 class DeliveryResources:
     """The resources that the delivery service depends on.
 
     Attributes:
         broker: The message queues.
-        journal: Durable record of outcomes.
-        claims: Cross-process locks on messages in flight.
+        journal: Claims on messages in flight, and the durable record of their outcomes.
         content_loader: Access to the message store.
         idempotency_keys: Claimed idempotency keys.
         slots: The instance's connection slots.
@@ -131,15 +108,15 @@ class DeliveryResources:
         rules: The active runtime rules.
         new_dns_lookup: Creates a DNS lookup for one ARC validation; ``None`` disables validation.
         declare: Declares queues named by messages; ``None`` if ``rabbitmq-declare`` is off.
-        peer_may_have_sent: Returns whether another instance may have sent a redelivered message.
         hosts: The owners of the cluster's source IPs; ``None`` on a single host.
         clock: Timezone-aware wall clock.
         sleep: Replaceable in tests.
     """
 
     broker: Broker
-    journal: Journal | SharedJournal
+    journal: DeliveryJournal | Journal
     claims: Claims
+    peer_may_have_sent: Callable[[], bool] = lambda: False
     content_loader: ContentLoader
     idempotency_keys: IdempotencyKeys
     slots: ConnectionSlots
@@ -151,7 +128,6 @@ class DeliveryResources:
     events: EventLog
     new_dns_lookup: Callable[[], DnsLookup] | None = None
     declare: Callable[[str], Awaitable[None]] | None = None
-    peer_may_have_sent: Callable[[], bool] = lambda: False
     hosts: ClusterHosts | None = None
     clock: Callable[[], datetime]
     rng: random.Random
@@ -167,8 +143,10 @@ class DeliveryService:
         self._loop = asyncio.get_running_loop()
         self._clock, self._rng, events = resources.clock, resources.rng, resources.events
         self._events = events
-        self._claims = resources.claims
-        self._shared_journal = resources.journal if isinstance(resources.journal, SharedJournal) else None
+        journal = resources.journal
+        if not isinstance(journal, DeliveryJournal):
+            journal = DeliveryJournal(journal, resources.claims, resources.peer_may_have_sent)
+        self._journal = journal
         self._router = Router(
             options, resolver=resources.resolver, rules=resources.rules, network=resources.network, rng=resources.rng
         )
@@ -218,12 +196,12 @@ class DeliveryService:
         self._publisher = ResultPublisher(
             names,
             broker=resources.broker,
-            journal=resources.journal,
             declare=resources.declare,
             events=events,
             clock=resources.clock,
             sleep=resources.sleep,
         )
+        self._retry = self._publisher.retry_while_unavailable
         self._dsn_planner = DsnPlanner(options, names)
         self._content_loader = resources.content_loader
         self._duplicate_filter = DuplicateFilter(resources.idempotency_keys, wait=self._wait_for_disk)
@@ -254,10 +232,7 @@ class DeliveryService:
         is_done = False
         try:
             try:
-                if self._shared_journal is None:
-                    await self.deliver(delivery)
-                else:
-                    await self._shared_journal.run(delivery, self.deliver, self._wait_for_claim)
+                await self._handle(delivery)
                 is_done = True
                 return
             except ShuttingDown:
@@ -269,93 +244,117 @@ class DeliveryService:
             if not is_done:
                 delivery.requeue()
 
-    async def deliver(self, delivery: QueueDelivery, shared_claim: SharedClaim | None = None) -> None:
-        """Deliver one outbox message, publish its result, and acknowledge it.
-
-        The order makes a crash safe: claim the message, send it, record the outcome in the journal, wait for the
-        result's publisher confirm, and only then acknowledge.
-
-        Args:
-            shared_claim: In a cluster, the message's claim in the shared journal.
+    async def _handle(self, delivery: QueueDelivery) -> None:
+        """Parse a message and deliver it, starting over while another process has it. Dead-letter it if it is invalid.
 
         Raises:
-            ClaimConflict: Another host may have the message, so it was not sent.
             ShuttingDown: No attempt was made.
         """
-        key, claims, publisher = journal_key(delivery), self._claims, self._publisher
-        seen_locally = claims.mark_consumed(key)
-        claim_status = await self._claim(delivery, key, is_repeat=shared_claim is not None and shared_claim.is_repeat)
-        if claim_status is ClaimStatus.DELAYED:
-            return None
+        claimed_message: ClaimedMessage | None = None
         try:
-            claimed_message = ClaimedMessage(delivery, key, await self._parse_message(delivery))
-            if shared_claim is not None:
-                shared_claim.attach(claimed_message)
-            is_contested = claim_status is ClaimStatus.CONTESTED
-            if await self._resume_from_journal(
-                claimed_message, shared_claim, is_contested=is_contested, seen_locally=seen_locally
-            ):
-                return delivery.ack()
-            message, headers = claimed_message.message, delivery.headers
-            parking_state = parse_parking_headers(headers) if UNTIL_HEADER in headers else None
-            schedule = schedule_message(
-                message,
-                now=self._clock(),
-                max_delivertime=timedelta(0, self._options.max_delivertime),
-                seen_at=None if parking_state is None else parking_state.seen_at,
-                flushed=bool(headers.get(REQUEUE_HEADER)),
-            )
-            rules = self._resources.rules
-            if schedule.until is not None and check_cancelled(rules, message, schedule.seen_at) is None:
-                self._logger.log_scheduled(claimed_message, schedule.until)
-                return await publisher.park(claimed_message, schedule.until)
-            while self._resources.journal.state is BrokerState.DOWN:
-                # Don't send unless the outcome can be journaled, or a restart would cause a duplicate.
-                await self._wait_for_disk()
-
-            try:
-                started_at = self._loop.time()
-                result, rewritten_message = await self._attempt(
-                    claimed_message, shared_claim, started_at, schedule, parking_state
-                )
-                outcome = self._build_outcome(
-                    claimed_message,
-                    result,
-                    rewritten_message,
-                    schedule,
-                    duration_ms=int((self._loop.time() - started_at) * 1000),
-                )
-                if outcome["outcome"] == "deferred":
-                    await self._content_loader.offload(claimed_message.message, outcome)
-                await publisher.record(claimed_message, outcome)  # journal first, so that a crash cannot cause a resend
-                claims.clear_sending(key)
-                if rules.tables and outcome["outcome"] != "deferred":
-                    complete_cancellation(rules, message, schedule.seen_at)
-                self._logger.log_outcome(claimed_message, result, outcome)
-                await publisher.publish_outcome(claimed_message, outcome)
-                return delivery.ack()
-            except Postponed as caught:
-                postponement = caught  # compiled code must not await inside a handler
-            return await self._park(claimed_message, postponement, schedule, parking_state)
+            claimed_message = self._read(delivery)
+            if not is_first_delivery(delivery) or claimed_message.message.attempts or IMPORT_HEADER in delivery.headers:
+                claimed_message.key = await self._retry(self._journal.choose_key, claimed_message)
+            claim, conflict_count = self._journal.create_claim(claimed_message), 0
+            message = claimed_message.message
+            if message.template is not None and not needs_store(message):
+                message = await self._render(claimed_message)
+            while True:
+                claimed_message.message = message
+                try:
+                    return await self.deliver(claim)
+                except ClaimConflict:
+                    conflict_count += 1
+                if not await self._wait_for_claim(delivery, conflict_count):
+                    return None
         except BadMessage as error:
-            reason = str(error)
-        finally:
-            claims.release(key)
-        return await publisher.dead_letter(delivery, reason)
+            reason = str(error)  # compiled code must not await inside a handler
+        await self._publisher.dead_letter(delivery, reason, claimed_message)
+        return delivery.ack()
 
-    async def _attempt(
-        self,
-        claimed_message: ClaimedMessage,
-        shared_claim: SharedClaim | None,
-        started_at: float,
-        schedule: Schedule,
-        parking_state: ParkingState | None,
+    async def deliver(self, claim: Claim) -> None:
+        """Deliver one outbox message, publish its result, and acknowledge it.
+
+        The order makes a crash safe: claim the message, look it up in case it was sent before, attempt it, record the
+        outcome in the journal, wait for the result's publisher confirm, and only then acknowledge.
+
+        Raises:
+            BadMessage: The message cannot be sent.
+            ClaimConflict: Another process has the message, so it was not sent.
+            ShuttingDown: No attempt was made.
+        """
+        claimed_message = claim.claimed
+        with claim:
+            if claim.needs_lookup() and await self._resume_from_journal(claim):
+                return claimed_message.delivery.ack()
+            result, outcome = await self._attempt(claim)
+            has_follow_ups = self._publisher.has_follow_ups(claimed_message, outcome)
+            # A parked copy keeps its AMQP message_id, and with it its journal key, unless it has none.
+            needs_entry = result is not None or not claimed_message.delivery.publish_id
+            if needs_entry:
+                await self._retry(claim.record, outcome, not has_follow_ups)
+            if result is not None:
+                self._report(claimed_message, result, outcome)
+            if has_follow_ups:
+                await self._publisher.publish_outcome(claimed_message, outcome)
+                if needs_entry:
+                    claim.settle()
+            return claimed_message.delivery.ack()
+
+    async def _resume_from_journal(self, claim: Claim) -> bool:
+        """Finish publishing any journaled outcome; return whether this message was already attempted."""
+        claimed_message = claim.claimed
+        earlier: EarlierAttempt = await self._retry(claim.look_up)
+        if claimed_message.delivery.redelivered or earlier.risk is not None:
+            self._logger.log_redelivery(claimed_message.message, earlier.is_duplicate or earlier.risk)
+        entry = earlier.entry
+        if entry is not None and earlier.is_duplicate:
+            self._logger.log_duplicate(claimed_message, entry.data)
+        if entry is not None and not entry.settled:  # even for an identical message, which overwrites the entry
+            await self._publisher.publish_outcome(claimed_message, entry.data)
+            claim.settle()
+            if entry.data["outcome"] in ("delivered", "failed"):
+                complete_cancellation(self._resources.rules, claimed_message.message)
+        return earlier.is_duplicate
+
+    async def _attempt(self, claim: Claim) -> tuple[AttemptResult | None, Outcome]:
+        """Attempt the message if it is due. The result is ``None`` if the outcome is to park it instead."""
+        claimed_message = claim.claimed
+        message, headers = claimed_message.message, claimed_message.delivery.headers
+        parking_state = parse_parking_headers(headers) if UNTIL_HEADER in headers else None
+        schedule = schedule_message(
+            message,
+            now=self._clock(),
+            max_delivertime=timedelta(0, self._options.max_delivertime),
+            seen_at=None if parking_state is None else parking_state.seen_at,
+            flushed=bool(headers.get(REQUEUE_HEADER)),
+        )
+        if schedule.until is not None and check_cancelled(self._resources.rules, message, schedule.seen_at) is None:
+            self._logger.log_scheduled(claimed_message, schedule.until)
+            return None, _build_parked_outcome(claimed_message, schedule.until, None)
+        while not self._journal.is_writable:
+            # Don't send unless the outcome can be journaled, or a restart would cause a duplicate.
+            await self._wait_for_disk()
+        started_at = self._loop.time()
+        try:
+            result, rewritten_message = await self._send(claim, started_at, schedule, parking_state)
+        except Postponed as postponement:
+            return None, self._postpone(claimed_message, postponement, schedule, parking_state)
+        duration_ms = int((self._loop.time() - started_at) * 1000)
+        outcome = self._build_outcome(claimed_message, result, rewritten_message, schedule, duration_ms=duration_ms)
+        if outcome["outcome"] == "deferred":
+            await self._content_loader.offload(claimed_message.message, outcome)
+        return result, outcome
+
+    async def _send(
+        self, claim: Claim, started_at: float, schedule: Schedule, parking_state: ParkingState | None
     ) -> tuple[AttemptResult, OutboxMessage]:
-        """Attempt delivery, unless the message is cancelled, expired or a duplicate; see ``AttemptRunner.run``.
+        """Send the message, unless it is cancelled, expired or a duplicate; see ``AttemptRunner.run``.
 
         Raises:
             Postponed: No attempt was made; the message must be parked.
         """
+        claimed_message = claim.claimed
         message = claimed_message.message
         if self._resources.rules.tables:
             cancelled_result = check_cancelled(self._resources.rules, message, schedule.seen_at)
@@ -363,26 +362,22 @@ class DeliveryService:
                 return cancelled_result, message
         if schedule.action == "expire":
             return _EXPIRED_RESULT, message
-        if message.idempotency_key is not None and not (shared_claim is not None and shared_claim.has_idempotency_key):
+        if message.idempotency_key is not None and not claim.has_idempotency_key:
             ttl_s = self._options.idempotency_ttl
-            duplicate_result = await self._duplicate_filter.check(
-                claimed_message.delivery, claimed_message.key, message, ttl_s=ttl_s
-            )
+            duplicate_result = await self._duplicate_filter.check(claimed_message.delivery, message, ttl_s=ttl_s)
             if duplicate_result is not None:
                 return duplicate_result, message
-            if shared_claim is not None:
-                shared_claim.has_idempotency_key = True
+            claim.has_idempotency_key = True
         try:
-            if message.key is not None or message.template is not None:
-                message = claimed_message.message = await self._load_content(claimed_message)
+            if (message.key is not None or message.template is not None) and needs_store(message):
+                message = await self._content_loader.load(message, claimed_message.default_message_id)
+                claimed_message.message = message
             result, rewritten_message = await self._attempt_runner.run(
                 message,
                 deadline=started_at + self._options.delivery_attempt_timeout,
                 expires_at=schedule.expires_at,
                 parked=parking_state,
-                on_content=partial(self._claims.mark_sending, claimed_message.key)
-                if shared_claim is None
-                else shared_claim.mark_sending,
+                on_content=claim.mark_sending,
                 urgent=claimed_message.priority >= URGENT_PRIORITY,
             )
         except HostFailure as failure:
@@ -391,27 +386,14 @@ class DeliveryService:
             result = self._content_loader.classify_storage_error(result, message)
         return result, rewritten_message
 
-    async def _claim(self, delivery: QueueDelivery, key: bytes, *, is_repeat: bool) -> ClaimStatus:
-        """Claim a message, waiting while another process holds it.
+    def _report(self, claimed_message: ClaimedMessage, result: AttemptResult, outcome: Outcome) -> None:
+        """Log an outcome that has been journaled."""
+        rules = self._resources.rules
+        if rules.tables and outcome["outcome"] != "deferred":
+            complete_cancellation(rules, claimed_message.message, parse_time(outcome["seen"]))
+        self._logger.log_outcome(claimed_message, result, outcome)
 
-        Raises:
-            ShuttingDown: The worker stopped or lost the broker while waiting for the claim.
-        """
-        claims = self._claims
-        if not delivery.publish_id and not is_repeat and is_first_delivery(delivery):
-            claims.increment_count(key)
-        poll_count = 0
-        while not claims.try_claim(key):
-            # Claimed by another process, or by this one before a reconnect; the owner will journal the outcome.
-            if not await self._wait_for_claim(delivery, poll_count):
-                return ClaimStatus.DELAYED
-            poll_count += 1
-        if delivery.headers.get(REDELIVERED_HEADER):
-            claims.mark_possible_duplicate(key)  # the unmarked original may arrive after this copy
-            return ClaimStatus.CONTESTED
-        return ClaimStatus.CONTESTED if poll_count or claims.may_have_duplicate(key) else ClaimStatus.UNCONTESTED
-
-    async def _wait_for_claim(self, delivery: QueueDelivery, poll_count: int) -> bool:
+    async def _wait_for_claim(self, delivery: QueueDelivery, conflict_count: int) -> bool:
         """Wait before trying again to claim a message; return false if it was delayed and acknowledged instead.
 
         Raises:
@@ -419,82 +401,36 @@ class DeliveryService:
         """
         if self._stopping or delivery.is_stale:
             raise ShuttingDown
-        if poll_count >= MAX_CLAIM_POLLS and delivery.publish_id:
+        if conflict_count > MAX_CLAIM_POLLS and delivery.publish_id:
             if await self._publisher.delay_contested(delivery, CONTESTED_DELAY_S):
                 return False
             raise ShuttingDown
         await self._resources.sleep(CLAIM_POLL_S)
         return True
 
-    async def _parse_message(self, delivery: QueueDelivery) -> OutboxMessage:
+    def _read(self, delivery: QueueDelivery) -> ClaimedMessage:
         try:
-            message = parse_outbox_message(delivery, self._names.outbox)
-            if message.template is None or needs_store(message):
-                return message
-            fallback_id = delivery.correlation_id or delivery.publish_id
-            return await render_message_async(message, len(delivery.body), now=self._clock(), message_id=fallback_id)
+            return read_delivery(delivery, self._names.outbox)
         except (BadMessage, MemoryError):
             raise
-        except Exception as error:  # would recur on every redelivery
-            self._events.bug(error, message_id=delivery.correlation_id)
-            raise BadMessage(f"internal error ({type(error).__name__}); see the mtaq log for details") from error
+        except Exception as error:
+            raise self._describe_bug(delivery, error) from error
 
-    async def _load_content(self, claimed_message: ClaimedMessage) -> OutboxMessage:
-        """Prepare any content that is in the message store for sending; see ``ContentLoader.load``."""
-        if not needs_store(claimed_message.message):
-            return claimed_message.message
-        return await self._content_loader.load(
-            claimed_message.message, claimed_message.delivery.correlation_id or claimed_message.delivery.publish_id
-        )
+    async def _render(self, claimed_message: ClaimedMessage) -> OutboxMessage:
+        delivery, message_id = claimed_message.delivery, claimed_message.default_message_id
+        try:
+            return await render_message_async(
+                claimed_message.message, len(delivery.body), now=self._clock(), message_id=message_id
+            )
+        except (BadMessage, MemoryError):
+            raise
+        except Exception as error:
+            raise self._describe_bug(delivery, error) from error
 
-    async def _resume_from_journal(
-        self,
-        claimed_message: ClaimedMessage,
-        shared_claim: SharedClaim | None,
-        *,
-        is_contested: bool,
-        seen_locally: bool,
-    ) -> bool:
-        """Finish publishing any journaled outcome; return whether this message was already attempted."""
-        delivery, key, claims, message = (
-            claimed_message.delivery,
-            claimed_message.key,
-            self._claims,
-            claimed_message.message,
-        )
-        publish_count = 0 if delivery.publish_id else claims.get_count(key)
-        is_repeat = shared_claim is not None and shared_claim.is_repeat
-        if (
-            publish_count > 1
-            or is_repeat
-            or needs_journal_lookup(delivery, attempts=message.attempts, is_contested=is_contested)
-        ):
-            entry = await self._publisher.find_entry(key)
-            if shared_claim is not None:
-                publish_count = max(publish_count, shared_claim.copies)
-            is_done = entry is not None and not is_distinct_copy(delivery, entry.data, publish_count)
-            if shared_claim is not None:
-                if delivery.redelivered or (shared_claim.risk is not None and not is_done):
-                    self._logger.log_redelivery(message, is_done or shared_claim.risk)
-            elif delivery.redelivered:
-                duplicate_risk: DuplicateRisk | None = "interrupted" if claims.was_sending(key) else None
-                if duplicate_risk is None and not seen_locally and self._resources.peer_may_have_sent():
-                    duplicate_risk = "elsewhere"
-                self._logger.log_redelivery(message, is_done or duplicate_risk)
-            if entry is not None:
-                if is_done:
-                    claims.clear_sending(key)
-                    self._logger.log_duplicate(message, entry.data["outcome"])
-                if not entry.settled:  # even for an identical message, since its entry will be overwritten
-                    await self._publisher.publish_outcome(claimed_message, entry.data)
-                    if entry.data["outcome"] in ("delivered", "failed"):
-                        complete_cancellation(self._resources.rules, message)
-                if is_done:
-                    return True
-                claimed_message.copy_number = copy_count(entry.data)
-        if not delivery.publish_id:
-            claimed_message.copy_number += 1
-        return False
+    def _describe_bug(self, delivery: QueueDelivery, error: Exception) -> BadMessage:
+        """Log an error that would recur on every redelivery, and return the exception that dead-letters the message."""
+        self._events.bug(error, message_id=delivery.correlation_id)
+        return BadMessage(f"internal error ({type(error).__name__}); see the mtaq log for details")
 
     def _build_outcome(
         self,
@@ -516,8 +452,9 @@ class DeliveryService:
         outcome = build_outcome(
             result, rewritten_message, schedule, duration_ms=duration_ms, now=now, options=self._options, rng=rng
         )
-        if claimed_message.copy_number:
-            claimed_message.assign_identity(outcome)
+        claimed_message.add_identity(outcome)
+        if outcome["outcome"] == "delivered":
+            outcome["result"]["recipient"] = claimed_message.message.recipient  # before any rewrite rule
         if result.changes:
             try:
                 validate_result_queues(
@@ -532,14 +469,14 @@ class DeliveryService:
             outcome["result"]["notice"] = dsn["kind"]
         return outcome
 
-    async def _park(
+    def _postpone(
         self,
         claimed_message: ClaimedMessage,
         postponement: Postponed,
         schedule: Schedule,
         previous_parking_state: ParkingState | None,
-    ) -> None:
-        """Park a postponed message, at most until it expires, or pass it to the host that has its source IP."""
+    ) -> Outcome:
+        """Decide to park a message, at most until it expires, or to pass it to the host that has its source IP."""
         now = self._clock()
         if isinstance(postponement, Rerouted):
             queue = postponement.choose_queue(self._names.outbox, claimed_message.priority)
@@ -550,8 +487,8 @@ class DeliveryService:
                 seen_at=schedule.seen_at,
                 is_recorded=is_in_history(claimed_message),
             )
-            headers |= owner_headers(claimed_message.delivery, claimed_message.key, claimed_message.message)
-            return await self._publisher.park(claimed_message, now, headers, queue)
+            headers |= owner_headers(claimed_message.delivery, claimed_message.message)
+            return _build_parked_outcome(claimed_message, now, headers, queue)
         remaining_lifetime = schedule.expires_at - now
         until = (
             schedule.expires_at
@@ -560,8 +497,8 @@ class DeliveryService:
         )
         self._logger.log_parked(claimed_message, postponement, until)
         headers = build_parking_headers(postponement, until, schedule.seen_at, previous_parking_state)
-        headers |= owner_headers(claimed_message.delivery, claimed_message.key, claimed_message.message)
-        return await self._publisher.park(claimed_message, until, headers)
+        headers |= owner_headers(claimed_message.delivery, claimed_message.message)
+        return _build_parked_outcome(claimed_message, until, headers)
 
     async def _wait_for_disk(self) -> None:
         if self._stopping:
@@ -632,3 +569,20 @@ class DeliveryService:
             enhanced_code=result.status,
             reply_text=result.description,
         )
+
+
+def _build_parked_outcome(
+    claimed_message: ClaimedMessage, until: datetime, headers: Headers | None, queue: str = ""
+) -> Outcome:
+    """Return the outcome that republishes a message with a delay, or to the host queue *queue*.
+
+    Args:
+        headers: The new parking headers; ``None`` keeps the current ones.
+    """
+    outcome: Outcome = {"outcome": "parked", "next": until.isoformat()}
+    if queue:
+        outcome["queue"] = queue
+    if headers is not None:
+        outcome["headers"] = headers
+    claimed_message.add_identity(outcome)
+    return outcome

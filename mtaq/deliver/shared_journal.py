@@ -22,7 +22,8 @@ import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from types import TracebackType
+from typing import Any
 
 import orjson
 
@@ -44,20 +45,17 @@ from mtaq.cluster.journal_table import (
     to_row_key,
 )
 from mtaq.cluster.lease import Lease
-from mtaq.deliver.intake import copy_count, is_first_delivery, journal_key
+from mtaq.deliver.claimed import ClaimedMessage, is_first_delivery
+from mtaq.deliver.journal import Claim, DeliveryJournal, DuplicateRisk, EarlierAttempt, get_copy_number
 from mtaq.deliver.other_instances import UnsharedPeers
 from mtaq.deliver.scheduler.dispatch import ShuttingDown
 from mtaq.localdb.claims import Claims
 from mtaq.localdb.journal import Journal, JournalEntry
-from mtaq.model.errors import BrokerUnavailable, ClaimConflict
+from mtaq.model.errors import BadMessage, BrokerUnavailable, ClaimConflict
 from mtaq.model.outcome import Outcome
-from mtaq.model.queue_message import BrokerState, QueueDelivery
+from mtaq.model.queue_message import QueueDelivery
 from mtaq.telemetry.event_types import DELIVERY_UNCERTAIN
 from mtaq.telemetry.events import EventLog
-
-if TYPE_CHECKING:
-    from mtaq.deliver.report import DuplicateRisk
-    from mtaq.deliver.results import ClaimedMessage
 
 POLL_S = 0.25
 #: How long a redelivered message waits for the database to return or for a gap to close, before it is sent regardless.
@@ -69,16 +67,12 @@ PRUNE_INTERVAL_S = 60.0
 FINAL_COPY_S = 3.0
 
 
-class SharedClaim:
-    """A message's claim in the shared journal, for the duration of one ``DeliveryService.deliver`` call.
+class SharedClaim(Claim):
+    """A message's claim in the shared journal, on top of its local one.
 
     Attributes:
-        claimed: The message, once attached.
-        is_repeat: Whether an earlier pass ended in a ``ClaimConflict``.
-        has_idempotency_key: Whether this or an earlier pass claimed the message's key. Without a ``message-id``, a
-            second claim would be rejected as a duplicate.
-        copies: After a lookup, the number of identical messages without an ID to assume.
-        risk: After a lookup, why the message may already have been sent.
+        task: The task that holds the claim.
+        release_count: How often the claim has been released.
         row: What this process has written, or tried to write, to the shared journal.
         outcome_name: The name of the outcome in ``row``.
         has_sent: Whether sending the content was allowed.
@@ -86,34 +80,55 @@ class SharedClaim:
         has_local_entry: Whether the local journal has an entry for the message.
     """
 
-    claimed: ClaimedMessage
-
-    def __init__(self, journal: SharedJournal, previous_claim: SharedClaim | None) -> None:
-        self._journal = journal
-        self.is_repeat = previous_claim is not None
-        self.has_idempotency_key: bool = previous_claim is not None and previous_claim.has_idempotency_key
+    def __init__(self, journal: SharedJournal, claimed: ClaimedMessage) -> None:
+        super().__init__(journal, claimed)
+        self.key = claimed.key
         self.task = asyncio.current_task()
-        self.key = b""
-        self.copies = 0
-        self.risk: DuplicateRisk | None = None
+        self.release_count = 0
+        self._shared_journal = journal
+        self._had_conflict = False
+
+    def __enter__(self) -> None:
+        super().__enter__()
         self.row: RowChange | None = None
         self.outcome_name: str | None = None
-        self.has_sent = False
-        self.is_unshared = False
-        self.has_local_entry = False
+        self.has_sent = self.is_unshared = self.has_local_entry = False
+        self._shared_journal.activate(self)
 
-    def attach(self, claimed: ClaimedMessage) -> None:
-        """Associate this claim with its message, for which the process already holds the local claim."""
-        self.claimed, self.key = claimed, claimed.key
-        self._journal.activate(self)
+    def __exit__(
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        super().__exit__(exc_type, error, traceback)
+        self.release_count += 1
+        self._had_conflict = isinstance(error, ClaimConflict)
+        is_interrupted = error is not None and not isinstance(error, BadMessage | ClaimConflict | ShuttingDown)
+        self._shared_journal.deactivate(self, is_interrupted=is_interrupted)
+
+    def needs_lookup(self) -> bool:
+        """See ``Claim.needs_lookup``; a conflict with another host also requires one."""
+        return self._had_conflict or super().needs_lookup()
+
+    async def look_up(self) -> EarlierAttempt:
+        """See ``SharedJournal.look_up``."""
+        return self._compare(*await self._shared_journal.look_up(self))
 
     def mark_sending(self) -> Awaitable[None]:
-        """Claim the message before its content is sent; see ``SharedJournal.mark_sending``."""
-        return self._journal.mark_sending(self)
+        """See ``SharedJournal.mark_sending``."""
+        return self._shared_journal.mark_sending(self)
+
+    async def record(self, outcome: Outcome, settled: bool) -> None:
+        """See ``SharedJournal.record``."""
+        await self._shared_journal.record(self, outcome, settled=settled)
+        self._claims.clear_sending(self.key)
+
+    def settle(self) -> None:
+        """Settle the local journal entry, if any. The shared row is settled when the claim is released."""
+        if self.has_local_entry:
+            super().settle()
 
 
-class SharedJournal:
-    """Takes the place of ``Journal`` in a cluster.
+class SharedJournal(DeliveryJournal):
+    """The delivery journal of a cluster.
 
     Args:
         directory: The local journal's directory.
@@ -135,8 +150,7 @@ class SharedJournal:
         exchange: str | None,
         events: EventLog,
     ) -> None:
-        self._local_journal = local
-        self._claims = claims
+        super().__init__(local, claims, lambda: self.peers.may_have_sent())
         self._database = database
         self._lease = lease
         self._events = events
@@ -185,40 +199,33 @@ class SharedJournal:
 
     # Claims.
 
-    async def run(
-        self,
-        delivery: QueueDelivery,
-        deliver: Callable[[QueueDelivery, SharedClaim], Awaitable[None]],
-        wait: Callable[[QueueDelivery, int], Awaitable[bool]],
-    ) -> None:
-        """Call *deliver* until it ends without a conflict, and release its claim each time.
+    @property
+    def is_writable(self) -> bool:
+        """Whether either the shared or the local journal can record an outcome."""
+        return self._database.is_available or super().is_writable
 
-        Args:
-            wait: Called after each conflict, with the number of earlier ones; returns whether to try again.
-        """
-        if not delivery.publish_id and is_first_delivery(delivery):
-            self._table.count_copy(to_row_key(journal_key(delivery)))
-        conflicts, claim = 0, None
-        while True:
-            claim, is_interrupted = SharedClaim(self, claim), False
-            try:
-                return await deliver(delivery, claim)
-            except ClaimConflict:
-                pass
-            except BaseException as error:
-                is_interrupted = not isinstance(error, ShuttingDown)
-                raise
-            finally:
-                if self._active_claims.get(claim.key) is claim:
-                    del self._active_claims[claim.key]
-                self._release(claim, is_interrupted=is_interrupted)
-            if not await wait(delivery, conflicts):
-                return None
-            conflicts += 1
+    def create_claim(self, claimed: ClaimedMessage) -> Claim:
+        """See ``DeliveryJournal.create_claim``."""
+        if not claimed.delivery.publish_id and is_first_delivery(claimed.delivery):
+            self._table.count_copy(to_row_key(claimed.key))
+        return SharedClaim(self, claimed)
+
+    async def _peek(self, key: bytes) -> str | None:
+        with contextlib.suppress(DatabaseUnavailable):
+            row = await self._table.read(to_row_key(key))
+            if row is not None and row.number:
+                entry = _build_entry(row)
+                return "" if entry is None else entry.data["outcome"]
+        return await super()._peek(key)
 
     def activate(self, claim: SharedClaim) -> None:
-        """Register a claim, so that journal operations on its message use it until ``run`` releases it."""
+        """Register a claim that holds the message's local claim."""
         self._active_claims[claim.key] = claim
+
+    def deactivate(self, claim: SharedClaim, *, is_interrupted: bool) -> None:
+        """Unregister a claim and release its row; see ``_release``."""
+        del self._active_claims[claim.key]
+        self._release(claim, is_interrupted=is_interrupted)
 
     async def mark_sending(self, claim: SharedClaim) -> None:
         """Claim a message whose content is about to be sent.
@@ -227,16 +234,17 @@ class SharedJournal:
             ClaimConflict: The content must not be sent.
         """
         is_accepted: bool | None = False
+        release_count = claim.release_count
         if self._active_claims.get(claim.key) is claim:
             change = RowChange(to_row_key(claim.key), SENDING, claim.claimed.copy_number or 1, None)
             is_accepted = await self._write(claim, change)
         if is_accepted is None:
             self._fall_back(claim)
             is_accepted = await self._may_send_unshared(claim.claimed.delivery)
-        if not is_accepted or self._active_claims.get(claim.key) is not claim:
+        if not is_accepted or claim.release_count != release_count:
             raise ClaimConflict
         claim.has_sent = True
-        self._claims.mark_sending(claim.key)
+        self.claims.mark_sending(claim.key)
 
     async def _may_send_unshared(self, delivery: QueueDelivery) -> bool:
         """Wait until the peers know that this process cannot write to the shared journal.
@@ -274,7 +282,7 @@ class SharedJournal:
         """
         row, claim.row = claim.row, None
         if claim.has_sent and not is_interrupted:
-            self._claims.clear_sending(claim.key)
+            self.claims.clear_sending(claim.key)
         elif claim.has_sent and row is None and claim.is_unshared and not claim.has_local_entry:
             row = RowChange(to_row_key(claim.key), SENDING, claim.claimed.copy_number or 1, None)
         if row is None:
@@ -288,24 +296,19 @@ class SharedJournal:
         else:
             self._table.post(RowChange(row.key, SETTLED, row.number, claim.outcome_name))
 
-    # The interface of ``Journal``, for active claims.
-
-    @property
-    def state(self) -> BrokerState:
-        """The journal's state: ``UP`` if either the shared or the local journal can record an outcome."""
-        return BrokerState.UP if self._database.is_available else self._local_journal.state
-
-    async def record(self, key: bytes, outcome: Outcome, *, settled: bool = False) -> None:
+    async def record(self, claim: SharedClaim, outcome: Outcome, *, settled: bool) -> None:
         """Durably record an outcome.
 
         Raises:
             BrokerUnavailable: Neither journal can be written.
             ClaimConflict: Another process has handled the message, and this one has not sent it.
         """
-        claim = self._active_claims[key]
+        key = claim.key
         outcome_name = claim.outcome_name = outcome["outcome"]
         state, outcome_text = (SETTLED, outcome_name) if settled else (RECORDED, encode_outcome(outcome))
-        is_accepted = await self._write(claim, RowChange(to_row_key(key), state, copy_count(outcome), outcome_text))
+        is_accepted = await self._write(
+            claim, RowChange(to_row_key(key), state, get_copy_number(outcome), outcome_text)
+        )
         if is_accepted:
             return
         if is_accepted is None:
@@ -321,42 +324,36 @@ class SharedJournal:
         else:
             raise ClaimConflict
 
-    def settle(self, key: bytes) -> None:
-        """Mark the local journal entry, if any, as settled. The shared row is settled when the claim is released."""
-        if self._active_claims[key].has_local_entry:
-            self._local_journal.settle(key)
-
-    async def look_up(self, key: bytes) -> JournalEntry | None:
-        """Return a message's journal entry, and set the ``risk`` and ``copies`` attributes of its claim.
+    async def look_up(self, claim: SharedClaim) -> tuple[JournalEntry | None, int, DuplicateRisk | None]:
+        """Return a message's entry, the number of identical messages to assume, and why it may have been sent.
 
         Raises:
             BrokerUnavailable: The local journal cannot be read.
             ClaimConflict: A live process is sending the message or publishing its results.
         """
-        claim = self._active_claims[key]
-        delivery = claim.claimed.delivery
-        entry = await self._local_journal.look_up(key)
+        key, delivery, copies = claim.key, claim.claimed.delivery, 0
+        entry = await self.local.look_up(key)
         claim.has_local_entry = entry is not None
         if entry is not None and delivery.publish_id:
-            return entry
+            return entry, copies, None
         row, is_in_doubt = await self._read_row(claim)
         if row is not None:
             if row.state != SETTLED:
                 await self._take_over(claim, row)
             shared_entry = _build_entry(row)
-            if shared_entry is not None and (entry is None or copy_count(entry.data) <= copy_count(shared_entry.data)):
+            if shared_entry is not None and (
+                entry is None or get_copy_number(entry.data) <= get_copy_number(shared_entry.data)
+            ):
                 entry, claim.outcome_name = shared_entry, shared_entry.data["outcome"]
-            claim.copies = _estimate_copies(row, is_in_doubt=is_in_doubt)
+            copies = _estimate_copies(row, is_in_doubt=is_in_doubt)
 
         was_sending = row is not None and row.state in (SENDING, INTERRUPTED)
         # A first delivery may have been redelivered elsewhere before this process noticed that it lost the broker.
         are_all_copies_handled = row is not None and row.copies <= row.number
         may_be_identical = entry is not None and (are_all_copies_handled or not is_first_delivery(delivery))
-        if was_sending or (delivery.redelivered and self._claims.was_sending(key)):
-            claim.risk = "interrupted"
-        elif is_in_doubt or may_be_identical:
-            claim.risk = "elsewhere"
-        return entry
+        if was_sending or (delivery.redelivered and self.claims.was_sending(key)):
+            return entry, copies, "interrupted"
+        return entry, copies, "elsewhere" if is_in_doubt or may_be_identical else None
 
     async def _read_row(self, claim: SharedClaim) -> tuple[JournalRow | None, bool]:
         """Return a message's row, and whether it is a redelivery that may have been sent but not recorded."""
@@ -453,6 +450,7 @@ def _build_log_fields(claim: SharedClaim) -> dict[str, Any]:
     message = claim.claimed.message
     return {
         "message_id": message.message_id,
+        "copy_id": message.copy_id,
         "attempt": message.attempts + 1,
         "reverse_path": message.envelope,
         "forward_path": message.recipient,

@@ -104,7 +104,7 @@ class BadMessage(MtaqError):
 
 
 class ClaimConflict(MtaqError):
-    """Another process of the cluster may be handling the message, so this one must not send it."""
+    """Another process may be handling the message, so this one must not send it."""
 
 
 class ResolverError(MtaqError):

@@ -3,7 +3,8 @@
 
 from __future__ import annotations
 
-from datetime import datetime
+import re
+from datetime import UTC, datetime
 from typing import Final
 
 #: Keeps a message ID (server ID, two dots, 26 base32 characters and up to five digits) within 64 characters.
@@ -18,6 +19,9 @@ _DIGITS: Final = "0123456789abcdefghijklmnopqrstuv"
 _DIGIT_PAIRS: Final = [high + low for high in _DIGITS for low in _DIGITS]
 #: Maps a random byte to a base32 digit.
 _BYTE_TO_DIGIT: Final = bytes(ord(_DIGITS[octet & 31]) for octet in range(256))
+#: The time in an ID that has none.
+_NO_TIME: Final = "0" * 10
+_match_time: Final = re.compile(r"[^.]*\.([0-9a-v]{10})[0-9a-v]{16}\.[0-9]+").fullmatch
 
 
 def transaction_id(server_id: str, *, now: datetime, random_bytes: bytes) -> str:
@@ -44,6 +48,21 @@ def transaction_id(server_id: str, *, now: datetime, random_bytes: bytes) -> str
 def recipient_id(id_prefix: str, recipient_number: int) -> str:
     """Return the message ID for one recipient of a transaction. Recipients are numbered from 1."""
     return f"{id_prefix}.{recipient_number}"
+
+
+def derive_id(prefix: str, parent_id: str, digest: bytes) -> str:
+    """Return an ID that has the time of *parent_id*, if any, and takes its other 80 bits from *digest*."""
+    match = _match_time(parent_id)
+    entropy = digest[:RANDOM_BYTES].translate(_BYTE_TO_DIGIT).decode("ascii")
+    return f"{prefix}.{_NO_TIME if match is None else match[1]}{entropy}.1"
+
+
+def parse_id_time(id: str) -> datetime | None:
+    """Return the time in a message ID or copy ID, to the millisecond; ``None`` if it has none."""
+    match = _match_time(id)
+    if match is None or not _NO_TIME < match[1] < "s":  # later times are beyond the range of datetime
+        return None
+    return datetime.fromtimestamp((int(match[1], 32) >> 2) / 1000, UTC)
 
 
 #: Random bytes needed by ``make_traceparent``: 16 for the trace ID and 8 for the first span ID.

@@ -119,6 +119,7 @@ class OutboxMessage:
 
     Attributes:
         properties: The full JSON object except the content, including unknown properties. May contain secrets.
+        copy_id: The ID of this copy (see ``mtaq.model.copies``), once a delivery worker has read the message.
         envelope: The unvalidated envelope sender; empty for the null sender.
         recipient: The unvalidated recipient.
         content: The bytes to send, with their original line endings. If ``key`` is set, this holds only the headers,
@@ -151,6 +152,7 @@ class OutboxMessage:
 
     properties: Mapping[str, Any] = field(repr=False)
     message_id: str = ""
+    copy_id: str = ""
     envelope: str
     recipient: str
     content: bytes = field(repr=False)

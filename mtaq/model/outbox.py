@@ -50,12 +50,22 @@ def decode_outbox(body: bytes) -> OutboxMessage:
     Raises:
         BadMessage: The body is not a JSON object, lacks a recipient or content, or has a malformed property.
     """
+    return parse_outbox_properties(load_outbox_json(body))
+
+
+def load_outbox_json(body: bytes) -> dict[str, Any]:
+    """Return the JSON object in *body*; the first half of ``decode_outbox``."""
     try:
         properties = orjson.loads(body)
     except orjson.JSONDecodeError as error:
         properties = _parse_json_with_bom(body, error)
     if not isinstance(properties, dict):
         raise BadMessage(f"expected a JSON object, not {describe_json_type(properties)}")
+    return properties
+
+
+def parse_outbox_properties(properties: dict[str, Any]) -> OutboxMessage:
+    """Parse a message's JSON object, which is modified and kept; the second half of ``decode_outbox``."""
     mime = properties.get("mime")
     mime_structure = mime if isinstance(mime, dict) else None
     key = None
@@ -99,6 +109,8 @@ _IMMUTABLE_PROPERTIES: Final = frozenset(
         "data",
         "inlinecss",
         "message-id",
+        "copy-id",
+        "parent-copy-id",
         "envelope",
         "recipient",
         "results",
@@ -177,7 +189,12 @@ def _parse_canonical_message(
 
 def encode_outbox(message: OutboxMessage, changes: Mapping[str, Any]) -> bytes:
     """Encode *message* for republishing to the outbox, with *changes* applied."""
-    return orjson.dumps({**message.properties, **changes, **_get_original_content_properties(message)})
+    return orjson.dumps(build_outbox_properties(message, changes))
+
+
+def build_outbox_properties(message: OutboxMessage, changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the JSON object that ``encode_outbox`` encodes."""
+    return {**message.properties, **changes, **_get_original_content_properties(message)}
 
 
 def _get_original_content_properties(message: OutboxMessage) -> dict[str, Any]:
@@ -342,6 +359,7 @@ _TYPE_NAMES: Final[Mapping[type, str]] = {str: "a string", dict: "an object", li
 
 _PROPERTY_SPECS: Final[Mapping[str, tuple[str, type, Callable[[str, Any], Any] | None]]] = {
     "message-id": ("message_id", str, None),
+    "copy-id": ("copy_id", object, lambda _, id: str(id)),
     "envelope": ("envelope", str, None),
     "recipient": ("recipient", str, None),
     "results": ("attempts", list, lambda _, results: len(results)),

@@ -19,6 +19,7 @@ class Outcome(TypedDict):
 
     Attributes:
         outcome: ``parked`` means that the message was delayed without an attempt.
+        id: The copy ID. Entries of mtaq 0.2 have none.
         result: The new ``results[]`` item (docs/schema/result.json).
         seen: When a delivery worker first consumed the message.
         next: When a deferred or parked message is next due.
@@ -33,6 +34,7 @@ class Outcome(TypedDict):
     """
 
     outcome: Literal["delivered", "deferred", "failed", "parked"]
+    id: NotRequired[str]
     result: NotRequired[dict[str, Any]]
     seen: NotRequired[str]
     next: NotRequired[str]

@@ -22,8 +22,12 @@ TRACE_HEADER: Final = "traceparent"
 #: AMQP header set by consumer scripts: ``<consumed>-<published>``, both in Unix milliseconds.
 SCRIPT_HEADER: Final = "script"
 
-#: Starts an AMQP ``message_id`` that identifies a message by itself: copies are duplicates even if their JSON differs.
-STABLE_ID_PREFIX: Final = "mtaq-copy-"
+#: AMQP header marking a possible duplicate. It is set on anything that may be published twice after a crash, including
+#: parked messages.
+REDELIVERED_HEADER: Final = "redelivered"
+
+#: AMQP header that ``mtaq queue import`` sets to a random value.
+IMPORT_HEADER: Final = "imported"
 
 #: AMQP header of a result: ``delivered``, ``deferred`` or ``failed``.
 OUTCOME_HEADER: Final = "outcome"
@@ -66,8 +70,7 @@ class QueueMessage:
         body: Uncompressed UTF-8 JSON.
         type: AMQP ``type``, such as ``mtaq.inbox.v1``.
         correlation_id: The mtaq ``message-id``, or empty.
-        publish_id: AMQP ``message_id``; ``None`` generates a UUID. Set it so that a publish repeated after a crash is
-            recognized.
+        publish_id: AMQP ``message_id``; ``None`` generates a UUID. For mail, see ``mtaq.model.copies``.
         priority: AMQP ``priority``; see ``URGENT_PRIORITY``.
         headers: AMQP headers, such as ``traceparent`` or a dead-letter reason.
         extra_properties: See ``ScannedMessage.extra_properties``.

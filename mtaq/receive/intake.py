@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
@@ -18,7 +18,8 @@ from mtaq.broker.port import Broker
 from mtaq.localdb.quotas import QuotaCharge
 from mtaq.mime.headers import body_start, find_special_headers
 from mtaq.mime.tidy import HIDDEN_HEADERS, remove_hidden_headers
-from mtaq.model.codec import STORED_PROPERTIES
+from mtaq.model.codec import STORED_PROPERTIES, stored_properties
+from mtaq.model.copies import RECEIVED_STEP, add_envelope, derive_copy_id, fingerprint_content, format_amqp_id
 from mtaq.model.errors import BrokerError, QueueFull, StoreError, TooLarge
 from mtaq.model.identity import RANDOM_BYTES, TRACE_RANDOM_BYTES, make_traceparent, transaction_id
 from mtaq.model.queue_message import INBOX_TYPE, REPORT_TYPE, TRACE_HEADER, QueueMessage
@@ -112,6 +113,7 @@ class QueueRoute:
         is_final: Whether this is final delivery, which adds a Return-Path (RFC 5321 §4.4).
         report: The parsed report, if the message is one.
         type: The AMQP message type.
+        is_archive: Whether these are additional copies, which need their own IDs.
     """
 
     queue: str
@@ -119,6 +121,7 @@ class QueueRoute:
     is_final: bool = False
     report: dict[str, Any] | None = None
     type: str = INBOX_TYPE
+    is_archive: bool = False
 
 
 class Intake:
@@ -271,7 +274,7 @@ class Intake:
         if nonlocal_recipients and options.inbox:
             destinations.append(QueueRoute(options.inbox, nonlocal_recipients))
         if archive is not None and archive.queue and message.recipients:
-            destinations.append(QueueRoute(archive.queue, message.recipients))
+            destinations.append(QueueRoute(archive.queue, message.recipients, is_archive=True))
         return destinations
 
     async def _route_local(
@@ -308,14 +311,20 @@ class Intake:
                 message.content = b""  # free large content before publishing
             properties = message.properties if report is None else message.properties | {"report": report}
             encoded_copies = encode_inbox(properties, destination.recipients, content, message.key)
+            fingerprint = _fingerprint(properties, content, message.key)
             del content
             for recipient, body in encoded_copies:
                 if max_bytes is not None and len(body) > max_bytes:
                     raise TooLarge(f"the message JSON is {len(body)} bytes; the broker's limit is {max_bytes}")
+                checksum = add_envelope(fingerprint, message.envelope, str(recipient.address))
+                copy_id, parent_id = recipient.message_id, ""
+                if destination.is_archive:
+                    copy_id, parent_id = derive_copy_id(copy_id, b"archive"), copy_id
                 queue_message = QueueMessage(
                     body=body,
                     type=message_type,
                     correlation_id=recipient.message_id,
+                    publish_id=format_amqp_id(copy_id, checksum, parent_id, RECEIVED_STEP),
                     priority=priority,
                     headers=headers,
                 )
@@ -409,3 +418,11 @@ def build_accepted_reply(message: ReceivedMessage, *, smtputf8: bool) -> Reply:
             return Reply(250, "2.6.0", (f"{message.transaction_id}.1-{len(message.recipients)} accepted",))
         lines.append(line)
     return Reply(250, "2.6.0", tuple(lines))
+
+
+def _fingerprint(properties: Mapping[str, Any], content: bytes, key: StoredKey | None) -> str:
+    """Return the content fingerprint that the JSON of each recipient has."""
+    content_properties: Mapping[str, Any] = {"mime": content} if key is None else stored_properties(content, str(key))
+    return fingerprint_content(
+        {"headers": properties.get("headers"), "data": properties.get("data"), **content_properties}
+    )

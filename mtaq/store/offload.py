@@ -5,11 +5,16 @@ from __future__ import annotations
 import base64
 import hashlib
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
+
+import orjson
 
 from mtaq.mime.headers import body_start
 from mtaq.model.codec import CONTENT_PROPERTIES, decode_content, stored_properties
+from mtaq.model.copies import compute_checksum, replace_checksum
 from mtaq.model.errors import BadMessage
+from mtaq.model.queue_message import QueueMessage
 from mtaq.model.stored_key import StoredKey, new_object_name
 from mtaq.store.content import MessageStore
 
@@ -18,6 +23,13 @@ OFFLOAD_THRESHOLD_BYTES = 8 << 20
 _MIN_ATTACHMENT_CHARS = 64 << 10
 #: Delivery loads at most this much from the store to render a template, so larger templates stay inline.
 _MAX_TEMPLATE_BYTES = 50_000_000
+
+
+async def offload_queue_message(queue_message: QueueMessage, store: MessageStore) -> QueueMessage:
+    """Like ``offload_content``, for an encoded message, which keeps its copy ID."""
+    properties = await offload_content(orjson.loads(queue_message.body), store)
+    amqp_id = queue_message.publish_id and replace_checksum(queue_message.publish_id, compute_checksum(properties))
+    return replace(queue_message, body=orjson.dumps(properties), publish_id=amqp_id)
 
 
 async def offload_content(properties: Mapping[str, Any], store: MessageStore) -> dict[str, Any]:

@@ -26,6 +26,7 @@ class Fields(TypedDict, total=False):
     check: Annotated[str | None, "name of the check"]
     concerns: Annotated[str | None, "scope of a failure: message, recipient, host, site, or here (a local problem)"]
     connections: Annotated[int | None, "connection limit"]
+    copy_id: Annotated[str | None, "ID of this copy of the message; a script's copies share only `message_id`"]
     dkim: Annotated[str | None, "DKIM results, without duplicates"]
     dmarc: Annotated[str | None, "DMARC result"]
     domain: Annotated[str | None, "affected domain"]
@@ -53,6 +54,7 @@ class Fields(TypedDict, total=False):
     next_attempt_at: Annotated[datetime | None, "time of the next attempt"]
     notice: Annotated[str | None, "DSN type: failure, delay or success"]
     outcome: Annotated[str | None, "delivered, deferred or failed"]
+    parent_copy_id: Annotated[str | None, "ID of the copy that this one was made from, if it differs from `message_id`"]
     pattern: Annotated[str | None, "the rule that matched"]
     peer_ip: Annotated[str | None, "client IP address"]
     peer_node: Annotated[str | None, "the `server-id` of another mtaq process"]
@@ -117,8 +119,8 @@ _MESSAGE_FIELDS = (
 )
 _REPLY_FIELDS = "reply_code enhanced_code reply_text"
 _DELIVERY_FIELDS = (
-    "message_id attempt reverse_path forward_path tags site mx_host remote_ip egress_source tls_version "
-    f"{_REPLY_FIELDS} state result concerns outcome size_bytes duration_ms"
+    "message_id copy_id parent_copy_id attempt reverse_path forward_path tags site mx_host remote_ip egress_source "
+    f"tls_version {_REPLY_FIELDS} state result concerns outcome size_bytes duration_ms"
 )
 
 SESSION_REFUSED = Event(
@@ -177,7 +179,7 @@ MESSAGE_INJECTED = Event(
     "message.injected",
     INFO,
     "History only: a message was submitted by the API, the console, `mtaq inject` or `mtaq resend`.",
-    f"{_ENVELOPE_FIELDS} tags queue user",
+    f"{_ENVELOPE_FIELDS} copy_id tags queue user",
     share="mail",
 )
 MESSAGE_CANCELLED = Event(
@@ -259,14 +261,14 @@ MESSAGE_RETURNED = Event(
     "message.returned",
     INFO,
     "A bounce or other DSN was generated for the sender.",
-    "message_id attempt reverse_path forward_path notice queue",
+    "message_id copy_id attempt reverse_path forward_path notice queue",
     share="mail",
 )
 DELIVERY_DUPLICATE = Event(
     "delivery.duplicate",
     WARNING,
     "The broker redelivered a message that the journal shows as sent or parked; it was not sent again.",
-    "message_id attempt reverse_path forward_path outcome",
+    "message_id copy_id attempt reverse_path forward_path outcome",
     share="mail",
 )
 DELIVERY_UNCERTAIN = Event(
@@ -274,7 +276,7 @@ DELIVERY_UNCERTAIN = Event(
     WARNING,
     "A message may arrive twice: a process died while sending it (`interrupted`), or another instance may have sent "
     "it without recording that in this instance's journal (`elsewhere`).",
-    "message_id attempt reverse_path forward_path reason",
+    "message_id copy_id attempt reverse_path forward_path reason",
     share="mail",
 )
 DELIVERY_FALLBACK = Event(
@@ -332,14 +334,14 @@ DELIVERY_PARKED = Event(
     "delivery.parked",
     DEBUG,
     "A message was parked in the delay queues; this does not count as a delivery attempt.",
-    "message_id reverse_path forward_path tags site egress_source reason next_attempt_at",
+    "message_id copy_id parent_copy_id reverse_path forward_path tags site egress_source reason next_attempt_at",
     share="mail",
 )
 DELIVERY_REROUTED = Event(
     "delivery.rerouted",
     DEBUG,
     "A message was passed to the host that has its source IP; this does not count as a delivery attempt.",
-    "message_id forward_path egress_source queue",
+    "message_id copy_id forward_path egress_source queue",
 )
 DELIVERY_NO_HOST_QUEUE = Event(
     "delivery.no_host_queue",
@@ -447,7 +449,7 @@ OUTBOX_DEAD = Event(
     "outbox.dead",
     WARNING,
     "An invalid outbox message, an unpublishable result or an undeliverable bounce was dead-lettered.",
-    "message_id reverse_path forward_path queue size_bytes reason",
+    "message_id copy_id reverse_path forward_path queue size_bytes reason",
     share="mail",
 )
 BROKER_LOST = Event("broker.lost", ERROR, "The broker is unavailable or not accepting messages.", "broker reason")

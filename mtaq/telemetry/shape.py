@@ -23,7 +23,7 @@ _STORED_PROPERTIES: Final = frozenset(
 _CHECKSUMMED_PROPERTIES: Final = frozenset(("connection", "hostname", "received", "dsn", "report", "checks", "spool"))
 #: Properties that differ even without a script: per-recipient values, delivery state and parsed content.
 _IGNORED_PROPERTIES: Final = frozenset(
-    ("message-id", "recipient", "extracted", "size", "results", "seen", "nextattempt")
+    ("message-id", "recipient", "extracted", "size", "results", "seen", "nextattempt", "copy-id", "parent-copy-id")
 )
 #: Headers that the SMTP server prepends.
 _TRACE_FIELDS: Final = frozenset(

@@ -35,7 +35,7 @@ Consumers should ignore unknown properties: later versions may add properties, b
 | `content_type` | `application/json` |
 | `content_encoding` | `gzip` if set by `rabbitmq-encoding`, otherwise absent |
 | `delivery_mode` | 2 (persistent), unless `rabbitmq-persistent` is off |
-| `message_id` | a new UUID for each publish; a publish repeated after a crash keeps its UUID |
+| `message_id` | on mail: an opaque value with the copy ID, which a consumer passes on; on results: a UUID |
 | `correlation_id` | the `message-id` of the JSON |
 | `timestamp` | when the message was published |
 | `type` | `mtaq.inbox.v1`, `mtaq.report.v1`, `mtaq.outbox.v1`, `mtaq.dsn.v1` or `mtaq.result.v1` |
@@ -45,6 +45,7 @@ Consumers should ignore unknown properties: later versions may add properties, b
 | header `script` | `<consumed>-<published>`: when a script handled the message, as Unix times in milliseconds |
 | header `outcome` | on results: `delivered`, `deferred` or `failed` |
 | header `reason` | in `rabbitmq-dead`: why the message was dead-lettered |
+| header `imported` | set by `mtaq queue import` |
 | header `redelivered` | set if an earlier copy of the message may already have been processed |
 
 A script that republishes a message must remove the `x-death`, `x-first-death-*` and `x-delivery-count` headers.

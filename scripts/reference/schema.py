@@ -96,6 +96,7 @@ ATTEMPT: tuple[Property, ...] = (
             Property("data", {"type": ["integer", "null"], "minimum": 0}, "Content bytes sent in this transaction."),
         ),
     ),
+    Property("recipient", TEXT, "The `recipient` property at the time; present only if the attempt succeeded."),
     Property("duration", COUNT, "The duration of the attempt in milliseconds."),
     Property("dsn", BOOLEAN, "Whether the server announced the DSN extension."),
     Property("category", string_enum(CATEGORIES), "The failure category."),
@@ -123,7 +124,7 @@ _HEADER_EDITS = (
 _DELIVERY_OPTIONS = (
     Property("recipient", {"type": "string", "minLength": 1}, "The recipient address.", True),
     Property("envelope", TEXT, "The envelope sender; absent or empty for the null sender."),
-    Property("message-id", TEXT, "Identifies the message in logs and results."),
+    Property("message-id", TEXT, "Identifies the message in logs and results; a script's copies share it."),
     Property("ips", TEXTS, "Source IPs; the first one that works is used."),
     Property("pool", TEXT, "The name of a source IP pool; included in every result."),
     Property("route", TEXT, "The name of a route (`mtaq route`), or `default`. Ignored if `smarthost` is set."),
@@ -238,6 +239,8 @@ OUTBOX: tuple[Property, ...] = (*_DELIVERY_OPTIONS, DKIM_REQUEST, *_CONTENT, *_M
 RESULT: tuple[Property, ...] = (
     *_DELIVERY_OPTIONS,
     DKIM_RESULT,
+    Property("copy-id", TEXT, "The unique ID of this copy of the message, which is the same in all its results."),
+    Property("parent-copy-id", TEXT, "The ID of the copy that a script made this one from, or that a DSN reports on."),
     *_MANAGED_BY_MTAQ[:-1],
     Property("results", OBJECTS | {"minItems": 1}, "One item per attempt, oldest first.", True, ATTEMPT),
     Property("extracted", OBJECT, "The parsed headers.", properties=EXTRACTED),

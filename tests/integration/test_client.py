@@ -22,6 +22,7 @@ from mtaq.broker import Broker, BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
 from mtaq.client import Message, address_from_environment, connect
 from mtaq.client import sync as plain
+from mtaq.model.copies import identify_body
 from mtaq.model.errors import BadMessage, BrokerError, BrokerUnavailable, UnconfirmedPublish
 from mtaq.model.queue_message import INBOX_TYPE, OUTBOX_TYPE, SCRIPT_HEADER, QueueDelivery, QueueMessage, QueueSpec
 from tests.support.patience import PATIENCE_S, until
@@ -221,7 +222,7 @@ async def test_a_mapping_is_published_as_a_new_message(address: str, names: dict
         await queues.publish(names["outbox"], {"recipient": "b@example.net", "message-id": "mine.1", "mime": ""})
         (message,) = await take(broker, names["outbox"])
         assert (message.type, message.correlation_id) == (OUTBOX_TYPE, "mine.1")
-        assert uuid.UUID(message.publish_id)
+        assert identify_body(message.publish_id, message.body).arrived_at is not None
 
 
 async def test_a_delay_where_there_is_none_is_refused(address: str, names: dict[str, str]) -> None:

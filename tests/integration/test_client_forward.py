@@ -14,7 +14,7 @@ import pytest
 
 from mtaq.broker.embedded.broker import EmbeddedMessage
 from mtaq.client import BrokerUnavailable, Message, Queues, UnconfirmedPublish, connect, forwarding, prefetch, sync
-from mtaq.deliver.intake import journal_key
+from mtaq.model.copies import identify_body
 from mtaq.model.outbox import decode_outbox
 from mtaq.model.queue_message import QueueMessage
 from tests.integration.test_client import address, inbox_json, names, operator, put, take  # noqa: F401
@@ -182,7 +182,8 @@ async def test_repeated_copies_are_one_message_to_delivery(embedded: str, names:
                     message["recipient"] = "archive@example.net"
                     await queues.publish(names["outbox"], message)
                     raise OSError("database down")
-        assert len({journal_key(copy) for copy in await take(broker, names["outbox"], 12)}) == 4
+        copies = await take(broker, names["outbox"], 12)
+        assert len({identify_body(copy.publish_id, copy.body).key for copy in copies}) == 4
 
 
 async def test_large_messages_reduce_the_prefetch(

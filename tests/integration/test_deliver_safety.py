@@ -319,6 +319,7 @@ async def test_a_deferred_message_goes_back_with_its_history():
         assert retry.queue_message.headers == {"traceparent": "00-1-2-03", "parked-site": "mx.example.com"}
         assert (retry.queue_message.priority, retry.queue_message.correlation_id) == (3, "test.1")
         body = retry.json
+        assert body.pop("copy-id") == world.queues.stored["retry"][0].json["copy-id"]
         assert body["nextattempt"] == {"note": "kept", "time": "2026-01-02 03:14:05"}
         assert body["seen"] == "2026-01-02 03:04:05"
         assert [item["attempt"] for item in body["results"]] == [1, 2]
@@ -603,7 +604,7 @@ async def test_the_log_names_what_cannot_be_understood():
 @pytest.mark.plain
 async def test_what_breaks_the_decoder_is_dead_and_a_bug(monkeypatch):
     """It would break it every time; nobody's place is taken by it for ever."""
-    monkeypatch.setattr("mtaq.deliver.service.parse_outbox_message", lambda *_: 1 / 0)
+    monkeypatch.setattr("mtaq.deliver.service.read_delivery", lambda *_: 1 / 0)
     async with relay() as (world, _):
         assert await world.deliver(outbox_json()) == "ack"
         assert "ZeroDivisionError" in world.queues.stored["dead"][0].queue_message.headers["reason"]

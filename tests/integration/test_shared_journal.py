@@ -82,7 +82,7 @@ class Host:
         stack.callback(claims.close)
         await self.local.start()
         stack.push_async_callback(self.local.close)
-        journal: Journal | SharedJournal = self.local
+        journal = None
         if is_shared:
             server = await asyncio.start_server(self.link.forward, "127.0.0.1")
             stack.callback(server.close)
@@ -108,7 +108,14 @@ class Host:
         stack.push_async_callback(keys.close)
         self.wait_count = 0
         deliver_options = options(delivery_port=cluster.mx.port, **changes)
-        self.world = World(options=deliver_options, journal=journal, claims=claims, keys=keys, sleep=self.sleep)
+        self.world = World(
+            options=deliver_options,
+            journal=self.local,
+            claims=claims,
+            shared_journal=journal,
+            keys=keys,
+            sleep=self.sleep,
+        )
         self.world.resolver.add("example.com", (10, "mx.example.com", cluster.mx.ip))
         self.world.service.start()
         stack.push_async_callback(self.world.service.stop, 0)

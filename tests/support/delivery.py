@@ -19,6 +19,7 @@ import orjson
 from mtaq.config import DeliverOptions, DeliveryTimeouts
 from mtaq.config.storage import StorageOptions
 from mtaq.deliver.contents import ContentLoader
+from mtaq.deliver.journal import DeliveryJournal
 from mtaq.deliver.names import DeliveryNames
 from mtaq.deliver.routing.router import NetworkContext
 from mtaq.deliver.service import DeliveryResources, DeliveryService
@@ -440,6 +441,7 @@ class World:
     declare: bool = False
     journal: Any = None
     claims: Any = None
+    shared_journal: DeliveryJournal | None = None
     slots: Any = None
     meters: Any = None
     control: Any = None
@@ -473,7 +475,8 @@ class World:
         events.history = self.kept
         tools = DeliveryResources(
             broker=self.queues,
-            journal=self.journal,
+            journal=self.shared_journal
+            or DeliveryJournal(self.journal, self.claims, lambda: self.peer_may_have_sent()),
             claims=self.claims,
             content_loader=ContentLoader(self.store, self.storage, events=events, clock=self.clock),
             idempotency_keys=self.keys,
@@ -485,7 +488,6 @@ class World:
             network=self.network,
             events=events,
             declare=self.queues.declare if self.declare else None,
-            peer_may_have_sent=lambda: self.peer_may_have_sent(),
             hosts=self.hosts,
             clock=self.clock,
             rng=random.Random(1),

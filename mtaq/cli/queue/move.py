@@ -16,8 +16,8 @@ from mtaq.cli.queue.helpers import ProgressBar, count_messages, run_with_broker,
 from mtaq.cli.queue.requeue import Selection, add_selection_arguments
 from mtaq.config import Settings
 from mtaq.deliver.delays.requeue import QueuedMail
-from mtaq.deliver.intake import REDELIVERED_HEADER
 from mtaq.model.queue_message import (
+    REDELIVERED_HEADER,
     RESULT_TYPE,
     QueueMessage,
     ScanCounts,

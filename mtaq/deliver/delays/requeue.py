@@ -15,8 +15,7 @@ from typing import Any, Literal
 import orjson
 
 from mtaq.deliver.delays.parking import PARKING_REASONS, REASON_HEADER, SITE_HEADER, SOURCE_HEADER, ParkingReason
-from mtaq.deliver.intake import REDELIVERED_HEADER
-from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage, ScannedMessage, copy_for_republish
+from mtaq.model.queue_message import OUTBOX_TYPE, REDELIVERED_HEADER, QueueMessage, ScannedMessage, copy_for_republish
 from mtaq.smtp.grammar import parse_mailbox
 
 #: AMQP header that requests an immediate attempt regardless of ``nextattempt``.

@@ -1,23 +1,58 @@
-"""The AMQP ``message_id`` that a script gives to its copy of a consumed message."""
+"""The identity that a script gives to its copy of a consumed message."""
 
 from types import SimpleNamespace
 
+import orjson
 import pytest
 
 from mtaq.client import Message
-from mtaq.model.queue_message import INBOX_TYPE, OUTBOX_TYPE
+from mtaq.client.encoding import encode_new_message, new_copy_id
+from mtaq.model.copies import identify_body
+from mtaq.model.queue_message import INBOX_TYPE
 
-BODY = bytes(20_000)
+MAIL = {"envelope": "ada@example.org", "recipient": "bob@example.com", "mime": "Subject: contract\r\n\r\nSigned.\r\n"}
+NOTICE = "Subject: notice\r\n\r\nA message is being scanned.\r\n"
+RECEIVED = encode_new_message(MAIL, new_copy_id())
 
 
-def copy_id(body, message_type, publish_id="1"):
-    consumed = SimpleNamespace(body=body, type=message_type, publish_id=publish_id, queue="inbox", headers={})
-    return Message(consumed, {"recipient": "bob@example.com"}, None).next_message_id("outbox")
+def consume(amqp_id=RECEIVED.publish_id, body=RECEIVED.body, **headers):
+    delivery = SimpleNamespace(
+        body=body, type=INBOX_TYPE, publish_id=amqp_id, queue="inbox", headers=headers, redelivered=False,
+        correlation_id="", priority=0,
+    )  # fmt: skip
+    return Message(delivery, orjson.loads(body), None)
 
 
-@pytest.mark.parametrize("message_type", [INBOX_TYPE, OUTBOX_TYPE, ""])
-def test_only_a_redelivery_gets_the_same_id(message_type):
-    edited_bodies = [BODY[:offset] + b"x" + BODY[offset + 1 :] for offset in (0, 2047, 5119, 5120, 19_999)]
-    ids = [copy_id(body, message_type) for body in (BODY, BODY + b"\0", *edited_bodies)]
-    assert len({*ids, copy_id(BODY, message_type, "2")}) == len(ids) + 1
-    assert copy_id(BODY, message_type) == ids[0]
+def publish(message, **changes):
+    message.update(MAIL | changes)
+    encoded = message.encode("outbox")
+    return identify_body(encoded.publish_id, encoded.body)
+
+
+def test_copy_records_its_parent_and_arrival_time():
+    message = consume()
+    copy, original = publish(message, recipient="ann@example.com"), identify_body(RECEIVED.publish_id, RECEIVED.body)
+    assert copy.id != copy.parent_id == message.copy_id == original.id
+    assert copy.arrived_at == original.arrived_at
+
+
+def test_publishing_the_same_mail_twice_makes_two_copies():
+    message = consume()
+    assert publish(message).id != publish(message).id
+
+
+def test_skipping_a_publish_does_not_change_the_other_copies():
+    first_try = consume()
+    notice, original = publish(first_try, mime=NOTICE), publish(first_try)
+    assert publish(consume(), tags=["second try"]) == original != notice
+
+
+def test_messages_that_share_an_amqp_id_have_different_copies():
+    bodies = [orjson.dumps(MAIL | {"recipient": f"member{number}@example.com"}) for number in range(2)]
+    for amqp_id in (RECEIVED.publish_id, "order-1"):
+        assert len({publish(consume(amqp_id, body)).key for body in bodies}) == 2
+
+
+@pytest.mark.parametrize(("amqp_id", "headers"), [("uuid-1", {}), ("uuid-2", {"origin": "uuid-1"})])
+def test_mail_received_by_0_2_gets_the_id_that_its_client_gave(amqp_id, headers):
+    assert consume(amqp_id, **headers).next_message_id("outbox") == "mtaq-copy-969bae75b41d713f6be7f083261f447f"

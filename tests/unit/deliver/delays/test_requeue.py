@@ -17,7 +17,7 @@ from mtaq.deliver.delays.requeue import (
     mark_for_requeue,
     matches_site,
 )
-from mtaq.deliver.intake import REDELIVERED_HEADER
+from mtaq.model.queue_message import REDELIVERED_HEADER
 
 
 @dataclass

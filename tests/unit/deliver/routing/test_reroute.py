@@ -12,8 +12,7 @@ import pytest
 from mtaq.deliver.delays.parking import REASON_HEADER, SEEN_HEADER
 from mtaq.deliver.delays.requeue import REQUEUE_HEADER
 from mtaq.deliver.idempotency import OWNER_HEADER
-from mtaq.deliver.intake import REDELIVERED_HEADER
-from mtaq.model.queue_message import QueueMessage
+from mtaq.model.queue_message import REDELIVERED_HEADER, QueueMessage
 from tests.support.delivery import Stored, World, options, outbox_json
 from tests.support.fake_mx import FakeMx, Script
 

@@ -1,0 +1,138 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
+"""An outbox message with its identity, from the moment it is consumed until it is acknowledged."""
+
+from __future__ import annotations
+
+import uuid
+from dataclasses import dataclass
+from typing import Any, Final
+
+import orjson
+
+from mtaq.model.copies import CopyIdentity, derive_copy_id, format_amqp_id, identify
+from mtaq.model.errors import BadMessage
+from mtaq.model.message import OutboxMessage
+from mtaq.model.outbox import load_outbox_json, parse_outbox_properties
+from mtaq.model.outcome import Outcome
+from mtaq.model.queue_message import REDELIVERED_HEADER, QueueDelivery, is_outbox_subqueue
+
+#: A result that was sent back to the outbox after this many rejections is going round in a loop.
+MAX_RETURNED_FAILURES: Final = 10
+
+
+@dataclass(slots=True)
+class ClaimedMessage:
+    """An outbox message that this process is handling.
+
+    Attributes:
+        key: The journal key: ``identity.key``, unless ``DeliveryJournal.choose_key`` has replaced it.
+        copy_number: Its ordinal among identical messages without an AMQP ``message_id``; 0 if it has one.
+    """
+
+    delivery: QueueDelivery
+    identity: CopyIdentity
+    key: bytes
+    message: OutboxMessage
+    copy_number: int = 0
+
+    def add_identity(self, outcome: Outcome) -> None:
+        """Add what a process needs to publish the same follow-up messages from the journal after a crash."""
+        outcome["id"] = self.identity.id
+        if self.copy_number:
+            outcome["number"], outcome["identity"] = self.copy_number, uuid.uuid4().hex
+
+    @property
+    def priority(self) -> int:
+        """The AMQP priority, falling back to the priority in the JSON."""
+        return self.delivery.priority or min(max(self.message.priority, 0), 255)
+
+    @property
+    def default_message_id(self) -> str:
+        """The ``message-id`` for a templated message that has none."""
+        delivery = self.delivery
+        foreign_id = "" if self.identity.is_issued_by_mtaq else delivery.publish_id
+        return delivery.correlation_id or foreign_id or self.identity.id
+
+
+def read_delivery(delivery: QueueDelivery, outbox: str) -> ClaimedMessage:
+    """Identify and parse an outbox message, and check that it may be sent and that its results can be published.
+
+    Raises:
+        BadMessage: The message must be dead-lettered.
+    """
+    properties = load_outbox_json(delivery.body)
+    identity = ensure_id(identify(delivery.publish_id, delivery.body, properties))
+    is_returned_result = properties.get("copy-id") not in (None, identity.id)
+    properties["copy-id"] = identity.id
+    if identity.parent_id:
+        properties["parent-copy-id"] = identity.parent_id
+    else:
+        properties.pop("parent-copy-id", None)
+    message = parse_outbox_properties(properties)
+    if message.queues:
+        validate_result_queues(message, outbox)
+    if message.attempts:
+        _reject_result_loop(message, is_returned_result)
+    try:  # check before sending: orjson can parse JSON nested over 254 levels but not serialize it
+        orjson.dumps(message.properties)
+    except TypeError as error:
+        raise BadMessage(f"cannot be serialized as JSON: {error}") from error
+    return ClaimedMessage(delivery, identity, identity.key, message)
+
+
+def ensure_id(identity: CopyIdentity) -> CopyIdentity:
+    """Give a random copy ID to a message that has no AMQP ``message_id``."""
+    if identity.id:
+        return identity
+    return CopyIdentity(derive_copy_id("", uuid.uuid4().bytes), identity.parent_id, identity.checksum, identity.key)
+
+
+def format_next_amqp_id(identity: CopyIdentity, step_seed: bytes, checksum: str = "") -> str:
+    """Return the AMQP ``message_id`` for the next queue message that carries a copy, such as its retry.
+
+    Args:
+        step_seed: A digest that is the same if the publish is repeated after a crash.
+        checksum: The checksum of the new body, if it may differ.
+    """
+    return format_amqp_id(identity.id, checksum or identity.checksum, identity.parent_id, step_seed[:8].hex())
+
+
+def is_first_delivery(delivery: QueueDelivery) -> bool:
+    """Return whether neither the broker nor the publisher marked this as a redelivery."""
+    return not (delivery.redelivered or delivery.headers.get(REDELIVERED_HEADER))
+
+
+def validate_result_queues(message: OutboxMessage, outbox: str) -> None:
+    """Check that no result is routed back to the outbox; only bounces may be.
+
+    Raises:
+        BadMessage: A result queue is the outbox or one of its internal queues.
+    """
+    for purpose, name in message.queues.items():
+        if name is not None and ((name == outbox and purpose != "dsn") or is_outbox_subqueue(name, outbox)):
+            raise BadMessage(f"queues.{purpose}: {name} is reserved for outgoing mail and cannot receive results")
+
+
+def _reject_result_loop(message: OutboxMessage, is_returned_result: bool) -> None:
+    """Stop a delivery result that a script has forwarded to the outbox, where it would produce another result."""
+    results = [result for result in message.properties["results"] if isinstance(result, dict)]
+    for result in results:
+        if result.get("result") == "accepted":
+            recipient = result.get("recipient") or _get_extracted_recipient(message) or message.recipient
+            if str(recipient).lower() == message.recipient.lower():
+                raise BadMessage(
+                    "this is the result of a successful delivery to the same recipient; to send it again, use "
+                    "`mtaq resend`, or have your script remove the `results` property"
+                )
+    if is_returned_result and sum([str(result.get("code"))[:1] == "5" for result in results]) >= MAX_RETURNED_FAILURES:
+        raise BadMessage(
+            f"this is the result of a delivery that was rejected {MAX_RETURNED_FAILURES} times; check whether your "
+            "script forwards results to the outbox"
+        )
+
+
+def _get_extracted_recipient(message: OutboxMessage) -> str:
+    """Return the recipient in ``extracted``, which is the only record of it in a result of mtaq 0.2."""
+    extracted: Any = message.properties.get("extracted")
+    address = extracted.get("recipient") if isinstance(extracted, dict) else None
+    return f"{address.get('local')}@{address.get('domain')}" if isinstance(address, dict) else ""

@@ -1,0 +1,193 @@
+# Compiled with mypyc: read docs/develop/compiled.md before editing.
+"""Copy IDs, which identify one copy of a message to one recipient.
+
+mtaq keeps the ID in the AMQP ``message_id``, as ``mtaq/<checksum>/<step>/<copy ID>/<parent ID>``. The checksum covers
+the envelope and the content. If another program passes that ``message_id`` on with different mail, the checksum no
+longer matches, and the message counts as a new copy whose parent is the old one. The step tells apart the queue
+messages that carry one copy in turn, such as its retries.
+
+Other messages get an ID that is derived from their ``message_id`` and body, or a random one if they have no
+``message_id``. Nothing here raises on malformed JSON properties.
+"""
+
+from __future__ import annotations
+
+import binascii
+import re
+from collections.abc import Mapping
+from datetime import datetime
+from hashlib import sha256
+from typing import Any, Final, NamedTuple
+
+import orjson
+
+from mtaq.model.codec import decode_content, get_stored_header
+from mtaq.model.errors import BadMessage
+from mtaq.model.identity import derive_id, parse_id_time
+
+#: Starts the AMQP ``message_id`` of every copy that mtaq has identified.
+AMQP_ID_PREFIX: Final = "mtaq/"
+#: Starts the AMQP ``message_id`` that ``mtaq.client`` 0.2 gives to a script's copy.
+LEGACY_ID_PREFIX: Final = "mtaq-copy-"
+#: The step of a copy that the SMTP server or the spool published.
+RECEIVED_STEP: Final = "in"
+
+#: A message with a longer header section is compared by its whole content.
+_MAX_HEADER_CHARS: Final = 32_768
+_HASH_CHUNK_CHARS: Final = 1 << 20
+
+_match_amqp_id: Final = re.compile(r"mtaq/([0-9a-f]{16})/(\w{0,16})/([\w.-]{1,64})/([\w.-]{0,64})", re.ASCII).fullmatch
+_is_valid_id: Final = re.compile(r"[\w.-]{1,64}", re.ASCII).fullmatch
+_find_blank_line: Final = re.compile(r"\n\r?\n").search
+_find_identifying_headers: Final = re.compile(r"\n(?i:message-id|subject)[ \t]*:[^\n]*(?:\n[ \t][^\n]*)*").findall
+_find_message_id: Final = re.compile(r"\n(?i:message-id)[ \t]*:(?:[ \t<]|\r?\n[ \t])*+[^\s<>]").search
+
+
+class CopyIdentity(NamedTuple):
+    """The identity of the copy in a queue message.
+
+    Attributes:
+        id: The copy ID; empty if the message has no AMQP ``message_id``, until a delivery worker assigns one.
+        parent_id: The ID of the copy that a script made this one from; empty if unknown.
+        checksum: See ``compute_checksum``.
+        key: A digest that is equal for two queue messages only if one is a duplicate of the other, or if they have the
+            same body and no ``message_id``. It is the key of the journal and the claims.
+        is_issued_by_mtaq: Whether mtaq chose the ``message_id``, so that a second message with this key cannot be a
+            deliberate repetition.
+        step: The step in the ``message_id``.
+    """
+
+    id: str
+    parent_id: str
+    checksum: str
+    key: bytes
+    is_issued_by_mtaq: bool = False
+    step: str = ""
+
+    @property
+    def arrived_at(self) -> datetime | None:
+        """When the message, or the one it was copied from, entered mtaq; ``None`` if another program published it."""
+        return parse_id_time(self.id)
+
+
+def identify(amqp_id: str, body: bytes, properties: Mapping[str, Any]) -> CopyIdentity:
+    """Return the identity of a queue message, given its AMQP ``message_id``, its body and the parsed body."""
+    checksum = compute_checksum(properties)
+    match = _match_amqp_id(amqp_id)
+    if match is not None:
+        key = sha256(f"{amqp_id} {checksum}".encode()).digest()
+        original_checksum, step, copy_id, parent_id = match.groups()
+        if checksum != original_checksum:
+            copy_id, parent_id = derive_copy_id(copy_id, checksum.encode()), copy_id
+        return CopyIdentity(copy_id, parent_id, checksum, key, True, step)
+    is_legacy_copy = amqp_id.startswith(LEGACY_ID_PREFIX)
+    key = sha256(f"{amqp_id} {checksum}".encode()).digest() if is_legacy_copy else hash_queue_message(amqp_id, body)
+    copy_id = derive_copy_id("", key) if amqp_id else ""
+    return CopyIdentity(copy_id, find_parent_id(properties), checksum, key, is_legacy_copy)
+
+
+def identify_body(amqp_id: str, body: bytes) -> CopyIdentity:
+    """Like ``identify``, for a body that has not been parsed and may be invalid."""
+    try:
+        properties = orjson.loads(body)
+    except ValueError:
+        properties = None
+    return identify(amqp_id, body, properties if isinstance(properties, dict) else {})
+
+
+def format_amqp_id(copy_id: str, checksum: str, parent_id: str = "", step: str = "") -> str:
+    """Return the AMQP ``message_id`` for a copy."""
+    return f"{AMQP_ID_PREFIX}{checksum}/{step}/{copy_id}/{parent_id}"
+
+
+def replace_checksum(amqp_id: str, checksum: str) -> str:
+    """Return the AMQP ``message_id`` for a copy whose content mtaq has put in another form."""
+    match = _match_amqp_id(amqp_id)
+    return amqp_id if match is None else format_amqp_id(match[3], checksum, match[4], match[2])
+
+
+def derive_copy_id(parent_id: str, seed: bytes) -> str:
+    """Return a repeatable ID for a copy, which keeps the time in *parent_id* if that has one."""
+    return derive_id("copy", parent_id, sha256(parent_id.encode() + seed).digest())
+
+
+def find_parent_id(properties: Mapping[str, Any]) -> str:
+    """Return the ID of the result or received message that this JSON was copied from; empty if there is none."""
+    parent_id = properties.get("copy-id") or (properties.get("message-id") if "received" in properties else None)
+    return parent_id if isinstance(parent_id, str) and _is_valid_id(parent_id) else ""
+
+
+def hash_queue_message(amqp_id: str, body: bytes) -> bytes:
+    """Return a digest of an AMQP ``message_id`` and the exact body."""
+    digest = sha256(amqp_id.encode() + b"\0")
+    digest.update(body)
+    return digest.digest()
+
+
+def compute_checksum(properties: Mapping[str, Any]) -> str:
+    """Return a checksum that is equal for the same mail with the same envelope; see ``fingerprint_content``."""
+    return add_envelope(fingerprint_content(properties), properties.get("envelope"), properties.get("recipient"))
+
+
+def add_envelope(fingerprint: str, sender: Any, recipient: Any) -> str:
+    """Complete a checksum, for callers that share one content fingerprint among several recipients."""
+    return sha256(f"{sender or ''}\0{recipient}\0{fingerprint}".encode(errors="replace")).hexdigest()[:16]
+
+
+def fingerprint_content(properties: Mapping[str, Any]) -> str:
+    """Return the ``Message-ID`` and ``Subject`` headers or, if there is no ``Message-ID``, a digest of the content.
+
+    A script that runs twice may add a different timestamp each time, so other headers and the body are not compared
+    unless they are all there is. Template data always counts. ``mime`` may be bytes.
+    """
+    edits, data = properties.get("headers"), properties.get("data")
+    head = _read_head(properties)
+    blank_line = _find_blank_line(head)
+    fingerprint = "" if blank_line is None else "".join(_find_identifying_headers(head, 0, blank_line.start()))
+    if _find_message_id(fingerprint) is None:
+        fingerprint = _hash_content(properties)
+    elif edits is not None and re.search("(?i)subject|message-id", _to_json(edits)) is None:
+        edits = None
+    return fingerprint if edits is None and data is None else fingerprint + _to_json([edits, data])
+
+
+def _read_head(properties: Mapping[str, Any]) -> str:
+    """Return the start of the content after a line break; empty for a message object or malformed content."""
+    content = properties.get("mime")
+    if content is None:
+        text = properties.get("mime-base64")
+        try:
+            content = get_stored_header(properties) if text is None else binascii.a2b_base64(text[:_MAX_HEADER_CHARS])
+        except (BadMessage, ValueError, TypeError, KeyError):
+            return ""
+    if isinstance(content, str):
+        return "\n" + content[:_MAX_HEADER_CHARS]
+    return "\n" + content[:_MAX_HEADER_CHARS].decode(errors="replace") if isinstance(content, bytes) else ""
+
+
+def _hash_content(properties: Mapping[str, Any]) -> str:
+    content, digest = properties.get("mime"), sha256()
+    if isinstance(content, str):
+        for start in range(0, len(content), _HASH_CHUNK_CHARS):
+            digest.update(content[start : start + _HASH_CHUNK_CHARS].encode(errors="replace"))
+    elif content is not None:
+        digest.update(content if isinstance(content, bytes) else _to_json(content).encode())
+    else:
+        try:
+            if properties.get("mime-base64") is not None:
+                digest.update(decode_content(properties))
+            else:
+                digest.update(get_stored_header(properties) or b"")
+                key = str(properties.get("key"))
+                # mtaq's keys end with the digest of the content, and start with a name that may be random.
+                digest.update((key[-64:] if re.fullmatch(r"[0-9a-f.]+\.[0-9a-f]{64}", key) else key).encode())
+        except BadMessage:
+            pass  # delivery dead-letters the message
+    return digest.hexdigest()
+
+
+def _to_json(value: Any) -> str:
+    try:
+        return orjson.dumps(value, str, orjson.OPT_SORT_KEYS).decode()
+    except TypeError:  # nested too deeply, so delivery dead-letters the message
+        return ""

@@ -1,0 +1,38 @@
+"""The keys and IDs of mtaq 0.2, so that mail which it queued or journaled is recognized after an upgrade."""
+
+from __future__ import annotations
+
+import uuid
+import zlib
+from hashlib import sha256
+
+from mtaq.model.copies import LEGACY_ID_PREFIX, hash_queue_message
+from mtaq.model.queue_message import QueueDelivery
+
+
+def legacy_journal_key(delivery: QueueDelivery) -> bytes:
+    """Return the key under which 0.2 journals a queue message."""
+    amqp_id = delivery.publish_id
+    return hash_queue_message(amqp_id, b"" if amqp_id.startswith(LEGACY_ID_PREFIX) else delivery.body)
+
+
+def legacy_follow_up_id(amqp_id: str, seed: bytes) -> str:
+    """Return the AMQP ``message_id`` that 0.2 gives to a retry, DSN or parked copy of the message *amqp_id*."""
+    digest = sha256(seed).digest()[:16]
+    if amqp_id.startswith(LEGACY_ID_PREFIX):
+        return LEGACY_ID_PREFIX + digest.hex()
+    return str(uuid.UUID(bytes=digest, version=4))
+
+
+def legacy_script_copy_id(consumed: QueueDelivery, origin: str, destination: tuple[str, str, str], number: int) -> str:
+    """Return the AMQP ``message_id`` that the 0.2 client gives to its copy of a received message or of such a copy.
+
+    Args:
+        origin: The ``message_id`` that the consumed message was first published with.
+        destination: The queue, envelope sender and recipient of the copy.
+        number: Counts the copies for that destination, from 1.
+    """
+    digest = sha256(repr((origin, consumed.queue, destination, number)).encode())
+    if not origin.startswith(LEGACY_ID_PREFIX):
+        digest.update(b"%d %d" % (len(consumed.body), zlib.crc32(consumed.body)))
+    return LEGACY_ID_PREFIX + digest.hexdigest()[:32]

@@ -1,0 +1,172 @@
+"""Delivery sends each copy once, under one ID, and never mistakes different mail for a duplicate."""
+
+from __future__ import annotations
+
+import hashlib
+from contextlib import asynccontextmanager
+from dataclasses import replace
+
+import orjson
+import pytest
+
+from mtaq.client.encoding import encode_new_message, new_copy_id
+from mtaq.model.copies import RECEIVED_STEP, compute_checksum, format_amqp_id
+from mtaq.model.times import format_time
+from tests.support.delivery import NAMES, FakeEntry, World, options, outbox_json
+from tests.support.fake_mx import OK, FakeMx, Script
+
+pytestmark = pytest.mark.compiled
+
+MIME = "Message-ID: <1@example.org>\r\nSubject: Invoice\r\n\r\nHello\r\n"
+MAIL = outbox_json(mime=MIME)
+DEFER, REJECT = b"451 4.3.0 later\r\n", b"550 5.1.1 no such user\r\n"
+
+
+@asynccontextmanager
+async def relay(*rcpt_replies):
+    replies = {"RCPT": [*rcpt_replies, OK["RCPT"]], "DATA": [*[b"554 no\r\n"] * len(rcpt_replies), OK["DATA"]]}
+    async with (
+        FakeMx(Script(replies=replies)) as mx,
+        World(
+            options=options(smarthost="127.0.0.1", smarthost_port=mx.port), names=replace(NAMES, dsn="outbox")
+        ) as world,
+    ):
+        yield world, mx
+
+
+def new_amqp_id(mail=MAIL):
+    return encode_new_message(mail, new_copy_id()).publish_id
+
+
+async def deliver_again(world, stored, **headers):
+    message = stored.queue_message
+    world.clock.forward(stored.delay_s)
+    await world.deliver(message.body, publish_id=message.publish_id, headers={**message.headers, **headers})
+
+
+@pytest.mark.parametrize("amqp_id", [new_amqp_id(), "mtaq-copy-1", "order-1", ""])
+@pytest.mark.parametrize("mime", [MIME, {"subject": "Hello {$name}", "text": "Hello"}])
+async def test_id_survives_delay_dead_letter_and_retry(amqp_id, mime):
+    async with relay(DEFER) as (world, mx):
+        delayed = format_time(world.clock().replace(year=2026, month=1, day=3))
+        await world.deliver(MAIL | {"mime": mime, "data": {"name": "Bob"}, "delayed": delayed}, publish_id=amqp_id)
+        parked = world.queues.stored["outbox"].pop()
+        world.queues.missing = {"outbox"}
+        await deliver_again(world, parked)
+        world.queues.missing = set()
+        world.clock.forward(600)
+        await deliver_again(world, world.queues.stored["dead"].pop(), redelivered=True)
+
+        events = [record for record in world.lines.records if "copy_id" in record]
+        assert [record["event"] for record in events] == [
+            "delivery.parked", "delivery.deferred", "outbox.dead", "delivery.delivered",
+        ]  # fmt: skip
+        assert {record["copy_id"] for record in events} == {world.queues.stored["results"][0].json["copy-id"]}
+        assert len(mx.mail) == 1
+
+
+async def test_requeued_dead_letter_is_attempted_although_its_outcome_is_journaled():
+    async with relay(DEFER) as (world, mx):
+        world.queues.most_bytes = len(orjson.dumps(MAIL))
+        await world.deliver(MAIL, publish_id=new_amqp_id())
+        world.queues.most_bytes = 1 << 20
+        await deliver_again(world, world.queues.stored["dead"][0], redelivered=True)
+        assert len(mx.mail) == 1
+
+
+@pytest.mark.parametrize("amqp_id", [new_amqp_id(), "mtaq-copy-1"])
+async def test_fan_out_under_one_amqp_id_reaches_everyone_once(amqp_id):
+    copies = [MAIL | {"recipient": f"member{number}@example.com"} for number in range(3)]
+    copies.append(copies[0] | {"mime": MIME.replace("Invoice", "Reminder")})
+    async with relay() as (world, mx):
+        for run in range(2):
+            for copy in copies:
+                await world.deliver(copy | {"checked-at": run}, publish_id=amqp_id)
+        assert len(mx.mail) == len(world.lines.of("delivery.duplicate")) == len(copies)
+        assert len({stored.json["copy-id"] for stored in world.queues.stored["results"]}) == len(copies)
+
+
+async def test_received_mail_that_is_passed_on_twice_is_recognized_by_the_journal_alone():
+    amqp_id = format_amqp_id(new_copy_id(), compute_checksum(MAIL), step=RECEIVED_STEP)
+    async with relay() as (world, mx):
+        for _ in range(2):
+            await world.deliver(MAIL, publish_id=amqp_id)
+            world.claims.here.clear()
+        assert len(mx.mail) == 1
+
+
+async def test_publisher_that_reuses_its_own_id_can_repeat_a_message():
+    async with relay() as (world, mx):
+        for _ in range(2):
+            await world.deliver(MAIL, publish_id="nightly-report")
+        assert len(mx.mail) == 2
+
+
+@pytest.mark.parametrize("reply", [DEFER, REJECT])
+async def test_follow_up_that_two_duplicates_published_is_sent_once(reply):
+    amqp_id = new_amqp_id()
+    async with relay(reply) as (world, mx):
+        for stamp in ("first", "second"):
+            await world.deliver(MAIL | {"mime": f"X-Run: {stamp}\r\n{MIME}"}, publish_id=amqp_id, redelivered=True)
+            for entry in world.journal.entries.values():
+                entry.settled = False  # as after a crash, so that the second copy publishes the follow-up again
+        follow_ups = list(world.queues.stored["outbox"])
+        assert len({stored.queue_message.body for stored in follow_ups}) == 2
+        for stored in follow_ups:
+            await deliver_again(world, stored)
+        assert len(mx.mail) == 1
+
+
+async def test_result_of_a_message_without_an_id_is_repeated_unchanged():
+    async with relay() as (world, _):
+        await world.deliver(MAIL, publish_id="")
+        for entry in world.journal.entries.values():
+            entry.settled = False
+        await world.deliver(MAIL, publish_id="", redelivered=True)
+        first, second = world.queues.stored["results"]
+        assert first.json == second.json
+
+
+@pytest.mark.parametrize("replies", [(REJECT,), ()], ids=["failed", "delivered"])
+async def test_import_gives_only_a_failed_message_another_attempt(replies):
+    amqp_id = new_amqp_id()
+    async with relay(*replies) as (world, mx):
+        await world.deliver(MAIL, publish_id=amqp_id)
+        for redelivered in (False, True):
+            await world.deliver(MAIL, publish_id=amqp_id, headers={"imported": "1"}, redelivered=redelivered)
+        assert len(mx.mail) == 1
+        assert len(world.lines.of("delivery.delivered")) == 1
+
+
+@pytest.mark.parametrize("amqp_id", ["mtaq-copy-1", new_amqp_id(), "order-1"])
+async def test_journal_entry_of_0_2_prevents_a_second_send(amqp_id):
+    body = orjson.dumps(MAIL)
+    key = hashlib.sha256(amqp_id.encode() + b"\0" + (b"" if amqp_id == "mtaq-copy-1" else body)).digest()
+    async with relay() as (world, mx):
+        world.journal.entries[key] = FakeEntry({"outcome": "delivered"}, settled=True)
+        await world.deliver(body, publish_id=amqp_id, redelivered=True)
+        assert (mx.mail, len(world.lines.of("delivery.duplicate"))) == ([], 1)
+
+
+@pytest.mark.parametrize("is_legacy", [False, True])
+async def test_returned_success_result_reaches_only_other_recipients(is_legacy):
+    async with relay() as (world, mx):
+        await world.deliver(MAIL | {"keepmime": True})
+        result = world.queues.stored["results"][0].json
+        if is_legacy:
+            del result["copy-id"], result["results"][0]["recipient"]
+        await world.deliver(result)
+        assert "mtaq resend" in world.queues.stored["dead"][0].queue_message.headers["reason"]
+        await world.deliver(result | {"recipient": "archive@example.com"})
+        await world.deliver(world.queues.stored["results"][1].json | {"recipient": "BOB@example.com"})
+        assert (len(mx.mail), len(world.queues.stored["dead"])) == (2, 2)
+
+
+async def test_returned_failure_result_is_attempted_again_but_not_forever():
+    async with relay(*[REJECT] * 20) as (world, _):
+        message = MAIL | {"keepmime": True, "envelope": "", "queues": {"dsn": None}}
+        for _ in range(11):
+            await world.deliver(message)
+            message = world.queues.stored["results"][-1].json
+        assert len(world.queues.stored["results"]) == 10
+        assert "rejected 10 times" in world.queues.stored["dead"][-1].queue_message.headers["reason"]
