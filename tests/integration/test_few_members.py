@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from mtaq.broker.setup import prepare_queues
 from mtaq.config import load
+from tests.support.patience import PATIENCE_S
 from tests.support.ports import free_port
 from tests.support.rabbitmq_cluster import best_server, running_cluster
 from tests.unit.receive.fakes import event_log
@@ -40,4 +43,6 @@ async def test_under_replicated_queues_are_logged_until_they_have_grown():
         assert await read_warnings(cluster.address, port) == [("dead, outbox, inbox", f"only on {first.name}")]
         for node in cluster.nodes[1:]:
             first.tool("rabbitmq-queues", "grow", node.name, "all", timeout_s=240)
-        assert await read_warnings(cluster.address, port) == []
+        async with asyncio.timeout(PATIENCE_S):
+            while await read_warnings(cluster.address, port):  # the API's statistics are a few seconds old
+                await asyncio.sleep(1)
