@@ -6,7 +6,6 @@ import argparse
 import asyncio
 import signal
 import sys
-from contextlib import suppress
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
@@ -85,16 +84,14 @@ async def run_console_worker(
     """Run the console as a worker until the supervisor stops it or exits."""
     from mtaq.console.main import WebConsole
     from mtaq.net.listeners import Listener
+    from mtaq.telemetry.tasks import BackgroundTasks
 
-    async def listen() -> None:
+    async def discard_messages() -> None:
         while await control_channel.receive() is not None:
             pass
-        stop_event.set()
 
-    listen_task = asyncio.create_task(listen())
     listeners = [Listener.from_fd(fd, implicit_tls=implicit_tls) for fd, implicit_tls in startup["listeners"]]
-    await WebConsole(settings, events).run(listeners, stop_event)
-    listen_task.cancel()
-    with suppress(asyncio.CancelledError):
-        await listen_task
+    async with BackgroundTasks(events) as tasks:
+        tasks.start(discard_messages())
+        await WebConsole(settings, events).run(listeners, stop_event)
     control_channel.close()

@@ -23,6 +23,9 @@ INTERRUPTED = 130  # as shells report Ctrl-C
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)  # handled by the supervisor
 
+#: Workers get 30 s to finish their transactions and are killed after this time.
+STOP_TIMEOUT_S = 35.0
+
 
 def status_for_os_error(error: OSError) -> int:
     """Return the exit status for an operating system error."""

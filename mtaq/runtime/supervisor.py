@@ -47,6 +47,7 @@ from mtaq.telemetry.event_types import (
     WORKER_STARTED,
 )
 from mtaq.telemetry.events import EventLog
+from mtaq.telemetry.tasks import BackgroundTasks
 from mtaq.version import __version__
 
 #: The restart delay doubles, up to the maximum, while a worker keeps exiting soon after it starts.
@@ -62,9 +63,6 @@ FATAL_STATUSES = (exits.CONFIG, exits.NO_PERMISSION)
 
 #: The roles that handle mail. Other workers do not affect readiness.
 MAIL_ROLES = ("receive", "deliver")
-
-#: Workers get 30 s to finish their transactions and are killed after this time.
-STOP_TIMEOUT_S = 35.0
 
 #: A worker is unhealthy if it has not reported for this long, or is not ready this long after its start.
 SILENT_AFTER_S = 5.0
@@ -154,17 +152,14 @@ class Supervisor:
             loop.add_signal_handler(signum, self._on_stop)
         loop.add_signal_handler(signal.SIGHUP, self._on_reload)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, exits.SIGNALS)  # deliver any signals that arrived during startup
-        worker_tasks = [asyncio.create_task(self._supervise_worker(worker)) for worker in self.workers]
-        declare_task = asyncio.create_task(self._declare_queues())
-        await self._stopping.wait()
-        declare_task.cancel()
-        for listener in itertools.chain(*self._listeners.values()):
-            listener.sock.close()  # refuse new connections instead of leaving them waiting
-        self._events.write(SERVICE_STOPPING, role="run", pid=os.getpid())
-        for worker in self.workers:
-            self._send_signal(worker, signal.SIGTERM)
-        await self._wait_stopped(worker_tasks)
-        await asyncio.gather(declare_task, return_exceptions=True)
+        async with BackgroundTasks(self._events) as tasks:
+            worker_tasks = [tasks.start(self._supervise_worker(worker)) for worker in self.workers]
+            declare_task = tasks.start(self._declare_queues())
+            await self._stopping.wait()
+            declare_task.cancel()
+            self._ask_workers_to_stop()
+            tasks.start(self._kill_late_workers())
+            await asyncio.gather(*worker_tasks)
         return self.status
 
     @property
@@ -289,17 +284,18 @@ class Supervisor:
             with contextlib.suppress(ProcessLookupError):
                 worker.process.send_signal(signum)
 
-    async def _wait_stopped(self, worker_tasks: Sequence[asyncio.Task[None]]) -> None:
-        workers_stopped_task: asyncio.Task[Any] = asyncio.create_task(asyncio.wait(worker_tasks))
-        force_stop_task: asyncio.Task[Any] = asyncio.create_task(self._force_stop.wait())
-        await asyncio.wait(
-            {workers_stopped_task, force_stop_task}, timeout=STOP_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED
-        )
-        force_stop_task.cancel()
-        if not workers_stopped_task.done():
-            for worker in self.workers:
-                self._send_signal(worker, signal.SIGKILL)
-        await asyncio.gather(*worker_tasks)
+    def _ask_workers_to_stop(self) -> None:
+        for listener in itertools.chain(*self._listeners.values()):
+            listener.sock.close()  # refuse new connections instead of leaving them waiting
+        self._events.write(SERVICE_STOPPING, role="run", pid=os.getpid())
+        for worker in self.workers:
+            self._send_signal(worker, signal.SIGTERM)
+
+    async def _kill_late_workers(self) -> None:
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._force_stop.wait(), exits.STOP_TIMEOUT_S)
+        for worker in self.workers:
+            self._send_signal(worker, signal.SIGKILL)
 
     # Queue setup.
 
@@ -463,7 +459,8 @@ async def supervise(
     for warning in startup_warnings(settings, roles):
         events.write(CONFIG_LOADED, warnings=warning)
     relay = None if stats_relay is None else stats_relay.add
-    stats_task = asyncio.create_task(stream_stats(events, run_directory, name, relay=relay))
+    tasks = BackgroundTasks(events)
+    tasks.start(stream_stats(events, run_directory, name, relay=relay))
     if history_sharing is not None:
         history_sharing.start()
     status = None
@@ -471,7 +468,7 @@ async def supervise(
         status = await supervisor.run()
         return status
     finally:
-        stats_task.cancel()
+        await tasks.stop()
         if history_sharing is not None:
             await asyncio.to_thread(history_sharing.close)
         if stats_relay is not None:

@@ -1,7 +1,7 @@
 """The entry point of a worker process. Only the supervisor starts it, with the arguments ``ROLE FD``.
 
 The worker receives its settings over the control channel on FD and reports its health there. It shuts down
-gracefully on SIGTERM or when the supervisor exits.
+gracefully on SIGTERM or when the supervisor exits, and kills itself if that takes too long.
 
 Services are imported lazily because declaring metrics opens files, and ``main`` must be able to turn those errors into
 a message and an exit status.
@@ -13,9 +13,13 @@ import asyncio
 import contextlib
 import gc
 import os
+import select
 import signal
 import sys
+import threading
 import time
+from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -30,6 +34,7 @@ from mtaq.runtime.logs import open_log, start_history
 from mtaq.runtime.loop import run_in_loop
 from mtaq.telemetry.event_types import CONFIG_REFUSED, STATE_LOST
 from mtaq.telemetry.events import EventLog
+from mtaq.telemetry.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
     from mtaq.deliver.main import DeliveryWorker
@@ -45,6 +50,7 @@ def main() -> int:
     role, fd = sys.argv[1], int(sys.argv[2])
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the supervisor handles these
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    threading.Thread(target=follow_supervisor, args=[os.dup(fd)], name="follow supervisor", daemon=True).start()
     try:
         run_in_loop(run_worker(role, fd))
     except ConfigError as error:  # a restart cannot fix this, e.g. data from a newer version
@@ -57,6 +63,19 @@ def main() -> int:
         print(f"mtaq: {exits.format_os_error(error)}", file=sys.stderr)
         return exits.status_for_os_error(error)
     return exits.OK
+
+
+def follow_supervisor(fd: int) -> None:
+    """Wait until the supervisor has exited, then stop this process as the supervisor would have.
+
+    This runs in a thread, so that it also works during startup, and when the event loop or the shutdown hangs.
+    """
+    poller = select.poll()
+    poller.register(fd, select.POLLRDHUP)
+    poller.poll()
+    os.kill(os.getpid(), signal.SIGTERM)
+    time.sleep(exits.STOP_TIMEOUT_S)
+    os.kill(os.getpid(), signal.SIGKILL)
 
 
 async def run_worker(role: str, fd: int) -> None:
@@ -86,30 +105,34 @@ async def run_worker(role: str, fd: int) -> None:
     tune_garbage_collector()
     if role == "deliver":
         use_batch_scheduling()
-    tasks = [
-        asyncio.create_task(
-            handle_control_messages(control_channel, service, settings, startup_message, events, stop_event)
-        ),
-        asyncio.create_task(watch_broker(control_channel, service, events)),
-    ]
-    for task in tasks:
-        task.add_done_callback(lambda task: stop_event.set() if log_task_failure(task, events) else None)
-    if startup_message["is_first"]:
-        tasks.append(asyncio.create_task(watch_peers(service, settings, events, role)))
-    stats_task = asyncio.create_task(
-        stream_stats(
-            events, Path(settings.process.run_directory), f"{role} {startup_message['number']}",
-            lambda: {"broker": service.broker_state.value},
-            (lambda line: control_channel.send(frame=line)) if startup_message.get("relays_stats") else None,
-        )
-    )  # fmt: skip
-    await stop_event.wait()
-    stats_task.cancel()
-    for task in tasks:
-        task.cancel()
-    control_channel.send(ready=False, broker=service.broker_state.value)
+    queues_declared = asyncio.Event()
+
+    async def start_service() -> None:
+        await queues_declared.wait()
+        await service.queues_ready()
+
+    # The tasks end before the service stops, so that an unfinished startup cannot open anything afterwards.
+    async with BackgroundTasks(events) as tasks:
+        for essential_task in (
+            start_service,
+            partial(
+                handle_control_messages, control_channel, service, settings, startup_message, events, queues_declared
+            ),
+            partial(watch_broker, control_channel, service, events),
+        ):
+            tasks.start(stop_on_failure(essential_task, stop_event))
+        if startup_message["is_first"]:
+            tasks.start(watch_peers(service, settings, events, role))
+        tasks.start(
+            stream_stats(
+                events, Path(settings.process.run_directory), f"{role} {startup_message['number']}",
+                lambda: {"broker": service.broker_state.value},
+                (lambda line: control_channel.send(frame=line)) if startup_message.get("relays_stats") else None,
+            )
+        )  # fmt: skip
+        await stop_event.wait()
+        control_channel.send(ready=False, broker=service.broker_state.value)
     await service.stop()
-    await asyncio.gather(*tasks, return_exceptions=True)
     history.close()
     control_channel.close()
 
@@ -154,45 +177,37 @@ async def handle_control_messages(
     settings: Settings,
     startup_message: dict[str, Any],
     events: EventLog,
-    stop_event: asyncio.Event,
+    queues_declared: asyncio.Event,
 ) -> None:
     """Handle messages from the supervisor until the control channel closes."""
     message: dict[str, Any] | None = startup_message
-    queues_ready_task: asyncio.Task[None] | None = None
+    while message is not None:
+        if message.get("queues") == "ready":
+            queues_declared.set()
+        if "ask" in message:
+            control_channel.send(answer=message["id"], rows=list(service.show(message["ask"])))
+        if "settings" in message and message is not startup_message:
+            merged_settings = merge_live(settings, Settings.from_raw(message["settings"]))
+            try:
+                service.reload(merged_settings)
+            except ConfigError as error:  # a file that the settings name is unusable; nothing has changed
+                events.write(CONFIG_REFUSED, error=str(error))
+                control_channel.send(refused=message["reload"], error=str(error))
+            else:
+                settings = merged_settings
+                events.set_level(settings.log.log_level)
+        message = await control_channel.receive()
+
+
+async def stop_on_failure(function: Callable[[], Awaitable[None]], stop_event: asyncio.Event) -> None:
+    """Run a task that the worker cannot do without. If it fails, the worker stops and the supervisor replaces it."""
     try:
-        while message is not None:
-            if message.get("queues") == "ready" and queues_ready_task is None:
-                queues_ready_task = asyncio.create_task(service.queues_ready())
-                queues_ready_task.add_done_callback(
-                    lambda task: stop_event.set() if log_task_failure(task, events) else None
-                )
-            if "ask" in message:
-                control_channel.send(answer=message["id"], rows=list(service.show(message["ask"])))
-            if "settings" in message and message is not startup_message:
-                merged_settings = merge_live(settings, Settings.from_raw(message["settings"]))
-                try:
-                    service.reload(merged_settings)
-                except ConfigError as error:  # a file that the settings name is unusable; nothing has changed
-                    events.write(CONFIG_REFUSED, error=str(error))
-                    control_channel.send(refused=message["reload"], error=str(error))
-                else:
-                    settings = merged_settings
-                    events.set_level(settings.log.log_level)
-            message = await control_channel.receive()
+        await function()
+    except Exception as error:  # top-level handler
         stop_event.set()
-    finally:
-        if queues_ready_task is not None:
-            queues_ready_task.cancel()
-
-
-def log_task_failure(task: asyncio.Task[None], events: EventLog) -> bool:
-    """Log the task's exception, if it raised one, and return whether the task failed."""
-    error = None if task.cancelled() else task.exception()
-    if isinstance(error, OSError):  # e.g. another program has taken the port
-        print(f"mtaq: {exits.format_os_error(error)}", file=sys.stderr)
-    elif error is not None:
-        events.bug(error)
-    return error is not None
+        if not isinstance(error, OSError):
+            raise
+        print(f"mtaq: {exits.format_os_error(error)}", file=sys.stderr)  # e.g. another program has taken the port
 
 
 async def watch_broker(
@@ -240,11 +255,8 @@ async def watch_peers(service: ReceiveWorker | DeliveryWorker, settings: Setting
 
     while service.broker_state is not BrokerState.UP:  # noqa: ASYNC110 - the state has no event to wait for
         await asyncio.sleep(POLL_INTERVAL_S)
-    try:
-        instance = read_instance_id(Path(settings.process.run_directory)) if is_clustered(settings) else ""
-        await PeerWatch(settings, service.broker, events, role, instance).run()
-    except Exception as error:  # a failure here must not affect mail
-        events.bug(error)
+    instance = read_instance_id(Path(settings.process.run_directory)) if is_clustered(settings) else ""
+    await PeerWatch(settings, service.broker, events, role, instance).run()
 
 
 if __name__ == "__main__":
