@@ -50,6 +50,11 @@ class ReplyRule(Rule):
         if self.reply == ReplyPattern():
             raise ValueError("the rule would match every reply; expected a code, a status or a text pattern")
 
+    def check_usable(self) -> None:
+        """See ``Rule``."""
+        if any(code is not None and code.startswith("2") for code in (self.reply.code, self.reply.status)):
+            raise ValueError("patterns are never applied to successful replies; expected a 4xx or 5xx code")
+
 
 R = TypeVar("R", bound=ReplyRule)
 

@@ -210,6 +210,9 @@ class Rule:
     def _validate(self) -> None:
         """Raise ``ValueError`` if the combination of fields is invalid."""
 
+    def check_usable(self) -> None:
+        """Raise ``ValueError`` if the rule can never work. Only new rules are checked, so stored ones keep loading."""
+
     def _compute_id(self) -> str:
         raise NotImplementedError
 
@@ -336,13 +339,19 @@ class RuleType:
     def __post_init__(self) -> None:
         RULE_TYPES[self.name] = self
 
-    def build_rule(self, values: Mapping[str, Any], now: datetime) -> Any:
+    def build_rule(self, values: Mapping[str, Any], now: datetime, *, is_new: bool = True) -> Any:
         """Build a rule from parsed arguments. *values* contains only the arguments that were given.
+
+        Args:
+            is_new: False if the rule only identifies a stored one, which need not be usable.
 
         Raises:
             ValueError: The combination of values is invalid.
         """
-        return build_from_arguments(self.rule_class, self.convert_arguments(dict(values)), created_at=now)
+        rule = build_from_arguments(self.rule_class, self.convert_arguments(dict(values)), created_at=now)
+        if is_new:
+            rule.check_usable()
+        return rule
 
 
 RULE_TYPES: dict[str, RuleType] = {}

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Mapping
 from datetime import UTC, date, datetime, timedelta
 from ipaddress import ip_network
 from typing import Any
@@ -16,7 +17,9 @@ from mtaq.config.addresses import parse_host_or_ip, parse_smtp_name
 from mtaq.config.ranges import Network, normalize_network
 from mtaq.config.values import integer, parse_byte_count, parse_fractional_seconds
 from mtaq.model.address import Address
+from mtaq.model.errors import BadMessage
 from mtaq.model.ip import parse_unmapped_ip
+from mtaq.model.outbox import apply_outbox_changes, decode_outbox
 from mtaq.model.times import parse_time
 from mtaq.smtp.grammar import parse_address_literal, parse_domain, parse_forward_path, parse_mailbox
 from mtaq.state.patterns import PatternKind, compile_pattern
@@ -43,6 +46,8 @@ _CODE = re.compile(r"[245](?:[0-9]{1,2})?", re.ASCII)
 _STATUS = re.compile(r"[245](?:\.[0-9]{1,3}){0,2}", re.ASCII)
 _RATE_PATTERN = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,6})?)(?:/([smhd]))?", re.ASCII)
 _RATE_UNITS = {"s": 60.0, "m": 1.0, "h": 1 / 60, "d": 1 / 1440}
+
+_SAMPLE_MESSAGE = b'{"envelope": "", "recipient": "postmaster@example.com", "mime": "Subject: sample"}'
 
 _parse_port = integer(1, 65535)
 parse_count = integer(0, 10**12)
@@ -191,6 +196,22 @@ def _parse_wildcard(text: str) -> str:
     return f"{local_part.lower()}@{'.'.join(labels)}"
 
 
+def check_address_pattern(pattern: str, kind: PatternKind = "wildcard") -> None:
+    """Raise ``ValueError`` if a well-formed pattern cannot match any address."""
+    if kind == "wildcard" and '"' not in pattern and (pattern.count("@") > 1 or re.search("[<>]", pattern)):
+        raise ValueError(f"{pattern!r} matches no address; expected a single pattern like *@example.com")
+    if kind == "regex" and re.fullmatch(r"\^?@[\w.\\$-]*", pattern):
+        raise ValueError(f"{pattern!r} matches no address; the pattern must match all of it, as in .*@example\\.com")
+
+
+def check_properties(properties: Mapping[str, Any]) -> None:
+    """Raise ``ValueError`` if setting these properties would make any message invalid."""
+    try:
+        apply_outbox_changes(decode_outbox(_SAMPLE_MESSAGE), properties)
+    except BadMessage as error:
+        raise ValueError(f"invalid property {error}") from None
+
+
 def parse_recipients(text: str) -> str:
     """Parse a recipient pattern: an address or a domain, optionally with wildcards."""
     if "@" not in text:
@@ -263,8 +284,8 @@ def parse_sender_domain(text: str) -> str:
 
 def parse_site(text: str) -> str:
     """Parse a site name, an MX hostname, or an MX wildcard such as ``*.example.com``."""
-    name = text.lower()
-    if not re.fullmatch(r"(?:\*\.)?[a-z0-9_.:,-]{1,4000}", name, re.ASCII):
+    name = ",".join(sorted({host.strip().removesuffix(".") for host in text.lower().split(",")}))  # as routing does
+    if not re.fullmatch(r"\*\.[a-z0-9_.-]{1,253}|[a-z0-9_:][a-z0-9_.:,-]{0,4000}", name, re.ASCII):
         raise ValueError(f"{text!r} is not a valid site; expected an MX hostname or a wildcard like *.example.com")
     return name
 

@@ -85,6 +85,11 @@ class DkimKey(Rule):
         signs = tuple(dict.fromkeys(self.signs)) or (self.domain,)
         self._set(signs=signs, headers=tuple(dict.fromkeys(self.headers)))
 
+    def check_usable(self) -> None:
+        """See ``Rule``."""
+        if self.starts_at is not None and self.is_expired(self.starts_at):
+            raise ValueError("the key would expire before it starts signing")
+
     def _compute_id(self) -> str:
         return f"{self.selector}._domainkey.{to_a_label_domain(self.domain)}"
 

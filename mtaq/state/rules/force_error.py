@@ -19,7 +19,7 @@ from mtaq.state.rule import (
     tag_filter_field,
 )
 from mtaq.state.rule_set import LiveRules
-from mtaq.state.values import normalize_address, parse_count, parse_plain_text, parse_recipients
+from mtaq.state.values import check_address_pattern, normalize_address, parse_count, parse_plain_text, parse_recipients
 
 _STATUS = re.compile(r"[45]\.[0-9]{1,3}\.[0-9]{1,3}", re.ASCII)
 
@@ -48,6 +48,10 @@ class ForcedError(Rule):
         if not _STATUS.fullmatch(status) or status[0] != str(self.code)[0]:
             raise ValueError(f"{status!r} does not match {self.code}; expected a status like {self.code // 100}.7.1")
         self._set(status=status, text=parse_plain_text(self.text, "the text"))
+
+    def check_usable(self) -> None:
+        """See ``Rule``."""
+        check_address_pattern(self.pattern)
 
     def _compute_id(self) -> str:
         return hash_rule_id("forced-error", self.pattern, self.sender_domain, self.tag)

@@ -14,6 +14,7 @@ from mtaq.state.replies import ReplyRule, ReplyRules, build_reply_test, find_rep
 from mtaq.state.rule import Row, RuleType, add_tags_field, cli_field, hash_rule_id, properties_field, tag_filter_field
 from mtaq.state.rule_set import LiveRules
 from mtaq.state.scopes import DeliveryPath
+from mtaq.state.values import check_properties
 
 ResponseAction = Literal["retry", "fail", "other-source"]
 
@@ -53,6 +54,14 @@ class ResponsePattern(ReplyRule):
             raise ValueError("the rule has no effect; expected an action, a tag or a property")
         if self.delay_s is not None and self.action != "retry":
             raise ValueError("a delay can only be set if the action is 'retry'")
+
+    def check_usable(self) -> None:
+        """See ``Rule``."""
+        ReplyRule.check_usable(self)
+        states = get_args(State)
+        if self.state in states[: states.index("connect")]:
+            raise ValueError(f"no server replies in state {self.state}; expected connect or a later state")
+        check_properties(self.properties)
 
     def _compute_id(self) -> str:
         return hash_rule_id("response", self.reply, self.scope, self.state, self.tag)

@@ -6,6 +6,7 @@ rule applies at most once and rewriting always terminates.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -14,6 +15,7 @@ from datetime import datetime
 from typing import Any, get_args
 
 from mtaq.model.masking import mask_properties
+from mtaq.smtp.grammar import parse_mailbox
 from mtaq.state.patterns import AddressPatterns, Matcher, PatternKind, compile_pattern
 from mtaq.state.rule import (
     Row,
@@ -30,7 +32,7 @@ from mtaq.state.rule import (
     tag_filter_field,
 )
 from mtaq.state.rule_set import LiveRules
-from mtaq.state.values import parse_pattern, parse_plain_text, parse_tag
+from mtaq.state.values import check_address_pattern, check_properties, parse_pattern, parse_plain_text, parse_tag
 
 #: Maximum number of rules applied to one message; more than this suggests a mistake.
 MAX_APPLIED_RULES = 50
@@ -103,6 +105,20 @@ class RewriteRule(Rule):
                 _check_template(parse_plain_text(template, "the new address"), group_count)
         self._set(recipient=recipient, envelope=envelope)
 
+    def check_usable(self) -> None:
+        """See ``Rule``."""
+        if self.recipient == "":
+            raise ValueError("the recipient pattern is empty; expected a pattern like *@example.com")
+        for pattern in filter(None, (self.recipient, self.envelope)):
+            check_address_pattern(pattern, self.kind)
+        for template in (self.new_recipient, self.new_envelope or None):
+            if template is not None and not _can_produce_address(template, self.kind):
+                raise ValueError(
+                    f"{template!r} is not a single address; expected one like ann@example.com "
+                    "(a consumer script can copy mail to several recipients)"
+                )
+        check_properties(self.properties)
+
     def _compute_id(self) -> str:
         return hash_rule_id("rewrite", self.kind, self.recipient, self.envelope, self.tag)
 
@@ -133,6 +149,19 @@ def _check_template(template: str, group_count: int) -> None:
         raise ValueError(
             f"{template!r} refers to \\{highest_reference}, but the pattern has {group_count} wildcards or groups"
         )
+
+
+def _can_produce_address(template: str, kind: PatternKind) -> bool:
+    """Return whether the replacement text is a single valid address for some values of its references."""
+    if re.search(r"[\s,;]", re.sub(r'^".*"@', "", template)):
+        return False
+    if "@" not in template:  # a reference must supply the @, which the wildcards of an address pattern never capture
+        return re.search(r"\\[0-9]" if kind == "regex" else r"\\0", template) is not None
+    for sample in ("1", "192.0.2.1"):  # the second one fits an address literal
+        with contextlib.suppress(ValueError):
+            parse_mailbox(_substitute_references(sample, template), strict=False, smtputf8=True)
+            return True
+    return False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

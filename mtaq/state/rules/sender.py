@@ -21,6 +21,7 @@ from mtaq.state.rule import Row, Rule, RuleTestCommand, RuleType, argument, cli_
 from mtaq.state.rule_set import LiveRules
 from mtaq.state.values import (
     MAX_ITEMS,
+    check_address_pattern,
     normalize_address,
     parse_address,
     parse_count,
@@ -137,6 +138,11 @@ class SenderPermission(Rule):
             raise ValueError("specify either --user or --token")
         if max(len(self.allowed_senders), len(self.allowed_properties)) > MAX_ITEMS:
             raise ValueError(f"a rule can allow at most {MAX_ITEMS} senders and {MAX_ITEMS} properties")
+
+    def check_usable(self) -> None:
+        """See ``Rule``."""
+        for pattern in self.allowed_senders:
+            check_address_pattern(pattern)
 
     def _compute_id(self) -> str:
         return hash_rule_id("sender", *self.account)

@@ -48,6 +48,11 @@ class WarmUp(Rule):
         if not 1 <= len(steps) <= MAX_ITEMS or any(step < 1 for step in steps[:-1]) or steps[-1] < 0:
             raise ValueError(f"expected 1 to {MAX_ITEMS} positive daily caps; the last one may be 0 for no cap")
 
+    def check_usable(self) -> None:
+        """See ``Rule``."""
+        if self.expires_at is not None and self.expires_at.date() < self.starts_on:
+            raise ValueError("the warm-up would expire before it starts")
+
     def _compute_id(self) -> str:
         return hash_rule_id("warm-up", self.scope)
 
