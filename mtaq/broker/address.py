@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
+from mtaq.config.addresses import expand_cluster_hosts
 from mtaq.model.errors import ConfigError
 
 _KEY = "rabbitmq-address"
@@ -63,7 +64,7 @@ def parse_addresses(text: str) -> BrokerAddress:
     Raises:
         ConfigError: An address is invalid, or the nodes differ in more than host and port.
     """
-    parts = [part.strip() for part in text.split(",")]
+    parts = [url for part in text.split(",") for url in expand_cluster_hosts(part.strip())]
     if parts[0].startswith("embedded:"):
         return _parse_embedded(parts)
     addresses = [_parse_node(part, position) for position, part in enumerate(parts, 1)]

@@ -66,8 +66,9 @@ def _serve(args: argparse.Namespace, command: str) -> int:
         listeners: list[Listener] = []
         if "receive" in roles:
             for ports, implicit_tls in ((settings.listen.smtp_port, False), (settings.listen.smtp_secure_port, True)):
-                enabled_ports = [port for port in ports if settings.receive(port).smtp_enabled]
-                listeners += bind(settings.listen.smtp_ip, enabled_ports, implicit_tls=implicit_tls)
+                for port in ports:
+                    if (options := settings.receive(port)).smtp_enabled:
+                        listeners += bind(options.smtp_ip, [port], implicit_tls=implicit_tls)
         console = open_console_listeners(settings) if command == "run" else []
         create_directories(settings)
         become_user(settings.process.user)

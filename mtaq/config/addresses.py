@@ -17,6 +17,7 @@ from mtaq.model.ip import parse_unmapped_ip
 
 _parse_port_number = integer(1, 65535)
 _BROKER_PARAMETERS = ("cafile", "certfile", "keyfile")
+_BROKER_URL_PARTS = re.compile(r"(amqps?://(?:[^/?#]*@)?)([^/?#@]*)([/?#].*|)")
 _LABEL = r"[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 _HOST_NAME = re.compile(rf"{_LABEL}(?:\.{_LABEL})*\.?", re.ASCII)
 
@@ -165,7 +166,7 @@ def parse_broker_addresses(text: str) -> tuple[str, ...]:
     Raises:
         ValueError: The value is invalid. It is not echoed, since it may contain a password.
     """
-    urls = split_list(text, ",")
+    urls = [url for item in split_list(text, ",") for url in expand_cluster_hosts(item)]
     if not urls:
         raise ValueError("no address given; expected amqp://user:password@host/vhost or embedded:///directory")
     for position, address in enumerate(urls, start=1):
@@ -184,6 +185,12 @@ def parse_broker_addresses(text: str) -> tuple[str, ...]:
             "cluster node URLs may differ only in host and port; expected the same credentials, vhost and parameters"
         )
     return tuple(urls)
+
+
+def expand_cluster_hosts(url: str) -> list[str]:
+    """Expand MailerQ's short cluster syntax, ``amqp://user:password@host1;host2/vhost``, to one URL per node."""
+    match = _BROKER_URL_PARTS.fullmatch(url)
+    return [url] if match is None else [f"{match[1]}{host.strip()}{match[3]}" for host in match[2].split(";")]
 
 
 def _get_shared_url_parts(address: str) -> tuple[str, str, str, str]:

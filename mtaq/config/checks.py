@@ -19,6 +19,12 @@ from mtaq.config.file_checks import (
     check_store_library,
     check_user,
 )
+from mtaq.config.ineffective import (
+    check_broker_certificates,
+    check_ineffective,
+    check_reduced_durations,
+    check_reduced_sizes,
+)
 from mtaq.config.smarthost import LoginError, LoginSettings
 from mtaq.config.table import OPTIONS
 from mtaq.model.queue_message import is_outbox_subqueue, urgent_queue
@@ -325,5 +331,9 @@ CHECKS: tuple[tuple[tuple[str, ...], Callable[[DraftSettings, ConfigProblems], N
     (("rabbitmq-dsn", "rabbitmq-failure", "rabbitmq-results", "rabbitmq-outbox"), check_failure_reporting),
     (("delivery-attempt-timeout",), check_attempt_timeout),
     (("delivery-tls-policies", "dns-trust-ad"), check_dane),
+    (("rabbitmq-address",), check_broker_certificates),
+    (tuple(OPTIONS), check_ineffective),
+    (tuple(OPTIONS), check_reduced_sizes),
+    (tuple(OPTIONS), check_reduced_durations),
 )
 """Each check, with the keys it depends on."""

@@ -64,18 +64,20 @@ def extract_mode(text: str) -> ExtractMode:
         raise ValueError(f"{text!r} is not valid; expected true, false or trusted") from None
 
 
+def _parse_delimiters(text: str) -> str:
+    if text.strip("!#$%&'*+-./=?^_`{|}~"):
+        raise ValueError(f"{text!r} is not valid; expected one or more punctuation characters, such as + or +-")
+    return text
+
+
 # Formatting is off to keep each option compact. option() returns a dataclass field.
 # fmt: off
 # ruff: noqa: RUF009
 
 @dataclass(frozen=True, kw_only=True)
 class ListenOptions:
-    """Listen addresses, ports and connection limits."""
+    """Ports and connection limits."""
 
-    smtp_ip: tuple[str, ...] = option(
-        parse_ip_addresses, "", default_doc="all addresses", unit="IP addresses, `;`",
-        example="192.0.2.10;2001:db8::10",
-        doc="Local IP addresses to listen on, IPv4 and IPv6.")
     smtp_port: tuple[int, ...] = option(
         parse_ports, "25", unit="ports and ranges, `,`", example="25,2525,1024-1026",
         doc="Plaintext SMTP ports; STARTTLS is offered when a certificate is set. May be empty.")
@@ -107,6 +109,10 @@ class ReceiveOptions:
     Source IP mapping is included because the SMTP server writes the mapped IP into the message.
     """
 
+    smtp_ip: tuple[str, ...] = option(
+        parse_ip_addresses, "", default_doc="all addresses", unit="IP addresses, `;`", per_port=True,
+        example="192.0.2.10;2001:db8::10",
+        doc="Local IP addresses to listen on, IPv4 and IPv6.")
     smtp_hostname: str | None = option(
         optional(parse_smtp_name), "", per_port=True, reload=True, rfc="RFC 5321 §4.3.1", example="mail.example.com",
         default_doc="reverse DNS of the local IP, then the system hostname",
@@ -199,6 +205,10 @@ class ReceiveOptions:
     smtp_recipient_domain: DomainRequirement = option(
         choice("any", "qualified", "resolvable"), "qualified", per_port=True, reload=True, rfc="RFC 5321 §2.3.5",
         doc="How to validate recipient domains, as for `smtp-sender-domain`. Invalid ones get `550 5.1.2`.")
+    smtp_recipient_delimiter: str = option(
+        _parse_delimiters, "", default_doc="none", reload=True, rfc="RFC 5233", example="+",
+        doc="Characters that start an address extension. With `+`, `support+billing@example.com` is local if "
+            "`support@example.com` is. The recipient keeps its extension.")
     smtp_probe_senders: tuple[Address, ...] = option(
         parse_envelope_senders, "", unit="addresses, `;`", reload=True, example="double-bounce@relay.example.com",
         doc="Envelope senders used for address verification probes. They skip the sender checks and the sender "

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 
 from mtaq.config.checks import CHECKS, check_open_relay
 from mtaq.config.draft import DraftSettings
@@ -18,6 +19,8 @@ from mtaq.config.settings import RawValue, Settings, build_settings
 from mtaq.config.table import OPTIONS
 
 DEFAULT_PATH = "/etc/mtaq/mtaq.conf"
+
+_PEM_FILE_KEYS = ("smtp-certificate", "smtp-key", "smtp-tls-client-ca", "www-certificate", "www-private-key")
 
 
 def load(*, path: str | None, environ: Mapping[str, str], overrides: Sequence[str]) -> Settings:
@@ -72,11 +75,19 @@ def load_keys(
 def _read_assignments(
     path: str | None, environ: Mapping[str, str], overrides: Sequence[str], problems: ConfigProblems
 ) -> list[Assignment]:
-    return [
+    assignments = [
         *read_file(path or DEFAULT_PATH, problems, missing_ok=path is None),
         *read_environment(environ, problems),
         *read_command_line(overrides, problems),
     ]
+    return [_resolve_relative_path(assignment, path or DEFAULT_PATH) for assignment in assignments]
+
+
+def _resolve_relative_path(assignment: Assignment, config_path: str) -> Assignment:
+    """Make the path of a certificate or key absolute. Symbolic links are kept, since renewal may replace them."""
+    if assignment.key not in _PEM_FILE_KEYS or not assignment.text or assignment.text.startswith("/"):
+        return assignment
+    return replace(assignment, text=str(Path(config_path).absolute().parent / assignment.text))
 
 
 def _raise_if_errors(problems: ConfigProblems) -> None:

@@ -16,6 +16,14 @@ Encoding = Literal["gzip"]
 
 _parse_encoding_name: Callable[[str], Encoding] = choice("gzip")
 
+#: A generous allowance for the JSON properties other than the content.
+JSON_OVERHEAD_BYTES = 16 * 1024
+
+
+def max_content_bytes(broker_max_bytes: int) -> int:
+    """Return the size of the largest content that fits a queue message once it is encoded as base64."""
+    return max(0, (broker_max_bytes - JSON_OVERHEAD_BYTES) * 3 // 4)
+
 
 # Formatting is off to keep each option compact. option() returns a dataclass field.
 # fmt: off

@@ -24,6 +24,7 @@ _COMMENT = re.compile(r"(^|\s)#.*")
 # A fully quoted value, optionally followed by a comment.
 _QUOTED_VALUE_PATTERN = re.compile(r"""\s*(["'])((?:(?!\1).)*)\1\s*(?:\s#.*)?""")
 _ENVIRONMENT_PREFIX = "MTAQ_"
+_MAILERQ_PREFIX = "MAILERQ_"
 #: The environment variable equivalent to ``--config``.
 PATH_VARIABLE = "MTAQ_CONFIG"
 # Kubernetes (and Docker's links) set these variables for every service named "mtaq" or "mtaq-something".
@@ -141,6 +142,7 @@ def _reject_duplicates(assignments: Iterable[Assignment], problems: ConfigProble
 
 def read_environment(environ: Mapping[str, str], problems: ConfigProblems) -> list[Assignment]:
     """Read variables of the form ``MTAQ_KEY``, ``MTAQ_KEY__port`` and ``MTAQ_KEY_FILE`` (value in a file)."""
+    _warn_about_mailerq_variables(environ, problems)
     assignments: list[Assignment] = []
     values = {name: text.strip() for name, text in environ.items() if name.startswith(_ENVIRONMENT_PREFIX)}
     values = {name: text for name, text in values.items() if name != PATH_VARIABLE and not _is_service_link(name, text)}
@@ -161,6 +163,17 @@ def read_environment(environ: Mapping[str, str], problems: ConfigProblems) -> li
                 )
             )
     return _reject_duplicates(assignments, problems)
+
+
+def _warn_about_mailerq_variables(environ: Mapping[str, str], problems: ConfigProblems) -> None:
+    for variable in sorted(name for name in environ if name.startswith(_MAILERQ_PREFIX)):
+        equivalent = _ENVIRONMENT_PREFIX + variable.removeprefix(_MAILERQ_PREFIX)
+        if equivalent not in environ and not _is_service_link(variable, environ[variable]):
+            key = _to_option_name(equivalent)
+            advice = REJECTED_KEYS.get(key) or (None if key in OPTIONS or key in ALIASES else find_replacement(key))
+            problems.warn(
+                f"has no effect in mtaq; replacement: {advice or equivalent}", source=ENVIRONMENT, key=variable
+            )
 
 
 def _is_service_link(variable: str, text: str) -> bool:

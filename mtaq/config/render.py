@@ -61,7 +61,7 @@ An override always takes precedence over the plain key, regardless of where each
 - Booleans are `true` or `false`, `yes` or `no`, `1` or `0`.
 - Lists are separated by commas or semicolons, as stated for each key.
 - Networks use CIDR notation; an IPv4-mapped IPv6 address is treated as IPv4.
-- Paths must be absolute.
+- Paths must be absolute, except that certificates and keys may be relative to the configuration file's directory.
 
 ## Errors
 
@@ -69,7 +69,7 @@ Up to 20 errors are reported at once, as `file:line: key: problem`, with exit st
 Errors include unknown keys, conflicting options, unreadable files and open relays.
 A configuration counts as an open relay if the inbox and outbox are the same queue
 and `smtp-range` covers at least half of the IPv4 or IPv6 address space.
-Deprecated spellings and ignored MailerQ keys cause a warning.
+Deprecated spellings, ignored MailerQ keys, and values that other settings reduce or override cause a warning.
 MailerQ keys that are unsafe to ignore cause an error that names the replacement.
 Passwords are never printed.
 

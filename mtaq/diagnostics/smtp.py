@@ -37,7 +37,7 @@ async def check_ports(settings: Settings) -> AsyncIterator[Finding]:
 
 
 async def _check_port(settings: Settings, port: int) -> Finding:
-    ip = next(iter(settings.listen.smtp_ip), "127.0.0.1")
+    ip = next(iter(settings.receive(port).smtp_ip), "127.0.0.1")
     port_owner_command = f"ss -ltnp 'sport = :{port}'"
     try:
         summary = await probe_smtp(

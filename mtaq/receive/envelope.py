@@ -78,10 +78,11 @@ class EnvelopeHandler:
     def handle_rcpt(self, rcpt: Rcpt, transaction: MailTransaction, context: SessionContext) -> ReplyOrCoroutine:
         """Return the reply to RCPT, or a coroutine that produces it."""
         policy, address, user = context.policy, rcpt.forward_path, context.connection.user
-        is_local = self._state.is_local(address)
+        is_local = self._state.is_local(address, policy.options.smtp_recipient_delimiter)
         rejection = policy.check_relay(is_local=is_local, authenticated=user is not None)
         if rejection is not None:
-            return self._reject(rejection, context, transaction.reverse_path, address)
+            reply = codes.UNKNOWN_MAILBOX if self._state.is_local_domain(address.domain) else rejection
+            return self._reject(reply, context, transaction.reverse_path, address)
         if policy.options.smtp_probe_senders and is_probe(transaction.reverse_path, policy.options):
             transaction.rejection = codes.PROBES_ONLY
         quota = None if user is None or self._sender_guard is None else self._sender_guard.quota(user)

@@ -267,7 +267,8 @@ class Intake:
         local_recipients: list[InboxRecipient] = []
         nonlocal_recipients: list[InboxRecipient] = []
         for recipient in recipients:
-            (local_recipients if self._state.is_local(recipient.address) else nonlocal_recipients).append(recipient)
+            is_local = self._state.is_local(recipient.address, context.policy.options.smtp_recipient_delimiter)
+            (local_recipients if is_local else nonlocal_recipients).append(recipient)
         destinations = []
         if local_recipients:
             destinations += await self._route_local(local_recipients, message, context)

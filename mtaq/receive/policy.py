@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from mtaq.config import ReceiveOptions
+from mtaq.config.queues import max_content_bytes
 from mtaq.hooks.hook import Hook
 from mtaq.hooks.pipeline import Pipeline
 from mtaq.model.queue_message import BrokerState
@@ -24,9 +25,6 @@ from mtaq.state.rules.block import Block
 #: TLS handshake timeout, unless ``smtp-timeout`` is shorter.
 HANDSHAKE_TIMEOUT_S = 30.0
 
-#: A generous allowance for the JSON properties other than the content.
-JSON_OVERHEAD_BYTES = 16 * 1024
-
 
 def advertised_size(max_size_bytes: int, broker_max_bytes: int | None) -> int:
     """Return the SIZE to advertise (RFC 1870): the largest content that fits the broker once encoded.
@@ -40,7 +38,7 @@ def advertised_size(max_size_bytes: int, broker_max_bytes: int | None) -> int:
     """
     if broker_max_bytes is None:
         return max_size_bytes
-    return max(0, min(max_size_bytes, (broker_max_bytes - JSON_OVERHEAD_BYTES) * 3 // 4))
+    return min(max_size_bytes, max_content_bytes(broker_max_bytes))
 
 
 class PortPolicy:

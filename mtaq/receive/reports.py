@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
+from mtaq.config.queues import JSON_OVERHEAD_BYTES
 from mtaq.model.message import StoredBody
 from mtaq.receive.message import InboxRecipient, ReceivedMessage, SessionContext
 from mtaq.reports import Report, may_be_report, parse_report
@@ -23,8 +24,6 @@ from mtaq.telemetry.metrics import counter
 #: Maximum reports parsed concurrently per process.
 MAX_CONCURRENT_PARSES = 2
 
-#: Allowance for the other JSON properties, as in ``receive.policy``.
-JSON_OVERHEAD_BYTES = 16 * 1024
 #: The smallest useful ``report`` property.
 MIN_REPORT_BYTES = 64
 

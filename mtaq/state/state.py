@@ -101,10 +101,15 @@ class State:
         self._tasks = BackgroundTasks(events)
         self._pending_call: asyncio.Future[Any] | None = None
 
-    def is_local(self, address: Address) -> bool:
-        """Return whether *address* is a local recipient."""
+    def is_local(self, address: Address, delimiters: str = "") -> bool:
+        """Return whether *address* is a local recipient; *delimiters* is ``smtp-recipient-delimiter``."""
         table = self.rules.tables.get("local_addresses")
-        return table is not None and table.find(address) is not None
+        return table is not None and table.find(address, delimiters) is not None
+
+    def is_local_domain(self, domain: str) -> bool:
+        """Return whether *domain* has any local addresses."""
+        table = self.rules.tables.get("local_addresses")
+        return table is not None and domain in table.known_domains
 
     def find_block(self, ip: str) -> Block | None:
         """Return the block that applies to the client *ip*, or ``None``."""

@@ -120,8 +120,8 @@ def sender() -> str:
 def test_a_running_instance_sees_what_is_added_and_removed(scene: Scene) -> None:
     """``mtaq local add`` and ``remove``: what reception answers is another within two seconds."""
     address = f"{fresh_name('new')}@local.example"
-    assert scene.answer(address) == "550 5.7.1"
-    for verb, answer in (("add", "250 2.1.5"), ("remove", "550 5.7.1")):
+    assert scene.answer(address) == "550 5.1.1"
+    for verb, answer in (("add", "250 2.1.5"), ("remove", "550 5.1.1")):
         begin = time.monotonic()
         scene.relay.local(verb, address)
         wait_until(lambda wanted=answer: scene.answer(address) == wanted, f"the answer to change: {verb}", SEEN_S)

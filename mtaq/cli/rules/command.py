@@ -23,9 +23,11 @@ from mtaq.cli.helpers import (
     print_removed,
     print_rows,
     query_database,
+    read_database,
     update_database,
 )
 from mtaq.cli.parser import Subparsers
+from mtaq.cli.settings import load_or_exit
 from mtaq.model.masking import mask_properties
 from mtaq.model.times import utc_now
 from mtaq.runtime import exits
@@ -119,8 +121,8 @@ def add_arguments(parser: argparse.ArgumentParser, arguments: Mapping[str, Argum
             parser.add_argument(name, **parser_options)
 
 
-def build_rules(args: argparse.Namespace, rule_type: RuleType) -> list[Any]:
-    """Build rules from the command line, or exit if they are invalid."""
+def build_rules(args: argparse.Namespace, rule_type: RuleType, *, is_new: bool = True) -> list[Any]:
+    """Build rules from the command line, or exit if they are invalid. See ``RuleType.build_rule`` for *is_new*."""
     values, now = vars(args), utc_now()
     repeated_values = values.get(rule_type.repeated_field)
     value_sets = (
@@ -129,7 +131,7 @@ def build_rules(args: argparse.Namespace, rule_type: RuleType) -> list[Any]:
         else [values]
     )
     try:
-        return [rule_type.build_rule(item, now) for item in value_sets]
+        return [rule_type.build_rule(item, now, is_new=is_new) for item in value_sets]
     except ValueError as error:
         exit_with_usage_error(rule_type.command, error)
     except OSError as error:
@@ -218,7 +220,9 @@ def _print_details(details: Mapping[str, Any], *, as_json: bool) -> int:
 
 def _remove(args: argparse.Namespace, rule_type: RuleType) -> int:
     if rule_type.repeated_field:
-        names = {rule.id: getattr(rule, rule_type.repeated_field) for rule in build_rules(args, rule_type)}
+        names = {
+            rule.id: getattr(rule, rule_type.repeated_field) for rule in build_rules(args, rule_type, is_new=False)
+        }
     else:
         names = {id: f"{rule_type.singular_name} {id}" for id in _resolve_ids(args, rule_type, args.ids)}
     return remove_rules(args, rule_type, names)
@@ -238,8 +242,10 @@ def remove_rules(args: argparse.Namespace, rule_type: RuleType, names: Mapping[s
 
 def _run_test(args: argparse.Namespace, rule_type: RuleType) -> int:
     assert rule_type.test is not None, "the test command is only registered for types that define it"
-    _, rules_by_type = query_database(args, lambda database: database.read())
-    result = rule_type.test.run(build_live_rules(rules_by_type, utc_now), vars(args))
+    settings = load_or_exit(args)
+    _, rules_by_type = read_database(settings, lambda database: database.read())
+    values = vars(args) | {"recipient_delimiter": settings.reception.smtp_recipient_delimiter}
+    result = rule_type.test.run(build_live_rules(rules_by_type, utc_now), values)
     if isinstance(result, Mapping) and (result or args.json):
         _print_details(result, as_json=args.json)
     else:

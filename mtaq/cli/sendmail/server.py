@@ -45,20 +45,15 @@ def resolve_server(args: argparse.Namespace) -> Server:
         path = os.devnull
         hint = f"{DEFAULT_PATH} cannot be read by this user, so the relay may be listening elsewhere; use --server"
     try:
-        listen_settings = load_keys(
-            ("smtp-ip", "smtp-port"), path=path, environ=os.environ, overrides=args.overrides
-        ).listen
+        settings = load_keys(("smtp-ip", "smtp-port"), path=path, environ=os.environ, overrides=args.overrides)
     except ConfigErrors as errors:
         print(errors, file=sys.stderr)
         sys.exit(exits.CONFIG)
-    if not listen_settings.smtp_port:
+    if not settings.listen.smtp_port:
         raise ValueError("smtp-port is not configured; use --server")
-    host = (
-        listen_settings.smtp_ip[0]
-        if listen_settings.smtp_ip and listen_settings.smtp_ip[0] not in _WILDCARD_IPS
-        else "127.0.0.1"
-    )
-    return Server(host, listen_settings.smtp_port[0], hint)
+    port = settings.listen.smtp_port[0]
+    ips = settings.receive(port).smtp_ip
+    return Server(ips[0] if ips and ips[0] not in _WILDCARD_IPS else "127.0.0.1", port, hint)
 
 
 def _parse_server(text: str) -> Server:

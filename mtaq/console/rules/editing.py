@@ -48,8 +48,9 @@ class RuleService:
     All methods raise ``StateUnavailable`` or ``TimeoutError`` if the database is unreachable.
     """
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, *, recipient_delimiter: str = "") -> None:
         self._address = address
+        self._recipient_delimiter = recipient_delimiter
 
     async def list(self, type_name: str) -> EntryList:
         """Return the unexpired rules of one type, formatted for display."""
@@ -124,6 +125,7 @@ class RuleService:
         rule_type = RULE_TYPES[type_name]
         assert rule_type.test is not None, "only called for rule types that have a test"
         _, rules_by_type = await self._with_database(lambda database: database.read())
+        values = {**values, "recipient_delimiter": self._recipient_delimiter}
         result = rule_type.test.run(build_live_rules(rules_by_type, utc_now), values)
         results = [result] if isinstance(result, Mapping) else list(result)
         return [

@@ -10,6 +10,7 @@ must match the whole address; a partial match would also accept ``ann@example.co
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, get_args
@@ -18,9 +19,18 @@ from mtaq.model.address import Address
 from mtaq.state.patterns import Matcher, PatternKind, compile_pattern
 from mtaq.state.rule import Row, Rule, RuleTestCommand, RuleType, argument, cli_field
 from mtaq.state.rule_set import LiveRules
-from mtaq.state.values import normalize_address, parse_address, parse_pattern, parse_reason
+from mtaq.state.values import (
+    check_address_pattern,
+    normalize_address,
+    normalize_local_part,
+    parse_address,
+    parse_pattern,
+    parse_reason,
+)
 
 _CACHE_SIZE = 4096
+#: The literal domain at the end of a regular expression.
+_find_regex_domain = re.compile(r"@((?:[\w-]|\\?\.)+)\$?$").search
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,15 +52,24 @@ class LocalAddress(Rule):
         "--comment", "TEXT", parse_reason, "a comment, shown when the rules are listed", default=""
     )
 
+    def check_usable(self) -> None:
+        """See ``Rule``."""
+        check_address_pattern(self.pattern, self.kind)
+
     def _compute_id(self) -> str:
         return f"{self.kind} {self.pattern}"
 
 
 class LocalAddresses:
-    """An immutable index of the address patterns that define local recipients."""
+    """An immutable index of the address patterns that define local recipients.
+
+    Attributes:
+        known_domains: The domains that a pattern names literally.
+    """
 
     def __init__(self, rules: Iterable[LocalAddress]) -> None:
         """Compile *rules*. Patterns are validated when added, so any that fail to compile here are skipped."""
+        self.known_domains: set[str] = set()
         self._exact_addresses: dict[str, LocalAddress] = {}
         self._domains: dict[str, LocalAddress] = {}
         self._by_domain: dict[str, list[tuple[Matcher, LocalAddress]]] = {}
@@ -62,6 +81,10 @@ class LocalAddresses:
     def _add(self, rule: LocalAddress) -> None:
         local_part, _, domain = rule.pattern.rpartition("@")
         has_fixed_domain = rule.kind == "wildcard" and not set(domain) & set("*?")
+        if has_fixed_domain or (rule.kind == "exact" and local_part):
+            self.known_domains.add(domain)
+        elif rule.kind == "regex" and (regex_domain := _find_regex_domain(rule.pattern)):
+            self.known_domains.add(regex_domain[1].replace("\\", "").lower())
         if rule.kind == "exact":
             self._exact_addresses[rule.pattern] = rule
         elif has_fixed_domain and local_part == "*":
@@ -73,11 +96,18 @@ class LocalAddresses:
                 return
             (self._by_domain.setdefault(domain, []) if has_fixed_domain else self._any_domain).append((matcher, rule))
 
-    def find(self, address: Address) -> LocalAddress | None:
-        """Return a rule that matches *address*, or ``None``."""
-        text = normalize_address(address)
-        direct_match = self._exact_addresses.get(text) or self._domains.get(address.domain)
-        if direct_match is not None or not (self._any_domain or address.domain in self._by_domain):
+    def find(self, address: Address, delimiters: str = "") -> LocalAddress | None:
+        """Return a rule that matches *address*, with or without an extension that starts at one of *delimiters*."""
+        rule = self._find(normalize_address(address), address.domain)
+        for delimiter in delimiters:
+            if rule is None and delimiter in address.local_part:
+                mailbox = address._replace(local_part=normalize_local_part(address.local_part).partition(delimiter)[0])
+                rule = self._find(normalize_address(mailbox), address.domain) if mailbox.local_part else None
+        return rule
+
+    def _find(self, text: str, domain: str) -> LocalAddress | None:
+        direct_match = self._exact_addresses.get(text) or self._domains.get(domain)
+        if direct_match is not None or not (self._any_domain or domain in self._by_domain):
             return direct_match
         try:
             return self._cache[text]
@@ -85,7 +115,7 @@ class LocalAddresses:
             pass
         if len(self._cache) >= _CACHE_SIZE:
             self._cache.clear()
-        match = self._cache[text] = self._match(text, address.domain)
+        match = self._cache[text] = self._match(text, domain)
         return match
 
     def _match(self, text: str, domain: str) -> LocalAddress | None:
@@ -106,7 +136,7 @@ def _convert_arguments(values: dict[str, Any]) -> dict[str, Any]:
 
 def _run_test(rules: LiveRules, values: Mapping[str, Any]) -> list[Row]:
     table: LocalAddresses = rules.tables.get("local_addresses") or LocalAddresses(())
-    results = [(address, table.find(address)) for address in values["addresses"]]
+    results = [(address, table.find(address, values.get("recipient_delimiter", ""))) for address in values["addresses"]]
     return [
         {
             "address": str(address),

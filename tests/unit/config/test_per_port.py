@@ -25,7 +25,7 @@ PROMISED = """
 #: Keys of reception that hold for all ports: what counts over the instance, or must not depend on the port.
 COMMON = """
     dsn-advertise rspamd-address smtp-auth-failures smtp-authserv-id smtp-mappable-ips smtp-max-hops
-    smtp-probe-senders smtp-proxy smtp-unmappable-ips spamassassin-host spamassassin-port
+    smtp-probe-senders smtp-proxy smtp-recipient-delimiter smtp-unmappable-ips spamassassin-host spamassassin-port
 """
 
 PER_PORT = [row for row in list_section_options(ReceiveOptions) if row.per_port]

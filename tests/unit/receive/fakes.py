@@ -91,7 +91,10 @@ class State:
         self.blocked: set[str] = set()
         self.added: list[tuple[str, str]] = []
 
-    def is_local(self, address: Address) -> bool:
+    def is_local_domain(self, domain: str) -> bool:
+        return any(address.domain == domain for address in self.local)
+
+    def is_local(self, address: Address, delimiters: str = "") -> bool:
         """Is it among ours?"""
         return address in self.local
 

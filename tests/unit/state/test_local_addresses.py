@@ -140,3 +140,26 @@ def test_remembered_answers_are_bounded():
     for number in range(10_000):
         found.find(Address(f"y{number}", "a.test"))
     assert len(found._cache) <= 4096
+
+
+@pytest.mark.parametrize(
+    ("text", "delimiters", "expected"),
+    [
+        ("Support+billing+2@example.com", "+", True),
+        ('"support+a b"@example.com', "+", True),
+        ("no-reply+x@example.com", "-+", True),
+        ("support-x@example.com", "+-", True),
+        ("support+billing@example.com", "", False),
+        ("support-x@example.com", "+", False),
+        ("+support@example.com", "+", False),
+        ("support+x@example.org", "+", False),
+    ],
+)
+def test_address_extension(text: str, delimiters: str, expected: bool) -> None:
+    table = local_addresses("support@example.com", "no-reply@example.com")
+    assert (table.find(address(text), delimiters) is not None) is expected
+
+
+def test_known_domains_are_those_named_literally() -> None:
+    assert local_addresses("a@a.test", "b*@b.test", "c@*", "postmaster").known_domains == {"a.test", "b.test"}
+    assert local_addresses(r"(a|b)@C\.test$", r"a@.*\.test", kind="regex").known_domains == {"c.test"}
