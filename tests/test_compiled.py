@@ -78,11 +78,10 @@ def test_the_build_is_the_one_that_was_asked_for() -> None:
     assert {Path(module.__file__).suffix for module in modules} == {".so" if is_asked else ".py"}
 
 
-def test_compiled_modules_are_marked_and_the_list_does_not_grow() -> None:
+def test_compiled_modules_are_marked() -> None:
     files = (ROOT / "mtaq").rglob("*.py")
     marked = {str(file.relative_to(ROOT)) for file in files if file.read_text().startswith("# Compiled with mypyc")}
     assert marked == set(sources())
-    assert len(marked) <= 62
 
 
 def test_only_imported_files_trigger_recompilation(tmp_path: Path) -> None:

@@ -26,8 +26,7 @@ FAULT_S = 15 if LONG else 0
 RECOVERY_S = 240
 BURST = 6
 THROTTLE_PER_MINUTE = 300
-#: The last release whose hosts shared nothing but their queues and rules.
-UNCLUSTERED_RELEASE = "bb223a8"
+OLD_RELEASES = ["bb223a8", "a1fa9b2f"]
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow, pytest.mark.rabbitmq, pytest.mark.peers("ip")]
 
@@ -139,11 +138,11 @@ async def test_nothing_is_lost_and_every_duplicate_is_logged(tmp_path: Path) -> 
         assert cluster.events("bug") == []
 
 
-@pytest.fixture(scope="module")
-def old_release(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+@pytest.fixture(scope="module", params=OLD_RELEASES)
+def old_release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     """The environment that makes a host run the old release."""
     directory = tmp_path_factory.mktemp("release")
-    archive = subprocess.run(["git", "archive", UNCLUSTERED_RELEASE, "mtaq"], cwd=ROOT, capture_output=True)
+    archive = subprocess.run(["git", "archive", request.param, "mtaq"], cwd=ROOT, capture_output=True)
     if archive.returncode:
         pytest.skip("needs the git history")
     subprocess.run(["tar", "-xC", directory], input=archive.stdout, check=True)
@@ -154,7 +153,6 @@ def start_old_hosts(cluster: Cluster, names: str, environment: dict[str, str]) -
     for name in names:
         cluster.add_host(name).environment = environment
     cluster.start()
-    assert not any((Path(str(host.options["run-directory"])) / "instance-id").exists() for host in cluster.hosts)
     return cluster.hosts
 
 
@@ -175,6 +173,7 @@ async def test_a_rolling_upgrade(
         hosts = start_old_hosts(cluster, "abc", old_release)
         cluster.publish(*(message(recipient, idempotency_key="order") for recipient in keyed))
         cluster.wait_for_mail(keyed)
+        assert "copy_id" not in wait_until(lambda: cluster.events("delivery.delivered"), "the old release's log")[0]
         async with sending(cluster) as traffic:
             for host in hosts:
                 assert await asyncio.to_thread(host.stop) == 0
