@@ -18,6 +18,7 @@ from typing import Any
 
 from mtaq.mime.addresses import extract_addresses
 from mtaq.mime.headers import find_special_headers, header_end, iter_fields
+from mtaq.mime.policy import SMTP_POLICY
 from mtaq.mime.received import build_missing_headers
 from mtaq.mime.recipients import extract_recipients, parse_mailboxes
 from mtaq.mime.tidy import remove_hidden_headers
@@ -94,7 +95,9 @@ def _serialize(mail: EmailMessage) -> bytes:
     # Python would turn a non-ASCII address into an encoded-word, which is undeliverable (RFC 2047 §5).
     needs_smtputf8 = any(not address.addr_spec.isascii() for address in addresses)
     buffer = BytesIO()
-    policy = mail.policy.clone(utf8=True) if needs_smtputf8 and isinstance(mail.policy, EmailPolicy) else mail.policy
+    policy = mail.policy
+    if isinstance(policy, EmailPolicy):
+        policy = SMTP_POLICY + policy.clone(utf8=policy.utf8 or needs_smtputf8, refold_source="none")
     BytesGenerator(buffer, mangle_from_=False, policy=policy).flatten(mail, linesep="\r\n")
     return buffer.getvalue()
 

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import copy
 import email
-import email.policy
 from collections.abc import Mapping
 from dataclasses import dataclass
 from email.message import EmailMessage
 from typing import Any
 
+from mtaq.mime.policy import SMTP_POLICY
 from mtaq.model.codec import get_inline_content, set_inline_content
 
 
@@ -113,4 +113,4 @@ class HookMessage(dict[str, Any]):
 
     def email(self) -> EmailMessage:
         """Parse the content. Changes to the result do not affect the message."""
-        return email.message_from_bytes(self.content, policy=email.policy.SMTP)
+        return email.message_from_bytes(self.content, policy=SMTP_POLICY)
