@@ -29,7 +29,7 @@ MAX_SCANNED_MESSAGES = 20_000
 #: Total size of the messages held in memory at once.
 MAX_BATCH_BYTES = 32_000_000
 
-_STILL_QUEUED_REASON = "the message is still queued. To retry a deferred message now, use `mtaq flush --id`"
+_STILL_QUEUED_REASON = "the message is still queued. To retry a deferred message now, use `mtaq flush --id ID`"
 _CONTENT_GONE_REASON = (
     "the content is gone. Content is kept only in archive queues and in results with `keepmime`, "
     "until they are consumed"

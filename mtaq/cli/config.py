@@ -7,10 +7,11 @@ import sys
 from collections.abc import Callable
 
 from mtaq.cli.checks.users_files import check_users_files
-from mtaq.cli.parser import Subparsers
+from mtaq.cli.parser import Subparsers, did_you_mean
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
 from mtaq.config import Settings
 from mtaq.config.render import render_effective, render_example, render_reference
+from mtaq.config.table import ALIASES, OPTIONS
 from mtaq.diagnostics.directories import find_directory_problems
 from mtaq.runtime import exits
 
@@ -22,9 +23,10 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     _add_settings_command(
         commands, "check", _check, "validate the configuration and report all errors; exits with 78 if there are any"
     )
-    _add_settings_command(
+    show_parser = _add_settings_command(
         commands, "show", _show, "print the effective values and where each came from; passwords are masked"
     )
+    show_parser.add_argument("keys", metavar="KEY", nargs="*", help="print only these keys")
     _add_static_command(commands, "example", _print_example, "print an example configuration file with all keys")
     _add_static_command(commands, "docs", _print_docs, "print the reference for all configuration keys")
 
@@ -34,10 +36,11 @@ CommandHandler = Callable[[argparse.Namespace], int]
 
 def _add_settings_command(
     commands: Subparsers[argparse.ArgumentParser], name: str, func: CommandHandler, summary: str
-) -> None:
+) -> argparse.ArgumentParser:
     parser = commands.add_parser(name, help=summary, description=summary)
     add_settings_arguments(parser)
     parser.set_defaults(func=func, reports_keys=True)  # report unknown command-line keys with the other errors
+    return parser
 
 
 def _add_static_command(
@@ -78,7 +81,14 @@ def _check_tls_report_signing(settings: Settings) -> str | None:
 
 
 def _show(args: argparse.Namespace) -> int:
-    sys.stdout.write(render_effective(load_or_exit(args)))
+    args.overrides += tuple(word for word in args.keys if word.startswith("--"))  # argparse: a value with a space
+    names = [word.partition("@")[0] for word in args.keys if not word.startswith("--")]
+    keys = [ALIASES.get(name, name) for name in names]
+    for key in keys:
+        if key not in OPTIONS:
+            print(f"mtaq config show: unknown key {key!r}{did_you_mean(key, OPTIONS)}", file=sys.stderr)
+            return exits.USAGE
+    sys.stdout.write(render_effective(load_or_exit(args), keys))
     return exits.OK
 
 

@@ -127,7 +127,7 @@ def _run_status(args: argparse.Namespace) -> int:
     for problem in problems:
         print_finding("", problem.to_finding(), indent=2)
     if not workers and not is_down:  # they are starting, or belong to another user or an older release
-        print("the state of its workers is unknown; run mtaq doctor as the relay's user")
+        print("the state of its workers is unknown; run `mtaq doctor` as the relay's user")
         return _check_readiness_endpoint(settings) if has_metrics_port else exits.OK
     if not problems:
         print("no problems found" if is_ready else "its workers are starting")

@@ -5,6 +5,7 @@ Command modules are imported on demand, so that ``mtaq help`` and usage errors r
 
 from __future__ import annotations
 
+import argparse
 import os
 import sys
 from collections.abc import Iterable, Sequence
@@ -49,15 +50,22 @@ def _run(arguments: list[str]) -> int:
     elif command and not command.startswith("-") and command not in COMMANDS:
         build_parser(()).error(f"unknown command {command!r}{did_you_mean(command, COMMANDS)} (see `mtaq help`)")
     parser = build_parser([COMMANDS[arguments[0]].module] if arguments and arguments[0] in COMMANDS else ())
+    args = parse_arguments(parser, arguments)
+    status: int = args.func(args)
+    sys.stdout.flush()
+    return status
+
+
+def parse_arguments(parser: Parser, arguments: Sequence[str]) -> argparse.Namespace:
+    """Parse a command line, collecting ``--key=value`` settings in ``overrides``. Exit on a usage error."""
+    args: argparse.Namespace
     args, extra_arguments = parser.parse_known_args(arguments)
     if extra_arguments and not (
         getattr(args, "takes_overrides", False) and all(_is_override(argument) for argument in extra_arguments)
     ):
         parser.error(f"unknown arguments: {' '.join(map(_get_option_name, extra_arguments))}")
     args.overrides = tuple(extra_arguments)
-    status: int = args.func(args)
-    sys.stdout.flush()
-    return status
+    return args
 
 
 def build_parser(modules: Iterable[str]) -> Parser:

@@ -38,7 +38,9 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     add_command(commands, "check", _check, "write, read and delete a test object, and count the stored objects")
     add_command(commands, "sweep", _sweep, "delete old content that no queued message refers to (also runs daily)")
     get_parser = add_command(commands, "get", _print_content, "write the content stored under a key to standard output")
-    get_parser.add_argument("key", metavar="KEY", help="the message's key property, as shown by `mtaq queue peek`")
+    get_parser.add_argument(
+        "key", metavar="KEY", help="the message's key property, as shown by `mtaq queue peek QUEUE`"
+    )
 
 
 def _check(args: argparse.Namespace) -> int:

@@ -6,7 +6,7 @@ The example and reference depend only on the option table, so they are identical
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 from mtaq.config.loading import DEFAULT_PATH
 from mtaq.config.option import Option
@@ -186,13 +186,14 @@ def _render_unsupported_keys() -> str:
     )
 
 
-def render_effective(settings: Settings) -> str:
-    """Return every effective value and its origin, in the form of a configuration file; secrets are masked."""
+def render_effective(settings: Settings, keys: Collection[str] = ()) -> str:
+    """Return the effective values of *keys*, or of all, with their origins, as a configuration file without secrets."""
     origins = settings.origins
     names = [name for name, option in OPTIONS.items() if not option.obsolete]
     names += sorted(name for name in settings.raw_values if name not in names)
+    names = [name for name in names if not keys or name.partition("@")[0] in keys]
     lines = [(f"{name}: {_format_masked_value(settings, name)}", origins[name]) for name in names]
-    width = min(44, max(len(text) for text, _ in lines))
+    width = min(44, max((len(text) for text, _ in lines), default=0))
     return "".join(f"{text:<{width}}  # {origin}\n" for text, origin in lines)
 
 

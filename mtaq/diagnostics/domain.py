@@ -144,7 +144,8 @@ class DomainChecks:
 
 
 async def _report_no_keys() -> list[Finding]:
-    return [Finding(WARNING, "no signing key for this domain; add one with `mtaq dkim`, or pass --selector")]
+    text = "no signing key for this domain; add one with `mtaq dkim generate DOMAIN SELECTOR`, or pass --selector"
+    return [Finding(WARNING, text)]
 
 
 def _report_lookup_failure(answer: DnsAnswer) -> list[Finding]:

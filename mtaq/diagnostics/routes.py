@@ -84,7 +84,7 @@ async def _check_host(
     except ProbeFailed as failure:
         text = f"{label}: {failure}"
         if failure.step == "AUTH":
-            return Finding(ERROR, text, _suggest_login_fix(rule))
+            return Finding(ERROR, text, f"{_suggest_login_fix(rule)}; then retry deferred mail: mtaq flush --all")
         if failure.step == "STARTTLS" and security == "opportunistic":
             return Finding(WARNING, f"{text}; mail will be sent unencrypted")
         return Finding(ERROR, text, _suggest_settings_fix(rule, "smarthost, smarthost-port and smarthost-security"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import platform
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import aiosmtplib
 
@@ -14,6 +15,8 @@ from mtaq.deliver.routing.credentials import SmarthostCredentials
 from mtaq.deliver.tls.contexts import smtp_client_context
 from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
 from mtaq.net.listeners import bind
+from mtaq.net.run_directory import find_supervisors
+from mtaq.smtp import codes
 from mtaq.smtp.client_commands import PeerExtensions, build_auth_commands
 
 _TIMEOUT_S = 10.0
@@ -52,6 +55,8 @@ async def _check_port(settings: Settings, port: int) -> Finding:
         cause = failure.__cause__
         if failure.step != "connection":
             return Finding(ERROR, f"port {port}: {failure}", "mtaq config check && mtaq reload")
+        if isinstance(cause, aiosmtplib.SMTPResponseException) and codes.UNAVAILABLE.lines[0] in cause.message:
+            return Finding(WARNING, f"port {port} defers mail until the broker is available", "mtaq status")
         try:
             for listener in bind([ip], [port]):
                 listener.sock.close()
@@ -61,8 +66,15 @@ async def _check_port(settings: Settings, port: int) -> Finding:
             # A rejection may only mean that this host is not an allowed client.
             has_replied = isinstance(cause, aiosmtplib.SMTPResponseException)
             return Finding(WARNING if has_replied else ERROR, f"port {port}: {failure}", port_owner_command)
-        return Finding(WARNING, f"nothing is listening on port {port}", "mtaq run")
+        return Finding(WARNING, f"nothing is listening on port {port}", _suggest_start(settings))
     return Finding(OK, f"port {port}: {summary}")
+
+
+def _suggest_start(settings: Settings) -> str:
+    with contextlib.suppress(PermissionError):
+        if any(each.command in ("run", "receive") for each in find_supervisors(Path(settings.process.run_directory))):
+            return "restart mtaq's service or container; a reload does not open new ports"
+    return "mtaq run"
 
 
 def _find_test_credentials(settings: Settings, port: int) -> SmarthostCredentials | None:

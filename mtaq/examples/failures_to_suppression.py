@@ -34,7 +34,7 @@ def suppress(gone: list[Message], expires: str, config: list[str]) -> None:
         command, input=table.getvalue().encode(), check=False, start_new_session=True
     )  # without Ctrl-C
     if process.returncode == os.EX_DATAERR:
-        raise ValueError("mtaq suppress import rejected an address")
+        raise ValueError("the suppression list rejected an address")
     if process.returncode:
         sys.exit(process.returncode)
 

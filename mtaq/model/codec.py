@@ -83,7 +83,7 @@ def decode_content(properties: Mapping[str, Any]) -> bytes:
     if text is not None:
         if isinstance(text, dict):
             raise BadMessage(
-                "mime: this is a template, which is rendered only at delivery; preview it with mtaq render"
+                "mime: this is a template, which is rendered only at delivery; preview it with `mtaq render FILE`"
             )
         if not isinstance(text, str):
             raise BadMessage(f"mime: expected a string, not {describe_json_type(text)}")

@@ -18,6 +18,8 @@ import trustme
 
 from mtaq.broker import BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
+from mtaq.config import load
+from mtaq.diagnostics.smtp import check_ports
 from mtaq.diagnostics.source_ips import check_ptr
 from mtaq.dns.resolver import Resolver, ResolverOptions
 from mtaq.model.queue_message import QueueSpec
@@ -211,3 +213,20 @@ async def test_reverse_names(dns: DnsServer, ip: str, mark: str) -> None:
     symptom = (await check_ptr(ip, "relay.test", resolver.lookup)).finding
     assert symptom.severity == mark
     assert ("PTR" in symptom.fix) is (mark == "wrong")
+
+
+def test_port_hints_name_the_broker_and_the_restart(tmp_path: Path) -> None:
+    relay = Relay(tmp_path, f"amqp://guest:guest@127.0.0.1:{free_port()}/", smtp_threads=1)
+    try:
+        relay.start()
+        wait_until(lambda: any(tmp_path.rglob("*.sock")), "the supervisor")
+        settings = load(path=str(relay.configuration), environ={}, overrides=[f"--smtp-port={relay.port},{free_port()}"])
+
+        async def check():
+            return [finding async for finding in check_ports(settings)]
+
+        open_port, new_port = asyncio.run(check())
+    finally:
+        relay.cleanup()
+    assert ("broker" in open_port.text, open_port.fix) == (True, "mtaq status")
+    assert "restart" in new_port.fix

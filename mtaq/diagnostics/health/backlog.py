@@ -160,7 +160,7 @@ def _describe_route_pause(pause: Pause, now: float) -> Problem:
     return Problem(
         rule=f"route {pause.route}", severity=ERROR, title=f"Route {pause.route} is paused: {cause}",
         text=f"Mail is held{_describe_expiry_and_reason(pause, now)}",
-        fix=f"{fix} mtaq tests the route again when the pause ends.",
+        fix=f"{fix} mtaq tests the route again when the pause ends. Then retry deferred mail with `mtaq flush --all`.",
         since=pause.created_at.timestamp(), site=pause.scope.site or "", pause_id=pause.id,
     )  # fmt: skip
 

@@ -18,7 +18,7 @@ TOKEN_FIX = "Check the token endpoint and the route's OAuth2 credentials. Then r
 _TOKEN_FAILURE_TTL_S = 60
 
 _RECENT_FAILURES = {
-    "login.back_end_lost": (600, "An authentication backend is unavailable", "Test it with `mtaq check-auth`."),
+    "login.back_end_lost": (600, "An authentication backend is unavailable", "Test it with `mtaq check-auth USER`."),
     "spam.filter_lost": (600, "The spam filter is not responding", "Check that the filter is running."),
     "hook.failed": (600, "A hook is failing", "See `hook.failed` in the log; senders get a temporary error."),
     "certificate.refused": (600, "A new certificate cannot be used", "Install a matching certificate and key."),

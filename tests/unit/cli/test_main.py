@@ -196,3 +196,13 @@ def test_reader_that_goes_away_is_no_error():
     done = subprocess.run(["bash", "-c", command], capture_output=True, text=True, check=True)
     assert done.stderr == ""
     assert done.stdout.splitlines()[-1] == "0"
+
+
+def test_config_show_prints_only_the_given_keys(capsys):
+    assert main.main(["config", "show", "smtp-timeout", "--smtp-timeout@25=77", "--smtp-check=spf, dkim"]) == 0
+    assert [line.partition(":")[0] for line in capsys.readouterr().out.splitlines()] == [
+        "smtp-timeout",
+        "smtp-timeout@25",
+    ]
+    assert main.main(["config", "show", "smtp-timout"]) == 64
+    assert "smtp-timeout" in capsys.readouterr().err
