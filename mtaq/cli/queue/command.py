@@ -23,6 +23,7 @@ from mtaq.deliver.delays.requeue import QueuedMail
 from mtaq.model.errors import BadMessage
 from mtaq.model.masking import mask_invalid_json, mask_properties
 from mtaq.model.queue_message import QueueDepth, ScannedMessage
+from mtaq.model.times import humanize_duration
 from mtaq.runtime import exits
 
 #: Lines of body text shown without --content.
@@ -61,9 +62,7 @@ def list_queues(args: argparse.Namespace) -> int:
     if args.json:
         print(json.dumps(rows, indent=2))
     else:
-        print_rows(
-            [{name: _format_cell(value) for name, value in row.items()} for row in rows], as_json=False, empty_text=""
-        )
+        print_rows([_format_depth_row(row) for row in rows], as_json=False, empty_text="")
     return exits.OK
 
 
@@ -86,10 +85,11 @@ def _build_depth_row(depth: QueueDepth | None) -> dict[str, Any]:
     }
 
 
-def _format_cell(value: object) -> str:
-    if isinstance(value, dict):
-        return ", ".join(f"{delay_level}: {count}" for delay_level, count in value.items())
-    return "missing" if value is None else str(value)
+def _format_depth_row(row: dict[str, Any]) -> dict[str, str]:
+    cells = {name: "missing" if value is None else str(value) for name, value in row.items() if name != "rungs"}
+    # Mail at level n waits up to 2^n seconds there, and less than that at all lower levels together.
+    due = (f"{count} within {humanize_duration(2 ** (int(level) + 1))}" for level, count in row["rungs"].items())
+    return cells | {"due": ", ".join(due)}
 
 
 def _peek(args: argparse.Namespace) -> int:
