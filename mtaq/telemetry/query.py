@@ -2,7 +2,7 @@
 
 Example: ``to:ann@example.com event:deferred -site:google``. Plain-text words must all match. For other terms, those of
 the same kind are ORed, different kinds are ANDed, and ``-`` negates. The kind of a bare term is inferred. Only an
-invalid time, code or event name raises ``QueryError``.
+invalid time, code or event name, or a query that is too long, raises ``QueryError``.
 """
 
 from __future__ import annotations
@@ -36,6 +36,10 @@ FILTERS: dict[str, str] = {
 """Each filter name with its help text."""
 
 TIME_FILTERS = ("since", "until")
+
+#: SQLite rejects expressions with 1,000 operands, and very long patterns.
+MAX_TERMS = 900
+MAX_TERM_LENGTH = 2000
 
 Record = Mapping[str, Any]
 
@@ -165,7 +169,7 @@ def parse_query(text: str, *, now: datetime) -> Query:
         now: The timezone-aware reference for relative times.
 
     Raises:
-        QueryError: A time, code or event name is invalid, or a time is negated.
+        QueryError: A time, code or event name is invalid, a time is negated, or the query is too long.
     """
     terms: list[Term] = []
     time_bounds: dict[str, datetime] = {}
@@ -174,6 +178,10 @@ def parse_query(text: str, *, now: datetime) -> Query:
     for match in _TOKEN.finditer(_SPACE_AFTER_HEADER_NAME.sub("", text)):
         minus_sign, kind, quoted_value, unquoted_value = match.groups()
         value = (unquoted_value if quoted_value is None else quoted_value).lower()
+        if len(terms) == MAX_TERMS:
+            raise QueryError(match[0], f"A search can have at most {MAX_TERMS} terms. Split it into several")
+        if len(value) > MAX_TERM_LENGTH:
+            raise QueryError(match[0], f"A search term can have at most {MAX_TERM_LENGTH} characters")
         kind = kind and kind.lower()
         if kind is not None and kind not in FILTERS:  # such as "re: invoice" or a URL
             kind, value = None, f"{kind}:{value}"

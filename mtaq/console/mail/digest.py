@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field
 
 from mtaq.console.mail.index import MailIndex
@@ -22,11 +23,13 @@ class SiteBacklog:
         causes: Message counts by cause.
         total: The total count.
         oldest_at: The Unix time at which the oldest message arrived.
+        reply: The most common last reply among the deferred messages that are due next.
     """
 
     causes: dict[str, int] = field(default_factory=dict)
     total: int = 0
     oldest_at: float = 0.0
+    reply: str = ""
 
 
 @dataclass(slots=True)
@@ -68,6 +71,16 @@ def _find_sites_by_domain(index: MailIndex) -> dict[str, str]:
     return {recipient.rpartition("@")[2]: name for recipient, name in reversed(rows)}
 
 
+def _find_common_reply(index: MailIndex, site: str | None) -> str:
+    rows = index.query(
+        "SELECT answer FROM messages WHERE state = 0 AND site IS (SELECT id FROM sites WHERE name = ?)"
+        " AND cause = 'retry' ORDER BY next_at LIMIT 20",
+        (site,),
+    )
+    replies = Counter(answer or "" for (answer,) in rows)
+    return max(replies, key=replies.__getitem__, default="")
+
+
 def build_digest(index: MailIndex, now: float) -> MailDigest:
     """Compute aggregate statistics from the message index. This takes milliseconds, or longer with a large backlog."""
     digest = MailDigest(at=now)
@@ -82,6 +95,8 @@ def build_digest(index: MailIndex, now: float) -> MailDigest:
         cause, backlog = raw_cause or "other", digest.sites.setdefault(site or "", SiteBacklog())
         backlog.causes[cause] = backlog.causes.get(cause, 0) + count
         backlog.total += count
+        if cause == "retry":
+            backlog.reply = _find_common_reply(index, name)
         backlog.oldest_at = min(backlog.oldest_at or oldest_at, oldest_at)
         digest.causes[cause] = digest.causes.get(cause, 0) + count
         if last_at is not None:

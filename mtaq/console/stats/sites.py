@@ -23,6 +23,7 @@ from mtaq.console.schemas import (
 )
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats.rates import HOUR_S, Span, build_rates
+from mtaq.console.stats.replies import normalize_reply
 from mtaq.console.stats.rings import TimeSeriesCounters
 from mtaq.console.stats.site_names import abbreviate_hosts, display_name, provider_name
 from mtaq.console.stats.site_order import SiteOrder, select_sites
@@ -81,19 +82,18 @@ def _build_row(state: ConsoleState, site: str, backlog: SiteBacklog | None, now:
         first_try=ratio(counts, "first_delivered", "first", now, HOUR_S),
         waiting=0 if backlog is None else backlog.total,
         oldest_s=None if backlog is None else int(now - backlog.oldest_at),
-        holds=_find_main_delay_cause(state, site, backlog),
+        holds=_find_main_delay_cause(backlog),
     )  # fmt: skip
 
 
-def _find_main_delay_cause(state: ConsoleState, site: str, backlog: SiteBacklog | None) -> Chip | None:
+def _find_main_delay_cause(backlog: SiteBacklog | None) -> Chip | None:
     """Return the most common reason that a site's mail is waiting."""
     if backlog is None or not backlog.total:
         return None
     cause = max(backlog.causes, key=lambda cause_name: backlog.causes[cause_name])
     if cause in _HOLD_LABELS:
         return Chip(text=_HOLD_LABELS[cause], tone="held" if cause in HOLD_CAUSES else "plain")
-    replies = [reply for reply in state.history.replies.for_site(site) if reply.event == "deferred"]
-    return Chip(text=(replies[0].text if replies else "") or "Retry", tone="later")
+    return Chip(text=normalize_reply(backlog.reply) or "Retry", tone="later")
 
 
 def list_sites(

@@ -19,7 +19,7 @@ from mtaq.console.problems import FieldError
 from mtaq.console.schemas import MessageList
 from mtaq.telemetry.events import format_json_line
 from mtaq.telemetry.lookup import find_traces
-from mtaq.telemetry.query import parse_query
+from mtaq.telemetry.query import MAX_TERMS, QueryError, parse_query
 
 AT = datetime(2026, 5, 1, 12, tzinfo=UTC)
 ACCEPTED = {
@@ -371,3 +371,25 @@ def test_the_headline_counts_the_messages_that_reached_one_recipient(index: Mail
     assert find(index, "to:ann@example.com").headline.text.startswith("None of 2 ")
     index.add([DELIVERED])
     assert find(index, "to:ann@example.com").headline.text.startswith("1 of 2 ")
+
+
+@pytest.mark.parametrize("term", ["to:p{}@example.com", "p{}@example.com", "-to:p{}", "word{}", "id:{}", "site:{}"])
+def test_longest_search_is_answered_and_a_longer_one_is_rejected(index: MailIndex, term: str) -> None:
+    index.add([ACCEPTED])
+    query = " ".join(term.format(number) for number in range(MAX_TERMS))
+    assert len(find(index, query, domains=("example.com",)).rows) == term.startswith("-")
+    with pytest.raises(QueryError):
+        find(index, f"{query} more")
+
+
+def test_search_term_length_is_limited(index: MailIndex) -> None:
+    with pytest.raises(QueryError):
+        find(index, "%" * 30_000)
+
+
+def test_cause_of_delay_ignores_replies_to_mail_that_is_no_longer_waiting(index: MailIndex) -> None:
+    for number in range(3):
+        other = {"message_id": f"other.{number}"}
+        index.add([DEFERRED | other | {"reply_text": "DNS timeout"}, DELIVERED | other])
+    index.add([DEFERRED])
+    assert build_digest(index, AT.timestamp()).sites[DEFERRED["site"]].reply == "Greylisted"
