@@ -54,7 +54,8 @@ def create_app(console: Console, events: EventLog) -> ASGIApp:
     install_openapi(app)
     app.mount("/static", StaticFiles(directory=STATIC_DIRECTORY))
     app_with_body_limit = BodyLimit(app, console.settings_now.reception.smtp_maxsize)
-    return ProxyMiddleware(AccessMiddleware(app_with_body_limit, options, sessions, console.tokens), options)
+    guarded_app = AccessMiddleware(app_with_body_limit, options, sessions, console.tokens, console.refresh_rules)
+    return ProxyMiddleware(guarded_app, options)
 
 
 def _open_request_store(console: Console, data_directory: Path) -> RequestStore:

@@ -85,11 +85,13 @@ from mtaq.state.rule import Rule
 from mtaq.state.rule_set import build_live_rules
 from mtaq.state.rules import RULE_TYPES
 from mtaq.state.rules.dkim import DkimKey
+from mtaq.state.rules.route import default_route
 from mtaq.state.rules.token import ApiToken, hash_token, new_token
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.metrics import ComputedGauge
 from mtaq.telemetry.tasks import BackgroundTasks
 
+MIN_RELOAD_INTERVAL_S = 0.05
 REFRESH_INTERVAL_S = 2.0
 #: How often to look for DKIM and PTR records that are due for a check.
 DNS_POLL_INTERVAL_S = 1.0
@@ -155,6 +157,7 @@ class Console:
         self.evaluate_rules = self._rules.test
         self._rule_versions: Versions | None = None
         self._cached_rules: dict[str, Sequence[Rule]] = {}
+        self._reload_lock, self._reload_started_at = asyncio.Lock(), 0.0
         self.changes = AuditLog(settings.database_address)
         self.message_queries = MessageQueries(settings, self._index_path, history)
         self.mail = MailActions(self._state, self.message_queries, self.changes.record)
@@ -203,12 +206,24 @@ class Console:
 
     async def _refresh(self) -> None:
         """Refresh the rules and evaluate alerts."""
-        with contextlib.suppress(StateUnavailable, TimeoutError):
-            await self._reload_rules()
+        await self.refresh_rules()
         for cleanup in self.cleanups:
             await asyncio.to_thread(cleanup)
         await asyncio.to_thread(self._state.resources.sample, time.time())
         self._health.reassess(time.time())
+
+    async def refresh_rules(self) -> None:
+        """Pick up all rule changes made before this call, if the database is available.
+
+        Concurrent callers share one query, and queries are spaced, because any client can cause one with a bad token.
+        """
+        requested_at = time.monotonic()
+        async with self._reload_lock:
+            if self._reload_started_at <= requested_at:
+                await asyncio.sleep(self._reload_started_at + MIN_RELOAD_INTERVAL_S - time.monotonic())
+                self._reload_started_at = time.monotonic()
+                with contextlib.suppress(StateUnavailable, TimeoutError):
+                    await self._reload_rules()
 
     async def _reload_rules(self) -> None:
         """Reload the cached rule types that have changed."""
@@ -222,7 +237,7 @@ class Console:
         self._state.traffic.timeline.add_rule_changes(self._state.rules, now.timestamp())
 
     def tokens(self) -> dict[str, ApiToken]:
-        """Return the unexpired API tokens by digest. New tokens appear within two seconds."""
+        """Return the unexpired API tokens by digest, as of the last ``refresh_rules``."""
         now = utc_now()
         rules = self._state.rules.get("tokens", ())
         return {token.sha256: token for token in rules if isinstance(token, ApiToken) and not token.is_expired(now)}
@@ -435,4 +450,10 @@ class Console:
 
     async def list_rules(self, type_name: str) -> EntryList:
         """Return the rules of type *type_name*, a key of ``RULE_TYPES``."""
-        return await self._rules.list(type_name)
+        listing = await self._rules.list(type_name)
+        if type_name != "routes":
+            return listing
+        hosts = ", ".join(default_route(self.settings_now.deliver).hosts)
+        target = f"through the smarthost {hosts}" if hosts else "directly to the recipients' MX hosts"
+        headline = listing.headline.model_copy(update={"more": f"Mail that matches no named route is sent {target}."})
+        return listing.model_copy(update={"headline": headline})

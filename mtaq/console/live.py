@@ -11,18 +11,22 @@ import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any
 
 from mtaq.console.auth.domain_filter import filter_event
 from mtaq.console.schemas import TailBatch
 from mtaq.model.times import utc_now
 from mtaq.telemetry.events import EventLog
+from mtaq.telemetry.history_files import HistoryFollower
 from mtaq.telemetry.query import Query, parse_query
 
 #: Events per second. Above this rate they are sampled, and the total is reported.
 MAX_EVENTS_PER_SECOND = 200
 #: Maximum number of distinct live queries.
 MAX_QUERIES = 100
+#: The number of past events that the live tail starts with.
+RECENT_EVENTS = 10
 
 Domains = tuple[str, ...] | None
 Renderer = Callable[[], Awaitable[bytes]]
@@ -117,9 +121,7 @@ class _Tail:
         self._seen_count = 0
 
     def add_events(self, records: Sequence[Mapping[str, Any]]) -> None:
-        # Filter first, so that a query cannot confirm a guessed address.
-        visible_records = (filter_event(record, self._domains) for record in records)
-        matching_records = [record for record in visible_records if record is not None and self._query.matches(record)]
+        matching_records = _select_events(records, self._query, self._domains)
         with self._lock:
             self._seen_count += len(records)
             self._matching_records += matching_records
@@ -132,6 +134,18 @@ class _Tail:
         lines = [dict(record) for record in matching_records[::sampling_stride]]
         batch = TailBatch(at=datetime.now(UTC), lines=lines, matched=len(matching_records), seen=seen_count)
         return format_sse(batch.model_dump_json())
+
+
+def read_recent_events(history_directory: Path, query: Query, domains: Domains) -> list[Mapping[str, Any]]:
+    """Return the last few events that match *query*, oldest first. This call blocks."""
+    records = HistoryFollower(history_directory, include_recent=True).read()
+    return _select_events(records, query, domains)[-RECENT_EVENTS:]
+
+
+def _select_events(records: Sequence[Mapping[str, Any]], query: Query, domains: Domains) -> list[Mapping[str, Any]]:
+    # Filter first, so that a query cannot confirm a guessed address.
+    visible_records = (filter_event(record, domains) for record in records)
+    return [record for record in visible_records if record is not None and query.matches(record)]
 
 
 def format_sse(data: str) -> bytes:

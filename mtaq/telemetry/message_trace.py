@@ -344,6 +344,8 @@ def _build_event_step(event: Record, transcripts: Mapping[tuple[Any, Any], Seque
         user_suffix = f" by {event['user']}" if event.get("user") else ""
         return TraceStep(at, name, title, text.format(by=user_suffix, queue=event.get("queue")))
     reason = f" {event['reason']}." if event.get("reason") else ""
+    if name == "outbox.dead":
+        return TraceStep(at, name, "Dead", f"Moved to the dead-letter queue.{reason}")
     if name == "message.returned":
         return TraceStep(
             at,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from urllib.parse import quote
 
 from starlette.datastructures import Headers, MutableHeaders
@@ -55,11 +55,19 @@ TokenLookup = Callable[[], dict[str, ApiToken]]
 class AccessMiddleware:
     """ASGI middleware that checks every request before passing it to *app*."""
 
-    def __init__(self, app: ASGIApp, options: ConsoleOptions, sessions: Sessions, tokens: TokenLookup) -> None:
+    def __init__(
+        self,
+        app: ASGIApp,
+        options: ConsoleOptions,
+        sessions: Sessions,
+        tokens: TokenLookup,
+        refresh_tokens: Callable[[], Awaitable[None]],
+    ) -> None:
         self._app = app
         self._options = options
         self._sessions = sessions
         self._get_tokens = tokens
+        self._refresh_tokens = refresh_tokens
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Reject the request or pass it to the application."""
@@ -76,6 +84,9 @@ class AccessMiddleware:
 
         if scope["method"] == "HEAD" and not _is_event_stream(scope["path"]):  # the server omits the body
             scope = {**scope, "method": "GET"}
+        token = _get_bearer_token(Headers(scope=scope))
+        if token is not None and self._authenticate_token(token) is None:
+            await self._refresh_tokens()  # it may have been created a moment ago
         error_response = self._authorize(scope)
         # Event streams outlive this check, so they repeat it.
         scope.setdefault("state", {})["has_access"] = lambda: self._authorize(scope) is None
@@ -91,9 +102,8 @@ class AccessMiddleware:
             return problem_response(404, "There is no such page.")
         if method not in SAFE_METHODS and _is_cross_site(request):
             return problem_response(403, "Cross-site requests are not allowed. Perform this action in the console.")
-        scheme, _, token = headers.get("authorization", "").partition(" ")
-        if scheme.lower() == "bearer":  # other schemes, such as Basic, are meant for a reverse proxy
-            caller = self._authenticate_token(token.strip())
+        if (token := _get_bearer_token(headers)) is not None:
+            caller = self._authenticate_token(token)
             if caller is None:
                 return problem_response(
                     401, "The token is invalid or has expired.", headers={"WWW-Authenticate": "Bearer"}
@@ -144,6 +154,12 @@ def viewer_for_user(user: str, options: ConsoleOptions) -> Viewer | None:
     """Return the permissions of an authenticated *user*, or ``None`` if the user has no role."""
     rule = options.role_of(user)
     return None if rule is None else Viewer(user, ROLE_SCOPES[rule.role], rule.domains or None)
+
+
+def _get_bearer_token(headers: Headers) -> str | None:
+    """Return the API token. Other authorization schemes, such as Basic, are meant for a reverse proxy."""
+    scheme, _, token = headers.get("authorization", "").partition(" ")
+    return token.strip() if scheme.lower() == "bearer" else None
 
 
 def _is_cross_site(request: HTTPConnection) -> bool:

@@ -19,7 +19,7 @@ from mtaq.console.stats.flow import (
 )
 from mtaq.console.stats.site_names import display_name
 from mtaq.diagnostics.health.backlog import MAX_INBOX_AGE_S
-from mtaq.model.queue_message import QueueDepth, ScannedMessage
+from mtaq.model.queue_message import QueueDepth, ScannedMessage, is_outbox_subqueue
 
 #: Bucket boundaries of the retry schedule. A final bucket holds everything later.
 _DUE_MINUTES = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024)
@@ -76,6 +76,8 @@ def _describe_role(state: ConsoleState, name: str) -> tuple[QueueRole, str]:
     queue_options = state.settings.queues
     if name == queue_options.rabbitmq_outbox:
         return "outbox", "Consumed by delivery"
+    if is_outbox_subqueue(name, queue_options.rabbitmq_outbox):
+        return "other", "Consumed by delivery"
     if name == queue_options.rabbitmq_inbox:
         return "inbox", "Consumed by your script"
     if name == queue_options.rabbitmq_dead:

@@ -13,6 +13,9 @@ export function startTail() {
   const save = document.querySelector("[data-save]"), bars = document.querySelector("[data-seconds]");
   const counts = Array(SECONDS).fill(0), savedEvents = [], startedAt = Date.now();
   document.querySelector("[data-part=headline]").removeAttribute("data-part");  // this script updates the headline
+  // The stream runs a moment behind the history, so it can repeat the events that came with the page.
+  const identify = (event) => [Date.parse(event.at), event.event, event.message_id, event.forward_path].join();
+  const recent = JSON.parse(list.dataset.recent), recentKeys = new Set(recent.map(identify));
   let pending = [], isPaused = false, missed = 0, stream = null;
 
   function draw(event) {
@@ -89,7 +92,8 @@ export function startTail() {
       for (const [name, value] of Object.entries({ x: `${at / SECONDS * 100}%`, width: "1.5%", y: 48 - height, height })) bar.setAttribute(name, value);
       return bar;
     }));
-    savedEvents.push(...batch.lines);
+    const lines = batch.lines.filter((event) => !recentKeys.has(identify(event)));
+    savedEvents.push(...lines);
     savedEvents.splice(0, savedEvents.length - MAX_SAVED_EVENTS);
     save.hidden = !savedEvents.length;
     const heading = document.querySelector("h1"), more = document.querySelector(".head p");
@@ -99,8 +103,8 @@ export function startTail() {
     more.textContent = batch.matched > batch.lines.length
       ? `1 in ${Math.round(batch.matched / batch.lines.length)} events is shown.`
       : `All matching events are shown${batch.seen > batch.matched ? ` (${events(batch.seen)} in total)` : ""}.`;
-    if (!isPaused) return show(batch.lines);
-    pending.push(...batch.lines);
+    if (!isPaused) return show(lines);
+    pending.push(...lines);
     missed += Math.max(0, pending.length - MAX_LINES);
     pending = pending.slice(-MAX_LINES);
     updatePauseNotice();
@@ -125,5 +129,7 @@ export function startTail() {
     link.click();
     setTimeout(() => URL.revokeObjectURL(link.href), 1000);
   });
+  savedEvents.push(...recent);
+  show(recent);
   connect();
 }

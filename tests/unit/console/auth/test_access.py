@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import html
 import json
 import re
@@ -14,6 +15,7 @@ import pytest
 from reference.schema import OUTBOX
 from starlette.testclient import TestClient
 
+from mtaq.admin.history import record_events
 from mtaq.config import ConfigErrors, load
 from mtaq.config.logins import FileAuthConfig
 from mtaq.console.app import create_app
@@ -28,6 +30,7 @@ from mtaq.model.times import utc_now
 from mtaq.state.database import Database
 from mtaq.state.rules import RULE_TYPES
 from mtaq.state.rules.token import hash_token, new_token
+from mtaq.telemetry.event_types import MESSAGE_INJECTED
 from tests.unit.receive.fakes import event_log
 
 LOGINS = "hardcoded://ann:a-secret,bob:b-secret,carol:c-secret,dave:d-secret"
@@ -370,3 +373,38 @@ def test_rule_pages_need_the_same_role_as_the_api() -> None:
 def test_metrics_without_credentials_are_401(console: Open) -> None:
     """Prometheus would follow a redirect and fail to parse the login page."""
     assert console(www_auth=LOGINS).get("/metrics").status_code == 401
+
+
+def test_new_token_works_at_once(console: Open) -> None:
+    client = console()
+    for name in ("first", "second"):
+        token = client.post("/api/v1/tokens", json={"name": name, "scopes": ["view"]}).json()["token"]
+        assert client.get("/api/v1/settings", headers={"Authorization": f"Bearer {token}"}).status_code == 200
+    assert client.get("/api/v1/settings", headers={"Authorization": f"Bearer {new_token()}"}).status_code == 401
+
+
+async def test_concurrent_unknown_tokens_share_database_queries(console: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+    console()
+    queries = []
+
+    async def reload_rules() -> None:
+        queries.append(await asyncio.sleep(0))
+
+    monkeypatch.setattr(console.console, "_reload_rules", reload_rules)
+    await asyncio.gather(*(console.console.refresh_rules() for _ in range(100)))
+    assert 1 <= len(queries) <= 2
+
+
+def test_routes_page_names_the_smarthost(console: Open) -> None:
+    assert "smtp.provider.example:2587" in console(smarthost="smtp.provider.example:2587").get("/routes").text
+
+
+def test_live_tail_starts_with_recent_events_that_the_user_may_see(console: Open) -> None:
+    client = console("relay.example.com", www_auth=LOGINS, www_roles=ROLES)
+    recipients = ["x'><b>@example.com", "bob@other.example", "skipped@example.com"]
+    records = [{"reverse_path": "a@other.example", "forward_path": recipient} for recipient in recipients]
+    record_events(console.console.settings_now, MESSAGE_INJECTED, records, at=utc_now())
+    log_in(client, "carol")
+    page = client.get("/tail?query=-to:skipped").text
+    events = json.loads(re.search("data-recent='([^'<>]*)'", page)[1])
+    assert [event["forward_path"] for event in events] == recipients[:1]
