@@ -122,7 +122,7 @@ def _reject_result_loop(message: OutboxMessage, is_returned_result: bool) -> Non
             if str(recipient).lower() == message.recipient.lower():
                 raise BadMessage(
                     "this is the result of a successful delivery to the same recipient; to send it again, use "
-                    "`mtaq resend`, or have your script remove the `results` property"
+                    "`mtaq resend ID`, or have your script remove the `results` property"
                 )
     if is_returned_result and sum([str(result.get("code"))[:1] == "5" for result in results]) >= MAX_RETURNED_FAILURES:
         raise BadMessage(

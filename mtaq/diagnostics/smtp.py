@@ -73,7 +73,7 @@ async def _check_port(settings: Settings, port: int) -> Finding:
 def _suggest_start(settings: Settings) -> str:
     with contextlib.suppress(PermissionError):
         if any(each.command in ("run", "receive") for each in find_supervisors(Path(settings.process.run_directory))):
-            return "restart mtaq's service or container; a reload does not open new ports"
+            return "fix any broker error, or restart mtaq's service or container: ports are opened only at startup"
     return "mtaq run"
 
 

@@ -15,7 +15,7 @@ _MAX_LINE_LENGTH = 998
 _ENCODABLE_HEADERS = ("subject", "content-type", "content-disposition")
 
 
-class LiteralPolicy(EmailPolicy):  # type: ignore[type-arg]  # not generic at runtime
+class LiteralPolicy(EmailPolicy):
     """Allows longer lines in a header that has a long word."""
 
     def fold(self, name: str, value: Any) -> Any:
@@ -35,4 +35,4 @@ class LiteralPolicy(EmailPolicy):  # type: ignore[type-arg]  # not generic at ru
 
 
 #: Like ``email.policy.SMTP``, but also writes parsed headers back unchanged.
-SMTP_POLICY: Final = LiteralPolicy(linesep="\r\n", refold_source="none")
+SMTP_POLICY: Final[EmailPolicy[Any]] = LiteralPolicy(linesep="\r\n", refold_source="none")

@@ -23,6 +23,7 @@ from mtaq.diagnostics.smtp import check_ports
 from mtaq.diagnostics.source_ips import check_ptr
 from mtaq.dns.resolver import Resolver, ResolverOptions
 from mtaq.model.queue_message import QueueSpec
+from mtaq.smtp import codes
 from tests.support.dns_server import DnsServer
 from tests.support.dns_thread import running_dns
 from tests.support.instance import ROOT, Relay, Sink, free_port, wait_until
@@ -215,18 +216,20 @@ async def test_reverse_names(dns: DnsServer, ip: str, mark: str) -> None:
     assert ("PTR" in symptom.fix) is (mark == "wrong")
 
 
-def test_port_hints_name_the_broker_and_the_restart(tmp_path: Path) -> None:
-    relay = Relay(tmp_path, f"amqp://guest:guest@127.0.0.1:{free_port()}/", smtp_threads=1)
-    try:
-        relay.start()
-        wait_until(lambda: any(tmp_path.rglob("*.sock")), "the supervisor")
-        settings = load(path=str(relay.configuration), environ={}, overrides=[f"--smtp-port={relay.port},{free_port()}"])
+async def test_port_hints_name_the_broker_and_the_restart(tmp_path: Path) -> None:
+    def defer(reader, writer):
+        writer.write(f"421 4.3.2 {codes.UNAVAILABLE.text}\r\n".encode())
+        writer.close()
 
-        async def check():
-            return [finding async for finding in check_ports(settings)]
-
-        open_port, new_port = asyncio.run(check())
-    finally:
-        relay.cleanup()
-    assert ("broker" in open_port.text, open_port.fix) == (True, "mtaq status")
+    relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}")
+    async with await asyncio.start_server(defer, "127.0.0.1", 0) as server:
+        ports = f"--smtp-port={server.sockets[0].getsockname()[1]},{free_port()}"
+        try:
+            relay.start()
+            relay.wait_ready()
+            settings = load(path=str(relay.configuration), environ={}, overrides=[ports])
+            deferring_port, new_port = [finding async for finding in check_ports(settings)]
+        finally:
+            relay.cleanup()
+    assert ("broker" in deferring_port.text, deferring_port.fix) == (True, "mtaq status")
     assert "restart" in new_port.fix
