@@ -116,7 +116,7 @@ class ConnectionBackoff:
 
     def _lower_limit(self, queue: ReadyQueue, overload: Overload, result: AttemptResult) -> int:
         self.refresh(queue)
-        connection_count = len(queue.connections) + queue.opening
+        connection_count = queue.pool.size
         if not _shares_connection_group(queue):
             connection_count = max(connection_count, self._slots.count_claimed(queue.group.counter))
         current_connections = int(min(connection_count, queue.backoff_limit, RECOVERED_CONNECTIONS))

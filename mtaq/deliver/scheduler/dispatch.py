@@ -38,6 +38,7 @@ from mtaq.deliver.scheduler.combiner import Combiner
 from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.deliver.scheduler.cpu_load import CpuMonitor
 from mtaq.deliver.scheduler.limiter import request_share
+from mtaq.deliver.scheduler.pool import ConnectionPool
 from mtaq.deliver.scheduler.ready import (
     CLAIM_RETRY_S,
     MIN_CAPACITY,
@@ -59,8 +60,6 @@ from mtaq.telemetry.metrics import gauge
 SWEEP_INTERVAL_S: Final = 1.0
 #: Above this CPU utilization, the process itself is considered the bottleneck.
 CPU_BOUND_THRESHOLD: Final = 0.7
-#: After a site rejects an additional connection, the pool stays at its current size for this long.
-CEILING_DURATION_S: Final = 60.0
 #: How many stale pooled connections a job may hit before the failure counts as its result.
 MAX_STALE_RETRIES: Final = 5
 #: Time given to another process to open a connection after we close one for it.
@@ -213,9 +212,8 @@ class Dispatcher:
         queue = group.queues.get(key)
         if queue is None:
             limiter = create_limiter(limits, daily, self._counters, partial(self._get_shared_limit, group))
-            queue = group.queues[key] = ReadyQueue(
-                group, key, route, source, tls, limiter, created_at=self._loop.time()
-            )
+            pool = ConnectionPool(self._loop.time())
+            queue = group.queues[key] = ReadyQueue(group, key, route, source, tls, limiter, pool)
         queue.is_current = True
         return queue
 
@@ -226,14 +224,14 @@ class Dispatcher:
 
     async def _run_connection(self, queue: ReadyQueue) -> None:
         """Acquire a slot, open a connection, run jobs on it until it is no longer needed, and close it."""
-        group, now = queue.group, self._loop.time
+        group, pool, now = queue.group, queue.pool, self._loop.time
         resources = _HeldResources()
         try:
-            queue.without_slot += 1
+            pool.without_slot += 1
             try:
                 slot = resources.slot = await self._slots.acquire()
             finally:
-                queue.without_slot -= 1
+                pool.without_slot -= 1
             if slot is None:
                 return
             CONNECTIONS.inc()
@@ -246,8 +244,8 @@ class Dispatcher:
                 self._handle_open_failure(queue, error.result if isinstance(error, HostFailure) else error)
                 return
             resources.connection = connection
-            opened_at = queue.connections[connection] = now()
-            queue.opening -= 1
+            opened_at = now()
+            pool.add(connection, opened_at)
             max_messages = queue.messages_per_connection(self.options)
             while connection.is_usable and connection.message_count < max_messages:
                 if self._stopping or queue.should_yield(now(), self.options):
@@ -264,7 +262,10 @@ class Dispatcher:
                     jobs = self._take_batch_members(queue, connection, job)
                     self._grow_pool(queue)  # for the remaining jobs
                     await self._run_transaction(queue, connection, jobs)
-                elif self._slots.waiting or not queue.is_current or not await self._wait_for_job(queue, connection):
+                    continue
+                if self._slots.waiting or not queue.is_current:
+                    break
+                if not await pool.wait_for_job(connection, self.options.delivery_idle):
                     break
             await connection.close()
         finally:
@@ -316,8 +317,7 @@ class Dispatcher:
         first_result = results[0]
         queue.completed_count += len(jobs)
         if first_result.code is not None:
-            queue.reply_count += 1
-            queue.last_reply_at = queue.progress_at
+            queue.pool.record_reply(queue.progress_at)
         if len(jobs) == 1 and first_result.result == "accepted":
             jobs[0].resolve(first_result)
             return
@@ -344,20 +344,7 @@ class Dispatcher:
                 job.resolve(ShuttingDown())
         if jobs_to_resend and not self._stopping:
             queue.jobs.put_back_combined(jobs_to_resend, batch_size)
-            queue.wake_one(to_work=True)  # this connection may be about to close
-
-    async def _wait_for_job(self, queue: ReadyQueue, connection: OutboundConnection) -> bool:
-        """Wait for a job; return false if the connection should close instead."""
-        wake_future: asyncio.Future[bool] = self._loop.create_future()
-        queue.idle.append(wake_future)
-        try:
-            await connection.wait_idle(wake_future, self.options.delivery_idle)
-        finally:
-            if wake_future.done():
-                queue.woken -= 1
-            else:
-                queue.idle.remove(wake_future)
-        return wake_future.done() and wake_future.result()
+            queue.pool.wake_one(to_work=True)  # this connection may be about to close
 
     def _next_job(self, queue: ReadyQueue) -> Job | None:
         """Pop the next job; return ``None`` if the queue is empty or rate-limited."""
@@ -405,7 +392,7 @@ class Dispatcher:
             self._postpone_for_lack_of_permit(queue)
         if wait_s > 0:
             retry_s = CLAIM_RETRY_S if wait_s == math.inf else wait_s
-            queue.connect_throttled_until = self._schedule_dispatch(group, retry_s)
+            queue.pool.throttled_until = self._schedule_dispatch(group, retry_s)
         return wait_s <= 0
 
     def _claim_slot(self, queue: ReadyQueue, slot: int, max_connections: int) -> bool:
@@ -423,7 +410,7 @@ class Dispatcher:
 
     def _postpone_for_lack_of_permit(self, queue: ReadyQueue) -> None:
         """Postpone the mail of a queue that gets no connection permit, so that another instance can send it."""
-        while queue.jobs and not queue.connections and queue.opening == 1:
+        while queue.jobs and queue.pool.size == 1:
             job = queue.jobs.pop_first()
             job.resolve(queue.postpone_overflow(job, self._rng, NO_SHARE_DELAY_S))
 
@@ -435,20 +422,17 @@ class Dispatcher:
         """Handle a failed connection attempt: stop growing the pool or, if it is empty, fail all waiting jobs."""
         if isinstance(failure, AttemptResult):
             self._backoff.react(queue, [failure])
-        if queue.connections or queue.opening > 1:
-            queue.ceiling = max(len(queue.connections), 1)
-            queue.ceiling_until = self._loop.time() + CEILING_DURATION_S
+        if queue.pool.size > 1:
+            queue.pool.stop_growing(self._loop.time())
         else:
             self._fail_waiting(queue, failure)
 
     def _release_connection(self, queue: ReadyQueue, resources: _HeldResources) -> None:
         """Release a closed connection's resources and offer its capacity to other queues, starved ones first."""
         group, connection = queue.group, resources.connection
-        if connection is None:
-            queue.opening -= 1
-        else:
+        queue.pool.remove(connection)
+        if connection is not None:
             connection.abort()
-            del queue.connections[connection]
             group.yielding.discard(connection)
         if resources.slot is not None:
             CONNECTIONS.dec()
@@ -464,7 +448,7 @@ class Dispatcher:
     def _dispatch(self, queue: ReadyQueue) -> None:
         if self._loop.time() < queue.throttled_until:
             return
-        if queue.wake_one(to_work=True):
+        if queue.pool.wake_one(to_work=True):
             return
         self._grow_pool(queue)
         if queue.is_starved:
@@ -488,7 +472,7 @@ class Dispatcher:
             and not self._stopping
             and queue.may_open_connection(self._loop.time(), self.options, congested=self._is_congested())
         ):
-            queue.opening += 1
+            queue.pool.opening += 1
             queue.group.connections += 1
             connection_task = self._loop.create_task(self._run_connection(queue))
             self._connection_tasks.add(connection_task)
@@ -546,7 +530,7 @@ class Dispatcher:
 
     def _drop_if_empty(self, queue: ReadyQueue) -> None:
         group = queue.group
-        if not (queue.jobs or queue.connections or queue.opening or queue.lingering):
+        if not (queue.jobs or queue.pool.size or queue.lingering):
             group.queues.pop(queue.key, None)
         if not group.queues:
             self._groups.pop(group.counter, None)
@@ -576,20 +560,16 @@ class Dispatcher:
                 self._backoff.refresh(queue)
                 for job in queue.jobs:
                     if now >= job.deadline:
-                        job.resolve(
-                            ShuttingDown()
-                            if queue.without_slot and not queue.connections
-                            else _queue_timeout_result(queue)
-                        )
+                        job.resolve(ShuttingDown() if queue.pool.is_waiting_for_slot else _queue_timeout_result(queue))
                 queue.update_capacity(
                     SWEEP_INTERVAL_S, now=now, congested=congested, min_capacity=min_capacity, is_cpu_bound=is_cpu_bound
                 )
                 while queue.jobs and queue.job_count > queue.capacity:  # free prefetch capacity for other sites
                     job = queue.jobs.pop_last()
                     job.resolve(queue.postpone_overflow(job, self._rng))
-                if not queue.idle:
+                if not queue.pool.idle:
                     self._grow_pool(queue)  # congestion may have held the pool back
-                while not queue.is_current and queue.wake_one(to_work=False):
+                while not queue.is_current and queue.pool.wake_one(to_work=False):
                     pass
         READY.set(sum(queue.jobs.recipient_count for queue in self.queues()))
         self._sweep_timer = self._loop.call_later(SWEEP_INTERVAL_S, self._sweep)
@@ -597,14 +577,12 @@ class Dispatcher:
 
 def _close_one_idle(queues: Iterable[ReadyQueue]) -> bool:
     """Close one idle connection; return false if there is none."""
-    return any(queue.wake_one(to_work=False) for queue in queues)
+    return any(queue.pool.wake_one(to_work=False) for queue in queues)
 
 
 def _queue_timeout_result(queue: ReadyQueue) -> AttemptResult:
-    if queue.connections:
+    if queue.pool.connections:
         text = f"timed out waiting for a free connection to {queue.route.site}"
-    else:
-        text = f"timed out opening a connection to {queue.route.site}"
-    return AttemptResult(
-        state="process" if queue.connections else "connect", result="timeout", status="4.4.2", description=text
-    )
+        return AttemptResult(state="process", result="timeout", status="4.4.2", description=text)
+    text = f"timed out opening a connection to {queue.route.site}"
+    return AttemptResult(state="connect", result="timeout", status="4.4.2", description=text)

@@ -1,5 +1,5 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""Ready queue admission and connection pool sizing.
+"""Ready queues: their jobs, admission control and connection limits.
 
 A *ready queue* holds jobs that can share connections. A *connection group* is the set of queues under one connection
 cap. This module only makes decisions; ``dispatch`` opens the connections and runs the jobs.
@@ -25,6 +25,7 @@ from mtaq.deliver.routing.router import Route
 from mtaq.deliver.scheduler.cluster_limiter import ClusterPathLimiter
 from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.deliver.scheduler.limiter import PathLimiter, is_share_requested
+from mtaq.deliver.scheduler.pool import SILENT_THRESHOLD_S, ConnectionPool
 from mtaq.deliver.tls.policy import TlsRequirement
 from mtaq.model.queue_message import MAX_URGENT_STREAK
 from mtaq.smtp.client_commands import Transaction
@@ -46,10 +47,7 @@ MAX_RESERVATION_S: Final = 366 * 86_400.0
 BACKLOG_WINDOW_S: Final = 20.0
 MIN_CAPACITY: Final = 20
 SLOW_SITES_PREFETCH_SHARE: Final = 0.25
-#: Connection limit until a site answers its first message, in case it is a tarpit. Under congestion the limit is one.
-INITIAL_CONNECTIONS: Final = 2
-#: How long the oldest job must wait before a site counts as slow: if the site is silent, and if it is replying.
-SILENT_THRESHOLD_S: Final = 3.0
+#: How long the oldest job must wait before a site that is replying counts as slow.
 LATE_THRESHOLD_S: Final = 10.0
 #: A CPU-bound process that sends at least this fraction of a site's jobs is itself the bottleneck. Parking more mail
 #: would only take CPU time away from sending.
@@ -297,22 +295,13 @@ class ReadyQueue:
 
     Attributes:
         is_current: Whether a job was added since the limits last changed.
-        created_at: When the queue was created.
-        connections: Open connections and when each was opened.
-        opening: Connections being opened.
-        without_slot: How many of those are waiting for an instance-wide slot.
-        idle: Wake-up futures of idle connections, most recently used last; true means work, false means close.
-        woken: Connections that were woken but have not taken a job yet.
-        ceiling: Temporary connection limit, valid until ``ceiling_until``.
         throttled_until: When the rate limits next allow a message.
-        connect_throttled_until: When the rate limits next allow a connection.
         busy: Jobs in progress, including followers.
         progress_at: When a job last finished, or started after an idle period.
         backlog_throughput: Smoothed jobs per second, measured only while there is a backlog.
         late_s: How long the oldest job had waited at the last update; 0 if below the threshold.
         overflow_count: Jobs parked for lack of capacity since the last update.
         parked_count: Jobs parked for lack of capacity that have not returned to this process.
-        reply_count: Jobs that got a reply, most recently at ``last_reply_at``.
         completed_count: Jobs completed since the last update.
         throughput: Smoothed jobs per second.
         capacity: Maximum jobs under congestion, including those in progress.
@@ -329,21 +318,11 @@ class ReadyQueue:
     source: str | None
     tls: TlsRequirement
     limiter: PathLimiter
-    created_at: float
+    pool: ConnectionPool
     is_current: bool = True
     jobs: JobQueue = field(default_factory=JobQueue)
-    connections: dict[OutboundConnection, float] = field(default_factory=dict)
-    opening: int = 0
-    without_slot: int = 0
-    idle: list[asyncio.Future[bool]] = field(default_factory=list)
-    woken: int = 0
-    ceiling: int = 0
-    ceiling_until: float = 0.0
     throttled_until: float = 0.0
-    connect_throttled_until: float = 0.0
     busy: int = 0
-    reply_count: int = 0
-    last_reply_at: float = -math.inf
     completed_count: int = 0
     throughput: float = 0.0
     capacity: float = math.inf
@@ -363,40 +342,24 @@ class ReadyQueue:
     @property
     def is_starved(self) -> bool:
         """Whether the queue has jobs but no connection."""
-        return bool(self.jobs) and not (self.connections or self.opening)
+        return bool(self.jobs) and not self.pool.size
 
     def may_open_connection(self, now: float, options: DeliverOptions, *, congested: bool) -> bool:
         """Return whether another connection is both needed and allowed."""
-        group, connections = self.group, len(self.connections) + self.opening
+        group = self.group
         return (
-            len(self.jobs) > self.opening + self.woken
-            and self.opening < max(1, len(self.connections))
+            self.pool.may_grow(len(self.jobs), now, congested=congested)
             and group.connections < group.max_connections(options)
-            and now >= max(self.throttled_until, self.connect_throttled_until, group.full_until)
-            and (connections < self.ceiling or now >= self.ceiling_until)
-            and connections < self.slow_start_limit(now, congested=congested)
-            and connections < self.backoff_limit
+            and now >= max(self.throttled_until, group.full_until)
+            and self.pool.size < self.backoff_limit
         )
 
     def exceeds_backoff_limit(self) -> bool:
         """Return whether this queue alone has more connections than the backoff allows."""
-        if len(self.connections) <= self.backoff_limit:
+        connections = self.pool.connections
+        if len(connections) <= self.backoff_limit:
             return False
-        return len(self.connections.keys() - self.group.yielding) > self.backoff_limit
-
-    def slow_start_limit(self, now: float, *, congested: bool) -> int:
-        """Return the slow-start connection limit, which keeps unresponsive sites from tying up resources."""
-        if congested and now - max(self.last_reply_at, self.created_at) >= SILENT_THRESHOLD_S:
-            return 1
-        return max(1 if congested else INITIAL_CONNECTIONS, 2 * self.reply_count)
-
-    def wake_one(self, *, to_work: bool) -> bool:
-        """Wake an idle connection to work or to close; return false if none is idle."""
-        if not self.idle:
-            return False
-        self.idle.pop(-1 if to_work else 0).set_result(to_work)  # reuse the newest so that the oldest can time out
-        self.woken += 1
-        return True
+        return len(connections.keys() - self.group.yielding) > self.backoff_limit
 
     def should_yield(self, now: float, options: DeliverOptions) -> bool:
         """Return whether a connection should close so that a starved queue in the group can open one."""
@@ -480,13 +443,12 @@ class ReadyQueue:
         waited_s = now - self.jobs.oldest.queued_at if self.jobs else 0.0
         if self.busy:  # stalled transactions count as waiting too
             waited_s = max(waited_s, now - self.progress_at)
-        is_silent = now - max(self.last_reply_at, self.created_at) >= SILENT_THRESHOLD_S
-        self.late_s = waited_s if waited_s >= (SILENT_THRESHOLD_S if is_silent else LATE_THRESHOLD_S) else 0.0
-        waits_for_slot = self.without_slot and not self.connections
+        threshold_s = SILENT_THRESHOLD_S if self.pool.is_silent(now) else LATE_THRESHOLD_S
+        self.late_s = waited_s if waited_s >= threshold_s else 0.0
         waits_for_cpu = is_cpu_bound and self.completed_count > CPU_BOUND_SEND_RATIO * (
             self.completed_count + self.overflow_count
         )
-        is_limited = congested and self.late_s > 0 and not (waits_for_slot or waits_for_cpu)
+        is_limited = congested and self.late_s > 0 and not (self.pool.is_waiting_for_slot or waits_for_cpu)
         self.capacity = max(min_capacity, self.backlog_throughput * BACKLOG_WINDOW_S) if is_limited else math.inf
         self.completed_count = self.overflow_count = 0
 

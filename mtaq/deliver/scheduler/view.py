@@ -39,7 +39,7 @@ def connection_rows(dispatcher: Dispatcher, now: float) -> list[Row]:
     """Return a row for each outbound connection; *now* is the event loop time."""
     rows: list[Row] = []
     for queue in dispatcher.queues():
-        for connection, opened_at in queue.connections.items():
+        for connection, opened_at in queue.pool.connections.items():
             peer_info = connection.peer_info
             rows.append(
                 {
@@ -67,9 +67,9 @@ def _build_site_row(queue: ReadyQueue, rules: LiveRules, options: DeliverOptions
         "site": queue.route.site,
         "source": queue.source,
         "ready": queue.jobs.recipient_count,
-        "connections": len(queue.connections),
-        "opening": queue.opening,
-        "idle": len(queue.idle),
+        "connections": len(queue.pool.connections),
+        "opening": queue.pool.opening,
+        "idle": len(queue.pool.idle),
         "messages-per-minute": round(queue.throughput * 60, 1),
         "limits": {name.replace("_", "-"): limit.amount for name, limit in active_limits.items() if limit is not None},
         "paused": pause is not None,

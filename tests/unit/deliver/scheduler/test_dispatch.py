@@ -12,7 +12,7 @@ import pytest
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
 from mtaq.deliver.delays.parking import ParkingState, Postponed
 from mtaq.deliver.routing.router import Route
-from mtaq.deliver.scheduler import dispatch, limiter, ready
+from mtaq.deliver.scheduler import dispatch, limiter, pool, ready
 from mtaq.deliver.scheduler import slots as slot_queue
 from mtaq.deliver.scheduler.dispatch import Dispatcher, RulesChanged, ShuttingDown
 from mtaq.deliver.tls.policy import TlsRequirement
@@ -239,7 +239,7 @@ async def test_when_memory_is_short_a_silent_site_gets_no_further_connection(ben
     await b.prove()
     b.crowded = True
     b.opener.gate.clear()
-    clock.forward(ready.SILENT_THRESHOLD_S)
+    clock.forward(pool.SILENT_THRESHOLD_S)
     jobs = [b.put(f"user{n}") for n in range(20)]
     await b.settle()
     assert b.opener.open_now == 1
@@ -812,7 +812,8 @@ async def test_a_site_that_had_little_to_do_is_not_slow(bench, clock, monkeypatc
 async def test_many_silent_sites_together_hold_no_more_than_a_part_of_the_hands(bench, monkeypatch):
     """However many they are, there is room for the others."""
     monkeypatch.setattr(dispatch, "SWEEP_INTERVAL_S", 0.01)
-    monkeypatch.setattr(ready, "SILENT_THRESHOLD_S", 0.0)
+    for module in (pool, ready):
+        monkeypatch.setattr(module, "SILENT_THRESHOLD_S", 0.0)
     b = bench(prefetch=400)
     b.opener.door.clear()
     b.crowded = True
@@ -834,7 +835,7 @@ async def test_what_many_silent_sites_are_in_the_middle_of_counts_as_held(bench,
     b.crowded = True
     jobs = [b.put(route=site(f"mx{n}")) for _ in range(20) for n in range(50)]
     await b.settle()
-    clock.forward(ready.SILENT_THRESHOLD_S)
+    clock.forward(pool.SILENT_THRESHOLD_S)
     await until(lambda: sum(not job.done() for job in jobs) <= 100)
     await b.sweep()
     assert b.opener.open_now == 50

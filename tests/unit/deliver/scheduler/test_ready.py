@@ -14,6 +14,7 @@ from mtaq.deliver.routing.router import Route
 from mtaq.deliver.scheduler import ready
 from mtaq.deliver.scheduler.cpu_load import CpuMonitor
 from mtaq.deliver.scheduler.limiter import PathLimiter
+from mtaq.deliver.scheduler.pool import ConnectionPool
 from mtaq.deliver.scheduler.ready import ConnectionGroup, Job, ReadyQueue
 from mtaq.deliver.tls.policy import TlsRequirement
 from mtaq.smtp.client_commands import Transaction
@@ -27,7 +28,7 @@ def ready_queue() -> ReadyQueue:
     route, tls = Route("mx", (), 25), TlsRequirement(security="optional")
     limiter = PathLimiter(NO_LIMITS, None, new_meters(lambda: 0.0))
     return ReadyQueue(
-        ConnectionGroup(b"mx"), (None, tls, route, NO_LIMITS, None), route, None, tls, limiter, created_at=0.0
+        ConnectionGroup(b"mx"), (None, tls, route, NO_LIMITS, None), route, None, tls, limiter, ConnectionPool(0.0)
     )
 
 
@@ -44,7 +45,7 @@ def test_a_site_is_not_slow_when_we_are(strained, done, room):
     queue = ready_queue()
     queue.jobs.add(job())
     for second in range(1, 30):
-        queue.completed_count, queue.overflow_count, queue.last_reply_at = done, 20, float(second)
+        queue.completed_count, queue.overflow_count, queue.pool.last_reply_at = done, 20, float(second)
         queue.update_capacity(1.0, now=float(second), congested=True, is_cpu_bound=strained)
     assert queue.capacity == pytest.approx(room)
 
@@ -55,7 +56,7 @@ def test_a_site_is_judged_by_how_long_messages_wait():
     for second in range(3600, 3660):
         queue.jobs.add(job(second - ready.LATE_THRESHOLD_S / 2))
         queue.completed_count = second % 5 == 0
-        queue.last_reply_at = queue.progress_at = second - 1.0
+        queue.pool.last_reply_at = queue.progress_at = second - 1.0
         queue.update_capacity(1.0, now=float(second), congested=True)
         assert queue.capacity == math.inf
         queue.jobs.pop_first()
