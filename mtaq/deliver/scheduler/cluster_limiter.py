@@ -1,35 +1,51 @@
-"""Rate limiting for one delivery path in a cluster, where each instance gets a share of every limit.
+"""Rate and connection limiters for a cluster, where each instance gets a share of every limit.
 
+The two factories are the only code in the scheduler that asks whether there is a cluster.
 Waits may be ``math.inf``; see ``mtaq.cluster.shares.local``.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from mtaq.cluster.shares.limit import SharedLimit, daily_limit, rate_limit
+from mtaq.cluster.shares.limit import SharedLimit, connection_limit, daily_limit, rate_limit
 from mtaq.cluster.shares.local import LocalShares
+from mtaq.config import DeliverOptions
+from mtaq.deliver.scheduler.connection_limiter import CLAIM_RETRY_S, TIME_SLICE_S, ConnectionLimiter
 from mtaq.deliver.scheduler.counters import MINUTE_S, DeliveryCounters
 from mtaq.deliver.scheduler.limiter import PathLimiter, is_active, make_rate_key
+from mtaq.deliver.scheduler.ready import ConnectionGroup
+from mtaq.net.slots import ConnectionSlots
 from mtaq.state.rules.throttle import EffectiveLimits, Limit
 from mtaq.state.rules.warm_up import DailyCap
+
+#: Replaces ``TIME_SLICE_S`` if the instance has fewer connections than processes. Each handover leaves one unused.
+SCARCE_TIME_SLICE_S = 4.0
 
 
 def create_limiter(
     limits: EffectiveLimits,
     daily: DailyCap | None,
     counters: DeliveryCounters,
-    get_connection_limit: Callable[[], SharedLimit | None] = lambda: None,
+    get_connection_limit: Callable[[], tuple[bytes, float]] = lambda: (b"", math.inf),
 ) -> PathLimiter:
     """Create a cluster-wide rate limiter if the counters belong to a cluster, otherwise a single-host one.
 
     Args:
-        get_connection_limit: Returns the path's current connection limit, whose handovers the rates make up for.
+        get_connection_limit: Returns the connection limit's counter and size, whose handovers the rates make up for.
     """
     if counters.shares is None:
         return PathLimiter(limits, daily, counters)
     return ClusterPathLimiter(limits, daily, counters, counters.shares, get_connection_limit)
+
+
+def create_connection_limiter(counters: DeliveryCounters, slots: ConnectionSlots) -> ConnectionLimiter:
+    """Create a cluster-wide connection limiter if the counters belong to a cluster, otherwise a single-host one."""
+    if counters.shares is None:
+        return ConnectionLimiter(counters, slots)
+    return ClusterConnectionLimiter(counters, slots, counters.shares)
 
 
 @dataclass(frozen=True)
@@ -37,7 +53,7 @@ class ClusterPathLimiter(PathLimiter):
     """Enforces the limits of one delivery path across all instances."""
 
     shares: LocalShares
-    get_connection_limit: Callable[[], SharedLimit | None]
+    get_connection_limit: Callable[[], tuple[bytes, float]]
 
     def try_acquire_message(self, size_bytes: int) -> float:
         """Count a message and return 0, or return the seconds to wait if a limit is reached."""
@@ -74,20 +90,12 @@ class ClusterPathLimiter(PathLimiter):
         return max(
             super().next_token_s(),
             reservations.peek(self.reservation_key, now=now),
-            reservations.peek(self._standby_key, now=now),
-        )
-
-    def reserve_standby(self, *, cost_s: float, not_before_s: float, within_s: float) -> float | None:
-        """Reserve a new send time, on a separate standby schedule, for a message whose time was already taken.
-
-        Otherwise the same as ``reserve``.
-        """
-        return self.counters.reservations.reserve(
-            self._standby_key, duration_s=cost_s, not_before_s=not_before_s, within_s=within_s, now=self.counters.now()
+            reservations.peek(self.standby_key, now=now),
         )
 
     @property
-    def _standby_key(self) -> bytes:
+    def standby_key(self) -> bytes:
+        """Identifies the schedule for messages whose reserved time was taken by another instance."""
         return b"standby " + self.reservation_key
 
     def _peek_daily(self) -> float:
@@ -108,7 +116,7 @@ class ClusterPathLimiter(PathLimiter):
         )
 
     def _catch_up_speed(self) -> float:
-        limit = self.get_connection_limit()
+        limit = _to_shared_connection_limit(*self.get_connection_limit())
         return 1.0 if limit is None else self.shares.catch_up_speed(limit)
 
     def _try_acquire(self, prefix: str, rate: Limit | None, burst: int, now: float, speed: float = 1.0) -> float:
@@ -131,6 +139,54 @@ class ClusterPathLimiter(PathLimiter):
 
     def _try_acquire_bytes(self, byte_rate: Limit, size_bytes: int, now: float) -> float:
         return self.shares.acquire_rate(_to_shared_limit(byte_rate), size_bytes, speed=self._catch_up_speed())
+
+
+class ClusterConnectionLimiter(ConnectionLimiter):
+    """Enforces the connection limit of one connection group across all instances."""
+
+    def __init__(self, counters: DeliveryCounters, slots: ConnectionSlots, shares: LocalShares) -> None:
+        super().__init__(counters, slots)
+        self._shares = shares
+        self._instance_share = math.inf
+        self._excess = 0  # connections that this process must close for other instances
+        self._share_checked_at = 0.0
+
+    def try_claim(self, group: ConnectionGroup, slot: int, options: DeliverOptions) -> float:
+        """Count a connection slot against both the group's limit and this instance's share of it."""
+        limit = _to_shared_connection_limit(group.counter, group.configured_connections(options))
+        if limit is None:
+            return super().try_claim(group, slot, options)
+        wait_s = self._shares.acquire_connection(limit, slot, group.counter, int(group.max_connections(options)))
+        if wait_s > 0:
+            self._instance_share = self._shares.allowed_connections(limit)
+        return wait_s
+
+    def should_yield(self, group: ConnectionGroup, opened_at: float, now: float, options: DeliverOptions) -> bool:
+        """Return whether a connection should close in favor of another instance or process."""
+        if now >= self._share_checked_at + CLAIM_RETRY_S:
+            self._refresh_share(group, now, options)
+        if self._excess > 0 and now - opened_at >= TIME_SLICE_S:
+            self._excess -= 1
+            return True
+        if self._instance_share < self._counters.processes and now - opened_at < SCARCE_TIME_SLICE_S:
+            return False
+        return super().should_yield(group, opened_at, now, options)
+
+    def _refresh_share(self, group: ConnectionGroup, now: float, options: DeliverOptions) -> None:
+        self._share_checked_at, self._instance_share, self._excess = now, math.inf, 0
+        limit = _to_shared_connection_limit(group.counter, group.configured_connections(options))
+        if limit is not None:
+            has_backlog = any(queue.jobs and now >= queue.throttled_until for queue in group.queues.values())
+            excess = self._shares.excess_connections(limit, has_backlog=has_backlog)
+            self._excess = math.ceil(excess / self._counters.processes) - len(group.yielding)
+            self._instance_share = self._shares.allowed_connections(limit)
+
+    def _fair_share(self, group: ConnectionGroup, options: DeliverOptions) -> float:
+        return min(super()._fair_share(group, options), self._instance_share / self._counters.processes)
+
+
+def _to_shared_connection_limit(counter: bytes, connections: float) -> SharedLimit | None:
+    return connection_limit(counter, int(connections)) if connections < math.inf else None
 
 
 def _to_shared_limit(rate: Limit, burst: int = 1) -> SharedLimit:

@@ -24,7 +24,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from mtaq.cluster.shares.limit import SharedLimit
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
 from mtaq.deliver.combine import count_within_limits, merge_transactions, plan_resend
@@ -33,18 +32,16 @@ from mtaq.deliver.connector import Connector
 from mtaq.deliver.delays.parking import ParkingState
 from mtaq.deliver.routing.router import Route
 from mtaq.deliver.scheduler.backoff import LAST_CONNECTION_PAUSE_S, ConnectionBackoff, OnBackoff
-from mtaq.deliver.scheduler.cluster_limiter import create_limiter
+from mtaq.deliver.scheduler.cluster_limiter import create_connection_limiter, create_limiter
 from mtaq.deliver.scheduler.combiner import Combiner
+from mtaq.deliver.scheduler.connection_limiter import CLAIM_RETRY_S, TIME_SLICE_S
 from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.deliver.scheduler.cpu_load import CpuMonitor
-from mtaq.deliver.scheduler.limiter import request_share
 from mtaq.deliver.scheduler.pool import ConnectionPool
 from mtaq.deliver.scheduler.ready import (
-    CLAIM_RETRY_S,
     MIN_CAPACITY,
     NO_SHARE_DELAY_S,
     SLOW_SITES_PREFETCH_SHARE,
-    TIME_SLICE_S,
     ConnectionGroup,
     Job,
     ReadyQueue,
@@ -118,6 +115,7 @@ class Dispatcher:
         self.options = options
         self._connector = connector
         self._counters = counters
+        self._connection_slots = slots
         self._rng = rng
         self._is_congested = is_congested
         self._prefetch = prefetch
@@ -206,19 +204,20 @@ class Dispatcher:
         counter_key = b"site " + route.site.encode() if cap is None else b"connections " + cap.counter
         group = self._groups.get(counter_key)
         if group is None:
-            group = self._groups[counter_key] = ConnectionGroup(counter_key)
+            connection_limiter = create_connection_limiter(self._counters, self._connection_slots)
+            group = self._groups[counter_key] = ConnectionGroup(counter_key, connection_limiter)
         group.cap = None if cap is None else int(cap.amount)
         key = (source, tls, route, limits, daily)
         queue = group.queues.get(key)
         if queue is None:
-            limiter = create_limiter(limits, daily, self._counters, partial(self._get_shared_limit, group))
+            limiter = create_limiter(limits, daily, self._counters, partial(self._get_connection_limit, group))
             pool = ConnectionPool(self._loop.time())
             queue = group.queues[key] = ReadyQueue(group, key, route, source, tls, limiter, pool)
         queue.is_current = True
         return queue
 
-    def _get_shared_limit(self, group: ConnectionGroup) -> SharedLimit | None:
-        return group.shared_limit(self.options)
+    def _get_connection_limit(self, group: ConnectionGroup) -> tuple[bytes, float]:
+        return group.counter, group.configured_connections(self.options)
 
     # Connection lifecycle.
 
@@ -253,7 +252,7 @@ class Dispatcher:
                 if connection in group.yielding or queue.exceeds_backoff_limit():
                     group.yielding.add(connection)
                     break
-                if group.should_yield_share(opened_at, now(), self.options, self._counters):
+                if group.limiter.should_yield(group, opened_at, now(), self.options):
                     group.yielding.add(connection)
                     group.full_until = self._schedule_dispatch(group, YIELD_S)
                     break
@@ -357,7 +356,7 @@ class Dispatcher:
                     self._throttle(queue, job, wait_s)
                     continue
                 if not limiter.try_acquire_daily():
-                    if not limiter.is_daily_cap_reached:  # the instance's share ran out, but not the cluster's cap
+                    if not limiter.is_daily_cap_reached:  # other instances hold the rest of the cap
                         self._throttle(queue, job, CLAIM_RETRY_S)
                         continue
                     job.resolve(queue.postpone(0.0, "warm-up"))
@@ -382,9 +381,11 @@ class Dispatcher:
             queue.jobs.pop_first()
         if not queue.jobs:
             return False
-        if max_connections < math.inf and not self._claim_slot(queue, slot, int(max_connections)):
-            if group.connections - 1 < group.fair_share(self.options, self._counters):
-                request_share(self._counters, group.counter)
+        wait_s = group.limiter.try_claim(group, slot, self.options) if max_connections < math.inf else 0.0
+        if wait_s == math.inf:
+            self._postpone_for_lack_of_permit(queue)
+        if wait_s > 0:
+            group.limiter.request_fair_share(group, self.options)
             group.full_until = self._schedule_dispatch(group, CLAIM_RETRY_S)
             return False
         wait_s = queue.limiter.try_acquire_connection()
@@ -393,19 +394,6 @@ class Dispatcher:
         if wait_s > 0:
             retry_s = CLAIM_RETRY_S if wait_s == math.inf else wait_s
             queue.pool.throttled_until = self._schedule_dispatch(group, retry_s)
-        return wait_s <= 0
-
-    def _claim_slot(self, queue: ReadyQueue, slot: int, max_connections: int) -> bool:
-        """Count a connection against its group's limit and, in a cluster, this instance's share of that limit."""
-        group, shares = queue.group, self._counters.shares
-        limit = None if shares is None else group.shared_limit(self.options)
-        if shares is None or limit is None:
-            return self._slots.claim_for(slot, group.counter, max_connections)
-        wait_s = shares.acquire_connection(limit, slot, group.counter, max_connections)
-        if wait_s > 0:
-            group.cluster_share = float(shares.allowed_connections(limit))
-        if wait_s == math.inf:
-            self._postpone_for_lack_of_permit(queue)
         return wait_s <= 0
 
     def _postpone_for_lack_of_permit(self, queue: ReadyQueue) -> None:
@@ -552,9 +540,7 @@ class Dispatcher:
             has_jobs = any(
                 bool(group_queue.jobs) for group_queue in group.queues.values()
             )  # without any, a time slice is no use
-            if group.should_yield_share(
-                now - TIME_SLICE_S if has_jobs else -math.inf, now, self.options, self._counters
-            ):
+            if group.limiter.should_yield(group, now - TIME_SLICE_S if has_jobs else -math.inf, now, self.options):
                 _close_one_idle(group.queues.values())
             for queue in group.queues.values():
                 self._backoff.refresh(queue)

@@ -16,9 +16,6 @@ from mtaq.deliver.scheduler.counters import MINUTE_S, DeliveryCounters
 from mtaq.state.rules.throttle import EffectiveLimits, Limit
 from mtaq.state.rules.warm_up import DailyCap
 
-#: How long a process's request for its share of connections stays valid.
-SHARE_REQUEST_TTL_S = 1.5
-
 
 @dataclass(frozen=True, slots=True)
 class PathLimiter:
@@ -121,13 +118,18 @@ class PathLimiter:
         """Return how many seconds a new message would wait, allowing for send times that are already reserved."""
         return max(self.next_token_s(), self.counters.reservations.peek(self.reservation_key, now=self.counters.now()))
 
-    def reserve(self, *, cost_s: float, not_before_s: float, within_s: float) -> float | None:
-        """Reserve the next free send time and return the seconds until then.
+    @property
+    def standby_key(self) -> bytes:
+        """Identifies the schedule for messages whose reserved time was taken; empty if that cannot happen."""
+        return b""
+
+    def reserve(self, *, cost_s: float, not_before_s: float, within_s: float, standby: bool = False) -> float | None:
+        """Reserve the next free send time, optionally on the standby schedule, and return the seconds until then.
 
         Returns ``None`` if that time is more than *within_s* seconds away.
         """
         return self.counters.reservations.reserve(
-            self.reservation_key,
+            self.standby_key if standby else self.reservation_key,
             duration_s=cost_s,
             not_before_s=not_before_s,
             within_s=within_s,
@@ -184,16 +186,3 @@ def make_rate_key(prefix: str, limit: Limit) -> bytes:
     The key includes the limit's value, so that a raised limit gets a fresh counter and takes effect immediately.
     """
     return b"%b %r %b" % (prefix.encode(), limit.amount, limit.counter)
-
-
-def request_share(counters: DeliveryCounters, counter: bytes) -> None:
-    """Tell the other processes that this one needs a connection and has less than its fair share.
-
-    *counter* identifies the shared connection limit.
-    """
-    counters.rates.acquire(b"want " + counter, per_minute=60 / SHARE_REQUEST_TTL_S, now=counters.now())
-
-
-def is_share_requested(counters: DeliveryCounters, counter: bytes) -> bool:
-    """Return whether any process recently asked for its fair share of a shared connection limit."""
-    return counters.rates.peek(b"want " + counter, now=counters.now()) > 0

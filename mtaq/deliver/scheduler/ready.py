@@ -16,15 +16,13 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final
 
-from mtaq.cluster.shares.limit import SharedLimit, connection_limit
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.connection import OutboundConnection
 from mtaq.deliver.delays.parking import ParkingReason, ParkingState, Postponed
 from mtaq.deliver.routing.router import Route
-from mtaq.deliver.scheduler.cluster_limiter import ClusterPathLimiter
-from mtaq.deliver.scheduler.counters import DeliveryCounters
-from mtaq.deliver.scheduler.limiter import PathLimiter, is_share_requested
+from mtaq.deliver.scheduler.connection_limiter import ConnectionLimiter
+from mtaq.deliver.scheduler.limiter import PathLimiter
 from mtaq.deliver.scheduler.pool import SILENT_THRESHOLD_S, ConnectionPool
 from mtaq.deliver.tls.policy import TlsRequirement
 from mtaq.model.queue_message import MAX_URGENT_STREAK
@@ -52,12 +50,6 @@ LATE_THRESHOLD_S: Final = 10.0
 #: A CPU-bound process that sends at least this fraction of a site's jobs is itself the bottleneck. Parking more mail
 #: would only take CPU time away from sending.
 CPU_BOUND_SEND_RATIO: Final = 0.1
-#: Minimum lifetime of a connection before it yields to another process.
-TIME_SLICE_S: Final = 1.0
-#: The same in a cluster, if the instance has fewer connections than processes. Each handover leaves one unused briefly.
-SCARCE_TIME_SLICE_S: Final = 4.0
-#: How often to check whether other processes need or have released a connection.
-CLAIM_RETRY_S: Final = 0.25
 #: Initial and maximum parking delay for a slow site's overflow; the delay doubles each time.
 INITIAL_OVERFLOW_DELAY_S, MAX_OVERFLOW_DELAY_S = 15.0, 300.0
 #: Initial parking delay for mail that this instance has no share of a limit for, so that another one gets it soon.
@@ -218,27 +210,21 @@ class ConnectionGroup:
 
     Attributes:
         counter: Key of the cross-process connection count.
+        limiter: Shares the cap with other processes.
         cap: Connection limit; ``None`` for the configured default, 0 for unlimited.
         connections: This process's connections, including those being opened.
         yielding: Connections that are closing in favor of other processes, or to back off.
         full_until: When to try again after other processes used up the cap.
-        share_requested: Whether another process needed a connection as of ``checked_at``.
         backoff_limit: A lower limit after the site reported overload; see ``backoff``.
-        cluster_share: The connections that this instance may have in a cluster.
-        cluster_excess: Connections that this process must close for other instances, as of ``cluster_checked_at``.
     """
 
     counter: bytes
+    limiter: ConnectionLimiter
     cap: int | None = None
     connections: int = 0
     yielding: set[OutboundConnection] = field(default_factory=set)
     full_until: float = 0.0
-    share_requested: bool = False
-    checked_at: float = 0.0
     backoff_limit: float = math.inf
-    cluster_share: float = math.inf
-    cluster_excess: int = 0
-    cluster_checked_at: float = 0.0
     queues: dict[QueueKey, ReadyQueue] = field(default_factory=dict)
 
     def configured_connections(self, options: DeliverOptions) -> float:
@@ -249,44 +235,6 @@ class ConnectionGroup:
     def max_connections(self, options: DeliverOptions) -> float:
         """Return the current connection limit across all processes."""
         return min(self.configured_connections(options), self.backoff_limit)
-
-    def fair_share(self, options: DeliverOptions, counters: DeliveryCounters) -> float:
-        """Return the number of connections that each of the instance's processes is entitled to."""
-        return min(self.max_connections(options), self.cluster_share) / counters.processes
-
-    def shared_limit(self, options: DeliverOptions) -> SharedLimit | None:
-        """Return the configured connection limit as a ``SharedLimit``, or ``None`` if there is no limit."""
-        connections = self.configured_connections(options)
-        return connection_limit(self.counter, int(connections)) if connections < math.inf else None
-
-    def should_yield_share(
-        self, opened_at: float, now: float, options: DeliverOptions, counters: DeliveryCounters
-    ) -> bool:
-        """Return whether a connection should close so that another process gets its fair share of connections."""
-        if counters.shares is not None:
-            self._check_cluster_share(now, options, counters)
-            if self.cluster_excess > 0 and now - opened_at >= TIME_SLICE_S:
-                self.cluster_excess -= 1
-                return True
-            if self.cluster_share < counters.processes and now - opened_at < SCARCE_TIME_SLICE_S:
-                return False
-        if now - opened_at < TIME_SLICE_S:
-            return False
-        if now >= self.checked_at + CLAIM_RETRY_S:
-            self.checked_at = now
-            self.share_requested = counters.processes > 1 and is_share_requested(counters, self.counter)
-        return self.share_requested and self.connections - len(self.yielding) > self.fair_share(options, counters)
-
-    def _check_cluster_share(self, now: float, options: DeliverOptions, counters: DeliveryCounters) -> None:
-        if now < self.cluster_checked_at + CLAIM_RETRY_S:
-            return
-        shares, limit = counters.shares, self.shared_limit(options)
-        self.cluster_checked_at, self.cluster_share, self.cluster_excess = now, math.inf, 0
-        if shares is not None and limit is not None:
-            has_backlog = any(bool(queue.jobs) and now >= queue.throttled_until for queue in self.queues.values())
-            excess = shares.excess_connections(limit, has_backlog=has_backlog)
-            self.cluster_excess = math.ceil(excess / counters.processes) - len(self.yielding)
-            self.cluster_share = float(shares.allowed_connections(limit))
 
 
 @dataclass(eq=False, slots=True)
@@ -500,24 +448,18 @@ class ReadyQueue:
         return self.postpone_with_reservation(job, self.interval_s(job, options))
 
     def _postpone_on_standby(self, job: Job, cost_s: float, wait_s: float) -> Postponed | None:
-        """In a cluster, reserve a new send time for a job whose time was double-booked by another instance."""
-        limiter = self.limiter
-        if not isinstance(limiter, ClusterPathLimiter):
-            return None
-        horizon_s = min(max(MIN_DELAY_S, job.expires_in_s), MAX_RESERVATION_S)
-        reserved_in_s = limiter.reserve_standby(
-            cost_s=cost_s, not_before_s=max(MIN_DELAY_S, wait_s), within_s=horizon_s
-        )
-        if reserved_in_s is None:
-            return self.postpone(horizon_s, "throttle")
-        return self.postpone(reserved_in_s, "throttle", reservation_key=limiter.reservation_key)
+        """Reserve a new send time for a job whose time was double-booked; ``None`` if the limiter rules that out."""
+        return self._reserve_and_postpone(job, cost_s, wait_s, standby=True) if self.limiter.standby_key else None
 
     def postpone_with_reservation(self, job: Job, cost_s: float) -> Postponed:
         """Postpone *job* to the next free send time, or to its expiry if that comes first."""
+        return self._reserve_and_postpone(job, cost_s, self.limiter.backlog_s(), standby=False)
+
+    def _reserve_and_postpone(self, job: Job, cost_s: float, wait_s: float, *, standby: bool) -> Postponed:
         limiter = self.limiter
         horizon_s = min(max(MIN_DELAY_S, job.expires_in_s), MAX_RESERVATION_S)
         reserved_in_s = limiter.reserve(
-            cost_s=cost_s, not_before_s=max(MIN_DELAY_S, limiter.backlog_s()), within_s=horizon_s
+            cost_s=cost_s, not_before_s=max(MIN_DELAY_S, wait_s), within_s=horizon_s, standby=standby
         )
         if reserved_in_s is None:
             return self.postpone(horizon_s, "throttle")

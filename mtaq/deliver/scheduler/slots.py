@@ -58,10 +58,6 @@ class SlotQueue:
         finally:
             WAITING.dec()
 
-    def claim_for(self, slot: int, counter: bytes, cap: int) -> bool:
-        """Count a connection slot against a limit shared by all processes; return false if *cap* is reached."""
-        return self._slots.claim_for(slot, counter, cap)
-
     def release(self, slot: int) -> None:
         """Release a slot on the next loop iteration, after pending socket closes have run."""
         self._loop.call_soon(self._slots.release, slot)

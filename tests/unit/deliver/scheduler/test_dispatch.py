@@ -12,7 +12,7 @@ import pytest
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
 from mtaq.deliver.delays.parking import ParkingState, Postponed
 from mtaq.deliver.routing.router import Route
-from mtaq.deliver.scheduler import dispatch, limiter, pool, ready
+from mtaq.deliver.scheduler import connection_limiter, dispatch, pool, ready
 from mtaq.deliver.scheduler import slots as slot_queue
 from mtaq.deliver.scheduler.dispatch import Dispatcher, RulesChanged, ShuttingDown
 from mtaq.deliver.tls.policy import TlsRequirement
@@ -724,9 +724,9 @@ async def test_a_process_with_more_than_its_share_gives_way(bench, clock):
     jobs = [b.put() for _ in range(40)]
     await b.settle()
     assert b.opener.open_now == 4
-    limiter.request_share(b.meters, b"site mx")
-    clock.forward(ready.TIME_SLICE_S)
-    limiter.request_share(b.meters, b"site mx")
+    connection_limiter.request_share(b.meters, b"site mx")
+    clock.forward(connection_limiter.TIME_SLICE_S)
+    connection_limiter.request_share(b.meters, b"site mx")
     b.opener.gate.set()
     for _ in range(6):
         await asyncio.sleep(0)
@@ -740,7 +740,7 @@ async def test_who_has_less_than_its_share_says_so(bench):
     b.slots.elsewhere[b"site mx"] = 4
     job = b.put()
     await b.settle()
-    assert limiter.is_share_requested(b.meters, b"site mx")
+    assert connection_limiter.is_share_requested(b.meters, b"site mx")
     job.cancel()
     c = bench(processes=2, delivery_connections_per_site=4)
     c.slots.elsewhere[b"site mx"] = 2
@@ -748,7 +748,7 @@ async def test_who_has_less_than_its_share_says_so(bench):
     jobs = [c.put() for _ in range(10)]
     await c.settle()
     assert c.opener.open_now == 2
-    assert not limiter.is_share_requested(c.meters, b"site mx")
+    assert not connection_limiter.is_share_requested(c.meters, b"site mx")
     c.opener.gate.set()
     await asyncio.gather(*jobs)
 

@@ -12,6 +12,7 @@ import pytest
 from mtaq.deliver.delays.parking import ParkingState
 from mtaq.deliver.routing.router import Route
 from mtaq.deliver.scheduler import ready
+from mtaq.deliver.scheduler.connection_limiter import ConnectionLimiter
 from mtaq.deliver.scheduler.cpu_load import CpuMonitor
 from mtaq.deliver.scheduler.limiter import PathLimiter
 from mtaq.deliver.scheduler.pool import ConnectionPool
@@ -19,7 +20,7 @@ from mtaq.deliver.scheduler.ready import ConnectionGroup, Job, ReadyQueue
 from mtaq.deliver.tls.policy import TlsRequirement
 from mtaq.smtp.client_commands import Transaction
 from mtaq.state.rules.throttle import NO_LIMITS
-from tests.support.delivery import START
+from tests.support.delivery import START, FakeSlots
 from tests.support.meters import new_meters
 
 
@@ -27,9 +28,8 @@ def ready_queue() -> ReadyQueue:
     """One without limits, made at 0."""
     route, tls = Route("mx", (), 25), TlsRequirement(security="optional")
     limiter = PathLimiter(NO_LIMITS, None, new_meters(lambda: 0.0))
-    return ReadyQueue(
-        ConnectionGroup(b"mx"), (None, tls, route, NO_LIMITS, None), route, None, tls, limiter, ConnectionPool(0.0)
-    )
+    group = ConnectionGroup(b"mx", ConnectionLimiter(limiter.counters, FakeSlots()))
+    return ReadyQueue(group, (None, tls, route, NO_LIMITS, None), route, None, tls, limiter, ConnectionPool(0.0))
 
 
 def job(since: float = 0.0, *, times: int = 0) -> Job:
