@@ -43,6 +43,10 @@ TEST_PACKAGES = {
     "node-nodemailer": ["/usr/share/nodejs/nodemailer/package.json"],
     "libnet-ssleay-perl": ["/usr/lib/*/perl5/*/Net/SSLeay.pm", "/usr/lib64/perl5/*/Net/SSLeay.pm"],  # TLS in swaks
     "libsasl2-modules": ["/usr/lib/*/sasl2/libplain.so*", "/usr/lib*/sasl2/libplain.so*"],  # AUTH in Postfix's client
+    # For Exim, which is only unpacked because it conflicts with Postfix.
+    "libgnutls-dane0": ["/usr/lib/*/libgnutls-dane.so.0"],
+    "libidn12": ["/usr/lib/*/libidn.so.12"],
+    "libnss-wrapper": ["/usr/lib/*/libnss_wrapper.so"],
     "unbound": ["unbound"],
     "spamd": ["spamd"],
     "rspamd": ["rspamd"],

@@ -24,6 +24,7 @@ from mtaq.config.smarthost import OAuth2Login
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure, result_from_store_error
 from mtaq.deliver.cancellation import check_cancelled
 from mtaq.deliver.category import is_account_problem, is_ip_blocked, last_greylisted_ip
+from mtaq.deliver.classify import is_last_attempt
 from mtaq.deliver.connector import is_source_unusable
 from mtaq.deliver.delays.parking import ParkingState, Postponed
 from mtaq.deliver.intake import build_transaction, parse_envelope
@@ -286,6 +287,7 @@ class AttemptRunner:
                 continue
             result = self.ip_backoff.cached_rejection(source, route, now)
             if result is None:
+                expires_in_s = (context.expires_at - now).total_seconds()
                 try:
                     result = await self._dispatcher.deliver(
                         transaction,
@@ -297,7 +299,8 @@ class AttemptRunner:
                         daily=todays_cap,
                         parked=context.parked,
                         early_s=0.0 if context.parked is None else (context.parked.until - now).total_seconds(),
-                        expires_in_s=(context.expires_at - now).total_seconds(),
+                        expires_in_s=expires_in_s,
+                        is_last_attempt=is_last_attempt(message, self.options, expires_in_s),
                         urgent=context.urgent,
                     )
                 except Postponed as postponed:

@@ -30,6 +30,8 @@ _CLIENT_MENTION_PATTERN = re.compile(
 
 #: Only this many characters of a reply are matched.
 _MAX_MATCH_CHARS = 2000
+#: An ordinary word, as opposed to an address, an ID or a number.
+_is_plain_word = re.compile(r"\W?[A-Za-z][a-z']*\W?").fullmatch
 
 _RECIPIENT_CATEGORIES = ("bad-mailbox", "bad-domain")
 
@@ -38,6 +40,12 @@ _ADDRESS = re.compile(r"(?<![\w.+=%'-])(?!tosa@rx\.)[\w.+=%'-]+@[\w-]+(?:\.[\w-]
 #: Postfix puts this before any reason that it gives at RCPT.
 _RCPT_PREFIX = re.compile(r"recipient address rejected", re.IGNORECASE)
 _RECIPIENT_RATE = re.compile(r"receiving (?:e-?)?mail (?:at a rate|too quickly)", re.IGNORECASE)
+_RECIPIENT_MENTION = re.compile(
+    r"recip|rcpt|\buser|mail ?box|address|account|domain|customer|person|\w@\w", re.IGNORECASE
+)
+_SENDER_LIMIT = re.compile(
+    r"\bsender (?:address|rate|limit|quota)|\b(?:for|from|per)[ -](?:this |the )?sender\b", re.IGNORECASE
+)
 
 _RELAY_DENIED = (
     r"relay(?:ing)? (?:access |is )?(?:denied|prohibited|not (?:permitted|allowed))"
@@ -203,7 +211,44 @@ def failure_category(result: AttemptResult, sender: str = "", recipient: str = "
         mentions_only_sender = sender.lower() in addresses and recipient.lower() not in addresses
         if mentions_only_sender or result.state in ("intro", "ehlo", "mailfrom"):
             return "policy"
+        if result.state in ("data", "message") and not _mentions_recipient(result):
+            return "other"  # something else "does not exist"
     return category_name
+
+
+def _mentions_recipient(result: AttemptResult) -> bool:
+    """Return whether a reply refers to a recipient at all, in its text or its status code (RFC 3463 §3.2, §3.3)."""
+    if (result.status or "")[1:4] in (".1.", ".2."):
+        return True
+    return _RECIPIENT_MENTION.search(result.description[:_MAX_MATCH_CHARS]) is not None
+
+
+def blames_recipient(result: AttemptResult, sender: str = "", recipient: str = "") -> bool:
+    """Return whether a reply says that the recipient's mailbox or domain is the problem."""
+    category_name = failure_category(result, sender, recipient)
+    if category_name == "quota":  # also the default for 452 and 552, whatever their text
+        return (result.status or "").endswith(".2.2") or "mailbox" in result.description.lower()
+    return category_name in _RECIPIENT_CATEGORIES
+
+
+def blames_content(result: AttemptResult) -> bool:
+    """Return whether a reply to the content is a verdict on the message itself, whoever its recipients are."""
+    if result.state not in ("data", "message"):
+        return False
+    category_name = failure_category(result)
+    return category_name == "auth" or (category_name in ("content", "spam") and not _mentions_recipient(result))
+
+
+def blames_sender(result: AttemptResult, sender: str) -> bool:
+    """Return whether a reply singles out the envelope sender, so that other senders are not affected."""
+    text = result.description[:_MAX_MATCH_CHARS]
+    return sender.lower() in _ADDRESS.findall(text.lower()) or _SENDER_LIMIT.search(text) is not None
+
+
+def reply_signature(result: AttemptResult) -> str:
+    """Return a reply without the words that vary between its occurrences: addresses, IDs and numbers."""
+    words = filter(_is_plain_word, result.description[:_MAX_MATCH_CHARS].split())
+    return f"{result.code} {result.status} {' '.join(words)}"
 
 
 def is_account_problem(result: AttemptResult) -> bool:

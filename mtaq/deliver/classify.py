@@ -101,6 +101,14 @@ def build_outcome(
     return outcome
 
 
+def is_last_attempt(message: OutboxMessage, options: DeliverOptions, expires_in_s: float) -> bool:
+    """Return whether ``build_outcome`` would give up on *message* if the current attempt failed now."""
+    max_attempts = options.max_attempts if message.max_attempts is None else message.max_attempts
+    retry_intervals_s = message.retries_s or options.retry_interval
+    retry_in_s = retry_intervals_s[min(message.attempts, len(retry_intervals_s) - 1)]
+    return 0 < max_attempts <= message.attempts + 1 or retry_in_s > expires_in_s
+
+
 def id_seed(key: bytes, outcome: Outcome) -> bytes:
     """Return the value from which the IDs of retries, DSNs and results are derived.
 

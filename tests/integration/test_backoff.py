@@ -43,6 +43,8 @@ def result_of(line: str) -> AttemptResult:
         ("421 4.7.28 Our system has detected an unusual rate of unsolicited mail", "rate"),
         ("450 4.7.1 Error: too much mail from 192.0.2.1", "rate"),
         ("450 4.2.1 The user you are trying to contact is receiving mail at a rate that prevents delivery", None),
+        ("450 4.7.1 <news@example.org>: Sender address rejected: rate limit reached", None),
+        ("451 4.7.1 Rate limit exceeded for this sender", None),
         ("452 4.5.3 Too many recipients", None),
         ("421 4.7.0 too many errors", None),
         ("421 too many messages in this connection", None),
@@ -130,3 +132,25 @@ async def test_a_rejected_greeting_is_retried_early():
         await world.deliver(outbox_json())
     assert world.queues.stored["outbox"][0].delay_s == backoff.EARLY_RETRY_S["concurrency"]
     assert world.lines.of("delivery.backoff")[0]["connections"] == 1
+
+
+async def test_rate_limit_that_names_the_sender_does_not_slow_the_site():
+    async with relay(Script(replies={"MAIL": b"450 4.7.1 rate limit reached: Ada@example.org\r\n"})) as (world, _):
+        assert not world.lines.of("delivery.backoff")
+        await world.deliver(outbox_json(envelope="other@example.org"))
+        assert world.lines.of("delivery.backoff")
+
+
+async def test_other_senders_overtake_a_sender_whose_mail_is_rate_limited():
+    async with FakeMx(Script(replies={"content": b"450 4.7.1 rate limit reached\r\n"})) as mx:
+        settings = options(smarthost="127.0.0.1", smarthost_port=mx.port, delivery_connections_per_site=1)
+        async with World(options=settings) as world:
+            mx.gate.clear()
+            for _ in range(20):
+                world.queues.hand_out(outbox_json(envelope="news@example.org"))
+            reset = world.queues.hand_out(outbox_json(envelope="accounts@example.org"))
+            await until(lambda: mx.dialogs and "DATA" in mx.dialogs[0])
+            mx.gate.set()
+            await reset.outcome()
+    senders = [command for dialog in mx.dialogs for command in dialog if command.startswith("MAIL")]
+    assert "accounts@" in senders[1]

@@ -60,6 +60,12 @@ def sizes(mx: FakeMx) -> list[int]:
     return [len(names(mail)) for mail in mx.mail]
 
 
+def recipients_per_transaction(mx: FakeMx) -> list[int]:
+    """Return the number of RCPT commands in each transaction, whether or not it succeeded."""
+    verbs = "".join(command[:4] for dialog in mx.dialogs for command in dialog)
+    return [transaction.count("RCPT") for transaction in verbs.split("MAIL")[1:]]
+
+
 def codes(results: Sequence[dict[str, Any]]) -> list[int | None]:
     return [result.get("code") for result in results]
 
@@ -131,7 +137,8 @@ async def test_content_is_signed_once():
         (b"X", [5], 1),
         (b"RCPTMAX=2", [2, 2, 1], 1),
         (b"RCPTMAX=2 MAILMAX=2", [2, 2, 1], 2),
-        (b"RCPTDOMAINMAX=1", [3, 2], 1),
+        (b"RCPTDOMAINMAX=1", [3, 2], 2),
+        (b"RCPTDOMAINMAX=2 RCPTMAX=2", [2, 2, 1], 1),
     ],
 )
 async def test_a_smarthost_gets_all_domains_within_its_limits(limits: bytes, expected: list[int], connections: int):
@@ -167,10 +174,42 @@ async def test_a_persistent_452_defers(reply: bytes):
         assert sum(bool(mail.content) for mail in mx.mail) == 1
 
 
-async def test_a_rejection_is_final_once_no_accepted_recipient_precedes_it():
+async def test_unexplained_rejection_is_final_only_in_a_transaction_of_its_own():
     async with relay(Script(replies={"RCPT": [ACCEPT, b"550 5.7.1 not allowed\r\n"]})) as (world, mx):
         assert codes(await deliver(world, copies(3))) == [250, 550, 550]
-        assert sum(command.startswith("MAIL") for command in mx.dialogs[0]) == 2
+        assert recipients_per_transaction(mx) == [3, 2, 1, 1]
+
+
+async def test_rejection_that_blames_the_mailbox_is_not_repeated():
+    async with relay(Script(replies={"RCPT": [ACCEPT, UNKNOWN]})) as (world, mx):
+        assert codes(await deliver(world, copies(3))) == [250, 550, 550]
+        assert recipients_per_transaction(mx) == [3]
+
+
+@pytest.mark.parametrize("maximum", [1, 100])
+@pytest.mark.parametrize("first_reply", [UNKNOWN, b"451 4.2.0 greylisted\r\n"])
+async def test_session_error_counter_bounces_no_valid_recipient(maximum: int, first_reply: bytes):
+    strict = Script(replies={"RCPT": [first_reply, b"554 5.7.0 go away\r\n"]})
+    async with relay(strict, Script(), delivery_max_recipients=maximum) as (world, mx):
+        assert codes(await deliver(world, copies(3))) == [int(first_reply[:3]), 250, 250]
+        assert len(mx.dialogs) == 2
+
+
+@pytest.mark.parametrize("limit", [{"max_attempts": 1}, {"retry_interval": (10**8,)}], ids=["attempts", "lifetime"])
+async def test_last_attempt_is_not_lost_to_another_recipients_deferral(limit: dict[str, Any]):
+    deferral = b"451 4.3.0 local error\r\n"
+    async with relay(Script(replies={"content": [deferral, deferral, OK["content"]]}), **limit) as (world, _):
+        assert codes(await deliver(world, copies(3))) == [451, 250, 250]
+
+
+async def test_recipients_are_separated_after_a_repeated_failure():
+    async with relay(Script(replies={"content": b"451 4.7.1 greylisted\r\n"})) as (world, mx):
+        messages = copies(3)
+        for _ in range(3):
+            await asyncio.gather(*map(world.deliver, messages))
+            messages = [stored.json for stored in world.queues.stored.pop("outbox")]
+            world.clock.forward(3600)
+        assert recipients_per_transaction(mx) == [3, 3, 1, 1, 1]
 
 
 @pytest.mark.parametrize(
@@ -199,6 +238,9 @@ async def test_hanging_up_after_unknown_users_does_not_delay_the_others():
     [
         ([b"550 5.1.1 user unknown\r\n", OK["content"]] * 2 + [OK["content"]], [250, 550, 250, 250], [1, 1, 1]),
         ([b"554 Transaction failed: Recipient count exceeds 2.\r\n", OK["content"]], [250] * 4, [2, 2]),
+        ([b"554 5.7.1 spam filter of the user\r\n"] * 2 + [OK["content"]], [554, 250, 250, 250], [1, 1, 1]),
+        ([b"554 5.4.0 too many bad addresses\r\n", OK["content"]], [250] * 4, [1] * 4),
+        ([b"552 5.3.4 message too big\r\n", OK["content"]], [552] * 4, []),
         ([b"554 5.7.1 spam\r\n", OK["content"]], [554] * 4, []),
         ([b"451 4.3.0 local error\r\n", OK["content"]], [451] * 4, []),
     ],

@@ -17,7 +17,7 @@ from typing import Literal
 
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import AttemptResult
-from mtaq.deliver.category import failure_category, failure_scope
+from mtaq.deliver.category import blames_sender, failure_category, failure_scope
 from mtaq.deliver.scheduler.counters import DeliveryCounters
 from mtaq.deliver.scheduler.ready import ReadyQueue
 from mtaq.model.message import OutboxMessage
@@ -51,8 +51,8 @@ _UNRELATED_LIMIT_PATTERN = re.compile(
 )
 
 
-def classify_overload(result: AttemptResult) -> Overload | None:
-    """Return the kind of overload that a reply reports for the whole site, if any."""
+def classify_overload(result: AttemptResult, sender: str = "") -> Overload | None:
+    """Return the kind of overload that a reply reports for the whole site, rather than for the envelope *sender*."""
     if result.result == "accepted" or not result.has_remote_reply or result.state == "auth":
         return None  # frequent logins could lock the account
     status_suffix = (result.status or "").partition(".")[2]
@@ -62,7 +62,7 @@ def classify_overload(result: AttemptResult) -> Overload | None:
         result.description
     ):  # 432: Microsoft 365
         return "concurrency"
-    if result.status == "5.4.5":  # Gmail's daily limit
+    if result.status == "5.4.5" or blames_sender(result, sender):  # 5.4.5: Gmail's daily limit
         return None
     return "rate" if failure_category(result) == "rate" and failure_scope(result) == "site" else None
 
@@ -76,7 +76,7 @@ def early_retry_s(result: AttemptResult, message: OutboxMessage, options: Delive
     if result.final or result.changes is not None or result.retry_after_s is not None or message.retries_s:
         return None
     max_attempts = options.max_attempts if message.max_attempts is None else message.max_attempts
-    overload = classify_overload(result)
+    overload = classify_overload(result, message.envelope)
     if overload is None or 0 < max_attempts < 2 * (message.attempts + 1):
         return None
     delay_s = EARLY_RETRY_S[overload] << min(message.attempts, 30)
@@ -103,14 +103,14 @@ class ConnectionBackoff:
         if not _shares_connection_group(queue):
             queue.group.backoff_limit = queue.backoff_limit
 
-    def react(self, queue: ReadyQueue, results: Sequence[AttemptResult]) -> int:
+    def react(self, queue: ReadyQueue, results: Sequence[AttemptResult], sender: str = "") -> int:
         """Lower the connection limit if one of a connection's *results* reports overload.
 
         Returns:
             The site's number of connections, including this one, or 0 if there was no overload.
         """
         for result in results:
-            if not result.stale and (overload := classify_overload(result)) is not None:
+            if not result.stale and (overload := classify_overload(result, sender)) is not None:
                 return self._lower_limit(queue, overload, result)
         return 0
 

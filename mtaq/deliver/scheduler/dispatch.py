@@ -20,13 +20,14 @@ import asyncio
 import math
 import random
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
-from mtaq.deliver.combine import count_within_limits, merge_transactions, plan_resend
+from mtaq.deliver.category import reply_signature
+from mtaq.deliver.combine import count_within_limits, merge_transactions
 from mtaq.deliver.connection import OutboundConnection
 from mtaq.deliver.connector import Connector
 from mtaq.deliver.delays.parking import ParkingState
@@ -46,6 +47,7 @@ from mtaq.deliver.scheduler.ready import (
     Job,
     ReadyQueue,
 )
+from mtaq.deliver.scheduler.resend import Resend, needs_new_connection, plan_resend
 from mtaq.deliver.scheduler.slots import SlotQueue
 from mtaq.deliver.tls.policy import TlsRequirement
 from mtaq.net.slots import ConnectionSlots
@@ -82,6 +84,22 @@ class _HeldResources:
 
     slot: int | None = None
     connection: OutboundConnection | None = None
+
+
+@dataclass(slots=True)
+class _Session:
+    """A connection, and the part of its history that decides what else may be sent over it.
+
+    Attributes:
+        domains: The recipient domains so far; tracked only if the server limits their number.
+        rejections: The ``reply_signature`` of each rejection so far.
+        is_retired: Whether the next job needs a new connection.
+    """
+
+    connection: OutboundConnection
+    domains: set[str] = field(default_factory=set)
+    rejections: set[str] = field(default_factory=set)
+    is_retired: bool = False
 
 
 class Dispatcher:
@@ -142,6 +160,7 @@ class Dispatcher:
         parked: ParkingState | None = None,
         early_s: float = 0.0,
         expires_in_s: float = math.inf,
+        is_last_attempt: bool = False,
         urgent: bool = False,
     ) -> AttemptResult:
         """Run *transaction* over a connection to *route* and return the result.
@@ -155,6 +174,7 @@ class Dispatcher:
             parked: State saved when the message was last parked.
             early_s: Seconds by which the parked message returned ahead of schedule.
             expires_in_s: Seconds until the message expires.
+            is_last_attempt: Whether even a transient failure would be final.
             urgent: Whether the message goes ahead of normal-priority mail.
 
         Raises:
@@ -174,6 +194,7 @@ class Dispatcher:
             self._loop.create_future(),
             self._loop.time(),
             urgent=urgent,
+            is_last_attempt=is_last_attempt,
         )
         if parked is not None and parked.park_count and queue.parked_count:
             queue.parked_count -= 1
@@ -223,8 +244,7 @@ class Dispatcher:
 
     async def _run_connection(self, queue: ReadyQueue) -> None:
         """Acquire a slot, open a connection, run jobs on it until it is no longer needed, and close it."""
-        group, pool, now = queue.group, queue.pool, self._loop.time
-        resources = _HeldResources()
+        pool, resources = queue.pool, _HeldResources()
         try:
             pool.without_slot += 1
             try:
@@ -243,50 +263,56 @@ class Dispatcher:
                 self._handle_open_failure(queue, error.result if isinstance(error, HostFailure) else error)
                 return
             resources.connection = connection
-            opened_at = now()
-            pool.add(connection, opened_at)
-            max_messages = queue.messages_per_connection(self.options)
-            while connection.is_usable and connection.message_count < max_messages:
-                if self._stopping or queue.should_yield(now(), self.options):
-                    break
-                if connection in group.yielding or queue.exceeds_backoff_limit():
-                    group.yielding.add(connection)
-                    break
-                if group.limiter.should_yield(group, opened_at, now(), self.options):
-                    group.yielding.add(connection)
-                    group.full_until = self._schedule_dispatch(group, YIELD_S)
-                    break
-                job = self._next_job(queue)
-                if job is not None:
-                    jobs = self._take_batch_members(queue, connection, job)
-                    self._grow_pool(queue)  # for the remaining jobs
-                    await self._run_transaction(queue, connection, jobs)
-                    continue
-                if self._slots.waiting or not queue.is_current:
-                    break
-                if not await pool.wait_for_job(connection, self.options.delivery_idle):
-                    break
+            pool.add(connection, self._loop.time())
+            await self._run_jobs(queue, _Session(connection))
             await connection.close()
         finally:
             self._release_connection(queue, resources)
 
-    def _take_batch_members(self, queue: ReadyQueue, connection: OutboundConnection, leader: Job) -> list[Job]:
+    async def _run_jobs(self, queue: ReadyQueue, session: _Session) -> None:
+        """Run jobs on an open connection until it is used up, idle for too long, or needed elsewhere."""
+        group, connection, now = queue.group, session.connection, self._loop.time
+        opened_at, max_messages = queue.pool.connections[connection], queue.messages_per_connection(self.options)
+        while connection.is_usable and connection.message_count < max_messages and not session.is_retired:
+            if self._stopping or queue.should_yield(now(), self.options):
+                return
+            if connection in group.yielding or queue.exceeds_backoff_limit():
+                group.yielding.add(connection)
+                return
+            if group.limiter.should_yield(group, opened_at, now(), self.options):
+                group.yielding.add(connection)
+                group.full_until = self._schedule_dispatch(group, YIELD_S)
+                return
+            job = self._next_job(queue, session)
+            if job is not None:
+                jobs = self._take_batch_members(queue, session, job)
+                self._grow_pool(queue)  # for the remaining jobs
+                await self._run_transaction(queue, session, jobs)
+                continue
+            if session.is_retired or self._slots.waiting or not queue.is_current:
+                return
+            if not await queue.pool.wait_for_job(connection, self.options.delivery_idle):
+                return
+
+    def _take_batch_members(self, queue: ReadyQueue, session: _Session, leader: Job) -> list[Job]:
         """Return the jobs to send in one transaction, as many as the server and the rate limits allow.
 
         The leader is always included. Followers that do not fit return to the queue.
         """
-        jobs = leader.members
+        jobs, extensions = leader.members, session.connection.extensions
         leader.is_sealed, leader.followers = True, []
-        if len(jobs) == 1:
-            return jobs
-        max_count = count_within_limits([job.transaction for job in jobs], connection.extensions)
-        count = 1
-        while count < max_count and (queue.limiter.is_unlimited or queue.limiter.try_acquire_recipient()):
-            count += 1
-        queue.jobs.put_back_combined(jobs[count:], len(jobs))
-        return jobs[:count]
+        if len(jobs) > 1:
+            max_count = count_within_limits([job.transaction for job in jobs], extensions, session.domains)
+            count = 1
+            while count < max_count and (queue.limiter.is_unlimited or queue.limiter.try_acquire_recipient()):
+                count += 1
+            queue.jobs.put_back_combined(jobs[count:], len(jobs))
+            jobs = jobs[:count]
+        if extensions.max_recipient_domains is not None:
+            session.domains.update([job.transaction.forward_paths[0].domain for job in jobs])
+        return jobs
 
-    async def _run_transaction(self, queue: ReadyQueue, connection: OutboundConnection, jobs: list[Job]) -> None:
+    async def _run_transaction(self, queue: ReadyQueue, session: _Session, jobs: list[Job]) -> None:
         if not queue.busy:
             queue.progress_at = self._loop.time()
         queue.busy += len(jobs)
@@ -294,9 +320,9 @@ class Dispatcher:
             transaction = (
                 jobs[0].transaction if len(jobs) == 1 else merge_transactions([job.transaction for job in jobs])
             )
-            results = await connection.deliver(transaction, jobs[0].deadline)
+            results = await session.connection.deliver(transaction, jobs[0].deadline)
         except Exception as error:  # fail only these jobs; their callers log the error
-            connection.abort()
+            session.connection.abort()
             for job in jobs:
                 job.resolve(error)
             return
@@ -307,10 +333,10 @@ class Dispatcher:
         finally:
             queue.busy -= len(jobs)
             queue.progress_at = self._loop.time()
-        self._finish_transaction(queue, connection, jobs, results)
+        self._finish_transaction(queue, session, jobs, results)
 
     def _finish_transaction(
-        self, queue: ReadyQueue, connection: OutboundConnection, jobs: list[Job], results: list[AttemptResult]
+        self, queue: ReadyQueue, session: _Session, jobs: list[Job], results: list[AttemptResult]
     ) -> None:
         """Give each job its result, or put it back if it failed only because of the connection or the other jobs."""
         first_result = results[0]
@@ -320,36 +346,54 @@ class Dispatcher:
         if len(jobs) == 1 and first_result.result == "accepted":
             jobs[0].resolve(first_result)
             return
-        connection_count = self._backoff.react(queue, results)
+        sender = jobs[0].transaction.reverse_path
+        connection_count = self._backoff.react(queue, results, "" if sender is None else str(sender))
         if connection_count > queue.backoff_limit:
-            queue.group.yielding.add(connection)
+            queue.group.yielding.add(session.connection)
         elif connection_count == 1:
             queue.throttled_until = self._schedule_dispatch(queue.group, LAST_CONNECTION_PAUSE_S)
+            queue.jobs.move_to_back(sender)  # the limit may be this sender's, even if the reply does not say so
 
-        jobs_to_resend: list[Job] = []
-        batch_size = len(jobs)
-        if first_result.stale and jobs[0].stale_count < MAX_STALE_RETRIES:
-            jobs[0].stale_count += 1
-            jobs_to_resend = jobs
-        elif len(jobs) > 1:
-            resend = plan_resend(results)
-            jobs_to_resend, batch_size = [jobs[index] for index in resend.indexes], resend.batch_size
-            if resend.is_server_limit:
-                queue.server_max_recipients = batch_size
+        resend = self._plan_resend(queue, session, jobs, results)
+        if resend.is_server_limit:
+            queue.server_max_recipients = resend.batch_size
+        jobs_to_resend = {*resend.alone, *resend.together}
         for job, result in zip(jobs, results, strict=True):
+            if result.result == "error":
+                session.rejections.add(reply_signature(result))
             if job not in jobs_to_resend:
                 job.resolve(result)
             elif self._stopping:
                 job.resolve(ShuttingDown())
         if jobs_to_resend and not self._stopping:
-            queue.jobs.put_back_combined(jobs_to_resend, batch_size)
+            queue.jobs.put_back_combined(resend.alone, 1)
+            queue.jobs.put_back_combined(resend.together, resend.batch_size)
             queue.pool.wake_one(to_work=True)  # this connection may be about to close
 
-    def _next_job(self, queue: ReadyQueue) -> Job | None:
-        """Pop the next job; return ``None`` if the queue is empty or rate-limited."""
+    def _plan_resend(
+        self, queue: ReadyQueue, session: _Session, jobs: list[Job], results: list[AttemptResult]
+    ) -> Resend:
+        if results[0].stale and jobs[0].stale_count < MAX_STALE_RETRIES:
+            jobs[0].stale_count += 1
+            return Resend(together=jobs, batch_size=len(jobs))
+        if len(jobs) > 1 and results[0].state != "mailfrom":
+            return plan_resend(jobs, results, queue.route, self._loop.time())
+        is_reused = session.connection.message_count > 1
+        if is_reused and needs_new_connection(jobs[0], results[0], session.rejections, queue.route):
+            session.is_retired = True
+            return Resend(together=jobs, batch_size=len(jobs))
+        return Resend()
+
+    def _next_job(self, queue: ReadyQueue, session: _Session) -> Job | None:
+        """Pop the next job; return ``None`` if the queue is empty or rate-limited, or the job needs a new session."""
         limiter = queue.limiter
         while queue.jobs and self._loop.time() >= queue.throttled_until:
             job = queue.jobs.first
+            if session.domains and not count_within_limits(
+                [job.transaction], session.connection.extensions, session.domains
+            ):
+                session.is_retired = True
+                return None
             if not (job.future.done() or limiter.is_unlimited):
                 wait_s = limiter.try_acquire_message(job.size_bytes)
                 if wait_s > 0:

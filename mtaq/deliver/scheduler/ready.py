@@ -11,7 +11,7 @@ import asyncio
 import math
 import random
 from collections import deque
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final
@@ -25,6 +25,7 @@ from mtaq.deliver.scheduler.connection_limiter import ConnectionLimiter
 from mtaq.deliver.scheduler.limiter import PathLimiter
 from mtaq.deliver.scheduler.pool import SILENT_THRESHOLD_S, ConnectionPool
 from mtaq.deliver.tls.policy import TlsRequirement
+from mtaq.model.address import Address
 from mtaq.model.queue_message import MAX_URGENT_STREAK
 from mtaq.smtp.client_commands import Transaction
 from mtaq.state.rules.throttle import EffectiveLimits
@@ -72,6 +73,7 @@ class Job:
         queued_at: Event loop time at which the job was queued.
         stale_count: Number of stale pooled connections it has hit.
         urgent: Whether it goes ahead of normal-priority jobs.
+        is_last_attempt: Whether even a transient failure would be final.
         followers: The jobs to send with this one; see ``combiner``.
         fingerprint: Its key in ``ReadyQueue.leaders``, if it can be combined.
         is_sealed: Whether it has been taken for a transaction, so that no more jobs may follow it.
@@ -86,6 +88,7 @@ class Job:
     queued_at: float
     stale_count: int = 0
     urgent: bool = False
+    is_last_attempt: bool = False
     followers: list[Job] = field(default_factory=list)
     fingerprint: Hashable | None = None
     is_sealed: bool = False
@@ -173,15 +176,20 @@ class JobQueue:
         (self._urgent_jobs if job.urgent else self._normal_jobs).appendleft(job)
         self.recipient_count += job.recipient_count
 
-    def put_back_combined(self, jobs: list[Job], batch_size: int) -> None:
+    def put_back_combined(self, jobs: Sequence[Job], batch_size: int) -> None:
         """Return jobs to the front of the queue, in order, grouped into transactions of *batch_size* recipients.
 
         The jobs must not have followers.
         """
-        jobs = [job for job in jobs if not job.future.done()]  # a cancelled leader would strand its followers
-        for start in reversed(range(0, len(jobs), batch_size)):
-            jobs[start].followers = jobs[start + 1 : start + batch_size]
-            self.put_back(jobs[start])
+        pending = [job for job in jobs if not job.future.done()]  # a cancelled leader would strand its followers
+        for start in reversed(range(0, len(pending), batch_size)):
+            pending[start].followers = pending[start + 1 : start + batch_size]
+            self.put_back(pending[start])
+
+    def move_to_back(self, sender: Address | None) -> None:
+        """Let all other senders' jobs go before those of *sender*, within each priority level."""
+        self._urgent_jobs = deque(sorted(self._urgent_jobs, key=lambda job: job.transaction.reverse_path == sender))
+        self._normal_jobs = deque(sorted(self._normal_jobs, key=lambda job: job.transaction.reverse_path == sender))
 
     def pop_first(self) -> Job:
         """Remove and return the next job to run."""

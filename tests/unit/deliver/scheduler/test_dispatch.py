@@ -18,7 +18,7 @@ from mtaq.deliver.scheduler.dispatch import Dispatcher, RulesChanged, ShuttingDo
 from mtaq.deliver.tls.policy import TlsRequirement
 from mtaq.model.address import Address
 from mtaq.model.dns import MxHost
-from mtaq.smtp.client_commands import Transaction
+from mtaq.smtp.client_commands import PeerExtensions, Transaction
 from mtaq.state.rules.throttle import EffectiveLimits, Limit
 from mtaq.state.rules.warm_up import DailyCap
 from tests.support.delivery import START, FakeSlots, options
@@ -38,6 +38,7 @@ class FakeConnection:
     def __init__(self, opener: FakeOpener, endings: Callable[[FakeConnection], AttemptResult | Exception]) -> None:
         self.message_count = 0
         self.is_usable = True
+        self.extensions = PeerExtensions()
         self.carried: list[str] = []
         self.left = asyncio.Event()
         self._opener = opener
