@@ -22,6 +22,9 @@ from mtaq.console.console import Console
 from mtaq.console.health import monitoring
 from mtaq.console.problems import add_exception_handlers
 from mtaq.console.proxy import ProxyMiddleware
+from mtaq.deliver.contents import ContentLoader
+from mtaq.model.times import utc_now
+from mtaq.store.content import open_message_store
 from mtaq.telemetry.events import EventLog
 from mtaq.version import __version__
 
@@ -38,6 +41,8 @@ def create_app(console: Console, events: EventLog) -> ASGIApp:
     app.state.console = console
     data_directory = Path(console.settings_now.process.data_directory)
     app.state.once = _open_request_store(console, data_directory)
+    storage = console.settings_now.storage
+    app.state.content_loader = ContentLoader(open_message_store(storage), storage, events=events, clock=utc_now)
     shared_login_failures = None
     if console.database is not None:
         shared_login_failures = SharedLoginFailures(console.database, "console", window_s=FAILURE_WINDOW_S)

@@ -23,6 +23,7 @@ class BodyLimit:
         self._app = app
         self._limits = {
             "/api/v1/inject": max_message_bytes * 4 // 3 + _OVERHEAD_BYTES,  # base64
+            "/api/v1/content": max_message_bytes * 4 // 3 + MAX_DEFAULT_BYTES,
             "/api/v1/suppressions/import": imports.MAX_UPLOAD_BYTES,
             "/suppressed/import": imports.MAX_UPLOAD_BYTES + _OVERHEAD_BYTES,
         }

@@ -11,7 +11,7 @@ from mtaq.deliver.attempt_result import AttemptResult, HostFailure
 from mtaq.deliver.combine import count_copies, is_combinable, list_option_names
 from mtaq.mime.edit import edit_headers
 from mtaq.model.address import Address
-from mtaq.model.message import OutboxMessage
+from mtaq.model.message import OutboxMessage, StoredBody
 from mtaq.smtp.client_commands import OnContent, Transaction
 from mtaq.smtp.data import normalize_line_endings
 from mtaq.smtp.dsn import RecipientDsn
@@ -37,15 +37,8 @@ def parse_envelope(message: OutboxMessage, options: DeliverOptions) -> tuple[Add
         raise _make_invalid_address_failure(f"envelope: {error}", "5.1.7") from error
 
 
-def build_transaction(
-    message: OutboxMessage,
-    sender: Address | None,
-    recipient: Address,
-    on_content: OnContent | None = None,
-) -> Transaction:
-    """Build the SMTP transaction, normalizing line endings and applying header edits.
-
-    *on_content* is called before the first byte of content is sent.
+def prepare_content(message: OutboxMessage) -> tuple[bytes, StoredBody | None]:
+    """Return the content in memory and the stored body that follows it, with CRLF line endings and header edits.
 
     Raises:
         BadMessage: The header edits cannot be applied.
@@ -57,6 +50,23 @@ def build_transaction(
         content = normalize_line_endings(content)
     if message.header_edits:
         content = edit_headers(content, message.header_edits, smtputf8=message.smtputf8)
+    return content, stored_body
+
+
+def build_transaction(
+    message: OutboxMessage,
+    sender: Address | None,
+    recipient: Address,
+    on_content: OnContent | None = None,
+) -> Transaction:
+    """Build the SMTP transaction.
+
+    *on_content* is called before the first byte of content is sent.
+
+    Raises:
+        BadMessage: The header edits cannot be applied.
+    """
+    content, stored_body = prepare_content(message)
     return Transaction(
         reverse_path=sender,
         forward_paths=(recipient,),

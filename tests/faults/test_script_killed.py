@@ -7,6 +7,7 @@ kills of each kind. The embedded queue has no broker process: it is killed toget
 from __future__ import annotations
 
 import asyncio
+import functools
 import subprocess
 import sys
 from pathlib import Path
@@ -19,7 +20,7 @@ from tests.faults.test_no_mail_is_lost import LONG, PAUSE_S, RECOVERY_S, ROUNDS,
 from tests.support.instance import ROOT
 from tests.support.load import Load
 from tests.support.patience import PATIENCE_S
-from tests.support.script_queues import ScriptQueues, mail, script_queues
+from tests.support.script_queues import ScriptQueues, mail, script_queues, start_example_consumer
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
@@ -39,28 +40,39 @@ def start_script(address: str, inbox: str = "inbox", outbox: str = "outbox") -> 
     return subprocess.Popen([sys.executable, "-c", SCRIPT, address, inbox, outbox], cwd=ROOT)
 
 
-@pytest.mark.parametrize("kind", ["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
-async def test_kills_lose_nothing_and_duplicate_nothing(tmp_path: Path, kind: str) -> None:
+@pytest.mark.parametrize(
+    ("kind", "language"),
+    [
+        ("embedded", "python"),
+        pytest.param("rabbitmq", "python", marks=pytest.mark.rabbitmq),
+        pytest.param("rabbitmq", "node", marks=[pytest.mark.rabbitmq, pytest.mark.peers("node", "npm")]),
+        pytest.param("rabbitmq", "php", marks=[pytest.mark.rabbitmq, pytest.mark.peers("php")]),
+    ],
+)
+async def test_kills_lose_nothing_and_duplicate_nothing(tmp_path: Path, kind: str, language: str) -> None:
+    start = start_script if language == "python" else functools.partial(start_example_consumer, language)
     with running(tmp_path, kind) as trial:
         trial.relay.stop()  # restart it with an inbox, but without the trial's own script
         trial.relay.options["rabbitmq-inbox"] = "inbox"
         trial.relay.start()
         trial.relay.wait_ready()
         address = str(trial.relay.options["rabbitmq-address"])
-        script, load = start_script(address), Load(trial.relay.port, pause_s=PAUSE_S)
+        script, load = start(address), Load(trial.relay.port, pause_s=PAUSE_S)
         try:
             for victim in ["script", *(["broker"] if trial.node else [])] * ROUNDS:
                 await asyncio.wait_for(load.sent(len(load.ledger.accepted) + 50), RECOVERY_S)
                 await asyncio.to_thread(trial.wait_for_deliveries, 200 if LONG else 20)
                 if victim == "broker":
                     await asyncio.to_thread(trial.kill_broker)
-                    if script.poll() is not None:  # it was still starting, and found no broker
-                        script = start_script(address)
+                    if language != "python":  # the examples rely on being restarted
+                        script.wait(PATIENCE_S)
+                    if script.poll() is not None:  # a Python script was still starting, and found no broker
+                        script = start(address)
                     continue
                 assert script.poll() is None
                 script.kill()
                 script.wait()
-                script = start_script(address)
+                script = start(address)
             check(trial, await load.stop())
             print(f"{len(trial.relay.events('delivery.duplicate'))} repeated forwards were recognized")
         finally:

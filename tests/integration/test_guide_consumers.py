@@ -8,19 +8,15 @@ import re
 import signal
 import subprocess
 import sys
-import uuid
 from pathlib import Path
 from typing import Any
 
 import orjson
 import pytest
 
-from mtaq.broker import BrokerOptions, open_broker
-from mtaq.broker.address import parse_addresses
 from mtaq.broker.embedded import EmbeddedBroker
-from mtaq.model.queue_message import INBOX_TYPE, OUTBOX_TYPE, RESULT_TYPE, QueueDelivery, QueueMessage, QueueSpec
+from mtaq.model.queue_message import INBOX_TYPE, RESULT_TYPE, QueueDelivery, QueueMessage, QueueSpec
 from tests.support.patience import PATIENCE_S
-from tests.support.rabbitmq import RabbitNode
 
 PROJECT = Path(__file__).parents[2]
 GUIDE = (PROJECT / "docs/guide/consumers.md").read_text("utf-8")
@@ -77,39 +73,3 @@ def test_the_pytest_example_passes() -> None:
     namespace: dict[str, Any] = {}
     exec(example, namespace)
     namespace["test_invoices_are_held"]()
-
-
-@pytest.mark.rabbitmq
-@pytest.mark.peers("node", "npm", "php")
-@pytest.mark.parametrize(("language", "program"), [("javascript", "node"), ("php", "php")])
-async def test_other_languages(rabbitmq: RabbitNode, language: str, program: str, tmp_path: Path) -> None:
-    """The same script: it acknowledges what has arrived in the outbox, and nothing when there is no outbox."""
-    (example,) = re.findall(rf"```{language}\n(.*?)```", GUIDE, re.DOTALL)
-    tail = uuid.uuid4().hex[:8]
-    for name in ("inbox", "outbox"):
-        example = example.replace(f'"{name}"', f'"{name}-{tail}"')
-    script = tmp_path / "script"
-    script.write_text(example, "utf-8")
-    command, environment = [program, str(script)], os.environ | {"MTAQ_RABBITMQ_ADDRESS": rabbitmq.address}
-    environment["NODE_PATH"] = str(PROJECT / ".venv/peers/node_modules")
-    broker = open_broker(BrokerOptions(addresses=parse_addresses(rabbitmq.address)))
-    await broker.start()
-    await broker.declare([QueueSpec(name=f"inbox-{tail}")])
-    await broker.publish(f"inbox-{tail}", QueueMessage(body=orjson.dumps(INBOX), type=INBOX_TYPE), timeout_s=PATIENCE_S)
-    async with asyncio.timeout(PATIENCE_S):
-        process = await asyncio.create_subprocess_exec(*command, env=environment, stderr=subprocess.PIPE)
-        _, errors = await process.communicate()
-        assert process.returncode
-        assert b"does not exist" in errors
-        await broker.declare([QueueSpec(name=f"outbox-{tail}")])
-        process = await asyncio.create_subprocess_exec(*command, env=environment)
-        arrived: asyncio.Queue[QueueDelivery] = asyncio.Queue()
-        broker.consume(f"outbox-{tail}", prefetch=10, on_message=arrived.put_nowait)
-        message = await arrived.get()
-        assert orjson.loads(message.body) == {**INBOX, "tags": ["seen"]}
-        assert (message.type, message.correlation_id) == (OUTBOX_TYPE, INBOX["message-id"])
-        while f"inbox-{tail}\t0" not in rabbitmq.ctl("list_queues", "--quiet", "name", "messages").splitlines():
-            await asyncio.sleep(0.1)
-        process.terminate()
-        await process.wait()
-    await broker.close()

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import signal
+import subprocess
 import sys
 import uuid
 from collections.abc import AsyncIterator, Iterable
@@ -99,6 +101,13 @@ async def script_queues(address: str) -> AsyncIterator[ScriptQueues]:
         yield queues
     finally:
         await broker.close()
+
+
+def start_example_consumer(program: str, address: str, **environment: str) -> subprocess.Popen[bytes]:
+    """Start the example consumer for ``node`` or ``php``."""
+    path = PROJECT / "mtaq/examples" / {"node": "consumer.js", "php": "consumer.php"}[program]
+    environment |= {"MTAQ_RABBITMQ_ADDRESS": address, "NODE_PATH": str(PROJECT / ".venv/peers/node_modules")}
+    return subprocess.Popen([program, path], env=os.environ | environment, stdout=subprocess.DEVNULL)
 
 
 def mail(number: int, **changes: Any) -> dict[str, Any]:

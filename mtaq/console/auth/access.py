@@ -124,7 +124,7 @@ class AccessMiddleware:
             if caller.is_api_client:
                 return problem_response(403, f"Requires the {required_scope} scope.")
             return problem_response(
-                403, f"Requires the role {'operate' if required_scope == 'send' else required_scope}."
+                403, f"Requires the role {required_scope if required_scope in ROLE_SCOPES else 'operate'}."
             )
         return None
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from typing import Literal
 
-Scope = Literal["view", "send", "inject", "operate", "admin"]
-"""Permissions: read, send mail, send mail with any property, change rules and queues, manage credentials."""
+Scope = Literal["view", "send", "inject", "content", "operate", "admin"]
+"""Permissions: read, send mail, set any property, read the message store, change rules and queues, manage keys."""
 
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 
@@ -38,6 +38,8 @@ def get_required_scope(method: str, path: str) -> Scope:
         return "view"
     if _INJECT_PATHS.fullmatch(path):
         return "send"
+    if path == "/api/v1/content":
+        return "content"
     return "admin" if _ADMIN_PATHS.fullmatch(path) else "operate"
 
 

@@ -12,14 +12,16 @@ from mtaq.state.audit_log import Author
 
 ROLE_SCOPES: dict[Role, frozenset[Scope]] = {
     "view": frozenset({"view"}),
-    "operate": frozenset({"view", "send", "inject", "operate"}),
-    "admin": frozenset({"view", "send", "inject", "operate", "admin"}),
+    "operate": frozenset({"view", "send", "inject", "content", "operate"}),
+    "admin": frozenset({"view", "send", "inject", "content", "operate", "admin"}),
 }
 
 
 def expand_scopes(names: Iterable[str]) -> frozenset[Scope]:
     """Return an API token's scopes, including the implied ones."""
     scopes: set[Scope] = {"send"} if "send" in names else set()
+    if "content" in names:
+        scopes.add("content")
     if "inject" in names:
         scopes |= {"send", "inject"}
     for role in ROLES:

@@ -12,8 +12,8 @@ from mtaq.config.values import choice
 from mtaq.state.rule import Row, Rule, RuleType, cli_field, hash_rule_id
 from mtaq.state.values import parse_identifier
 
-SCOPES = ("view", "send", "inject", "operate", "admin")
-"""Token scopes, in order: read; send mail; also set its routing; change rules and queues; manage tokens and keys."""
+SCOPES = ("view", "send", "inject", "content", "operate", "admin")
+"""In order: read; send mail; also set its routing; fetch content; change rules and queues; manage tokens and keys."""
 
 _PREFIX = "mtaq_"
 _SHA256 = re.compile("[0-9a-f]{64}")
