@@ -46,11 +46,18 @@ groups:
         annotations:
           summary: "Mail is deferred, paused or throttled ({{ $labels.rule }})."
       - alert: ScriptFallsBehind
-        expr: max(mtaq_concerns{rule=~"inbox|unread"}) > 0
+        # The assessment already waits a minute before it reports a hung or slow script.
+        expr: max(mtaq_concerns{rule="inbox"}) > 0
+        for: 10s
+        labels: {severity: warn}
+        annotations:
+          summary: A consumer script is stopped, hung or too slow.
+      - alert: QueueHasNoConsumer
+        expr: max(mtaq_concerns{rule="unread"}) > 0
         for: 5m
         labels: {severity: warn}
         annotations:
-          summary: A consumer script is stopped or too slow.
+          summary: Local mail or results are waiting in a queue that has no consumer.
       - alert: SiteRefuses
         expr: max(mtaq_concerns{rule=~"destination|deferred|failed"}) > 0
         for: 10m

@@ -65,13 +65,6 @@ def _get_writer(directory: Path, limits: HistoryLimits) -> HistoryWriter:
     return HistoryWriter(directory, "admin", limits, utc_now)
 
 
-def get_script_queue_names(settings: Settings) -> set[str]:
-    """Return the queues in which received mail waits for a script."""
-    queues = settings.queues
-    names = (queues.rabbitmq_inbox, queues.rabbitmq_local, queues.rabbitmq_reports)
-    return {name for name in names if name and name != queues.rabbitmq_outbox}
-
-
 def describe_envelope(properties: Mapping[str, Any]) -> Record:
     """Return the history fields that identify a message, given its untrusted JSON."""
     message_id, sender, recipient, tags = map(properties.get, ("message-id", "envelope", "recipient", "tags"))

@@ -145,6 +145,9 @@ class Broker(Protocol):
             BrokerUnavailable: The broker is down or did not respond.
         """
 
+    async def inspect(self, queue: str) -> QueueDepth | None:
+        """Like ``depths``, but also find out what the consumers of *queue* hold. This can take a few seconds."""
+
     async def members(self, queues: Sequence[str]) -> Mapping[str, frozenset[str]]:
         """Return the cluster nodes that replicate each queue, including nodes that are down.
 

@@ -11,7 +11,7 @@ from mtaq.broker.health import MAX_RECONNECT_DELAY_S, MIN_RECONNECT_DELAY_S, PRO
 from mtaq.broker.port import Broker
 from mtaq.config import Settings
 from mtaq.model.errors import BrokerUnavailable, TopologyMismatch
-from mtaq.model.queue_message import QueueSpec
+from mtaq.model.queue_message import QueueDepth, QueueSpec
 from mtaq.telemetry.event_types import QUEUE_FEW_MEMBERS
 from mtaq.telemetry.events import EventLog
 
@@ -80,6 +80,21 @@ def required_queues(settings: Settings) -> list[QueueSpec]:
         if name:
             specs.setdefault(name, QueueSpec(name=name, dead_letter_to=dead_letter_queue))
     return list(specs.values())
+
+
+def get_script_queue_names(settings: Settings) -> set[str]:
+    """Return the queues in which received mail waits for a script."""
+    queues = settings.queues
+    names = (queues.rabbitmq_inbox, queues.rabbitmq_local, queues.rabbitmq_reports)
+    return {name for name in names if name and name != queues.rabbitmq_outbox}
+
+
+async def read_depths(settings: Settings, broker: Broker) -> dict[str, QueueDepth | None]:
+    """Return the depths of the configured queues, with the unacknowledged messages of those that scripts consume."""
+    depths = dict(await broker.depths([spec.name for spec in required_queues(settings)]))
+    names = sorted(get_script_queue_names(settings))
+    depths.update(zip(names, await asyncio.gather(*map(broker.inspect, names)), strict=True))
+    return depths
 
 
 def archive_queues(settings: Settings) -> list[str]:

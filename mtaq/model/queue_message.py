@@ -7,7 +7,7 @@ import enum
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 #: Values of the AMQP ``type`` property.
 INBOX_TYPE: Final = "mtaq.inbox.v1"
@@ -99,6 +99,10 @@ class QueueDelivery(Protocol):
     @property
     def redelivered(self) -> bool:
         """Whether the broker has delivered this message before, so that it may already have been processed."""
+
+    @property
+    def interruptions(self) -> int | None:
+        """How often a consumer went away without settling the message; ``None`` if a classic queue redelivered it."""
 
     @property
     def is_stale(self) -> bool:
@@ -242,6 +246,13 @@ class ScanCounts:
         return ScanCounts(self.seen + other.seen, self.moved + other.moved, self.rejected + other.rejected)
 
 
+class OldestMessage(NamedTuple):
+    """The message that has waited longest: its ``message-id``, or empty, and the Unix time of its arrival."""
+
+    id: str
+    queued_at: float
+
+
 @dataclass(frozen=True, slots=True)
 class QueueDepth:
     """The message and consumer counts of a queue.
@@ -250,8 +261,24 @@ class QueueDepth:
         ready: Messages available for consumption. For an outbox, this includes its host queues.
         consumers: Consumers or consuming processes, depending on the broker.
         delayed: Messages per non-empty delay level, shortest first. The embedded queue emulates the levels.
+        unacked: Messages that consumers hold; ``None`` if unknown. Only ``Broker.inspect`` sets this and the next two.
+        unacked_ids: The ``message-id`` of each; ``None`` unless every message is accounted for.
+        oldest: The oldest message that is known.
     """
 
     ready: int
     consumers: int
     delayed: Mapping[int, int] = field(default_factory=dict)
+    unacked: int | None = None
+    unacked_ids: frozenset[str] | None = None
+    oldest: OldestMessage | None = None
+
+    @property
+    def queued(self) -> int:
+        """The number of messages that are ready or known to be unacknowledged."""
+        return self.ready + (self.unacked or 0)
+
+    @property
+    def knows_oldest(self) -> bool:
+        """Whether no message is older than ``oldest``."""
+        return self.oldest is not None and self.unacked_ids is not None

@@ -82,6 +82,7 @@ class FakeConsumed:
         self.queue = "outbox"
         self.body = body
         self.redelivered = redelivered
+        self.interruptions = 0
         self.is_stale = False
         self.type = OUTBOX_TYPE
         self.correlation_id = "test.1"

@@ -187,6 +187,11 @@ class EmbeddedBroker:
             depths[queue] = depth if isinstance(depth, QueueDepth) else None
         return depths
 
+    async def inspect(self, queue: str) -> QueueDepth | None:
+        """See ``Broker.inspect``."""
+        depth = await self._committer.execute(CountMessages(queue, include_unacked=True), timeout_s=_TIMEOUT_S)
+        return depth if isinstance(depth, QueueDepth) else None
+
     async def members(self, queues: Sequence[str]) -> Mapping[str, frozenset[str]]:
         """Return an empty result, since the embedded queue has no cluster nodes."""
         return {}
@@ -259,6 +264,7 @@ class EmbeddedMessage:
         "body",
         "correlation_id",
         "headers",
+        "interruptions",
         "is_stale",
         "priority",
         "publish_id",
@@ -275,6 +281,7 @@ class EmbeddedMessage:
         self.queue = queue
         self.body = row.body
         self.redelivered = bool(row.redelivered)
+        self.interruptions: int | None = row.redelivered and row.redelivered - 1
         self.priority = row.priority
         self.publish_id: str
         self.correlation_id: str

@@ -149,6 +149,7 @@ class CountMessages(NamedTuple):
     """Count a queue's messages; the result is a ``QueueDepth``, or ``None`` if the queue is missing."""
 
     queue: str
+    include_unacked: bool = False
 
 
 OperationResult = bool | int | Sequence[ScannedRow] | BodyPage | QueueDepth | None

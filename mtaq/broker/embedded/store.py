@@ -124,6 +124,7 @@ class QueueStore:
         self._queues = {}
         self._data_version = 0
         with self._file.transaction() as connection:
+            tables.add_missing_columns(connection)
             self._clock.synchronize(connection)
             tables.check_writable(connection)
             # A commit that reported failure may still have assigned us messages that were never delivered.
@@ -256,8 +257,8 @@ class QueueStore:
         match operation:
             case Declare(queues, create):
                 return self._declare(connection, queues) if create else self._verify_queues(connection, queues)
-            case CountMessages(queue):
-                return tables.depth(connection, queue, self._clock.now())
+            case CountMessages(queue, include_unacked):
+                return (tables.inspect if include_unacked else tables.depth)(connection, queue, self._clock.now())
             case ListMessages() as request:
                 return self._list_messages(connection, request)
             case ReadBodies(after, limit):
@@ -312,7 +313,7 @@ class QueueStore:
         if queue is None:
             return UnconfirmedPublish(f"queue {move.destination} does not exist; declare it first")
         self._request_poll(move.destination)
-        return tables.move(connection, move.changes, queue[0], delayed=move.delayed)
+        return tables.move(connection, move.changes, queue[0], self._clock.now(), delayed=move.delayed)
 
     def _run_maintenance(self, connection: sqlite3.Connection) -> None:
         """Release delayed messages that are due, requeue those held by dead processes, and vacuum the database."""

@@ -7,12 +7,15 @@ the caller's transaction.
 from __future__ import annotations
 
 import sqlite3
+import time
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 
 import orjson
 
 from mtaq.broker.embedded.operations import BodyPage, MessageUpdate, Publish, QueueRow, ScannedRow
-from mtaq.model.queue_message import MAX_URGENT_STREAK, URGENT_PRIORITY, QueueDepth, QueueSpec
+from mtaq.broker.embedded.properties import decode_properties
+from mtaq.model.queue_message import MAX_URGENT_STREAK, URGENT_PRIORITY, OldestMessage, QueueDepth, QueueSpec
 
 FORMAT_VERSION = 1
 
@@ -25,7 +28,7 @@ CREATE TABLE messages (
     size_bytes INTEGER NOT NULL,
     due_at REAL,                           -- by the queue's clock; NULL if ready
     owner INTEGER,                         -- the consuming process; NULL if unconsumed
-    redelivered INTEGER NOT NULL DEFAULT 0 -- 1 once it has been requeued
+    redelivered INTEGER NOT NULL DEFAULT 0 -- 1 once it has been requeued, plus 1 for each owner that left with it
 );
 CREATE INDEX ready ON messages (queue, priority DESC, id) WHERE owner IS NULL AND due_at IS NULL;
 CREATE INDEX due ON messages (due_at) WHERE due_at IS NOT NULL;
@@ -52,11 +55,19 @@ _DELETE_OWNED_CONTENTS = """
         SELECT id FROM messages WHERE owner = ? AND id IN (SELECT value FROM json_each(?)))"""
 _DELETE_OWNED = "DELETE FROM messages WHERE owner = ? AND id IN (SELECT value FROM json_each(?))"
 _REQUEUE = """
-    UPDATE messages SET owner = NULL, redelivered = 1
+    UPDATE messages SET owner = NULL, redelivered = max(redelivered, 1)
     WHERE owner = ? AND id IN (SELECT value FROM json_each(?))"""
 _REQUEUE_ALL_EXCEPT = """
-    UPDATE messages SET owner = NULL, redelivered = 1
+    UPDATE messages SET owner = NULL, redelivered = max(redelivered, 1)
     WHERE owner = ? AND id NOT IN (SELECT value FROM json_each(?))"""
+_RELEASE_OWNER = "UPDATE messages SET owner = NULL, redelivered = max(redelivered, 1) + 1 WHERE owner = ?"
+_LIST_UNACKED = """
+    SELECT queued_at, properties FROM messages INDEXED BY owned JOIN contents USING (id)
+    WHERE owner IS NOT NULL AND queue = (SELECT id FROM queues WHERE name = ?) ORDER BY id"""
+_FIND_FIRST_READY = """
+    SELECT queued_at, properties FROM messages JOIN contents USING (id) WHERE id = (
+        SELECT min(id) FROM messages INDEXED BY ready
+        WHERE queue = (SELECT id FROM queues WHERE name = ?) AND owner IS NULL AND due_at IS NULL)"""
 _DELAYED_AND_READY_CONDITIONS = "owner IS NULL AND due_at IS NOT NULL", "owner IS NULL AND due_at IS NULL"
 # Scan in rowid order; using the queue index would sort the whole queue for every page.
 _LIST_DELAYED, _LIST_READY_BY_ID = (
@@ -66,7 +77,7 @@ _LIST_DELAYED, _LIST_READY_BY_ID = (
 )
 _MOVE_DELAYED, _MOVE_READY = (
     # Constants only.
-    f"UPDATE messages SET queue = ?, due_at = NULL, priority = ? WHERE id = ? AND {condition}"  # noqa: S608 - constants only
+    f"UPDATE messages SET queue = ?, due_at = NULL, priority = ?, queued_at = ? WHERE id = ? AND {condition}"  # noqa: S608 - constants only
     for condition in _DELAYED_AND_READY_CONDITIONS
 )
 _REMOVE_DELAYED, _REMOVE_READY = (
@@ -82,6 +93,12 @@ _COUNT_DELAYED = f"""
 
 #: Bodies of this size or more use blob I/O, which avoids two extra copies in memory.
 _STREAM_THRESHOLD_BYTES = 1 << 20
+
+
+def add_missing_columns(connection: sqlite3.Connection) -> None:
+    """Add ``queued_at``, a time by the queue's clock. Older releases ignore it, and leave it NULL."""
+    if "queued_at" not in (column[1] for column in connection.execute("PRAGMA table_info(messages)").fetchall()):
+        connection.execute("ALTER TABLE messages ADD COLUMN queued_at REAL")
 
 
 def check_writable(connection: sqlite3.Connection) -> None:
@@ -108,10 +125,10 @@ def insert(connection: sqlite3.Connection, publishes: Sequence[tuple[int, Publis
     """Insert messages given as ``(queue ID, publish)`` pairs."""
     first_id = connection.execute("SELECT coalesce(max(id), 0) + 1 FROM messages").fetchone()[0]
     connection.executemany(
-        "INSERT INTO messages (id, queue, priority, size_bytes, due_at) VALUES (?, ?, ?, ?, ?)",
+        "INSERT INTO messages (id, queue, priority, size_bytes, due_at, queued_at) VALUES (?, ?, ?, ?, ?, ?)",
         (
-            (id_, queue_id, publish.priority, len(publish.body), now + publish.delay_s if publish.delay_s > 0 else None)
-            for id_, (queue_id, publish) in enumerate(publishes, first_id)
+            (id_, queue_id, item.priority, len(item.body), now + item.delay_s if item.delay_s > 0 else None, now)
+            for id_, (queue_id, item) in enumerate(publishes, first_id)
         ),
     )
     numbered_publishes = list(enumerate((publish for _, publish in publishes), first_id))
@@ -207,13 +224,13 @@ def read_bodies(connection: sqlite3.Connection, *, after: int, limit: int, max_b
 
 
 def move(
-    connection: sqlite3.Connection, changes: Iterable[MessageUpdate], destination_id: int, *, delayed: bool
+    connection: sqlite3.Connection, changes: Iterable[MessageUpdate], destination_id: int, now: float, *, delayed: bool
 ) -> int:
     """Move messages that are still unconsumed to another queue and make them ready; return the number moved."""
     moved_count = 0
     for change in changes:
         if not connection.execute(
-            _MOVE_DELAYED if delayed else _MOVE_READY, (destination_id, change.priority, change.id)
+            _MOVE_DELAYED if delayed else _MOVE_READY, (destination_id, change.priority, now, change.id)
         ).rowcount:
             continue
         moved_count += 1
@@ -241,6 +258,20 @@ def depth(connection: sqlite3.Connection, name: str, now: float) -> QueueDepth |
     )
     consumer_count = _fetch_int(connection.execute("SELECT count(*) FROM consumers WHERE queue = ?", (name,)))
     return QueueDepth(ready_count, consumer_count, dict(connection.execute(_COUNT_DELAYED, (now, *row)).fetchall()))
+
+
+def inspect(connection: sqlite3.Connection, name: str, now: float) -> QueueDepth | None:
+    """Return a queue's depth with its unacknowledged messages and its oldest message."""
+    if (counts := depth(connection, name, now)) is None:
+        return None
+    unacked_rows = connection.execute(_LIST_UNACKED, (name,)).fetchall()
+    rows = unacked_rows + connection.execute(_FIND_FIRST_READY, (name,)).fetchall()
+    oldest = None
+    if rows and all(queued_at is not None for queued_at, _ in rows):
+        queued_at, properties = min(rows, key=lambda row: row[0])
+        oldest = OldestMessage(decode_properties(properties).correlation_id, time.time() - (now - queued_at))
+    ids = frozenset(decode_properties(properties).correlation_id for _, properties in unacked_rows)
+    return replace(counts, unacked=len(unacked_rows), unacked_ids=ids, oldest=oldest)
 
 
 def delete_owned(connection: sqlite3.Connection, ids: Iterable[int], owner: int) -> None:
@@ -290,7 +321,7 @@ def list_owners(connection: sqlite3.Connection) -> list[int]:
 
 def release_owner(connection: sqlite3.Connection, owner: int) -> None:
     """Requeue all messages held by a process, and unregister it as a consumer."""
-    connection.execute("UPDATE messages SET owner = NULL, redelivered = 1 WHERE owner = ?", (owner,))
+    connection.execute(_RELEASE_OWNER, (owner,))
     connection.execute("DELETE FROM consumers WHERE owner = ?", (owner,))
 
 

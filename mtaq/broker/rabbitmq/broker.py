@@ -25,6 +25,7 @@ from mtaq.broker.rabbitmq.management import ManagementApi
 from mtaq.broker.rabbitmq.publish import Publisher
 from mtaq.broker.rabbitmq.scan import QueueScanner, ScanRequest
 from mtaq.broker.rabbitmq.topology import Topology
+from mtaq.broker.rabbitmq.unacked import UnackedInspector
 from mtaq.broker.rabbitmq.urgent import UrgentFirstConsumer, UrgentQueues
 from mtaq.model.queue_message import (
     BrokerState,
@@ -61,6 +62,8 @@ class RabbitMQBroker:
         self._scanner = QueueScanner(self._consume_link, self._topology, self._publisher.publish, guard)
         self._ladder_unit_s = ladder_unit_s
         self._urgent_queues = UrgentQueues(Topology(self._consume_link, options, unit_s=ladder_unit_s))
+        api = ManagementApi.locate(options.addresses, options.management_url, verify=options.verify)
+        self._unacked_inspector = UnackedInspector(self._publish_link, self._topology, api, options)
         self._consumers: list[UrgentFirstConsumer] = []
         self._subscriptions: list[FanoutSubscription] = []
 
@@ -178,6 +181,11 @@ class RabbitMQBroker:
                 depths[urgent_queue(queue)] = await self._topology.depth(urgent_queue(queue))
         return depths
 
+    async def inspect(self, queue: str) -> QueueDepth | None:
+        """See ``Broker.inspect``."""
+        depth = await self._topology.depth(queue)
+        return None if depth is None else await self._unacked_inspector.inspect(queue, depth)
+
     async def _fetch_depth(self, queue: str) -> QueueDepth | None:
         depth = await self._topology.depth(queue)
         if depth is None:
@@ -216,7 +224,7 @@ class RabbitMQBroker:
         """Close all connections within a few seconds, even if the broker is unresponsive."""
         consumers, self._consumers = self._consumers, []
         subscriptions, self._subscriptions = self._subscriptions, []
-        await asyncio.gather(*(subscription.stop() for subscription in subscriptions))
+        await asyncio.gather(self._unacked_inspector.close(), *(subscription.stop() for subscription in subscriptions))
         await asyncio.gather(*(consumer.close() for consumer in consumers))
         await self._publisher.close()
         await asyncio.gather(self._consume_link.close(), self._publish_link.close())

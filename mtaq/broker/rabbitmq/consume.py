@@ -52,6 +52,7 @@ class RabbitMQMessage:
         "body",
         "correlation_id",
         "headers",
+        "interruptions",
         "priority",
         "publish_id",
         "queue",
@@ -71,6 +72,7 @@ class RabbitMQMessage:
         self.queue = queue
         self.body = body
         self.redelivered = redelivered
+        self.interruptions = _count_interruptions(properties) if redelivered else 0
         self.type = properties.type
         self.correlation_id = properties.correlation_id
         self.publish_id = properties.message_id
@@ -91,6 +93,13 @@ class RabbitMQMessage:
     def requeue(self) -> None:
         """Return the message to its queue."""
         self._acks.settle(self._delivery_tag, requeue=True)
+
+
+def _count_interruptions(properties: ContentProperties) -> int | None:
+    """See ``QueueDelivery.interruptions``. Before RabbitMQ 4.3, a quorum queue also counts deliberate requeues."""
+    headers = properties.headers
+    count = headers.get("x-delivery-count", 0 if "x-acquired-count" in headers else None)
+    return count if isinstance(count, int) else None
 
 
 class AckBatcher:

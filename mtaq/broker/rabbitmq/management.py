@@ -60,8 +60,10 @@ class ManagementApi:
         parts = urlsplit(self.url)
         return parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
 
-    async def list_queues(self, names: Sequence[str]) -> list[QueueInfo]:
+    async def list_queues(self, names: Sequence[str], *, totals_only: bool = False) -> list[QueueInfo]:
         """Describe the named queues, and their urgent, delay and host queues.
+
+        *totals_only* gets the message counts from the queues themselves, since the statistics may be stale or disabled.
 
         Raises:
             OSError: The request failed, or the response is not a list of queues.
@@ -73,10 +75,13 @@ class ManagementApi:
         verify: bool | ssl.SSLContext = self.verify
         if verify and cafile and self.url.startswith("https:"):
             verify = ssl.create_default_context(cafile=cafile)
+        parameters = {"page_size": _PAGE_SIZE, "name": pattern, "use_regex": "true"}
+        if totals_only:
+            parameters |= {"disable_stats": "true", "enable_queue_totals": "true"}
         queues: list[QueueInfo] = []
         try:
             for page in range(1, _MAX_PAGES + 1):
-                query = urlencode({"page": page, "page_size": _PAGE_SIZE, "name": pattern, "use_regex": "true"})
+                query = urlencode({"page": page, **parameters})
                 url = f"{self.url}/api/queues/{quote(address.vhost, safe='')}?{query}"
                 response = await request(
                     "GET",

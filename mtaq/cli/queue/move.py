@@ -8,8 +8,9 @@ import shlex
 import sys
 
 from mtaq.admin.dead_letters import NON_MAIL_TYPES
-from mtaq.admin.history import describe_envelope, get_script_queue_names, record_events
+from mtaq.admin.history import describe_envelope, record_events
 from mtaq.broker.port import REMOVE, Broker, Removal
+from mtaq.broker.setup import get_script_queue_names
 from mtaq.cli.helpers import add_command, exit_with_usage_error, get_current_author
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue.helpers import ProgressBar, count_messages, run_with_broker, scan_all

@@ -105,8 +105,10 @@ def _build_pipeline(state: ConsoleState, now: int) -> list[Station]:
             note=f"{pluralize(session_count, 'session')} in the last minute",
         ),
         Station(
-            name="inbox", amount=None if inbox_depth is None else inbox_depth.ready, unit="wait",
-            note="" if inbox_depth is None else "empty" if not inbox_depth.ready
+            name="inbox", amount=None if inbox_depth is None else inbox_depth.queued, unit="wait",
+            note="" if inbox_depth is None
+            else "unacknowledged mail is not counted" if has_script and inbox_depth.unacked is None and not age_s
+            else "empty" if not inbox_depth.queued
             else f"oldest: about {format_duration(age_s)}" if age_s is not None else "",
             tone="lost" if inbox_depth is not None and inbox_depth.ready and not consumer_count else "plain",
         ),

@@ -1,7 +1,7 @@
 """Record the messages that leave a queue without a delivery event.
 
-A consumer script can be any AMQP client on any host, so it reports nothing. But once its queue has been seen empty,
-every earlier message has been consumed. A later delivery event overrides what is recorded here. If hosts share
+A consumer script does not report its acknowledgements. But once its queue has no ready messages, it has acknowledged
+every earlier message that it does not hold. A later delivery event overrides what is recorded here. If hosts share
 their history, one of their consoles does this for all.
 """
 
@@ -10,18 +10,21 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
-from mtaq.admin.history import describe_envelope, get_script_queue_names, record_events
+from mtaq.admin.history import describe_envelope, record_events
+from mtaq.broker.setup import get_script_queue_names
 from mtaq.console.mail.queries import MessageQueries
 from mtaq.console.queues.monitor import total_depth
 from mtaq.console.snapshot import ConsoleState
 from mtaq.deliver.delays.requeue import QueuedMail
 from mtaq.model.errors import BrokerError
-from mtaq.model.queue_message import RESULT_TYPE, ScannedMessage
+from mtaq.model.queue_message import RESULT_TYPE, QueueDepth, ScannedMessage
 from mtaq.model.times import utc_now
 from mtaq.telemetry.event_types import MESSAGE_CONSUMED, MESSAGE_MISSING, OUTBOX_DEAD, Event
 from mtaq.telemetry.events import Record
+from mtaq.telemetry.pending import IN_FLIGHT_PERIOD
 from mtaq.telemetry.tasks import BackgroundTasks
 
 CHECK_INTERVAL_S = 3.0
@@ -45,13 +48,26 @@ _LIST_IN_OUTBOX_SQL = (
 _IS_AWAITING_SCRIPT_SQL = "SELECT 1 FROM messages WHERE id = ? AND cause = 'script'"
 
 
+class _Drained(NamedTuple):
+    """A period in which a queue had no ready messages.
+
+    Attributes:
+        at: When it started.
+        unacked_ids: The messages that scripts held; ``None`` if mtaq cannot tell.
+    """
+
+    at: float
+    unacked_ids: frozenset[str] | None
+
+
 class DepartureWatcher:
     """Compares the waiting messages in the index with the depths of their queues."""
 
     def __init__(self, state: ConsoleState, queries: MessageQueries) -> None:
         self._state = state
         self._queries = queries
-        self._drained_at: dict[str, float] = {}
+        self._drained: dict[str, _Drained] = {}
+        self._last_sample: tuple[float, Mapping[str, QueueDepth | None]] = 0.0, {}
         self._outbox_empty_since: float | None = None
         self._dead_letter_count = 0
         self._needs_rescan = False
@@ -72,8 +88,8 @@ class DepartureWatcher:
             return
         lag_s = self._state.traffic.max_clock_lag_s()  # a slow clock makes a new message look old
         outbox, dead_letter_queue = settings.queues.rabbitmq_outbox, settings.queues.rabbitmq_dead
-        watched_queues = get_script_queue_names(settings)
-        depths = await monitor.broker.depths([outbox, dead_letter_queue, *watched_queues])
+        self._compare_samples()  # first, so that the depths below include whatever the scripts have published
+        depths = await monitor.broker.depths([outbox, dead_letter_queue])
         has_dead_letter_count_changed = total_depth(depths[dead_letter_queue]) != self._dead_letter_count
         if has_dead_letter_count_changed or self._needs_rescan:
             await self._record_rejected_by_script()
@@ -81,21 +97,9 @@ class DepartureWatcher:
                 has_dead_letter_count_changed and history.sharing is not None
             )  # their history may not have arrived yet
             self._dead_letter_count = total_depth(depths[dead_letter_queue])
-        drained_queues = {name for name, depth in depths.items() if depth is not None and not depth.ready}
-        self._drained_at |= dict.fromkeys(drained_queues & watched_queues, now)
-        if drained_at := max(self._drained_at.values(), default=0.0):
-            for (queue,) in await self._query(_LIST_SCRIPT_QUEUES_SQL, min(drained_at, now - SETTLE_S)):
-                queue_names = watched_queues.intersection(queue.split())
-                # Mail that a script passed on gets its first event only when it leaves the outbox.
-                is_final = settings.queues.rabbitmq_inbox not in queue_names
-                if queue_names and (is_final or outbox in drained_queues):
-                    cutoff = min(now - SETTLE_S, *(self._drained_at.get(name, 0.0) for name in queue_names)) - lag_s
-                    rows = await self._query(_LIST_AWAITING_SCRIPT_SQL, cutoff, queue, BATCH_SIZE)
-                    if self._dead_letter_count > MAX_DEAD_LETTERS:  # they may be among the unread dead letters
-                        await self._record(MESSAGE_MISSING, rows, {})
-                    else:
-                        await self._record(MESSAGE_CONSUMED, rows, {"queue": " ".join(sorted(queue_names))})
-        is_outbox_empty = depths[outbox] is not None and not total_depth(depths[outbox])
+        outbox_depth = depths[outbox]
+        await self._record_consumed(now, lag_s, is_outbox_drained=outbox_depth is not None and not outbox_depth.ready)
+        is_outbox_empty = outbox_depth is not None and not total_depth(outbox_depth)
         self._outbox_empty_since = (self._outbox_empty_since or now) if is_outbox_empty else None
         if self._outbox_empty_since is not None:
             # A message that is being delivered is in no queue's count.
@@ -104,6 +108,44 @@ class DepartureWatcher:
                 await self._record(
                     MESSAGE_MISSING, await self._query(_LIST_IN_OUTBOX_SQL, cutoff - lag_s, BATCH_SIZE), {}
                 )
+
+    def _compare_samples(self) -> None:
+        """Find the drained queues. It takes two samples, because one can miss a message that is being requeued."""
+        monitor, (earlier_at, earlier_depths) = self._state.queues, self._last_sample
+        if monitor.sampled_at == earlier_at:
+            return
+        self._last_sample = monitor.sampled_at, monitor.depths
+        for name in get_script_queue_names(self._state.settings):
+            earlier, later = earlier_depths.get(name), monitor.depths.get(name)
+            if earlier is None or later is None or earlier.ready or later.ready:
+                continue
+            if earlier.unacked_ids is not None and later.unacked_ids is not None:
+                self._drained[name] = _Drained(earlier_at, earlier.unacked_ids | later.unacked_ids)
+            elif earlier.unacked is None and later.unacked is None:
+                self._drained[name] = _Drained(earlier_at, None)
+
+    async def _record_consumed(self, now: float, lag_s: float, *, is_outbox_drained: bool) -> None:
+        """Record the messages that scripts have acknowledged, and give up on those of which mtaq cannot tell."""
+        settings = self._state.settings
+        for (queue,) in await self._query(_LIST_SCRIPT_QUEUES_SQL, now - SETTLE_S):
+            names = get_script_queue_names(settings).intersection(queue.split())
+            if not names or not names <= self._drained.keys():
+                continue
+            if settings.queues.rabbitmq_inbox in names and not is_outbox_drained:
+                continue  # mail that a script passed on gets its first event only when it leaves the outbox
+            periods = [self._drained[name] for name in names]
+            is_known = all(period.unacked_ids is not None for period in periods)
+            wait_s = SETTLE_S if is_known else IN_FLIGHT_PERIOD.total_seconds()
+            cutoff = min(period.at for period in periods) - wait_s - lag_s
+            rows = [
+                row
+                for row in await self._query(_LIST_AWAITING_SCRIPT_SQL, cutoff, queue, BATCH_SIZE)
+                if not any(row["id"] in (period.unacked_ids or ()) for period in periods)
+            ]
+            if is_known and self._dead_letter_count <= MAX_DEAD_LETTERS:  # otherwise they may be unread dead letters
+                await self._record(MESSAGE_CONSUMED, rows, {"queue": " ".join(sorted(names))})
+            else:
+                await self._record(MESSAGE_MISSING, rows, {})
 
     async def _record_rejected_by_script(self) -> None:
         """Record the messages that ``mtaq.client`` dead-lettered because the consumer script failed on them."""

@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from email.parser import HeaderParser
 from typing import Any
 
-from mtaq.admin.history import get_script_queue_names, read_header_section
+from mtaq.admin.history import read_header_section
+from mtaq.broker.setup import get_script_queue_names
 from mtaq.console.auth.viewer import viewer
 from mtaq.console.mail.queries import MessageQueries
 from mtaq.console.mail.selection import MessageSelection

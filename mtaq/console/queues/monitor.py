@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 
 from mtaq.broker.port import Broker
-from mtaq.broker.setup import create_broker, required_queues
+from mtaq.broker.setup import create_broker, read_depths, required_queues
 from mtaq.config import Settings
 from mtaq.model.errors import BrokerError, BrokerUnavailable
 from mtaq.model.queue_message import BrokerState, QueueDepth
@@ -26,6 +26,7 @@ class QueueMonitor:
         broker: The console's broker connection, also used for queue operations.
         names: The queue names.
         depths: The depth of each queue; empty before the first poll.
+        sampled_at: The Unix time at which the poll for *depths* started.
         unavailable_since: When the broker became unreachable, or ``None`` if it is up.
         last_error: The reason for the latest outage.
     """
@@ -33,8 +34,10 @@ class QueueMonitor:
     def __init__(self, settings: Settings) -> None:
         self.broker: Broker = create_broker(settings, "console")
         self.depths: Mapping[str, QueueDepth | None] = {}
+        self.sampled_at = 0.0
         self.unavailable_since: float | None = None
         self.last_error = ""
+        self._settings = settings
         self.names = [spec.name for spec in required_queues(settings)]
         self._samples: deque[tuple[float, dict[str, int]]] = deque(maxlen=_HISTORY_MINUTES * 60 // POLL_INTERVAL_S)
 
@@ -46,7 +49,9 @@ class QueueMonitor:
                 try:
                     if self.broker.state is BrokerState.DOWN:
                         raise BrokerUnavailable(self.broker.failure_reason)
-                    self.depths = await self.broker.depths(self.names)
+                    started_at = time.time()
+                    self.depths = await read_depths(self._settings, self.broker)
+                    self.sampled_at = started_at
                     self.unavailable_since = None
                     self._samples.append(
                         (time.time(), {name: total_depth(depth) for name, depth in self.depths.items()})
@@ -90,8 +95,8 @@ class QueueMonitor:
 
 
 def total_depth(depth: QueueDepth | None) -> int:
-    """Return the number of messages in a queue, including delayed ones."""
-    return 0 if depth is None else depth.ready + sum(depth.delayed.values())
+    """Return the number of messages in a queue, including delayed and unacknowledged ones."""
+    return 0 if depth is None else depth.queued + sum(depth.delayed.values())
 
 
 def estimate_oldest_age_s(count: int, arrivals: Sequence[int], step_s: int) -> int | None:

@@ -16,9 +16,10 @@ from mtaq.console.stats.flow import (
     compute_out_rate,
     count_delayed_messages,
     estimate_inbox_age_s,
+    get_oldest_age_s,
 )
 from mtaq.console.stats.site_names import display_name
-from mtaq.diagnostics.health.backlog import MAX_INBOX_AGE_S
+from mtaq.diagnostics.health.scripts import MAX_INBOX_AGE_S
 from mtaq.model.queue_message import QueueDepth, ScannedMessage, is_outbox_subqueue
 
 #: Bucket boundaries of the retry schedule. A final bucket holds everything later.
@@ -59,17 +60,26 @@ def _build_queue_row(state: ConsoleState, name: str, depth: QueueDepth | None, n
         outgoing_rate = sum(
             traffic_totals.total(event, now, 60) for event in ("delivered", "deferred", "failed", "held")
         )
-    ready_count = None if depth is None else depth.ready
+    count = None if depth is None else depth.queued
     tone: Tone = "plain"
-    if role == "dead" and ready_count:
+    if role == "dead" and count:
         tone = "lost"
-    elif ready_count and depth is not None and not depth.consumers:
+    elif depth is not None and depth.ready and not depth.consumers:
         tone, note = "lost" if role in ("inbox", "outbox") else "later", "No consumers"
+    elif depth is not None and depth.unacked:
+        note += f", which holds {depth.unacked:,}"
+    elif role == "inbox" and _is_opaque(depth):
+        note += "; mtaq cannot tell how many it holds"
+    is_inbox = name == queue_options.rabbitmq_inbox
     return QueueAnswer(
-        name=name, role=role, note=note, messages=ready_count, in_per_minute=in_rate, out_per_minute=outgoing_rate,
-        oldest_s=estimate_inbox_age_s(state, now) if name == queue_options.rabbitmq_inbox else None,
+        name=name, role=role, note=note, messages=count, in_per_minute=in_rate, out_per_minute=outgoing_rate,
+        oldest_s=estimate_inbox_age_s(state, now) if is_inbox else get_oldest_age_s(depth, now),
         readers=None if depth is None else depth.consumers, trend=state.queues.trend(name), tone=tone,
     )  # fmt: skip
+
+
+def _is_opaque(depth: QueueDepth | None) -> bool:
+    return depth is not None and depth.unacked is None
 
 
 def _describe_role(state: ConsoleState, name: str) -> tuple[QueueRole, str]:
@@ -114,8 +124,14 @@ def _build_headline(state: ConsoleState, rows: list[QueueAnswer]) -> Headline:
     for row in rows:
         if row.role == "inbox" and (row.oldest_s or 0) > MAX_INBOX_AGE_S:
             return Headline(text="Your script is falling behind.", more=delayed_text, tone="later")
-        if row.role in ("results", "other") and row.messages and (state.queues.growth(row.name) or 0) >= MIN_GROWTH:
+        is_growing = row.messages and (state.queues.growth(row.name) or 0) >= MIN_GROWTH
+        if row.role in ("results", "other") and (is_growing or (row.oldest_s or 0) > MAX_INBOX_AGE_S):
             return Headline(text=f"The consumer of {row.name} is falling behind.", more=delayed_text, tone="later")
+    if any(row.role == "inbox" and _is_opaque(state.queues.depths.get(row.name)) for row in rows):
+        return Headline(
+            text="mtaq cannot tell whether your script is keeping up.",
+            more="It needs RabbitMQ's management API, or a script that uses mtaq.client.",
+        )
     return Headline(
         text=f"Your consumers are keeping up. {delayed_text if count else ''}".strip(), more=detail, tone="gone"
     )

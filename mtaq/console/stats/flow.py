@@ -56,14 +56,23 @@ def compute_out_rate(state: ConsoleState, name: str | None, in_rate: int | None)
         return None
     if not depth.consumers and growth > 0:
         return 0
-    return in_rate if not depth.ready and not growth else None
+    return in_rate if not depth.queued and not growth else None
 
 
 def estimate_inbox_age_s(state: ConsoleState, now: int) -> int | None:
-    """Estimate the age of the oldest inbox message, assuming that messages are consumed in arrival order."""
+    """Return the age of the oldest inbox message. If it is unknown, assume that messages leave in arrival order."""
     depth = get_current_depth(state, state.settings.queues.rabbitmq_inbox)
-    if depth is None or not depth.ready:
+    if depth is None or not depth.queued:
         return None if depth is None else 0
+    known_age_s = get_oldest_age_s(depth, now)
+    if depth.knows_oldest:
+        return known_age_s
     seconds = min(3600, now - state.traffic.since)
     arrivals = count_inbox_arrivals(state, now, seconds) if seconds > 0 else None
-    return None if arrivals is None else estimate_oldest_age_s(depth.ready, arrivals, 1)
+    estimate_s = None if arrivals is None else estimate_oldest_age_s(depth.queued, arrivals, 1)
+    return max((age_s for age_s in (known_age_s, estimate_s) if age_s is not None), default=None)
+
+
+def get_oldest_age_s(depth: QueueDepth | None, now: int) -> int | None:
+    """Return the age of the oldest message that the broker or a script has reported."""
+    return None if depth is None or depth.oldest is None else max(int(now - depth.oldest.queued_at), 0)

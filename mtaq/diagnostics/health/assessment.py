@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from mtaq.diagnostics.certificates import EXPIRY_WARNING
 from mtaq.diagnostics.finding import ERROR, WARNING
-from mtaq.diagnostics.health import backlog, delivery, outages, source_ips
+from mtaq.diagnostics.health import backlog, delivery, outages, scripts, source_ips
 from mtaq.diagnostics.health.observation import Disk, Observation
 from mtaq.diagnostics.health.problem import Problem
 
@@ -62,7 +62,7 @@ CHECKS: tuple[Callable[[Observation], Iterator[Problem]], ...] = (
     outages.check_tokens,
     backlog.check_pauses,
     backlog.check_outbox,
-    backlog.check_inbox,
+    scripts.check_scripts,
     source_ips.check_owners,
     delivery.check_stuck_mail,
     delivery.check_rejections,

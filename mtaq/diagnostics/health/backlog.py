@@ -14,47 +14,11 @@ from mtaq.state.rules.route import DEFAULT_ROUTE
 from mtaq.state.rules.throttle import Throttle
 from mtaq.state.scopes import Scope
 
-#: The script is behind when the inbox holds more mail than arrived in this time.
-MAX_INBOX_AGE_S = 60
 #: Reading results is optional, so a result queue without consumers is a problem only from this size.
 MAX_UNREAD_RESULTS = 1000
 MAX_THROTTLES = 5
 #: The connection limit has normally recovered this long after the last backoff.
 BACKOFF_TTL_S = 300
-
-
-def check_inbox(observation: Observation) -> Iterator[Problem]:
-    """Report a consumer script that has stopped or is too slow."""
-    queue_settings = observation.settings.queues
-    inbox = queue_settings.rabbitmq_inbox
-    depth = observation.queues.depths.get(inbox) if inbox and inbox != queue_settings.rabbitmq_outbox else None
-    if depth is None or not depth.ready:
-        return
-    text = f"{count_messages(depth.ready)} waiting in {inbox}."
-    if not depth.consumers:
-        yield Problem(
-            rule="inbox", severity=ERROR, title="No consumer script is reading the inbox", text=text,
-            fix="Start your consumer script, or check its log for errors.", messages=depth.ready,
-        )  # fmt: skip
-    elif _is_inbox_behind(observation, depth.ready):
-        yield Problem(
-            rule="inbox", severity=WARNING, title="Your script is falling behind", text=text,
-            fix="Check whether the script hangs, or run more copies of it.", messages=depth.ready,
-        )  # fmt: skip
-
-
-def _is_inbox_behind(observation: Observation, ready_count: int) -> bool:
-    recent_mail, now = observation.mail, observation.now
-    arrivals = [
-        arrival for arrival in recent_mail.arrivals if observation.settings.queues.rabbitmq_inbox in arrival.queues
-    ]
-    since = max(now - MAX_INBOX_AGE_S, recent_mail.arrivals_since)
-    recent_count = sum(arrival.recipients for arrival in arrivals if arrival.at >= since)
-    if (
-        recent_mail.arrivals_since > now - MAX_INBOX_AGE_S
-    ):  # only the last few seconds were read, so compare with their rate
-        return ready_count * max(now - since, 1.0) > recent_count * MAX_INBOX_AGE_S > 0
-    return ready_count > recent_count and sum(arrival.recipients for arrival in arrivals) > recent_count
 
 
 def check_outbox(observation: Observation) -> Iterator[Problem]:

@@ -20,7 +20,7 @@ CACHE_S = 2.0
 HEALTH_METRICS = {
     "mtaq_health_problems": ("Problems found by the health assessment, by severity.", "severity"),
     "mtaq_concerns": ("Problems found by the health assessment, by check.", "rule"),
-    "mtaq_queue_messages": ("Messages in a queue, including delayed ones.", "queue"),
+    "mtaq_queue_messages": ("Messages in a queue, including delayed ones and those that a script holds.", "queue"),
     "mtaq_queue_ready": ("Messages in a queue that are due and that no consumer holds.", "queue"),
     "mtaq_queue_consumers": ("Consumers attached to a queue.", "queue"),
 }
@@ -33,7 +33,7 @@ def build_gauges(problems: Sequence[Problem], queues: QueueStatus) -> list[Compu
     values: dict[str, Mapping[str, float]] = {
         "mtaq_health_problems": {"error": 0, "warning": 0} | Counter(problem.level for problem in problems),
         "mtaq_concerns": Counter(problem.check for problem in problems),
-        "mtaq_queue_messages": {name: depth.ready + sum(depth.delayed.values()) for name, depth in depths.items()},
+        "mtaq_queue_messages": {name: depth.queued + sum(depth.delayed.values()) for name, depth in depths.items()},
         "mtaq_queue_ready": {name: depth.ready for name, depth in depths.items()},
         "mtaq_queue_consumers": {name: depth.consumers for name, depth in depths.items()},
     }

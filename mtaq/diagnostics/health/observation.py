@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from mtaq.broker.address import EmbeddedAddress, parse_addresses
 from mtaq.broker.connect import connection
-from mtaq.broker.setup import required_queues
+from mtaq.broker.setup import read_depths
 from mtaq.cluster.database import SharedDatabase
 from mtaq.cluster.ip_owners import IpOwners, UnavailableIp, relay_name
 from mtaq.config import Settings
@@ -160,7 +160,7 @@ async def _read_depths(settings: Settings) -> QueueStatus:
             return QueueStatus({})
         # The outer timeout ends the wait for a hung broker to confirm that the connection is closed.
         async with asyncio.timeout(TIMEOUT_S + 1), asyncio.timeout(TIMEOUT_S), connection(settings) as broker:
-            return QueueStatus(await broker.depths([spec.name for spec in required_queues(settings)]))
+            return QueueStatus(await read_depths(settings, broker))
     except (MtaqError, OSError) as error:
         return QueueStatus({}, _describe_error(error))
 

@@ -59,11 +59,17 @@ class Attempt(NamedTuple):
 
 
 class Arrival(NamedTuple):
-    """An inbound SMTP transaction. Each recipient's message went to one of the listed queues."""
+    """An SMTP transaction or an injected message. Each recipient's message went to one of the listed queues.
+
+    Attributes:
+        is_transaction: Whether *id* lacks the recipient number.
+    """
 
     at: float
     queues: Sequence[str]
     recipients: int
+    id: str
+    is_transaction: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,8 +140,14 @@ def _read_tail(path: Path, start: int, end: int) -> tuple[float, list[Attempt | 
 
 def _parse_event(record: Record) -> Attempt | Arrival | None:
     name = record["event"]
-    if name == "message.accepted":
-        return Arrival(_to_unix_time(record["at"]), record.get("queue", "").split(), int(record.get("recipients", 1)))
+    if name in ("message.accepted", "message.injected"):
+        return Arrival(
+            at=_to_unix_time(record["at"]),
+            queues=record.get("queue", "").split(),
+            recipients=int(record.get("recipients", 1)),
+            id=record.get("message_id", ""),
+            is_transaction=name == "message.accepted",
+        )
     outcome = "removed" if name in _REMOVAL_EVENTS else _OUTCOMES.get(name)
     if outcome is None:
         return None

@@ -17,7 +17,7 @@ from mtaq.diagnostics.health.problem import Problem
 from mtaq.diagnostics.health.processes import ProcessHealth, WorkerHealth
 from mtaq.diagnostics.health.recent_mail import read_recent_mail
 from mtaq.localdb.disk_space import DiskSpace
-from mtaq.model.queue_message import QueueDepth
+from mtaq.model.queue_message import OldestMessage, QueueDepth
 from mtaq.net.run_directory import RunningSupervisor
 from mtaq.state.rules.pause import Pause
 from mtaq.state.rules.throttle import Limits, Throttle
@@ -172,6 +172,31 @@ def test_a_slow_script(scene: Scene) -> None:
     assert scene.levels() == {}
     scene.depths["inbox"] = QueueDepth(4, 1)
     assert scene.levels() == {"inbox": "warning"}
+
+
+@pytest.mark.parametrize(("age_s", "expected"), [(50, []), (70, [True])])
+def test_one_unacknowledged_message_is_reported_after_a_minute(scene, age_s, expected):
+    scene.record("message.accepted", 300, 5, queue="inbox")  # stored by the script long ago
+    oldest = OldestMessage("held.1", scene.seen.now - age_s)
+    scene.depths["inbox"] = QueueDepth(0, 1, unacked=1, unacked_ids=frozenset({"held.1"}), oldest=oldest)
+    assert ["held.1" in problem.text for problem in scene.problems()] == expected
+
+
+def test_stuck_message_is_inferred_from_a_count(scene):
+    scene.record("message.accepted", 100, queue="inbox", message_id="stuck")
+    scene.record("message.accepted", 30, queue="inbox", message_id="later")
+    scene.depths["inbox"] = QueueDepth(0, 1, unacked=1)
+    assert scene.levels() == {}
+    scene.record("delivery.delivered", 29, message_id="later.1")
+    assert ["stuck.1" in problem.text for problem in scene.problems()] == [True]
+
+
+def test_stale_count_does_not_blame_mail_that_the_script_kept(scene):
+    scene.record("message.accepted", 100, queue="inbox", message_id="kept")
+    scene.record("message.accepted", 4, queue="inbox", message_id="later")
+    scene.record("delivery.delivered", 3, message_id="later.1")
+    scene.depths["inbox"] = QueueDepth(0, 1, unacked=1)
+    assert scene.levels() == {}
 
 
 def test_unread_queues(scene: Scene) -> None:
