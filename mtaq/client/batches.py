@@ -116,7 +116,9 @@ class BatchConsumption:
             return [first_message] if first_message else []
         messages, deadline = [first_message], asyncio.get_running_loop().time() + self._wait_s
         try:
-            while len(messages) < self._max_size and (message := await self._messages.next(deadline)) is not None:
+            while len(messages) < self._max_size:
+                if (message := await self._messages.next(deadline, fills_batch=True)) is None:
+                    break
                 if message.tries:
                     self._retry_batches.append([message])
                 else:

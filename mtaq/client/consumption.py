@@ -23,6 +23,7 @@ import orjson
 
 from mtaq.broker import Broker
 from mtaq.client.forwarding import ForwardWindow, Publication
+from mtaq.client.isolation import Isolation, release_on_sigterm
 from mtaq.client.message import (
     DUE_HEADER,
     RETRY_HEADERS,
@@ -30,8 +31,9 @@ from mtaq.client.message import (
     FailureHandler,
     Message,
 )
-from mtaq.client.prefetch import PrefetchBuffer
+from mtaq.client.prefetch import DEFAULT_PREFETCH, PrefetchBuffer
 from mtaq.client.renamed import renamed_arguments
+from mtaq.client.unacked import TrackedDelivery, UnackedMessages
 from mtaq.model.errors import (
     AccessRefused,
     BrokerError,
@@ -88,14 +90,16 @@ class Consumption:
         self._wait_s = wait_s
         self._retry_delays_s = retry_delays_s
         self._message_factory = message_factory
-        self._prefetch_buffer = PrefetchBuffer(broker, queue, prefetch)
+        self.unacked = UnackedMessages()
+        self._isolation = Isolation(put, broker, queue, dead, self.unacked, max_suspects=prefetch or DEFAULT_PREFETCH)
+        self._prefetch_buffer = PrefetchBuffer(broker, queue, prefetch, self.unacked)
         self._forward_window = ForwardWindow(
             forward or (lambda item: put(item.queue, item.queue_message)), self._handle_forward_failure
         )
         self._has_forward_failed = False
         self._pending_error: Exception | None = None
         self._last_outage_log_at = -math.inf
-        self._held_deliveries: dict[int, QueueDelivery] = {}  # messages not yet due, keyed by id()
+        self._held_deliveries: dict[int, TrackedDelivery] = {}  # messages not yet due, keyed by id()
         self._start_lock = asyncio.Lock()
         self._stopped = asyncio.Event()
 
@@ -113,9 +117,16 @@ class Consumption:
         """Whether the iteration has been stopped."""
         return self._stopped.is_set()
 
+    @property
+    def is_consuming(self) -> bool:
+        """Whether the broker has been asked to deliver messages."""
+        return self._prefetch_buffer.is_consuming
+
     @renamed_arguments(give_up="deadline")
-    async def next(self, deadline: float | None = None) -> Message | None:
+    async def next(self, deadline: float | None = None, *, fills_batch: bool = False) -> Message | None:
         """Return the next message, or ``None`` when stopped or when *deadline* (event loop time) passes.
+
+        With *fills_batch*, also return ``None`` if the next message may not be processed together with the last one.
 
         Raises:
             BrokerError: The queue does not exist, or the broker rejected a forwarded message.
@@ -125,6 +136,8 @@ class Consumption:
                 if not self._prefetch_buffer.is_started and await self._wait_for_queue():
                     self._prefetch_buffer.start()
         while not self._stopped.is_set():
+            if fills_batch and self._isolation.is_exclusive:
+                return None
             try:
                 delivery = await self._next_delivery(deadline)
             except TimeoutError:
@@ -132,6 +145,14 @@ class Consumption:
             if self._stopped.is_set():
                 self._prefetch_buffer.put(delivery)  # wakes the next task, or is requeued below
             elif delivery is not None and not await self._hold_if_not_due(delivery):
+                if self._isolation.applies_to(delivery):
+                    if fills_batch and self._isolation.would_wait(delivery):
+                        self._prefetch_buffer.put_back(delivery)
+                        return None
+                    if not await self._isolation.admit(delivery, self._stopped):
+                        continue
+                    release_on_sigterm(delivery)
+                delivery.is_handed_out = True
                 message = await self._parse_or_dead_letter(delivery)
                 if message is not None:
                     return message
@@ -144,7 +165,7 @@ class Consumption:
         """Whether a prefetched message can be taken without waiting."""
         return not (self._prefetch_buffer.is_empty or self._forward_window.is_full or self.is_stopped)
 
-    async def _next_delivery(self, deadline: float | None) -> QueueDelivery | None:
+    async def _next_delivery(self, deadline: float | None) -> TrackedDelivery | None:
         if self.has_ready_message:
             return await self._prefetch_buffer.get()
         if deadline is None and not self._forward_window.is_empty:
@@ -154,7 +175,7 @@ class Consumption:
             await self._forward_window.wait_for_room()
             return await self._prefetch_buffer.get()
 
-    async def _hold_if_not_due(self, delivery: QueueDelivery) -> bool:
+    async def _hold_if_not_due(self, delivery: TrackedDelivery) -> bool:
         """Withhold a message that is stale or not yet due; return whether it was withheld."""
         was_held = self._held_deliveries.pop(id(delivery), None) is not None
         if delivery.is_stale:  # its connection was lost, so the broker will redeliver it
@@ -172,7 +193,7 @@ class Consumption:
             asyncio.get_running_loop().call_later(min(remaining_s, _MAX_HOLD_S), self._release_held, delivery)
         return True
 
-    def _release_held(self, delivery: QueueDelivery) -> None:
+    def _release_held(self, delivery: TrackedDelivery) -> None:
         if id(delivery) in self._held_deliveries:  # otherwise it was requeued
             self._prefetch_buffer.put(delivery)
 
@@ -183,6 +204,7 @@ class Consumption:
         # Acknowledge first: a quorum queue can ignore acks that follow many requeues just before the channel closes.
         await self._forward_window.drain()
         await self._requeue_prefetched()
+        await self._isolation.drain()
 
     def raise_forward_error(self) -> None:
         """Raise the error from the failed ``forward`` that stopped this consumer, unless it was already raised."""

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import deque
 
 from mtaq.broker import Broker
 from mtaq.broker.port import Consumer
+from mtaq.client.unacked import TrackedDelivery, UnackedMessages
 from mtaq.model.queue_message import QueueDelivery
 
 DEFAULT_PREFETCH = 100
@@ -28,12 +30,14 @@ class PrefetchBuffer:
         prefetch: A fixed prefetch count. ``None`` starts at ``DEFAULT_PREFETCH`` and applies the byte limit.
     """
 
-    def __init__(self, broker: Broker, queue: str, prefetch: int | None) -> None:
+    def __init__(self, broker: Broker, queue: str, prefetch: int | None, unacked: UnackedMessages) -> None:
+        self._unacked = unacked
         self._broker = broker
         self._queue = queue
         self._is_adaptive = prefetch is None
         self._prefetch_count = DEFAULT_PREFETCH if prefetch is None else prefetch
-        self._deliveries: asyncio.Queue[QueueDelivery | None] = asyncio.Queue()
+        self._deliveries: asyncio.Queue[TrackedDelivery | None] = asyncio.Queue()
+        self._put_back: deque[TrackedDelivery] = deque()
         self._size_bytes = 0
         self._consumer: Consumer | None = None
         self._adjustment_task: asyncio.Task[None] | None = None
@@ -47,7 +51,12 @@ class PrefetchBuffer:
     @property
     def is_empty(self) -> bool:
         """Whether the buffer is empty, so that ``get`` would wait."""
-        return self._deliveries.empty()
+        return self._deliveries.empty() and not self._put_back
+
+    @property
+    def is_consuming(self) -> bool:
+        """Whether the broker has been asked to deliver messages."""
+        return self._consumer is not None
 
     def start(self) -> None:
         """Start consuming."""
@@ -62,12 +71,16 @@ class PrefetchBuffer:
             await asyncio.wait([self._adjustment_task])
         await self._stop_consumer()
 
-    def put(self, delivery: QueueDelivery | None) -> None:
+    def put(self, delivery: TrackedDelivery | None) -> None:
         """Add a message, or ``None`` to wake a waiting task."""
         self._size_bytes += 0 if delivery is None else len(delivery.body)
         self._deliveries.put_nowait(delivery)
         if delivery is None or self._deliveries.qsize() * 2 >= self._prefetch_count:
             self._has_batch.set()
+
+    def put_back(self, delivery: TrackedDelivery) -> None:
+        """Undo a ``get``. This wakes no task, so the caller must call ``get`` again later."""
+        self._put_back.append(delivery)
 
     async def linger(self) -> None:
         """Wait briefly for the buffer to reach half of the prefetch count."""
@@ -77,14 +90,16 @@ class PrefetchBuffer:
                 async with asyncio.timeout(LINGER_S):
                     await self._has_batch.wait()
 
-    async def get(self) -> QueueDelivery | None:
+    async def get(self) -> TrackedDelivery | None:
         """Remove and return the oldest entry, waiting for one if necessary."""
+        if self._put_back:
+            return self._put_back.popleft()
         delivery = await self._deliveries.get()
         self._size_bytes -= 0 if delivery is None else len(delivery.body)
         return delivery
 
     def _receive(self, delivery: QueueDelivery) -> None:
-        self.put(delivery)
+        self.put(self._unacked.track(delivery))
         if not self._is_adaptive or len(delivery.body) * DEFAULT_PREFETCH <= MAX_BUFFERED_BYTES:
             return
         self._saw_large_message = True

@@ -27,6 +27,7 @@ from mtaq.client.mail import build_outbox_messages
 from mtaq.client.message import Message
 from mtaq.client.prefetch import DEFAULT_PREFETCH
 from mtaq.client.renamed import renamed_arguments
+from mtaq.client.reporter import StatusReporter
 from mtaq.client.results import DeliveryResult
 from mtaq.config.storage import parse_storage_address
 from mtaq.model.errors import BadMessage, ConfigError, TopologyMismatch
@@ -69,7 +70,8 @@ async def connect(
     store = _open_store(storage_from_environment() if storage is None else storage, timeout_s)
     broker = open_broker(options)
     await broker.start()
-    queues = Queues(broker, timeout_s=timeout_s, store=store, options=options)
+    reporter = None if isinstance(options.addresses, EmbeddedAddress) else StatusReporter(options)
+    queues = Queues(broker, timeout_s=timeout_s, store=store, options=options, reporter=reporter)
     try:
         try:
             yield queues
@@ -78,6 +80,8 @@ async def connect(
         queues.raise_forward_error()
     finally:
         await broker.close()
+        if reporter is not None:
+            await reporter.close()
         if store is not None:
             await store.close()
 
@@ -111,7 +115,9 @@ class Queues:
         timeout_s: float,
         store: MessageStore | None = None,
         options: BrokerOptions | None = None,
+        reporter: StatusReporter | None = None,
     ) -> None:
+        self._reporter = reporter
         self._options = options
         self._broker = broker
         self._store = store
@@ -220,6 +226,8 @@ class Queues:
             store=self._store,
         )
         self._consumptions.append(consumption)
+        if self._reporter is not None:
+            self._reporter.add(queue, consumption)
         if self._stopping:
             consumption.stop()
         return consumption if batch is None else BatchConsumption(consumption, size=batch, wait_s=batch_wait_s)

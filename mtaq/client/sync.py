@@ -24,6 +24,7 @@ from mtaq.client import queues as async_queues
 from mtaq.client import results as async_results
 from mtaq.client.consumption import DEFAULT_RETRY_DELAYS_S, Consumption
 from mtaq.client.environment import address_from_environment
+from mtaq.client.isolation import release_on_sigterm
 from mtaq.client.renamed import renamed_arguments
 from mtaq.model.errors import (
     BadMessage,
@@ -261,6 +262,7 @@ class Queues:
                 yield from self._iterate(consumption)
             else:
                 while (item := self._loop.run(consumption.next())) is not None:
+                    release_on_sigterm(item[0].consumed)
                     yield MessageBatch(self._loop, item)
         finally:
             if self._loop.is_open:  # otherwise closing the connection has requeued everything
@@ -270,6 +272,7 @@ class Queues:
         chunk: deque[async_message.Message] = deque()
         try:
             while self._loop.run(_fetch_chunk(consumption, chunk)):
+                release_on_sigterm(chunk[0].consumed)
                 while chunk:
                     message = chunk.popleft()
                     if self._stopping or consumption.is_stopped:
@@ -291,6 +294,7 @@ class Queues:
 
         try:
             while (result := self._loop.run(next_result())) is not None:
+                release_on_sigterm(result.message.consumed)
                 yield DeliveryResult.from_message(result.message)
         finally:
             if self._loop.is_open:
@@ -348,7 +352,7 @@ async def _fetch_chunk(consumption: Consumption, chunk: deque[async_message.Mess
         size_bytes += len(message.consumed.body)
         if len(chunk) >= _MAX_CHUNK_MESSAGES or size_bytes >= _MAX_CHUNK_BYTES or not consumption.has_ready_message:
             break
-        message = await consumption.next(deadline=0)
+        message = await consumption.next(deadline=0, fills_batch=True)
     return bool(chunk)
 
 

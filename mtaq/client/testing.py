@@ -27,6 +27,7 @@ from mtaq.client.consumption import Consumption
 from mtaq.client.encoding import encode_new_message, new_copy_id
 from mtaq.client.mail import find_sender
 from mtaq.client.message import Message
+from mtaq.client.unacked import TrackedDelivery
 from mtaq.mime.recipients import extract_recipients
 from mtaq.model.codec import encode_content
 from mtaq.model.errors import UnconfirmedPublish
@@ -110,7 +111,7 @@ def run_script(
         broker.add(inbox, _encode_inbox_message(message if isinstance(message, Message) else make_message(message)))
 
     class FiniteConsumption(Consumption):
-        async def _next_delivery(self, deadline: float | None) -> QueueDelivery | None:
+        async def _next_delivery(self, deadline: float | None) -> TrackedDelivery | None:
             if self._prefetch_buffer.is_empty:
                 await self._forward_window.drain()
             if self._prefetch_buffer.is_empty and deadline is None:
@@ -165,6 +166,7 @@ class _Delivery:
     """A ``QueueDelivery`` that is never redelivered, so that requeuing it cannot cause an endless loop."""
 
     redelivered = is_stale = False
+    interruptions = 0
 
     def __init__(self, queue: str, message: QueueMessage) -> None:
         self.queue = queue

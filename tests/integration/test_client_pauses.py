@@ -33,7 +33,7 @@ async def test_others_pass_what_rests(address: str, names: dict[str, str], monke
         assert seen == [0, 1, 2]
         (resting,) = await take(broker, names["inbox"])
         assert (orjson.loads(resting.body)["number"], resting.headers["tries"]) == (0, 1)
-        assert resting.headers["origin"] == "origin 0"
+        assert resting.publish_id == "origin 0"
 
 
 async def test_a_pause_outlives_the_script(address: str, names: dict[str, str]) -> None:

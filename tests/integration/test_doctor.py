@@ -29,7 +29,7 @@ from tests.support.dns_thread import running_dns
 from tests.support.instance import ROOT, Relay, Sink, free_port, wait_until
 from tests.support.patience import PATIENCE_S
 from tests.support.queues import parcel
-from tests.support.rabbitmq import RabbitNode, running_node
+from tests.support.rabbitmq import RabbitNode, managed_node
 
 Symptoms = dict[str, list[dict[str, str]]]
 
@@ -158,13 +158,8 @@ async def peek_repeatedly(node: RabbitNode, management: str, queue: str) -> list
 @pytest.fixture
 def managed() -> Iterator[tuple[RabbitNode, str]]:
     """A node of its own, since a policy is held against every queue that there is, and where its plugin listens."""
-    with running_node() as node:
-        port = free_port()
-        node.ctl(
-            "eval", f'application:set_env(rabbitmq_management, tcp_config, [{{port, {port}}}, {{ip, "127.0.0.1"}}]).'
-        )
-        node.tool("rabbitmq-plugins", "enable", "rabbitmq_management", timeout_s=240)
-        yield node, f"http://127.0.0.1:{port}"
+    with managed_node() as node_and_url:
+        yield node_and_url
 
 
 @pytest.mark.rabbitmq

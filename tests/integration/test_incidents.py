@@ -24,11 +24,12 @@ from typing import Any
 
 import pytest
 
+from mtaq.diagnostics.health.scripts import MAX_INBOX_AGE_S
 from tests.support.dns_server import DnsServer
 from tests.support.dns_thread import running_dns
 from tests.support.instance import ROOT, Program, Relay, Sink, free_port, wait_until
 from tests.support.patience import PATIENCE_S
-from tests.support.rabbitmq import running_node
+from tests.support.rabbitmq import managed_node, running_node
 from tests.support.verbs import run_verb
 
 pytestmark = pytest.mark.slow
@@ -40,7 +41,7 @@ ZONES: dict[str, Any] = {"relay.test": {"A": ["127.0.0.1"]}, "mx.test": {"A": ["
 class Installation:
     """A relay, its script and console, a DNS server and a remote server."""
 
-    def __init__(self, directory: Path, data: Path, dns: DnsServer, address: str = "") -> None:
+    def __init__(self, directory: Path, data: Path, dns: DnsServer, address: str = "", **options: object) -> None:
         self.directory, self.data, self.dns = directory, data, dns
         self.address = address or f"embedded://{data / 'queue'}"
         self.sink = Sink(directory, "--rule", "certificate: self-signed", "--rule", "login: ada:secret", keep=False)
@@ -48,7 +49,7 @@ class Installation:
         self.receive = Relay(
             directory, self.address, verb="receive", data_directory=data, dns_nameserver=f"127.0.0.1:{dns.port}",
             smtp_default_ips="127.0.0.1", delivery_port=self.sink.port, delivery_allow_private="true",
-            storage_address=f"dir://{directory / 'store'}", storage_threshold="1KB",
+            storage_address=f"dir://{directory / 'store'}", storage_threshold="1KB", **options,
         )  # fmt: skip
         self.config = ("--config", str(self.receive.configuration))
         self.deliver = Program(directory, "deliver", "deliver", *self.config, f"--metrics-port={free_port()}")
@@ -57,9 +58,11 @@ class Installation:
         self.sent = 0
         self._domains = (f"d{number}.test" for number in itertools.count())
 
-    def start_script(self) -> None:
-        """Start the consumer script."""
+    def start_script(self, source: str = "") -> None:
+        """Start the example script, or the given one."""
         command = [sys.executable, "-m", "mtaq.examples.inbox_to_outbox", "--address", self.address]
+        if source:
+            command = [sys.executable, "-c", source, self.address, str(self.directory)]
         with (self.directory / "script.log").open("ab") as log:
             self.script = subprocess.Popen(command, cwd=ROOT, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
 
@@ -155,7 +158,7 @@ def poll(condition: Any, what: str) -> Any:
 
 
 @contextlib.contextmanager
-def running_installation(directory: Path, address: str = "") -> Iterator[Installation]:
+def running_installation(directory: Path, address: str = "", **options: object) -> Iterator[Installation]:
     """Run everything, with the data on a small file system if we may mount one."""
     data = directory / "data"
     data.mkdir()
@@ -163,7 +166,7 @@ def running_installation(directory: Path, address: str = "") -> Iterator[Install
         mount = ["mount", "-t", "tmpfs", "-o", "size=96m", "tmpfs", str(data)]
         if subprocess.run(mount, capture_output=True, check=False).returncode == 0:
             stack.callback(subprocess.run, ["umount", "--lazy", str(data)], check=True)
-        site = Installation(directory, data, stack.enter_context(running_dns(ZONES)), address)
+        site = Installation(directory, data, stack.enter_context(running_dns(ZONES)), address, **options)
         for program in (site.sink, site.receive, site.deliver, site.console):
             stack.callback(program.cleanup)
             program.start()
@@ -335,4 +338,113 @@ def test_rabbitmq_down(tmp_path: Path) -> None:
         poll(lambda: site.api("now")["waiting"] is None, "the backlog to be unknown")
         node.ctl("start_app")
         site.start_script()
+        site.expect_healthy()
+
+
+#: Stores mail to "keep", dies on mail to "poison", and hangs or is slow while the file "hang" or "slow" exists.
+FAULTY_SCRIPT = """
+import asyncio, os, sys, time
+from mtaq.client import connect
+
+async def main():
+    async with connect(sys.argv[1]) as queues:
+        async for message in queues.consume("inbox"):
+            async with message:
+                while os.path.exists(sys.argv[2] + "/hang"):
+                    await asyncio.sleep(0.1)
+                if os.path.exists(sys.argv[2] + "/slow"):
+                    time.sleep(4)
+                if message.recipient.startswith("poison"):
+                    os._exit(137)
+                if not message.recipient.startswith("keep"):
+                    message.forward("outbox")
+
+asyncio.run(main())
+"""
+#: The same with a plain AMQP client, which reports nothing.
+PLAIN_AMQP_SCRIPT = """
+import asyncio, os, sys, aio_pika
+
+async def main():
+    channel = await (await aio_pika.connect(sys.argv[1])).channel()
+    async for message in (await channel.get_queue("inbox")).iterator():
+        while os.path.exists(sys.argv[2] + "/hang"):
+            await asyncio.sleep(0.1)
+        if os.path.exists(sys.argv[2] + "/slow"):
+            await asyncio.sleep(4)
+        if b"keep@" not in message.body:
+            await channel.default_exchange.publish(aio_pika.Message(message.body), "outbox")
+        await message.ack()
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize(
+    "broker", ["embedded", *(pytest.param(name, marks=pytest.mark.rabbitmq) for name in ("rabbitmq", "management"))]
+)
+def test_script_hung_slow_and_crashing(request: pytest.FixtureRequest, tmp_path: Path, broker: str) -> None:
+    """The incidents share one test, because a script is reported only after a minute."""
+    with contextlib.ExitStack() as stack:
+        address, options = request.getfixturevalue("rabbitmq").address if broker == "rabbitmq" else "", {}
+        if broker == "management":
+            node, options["rabbitmq_management"] = stack.enter_context(managed_node())
+            address = node.address
+        site = stack.enter_context(running_installation(tmp_path, address, **options))
+        site.stop_script()
+        site.start_script(PLAIN_AMQP_SCRIPT if broker == "management" else FAULTY_SCRIPT)
+        site.dns.zones = {**site.dns.zones, "one.test": {"MX": [[10, "mx.test"]]}}
+
+        def send(mailbox: str) -> str:
+            with smtplib.SMTP("127.0.0.1", site.receive.port, timeout=PATIENCE_S) as client:
+                client.sendmail("ada@relay.test", [f"{mailbox}@one.test"], "Subject: hello\r\n\r\nHello\r\n")
+            return poll(lambda: site.api(f"messages?query=to:{mailbox}@one.test")["rows"], "the message")[0]["id"]
+
+        def status_of(id: str) -> str:
+            return site.api(f"messages/{id}")["message"]["status"]
+
+        def find_alert() -> Any:
+            return next((each for each in site.api("now")["concerns"] if each["rule"] == "inbox"), None)
+
+        kept_id = send("keep")
+        poll(lambda: status_of(kept_id) == "consumed", "the stored message to be consumed")
+        site.expect_healthy()
+
+        (tmp_path / "hang").touch()
+        oldest_id = send("first")
+        site.sent += 1
+        time.sleep(MAX_INBOX_AGE_S - 5)
+        assert oldest_id in poll(find_alert, "the hung script")["text"]
+        assert status_of(oldest_id) == "awaiting_script"
+        assert [oldest_id in each["text"] for each in site.status()["problems"]] == [True]
+        assert oldest_id in site.run("doctor").stdout
+        assert 'mtaq_concerns{rule="inbox"} 1' in site.metrics()
+        assert "falling behind" in site.api("queues")["headline"]["text"]
+        assert 'mtaq_queue_messages{queue="inbox"} 1' in site.metrics()
+
+        site.send()
+        poll(lambda: find_alert()["messages"] == MESSAGES + 1, "unacknowledged mail to be counted")
+        assert {each["name"]: each["amount"] for each in site.api("now")["line"]}["inbox"] == MESSAGES + 1
+        time.sleep(MAX_INBOX_AGE_S - 20)
+        (tmp_path / "hang").rename(tmp_path / "slow")
+        poll(lambda: status_of(oldest_id) == "delivered", "the script to make progress")
+        poll(lambda: (alert := find_alert()) and oldest_id not in alert["text"], "the slow script")
+        (tmp_path / "slow").unlink()
+        site.expect_healthy()
+
+        site.stop_script()
+        poison_id = send("poison")
+        site.send()
+
+        def run_script() -> bool:
+            """Start the script, and return whether it survives until the poison message is dead-lettered."""
+            site.start_script(FAULTY_SCRIPT)
+            poll(lambda: site.script.poll() is not None or status_of(poison_id) == "dead_letter", "a crash")
+            return site.script.poll() is None
+
+        assert not run_script()
+        assert poison_id in poll(find_alert, "the crashed script")["text"]
+        assert any(run_script() for _ in range(10))
+        poll(lambda: [each["rule"] for each in site.status()["problems"]] == ["dead"], "only the dead letter")
+        assert site.run("queue", "purge", "dead", "--yes").returncode == 0
         site.expect_healthy()

@@ -405,6 +405,16 @@ def running_node(directory: Path | None = None, *, settings: str = "") -> Iterat
         yield node
 
 
+@contextlib.contextmanager
+def managed_node() -> Iterator[tuple[RabbitNode, str]]:
+    """Run a temporary node with the management plugin; yield it and the URL of its API."""
+    with running_node() as node:
+        port = free_port()
+        node.evaluate(f'application:set_env(rabbitmq_management, tcp_config, [{{port, {port}}}, {{ip, "127.0.0.1"}}]).')
+        node.tool("rabbitmq-plugins", "enable", "rabbitmq_management", timeout_s=240)
+        yield node, f"http://127.0.0.1:{port}"
+
+
 def _stop_on_sigterm() -> None:
     def leave(_signal: int, _frame: object) -> None:
         raise SystemExit(0)

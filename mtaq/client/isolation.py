@@ -1,0 +1,222 @@
+"""Find and dead-letter a message that kills the script, without blaming the messages that were prefetched with it.
+
+A dead process reports nothing, so the evidence is what the broker redelivers, which it does in the original order.
+
+1. Messages that were interrupted repeatedly are republished as *suspects*, with a ``crashes`` header of 0.
+2. A suspect is processed alone, after every earlier message is acknowledged.
+3. If the script dies then, that suspect is the first message to be redelivered. It is republished with a higher count,
+   so the others overtake it, and dead-lettered at ``MAX_CRASHES``.
+
+A suspect that the script returns in an orderly way loses its count.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import logging
+import os
+import signal
+import threading
+from collections.abc import Awaitable, Callable, Mapping
+from types import FrameType
+
+from mtaq.broker import Broker
+from mtaq.client.unacked import TrackedDelivery, UnackedMessages
+from mtaq.model.errors import BrokerError
+from mtaq.model.queue_message import OUTBOX_TYPE, REDELIVERED_HEADER, QueueDelivery, QueueMessage, QueueSpec
+from mtaq.telemetry.tasks import BackgroundTasks
+
+#: AMQP header of a suspect: how often the script has died while processing it alone.
+CRASHES_HEADER = "crashes"
+MAX_CRASHES = 5
+#: One interruption is an ordinary restart.
+_SUSPECT_AFTER_INTERRUPTIONS = 2
+#: A script that keeps a message for longer, perhaps to acknowledge several at once, cannot process messages alone.
+MAX_WAIT_S = 60.0
+_POLL_INTERVAL_S = 0.005
+
+_log = logging.getLogger("mtaq.client")
+
+
+class Isolation:
+    """Decides when one consumer's script may have a redelivered message or a suspect.
+
+    Args:
+        max_suspects: How many consecutive messages may become suspects. A scan makes a whole queue look redelivered.
+    """
+
+    def __init__(
+        self,
+        publish: Callable[[str, QueueMessage], Awaitable[None]],
+        broker: Broker,
+        queue: str,
+        dead_letter_queue: str,
+        unacked: UnackedMessages,
+        *,
+        max_suspects: int,
+    ) -> None:
+        self._publish = publish
+        self._broker = broker
+        self._queue = queue
+        self._dead_letter_queue = dead_letter_queue
+        self._unacked = unacked
+        self._max_suspects = max_suspects
+        self._lock = asyncio.Lock()
+        self._admitting_count = 0
+        self._redelivered_count = 0  # consecutive messages, up to the latest one
+        self._suspect: TrackedDelivery | None = None  # the latest message, if it was a suspect
+        self._is_enabled = True
+        self._releases = BackgroundTasks()
+        self._exit_task: asyncio.Task[None] | None = None
+
+    @property
+    def is_exclusive(self) -> bool:
+        """Whether the next message may have to wait until the script has finished the others."""
+        return self._suspect is not None or self._admitting_count > 0
+
+    def would_wait(self, delivery: TrackedDelivery) -> bool:
+        """Return whether ``admit`` may wait for the messages that the script has."""
+        return self.is_exclusive or _get_crashes(delivery) is not None
+
+    def applies_to(self, delivery: TrackedDelivery) -> bool:
+        """Return whether *delivery* must pass ``admit``."""
+        return delivery.redelivered or self._redelivered_count > 0 or self.would_wait(delivery)
+
+    async def admit(self, delivery: TrackedDelivery, stopped: asyncio.Event) -> bool:
+        """Wait until the script may have *delivery*. Return ``False`` if it was settled here instead."""
+        crashes = _get_crashes(delivery)
+        self._admitting_count += 1
+        try:
+            async with self._lock:
+                self._redelivered_count = self._redelivered_count + 1 if delivery.redelivered else 0
+                if self._is_enabled and await self._set_aside(delivery, crashes):
+                    return False
+                if self._is_enabled and (crashes is not None or self._suspect is not None):
+                    await self._wait_until_idle(stopped)
+                if crashes:
+                    delivery.on_requeue = self._start_release
+                if stopped.is_set() or delivery.is_stale:
+                    delivery.requeue()
+                    return False
+                self._suspect = None if crashes is None else delivery
+                if crashes == MAX_CRASHES - 1:
+                    loop = asyncio.get_running_loop()
+                    delivery.on_sigterm = functools.partial(loop.call_soon_threadsafe, self._start_exit, delivery)
+                return True
+        except BaseException:
+            delivery.requeue()
+            raise
+        finally:
+            self._admitting_count -= 1
+
+    async def drain(self) -> None:
+        """Wait until the suspects that were requeued are back in the queue."""
+        await self._releases.wait()
+
+    async def _set_aside(self, delivery: TrackedDelivery, crashes: int | None) -> bool:
+        """Make an interrupted message a suspect, or count a suspect's crash; return whether it was republished."""
+        if delivery.interruptions == 0:
+            return False
+        if crashes is None:
+            is_repeated = delivery.interruptions is None or delivery.interruptions >= _SUSPECT_AFTER_INTERRUPTIONS
+            is_suspect = is_repeated and self._redelivered_count <= self._max_suspects
+            return is_suspect and await self._republish(delivery, self._queue, {CRASHES_HEADER: 0})
+        has_survived = self._suspect is not None and self._suspect.publish_id == delivery.publish_id
+        if self._redelivered_count > 1 or has_survived:
+            return False
+        crashes += 1
+        name = delivery.correlation_id or delivery.publish_id
+        _log.warning("the script died while processing message %s (%d of %d times)", name, crashes, MAX_CRASHES)
+        if crashes < MAX_CRASHES:
+            return await self._republish(delivery, self._queue, {CRASHES_HEADER: crashes})
+        reason = f"the script died {crashes} times while processing this message"
+        return await self._republish(delivery, self._dead_letter_queue, {"reason": reason, "queue": self._queue})
+
+    async def _republish(self, delivery: TrackedDelivery, queue: str, headers: Mapping[str, str | int]) -> bool:
+        """Replace a message with a copy at the back of *queue*; return whether that worked."""
+        kept_headers = {name: value for name, value in delivery.headers.items() if name != CRASHES_HEADER}
+        copy = QueueMessage(
+            body=delivery.body,
+            type=delivery.type or OUTBOX_TYPE,
+            correlation_id=delivery.correlation_id,
+            publish_id=delivery.publish_id or None,
+            priority=delivery.priority,
+            headers={**kept_headers, REDELIVERED_HEADER: True, **headers},
+        )
+        try:
+            await self._publish(queue, copy)
+        except BrokerError as error:  # a full queue must still be consumed
+            _log.warning("cannot move message %s to the back of %s: %s", delivery.correlation_id, queue, error)
+            return False
+        delivery.ack()
+        await self._flush_acks()
+        return True
+
+    async def _wait_until_idle(self, stopped: asyncio.Event) -> None:
+        try:
+            async with asyncio.timeout(MAX_WAIT_S):
+                while not stopped.is_set() and any(each.is_handed_out for each in self._unacked.snapshot()):  # noqa: ASYNC110  # rare, so acks need not signal
+                    await asyncio.sleep(_POLL_INTERVAL_S)
+        except TimeoutError:
+            self._is_enabled = False
+            _log.warning("a message has been unacknowledged for %g s; no longer isolating redeliveries", MAX_WAIT_S)
+        await self._flush_acks()
+
+    async def _flush_acks(self) -> None:
+        """Make a round trip to the broker, behind the acks, which are sent in the background."""
+        with contextlib.suppress(BrokerError):
+            await self._broker.declare([QueueSpec(name=self._queue)])  # a script's connection only verifies
+
+    def _start_release(self, delivery: TrackedDelivery) -> None:
+        self._releases.start(self._release(delivery))
+
+    async def _release(self, delivery: TrackedDelivery) -> None:
+        if not await self._republish(delivery, self._queue, {}):
+            delivery.requeue()
+
+    def _start_exit(self, delivery: TrackedDelivery) -> None:
+        if delivery.on_requeue is not None:
+            delivery.requeue()
+        self._exit_task = asyncio.create_task(self.drain())
+        self._exit_task.add_done_callback(lambda _: os.kill(os.getpid(), signal.SIGTERM))
+
+
+def release_on_sigterm(delivery: QueueDelivery) -> None:
+    """During a suspect's last try, delay SIGTERM until it is requeued, so that a deployment does not count as a crash.
+
+    This does nothing for other messages, or outside the main thread.
+    """
+    if not isinstance(delivery, TrackedDelivery) or (on_sigterm := delivery.on_sigterm) is None:
+        return
+    previous_handler = signal.getsignal(signal.SIGTERM)
+    if threading.current_thread() is not threading.main_thread() or previous_handler in (None, signal.SIG_IGN):
+        return
+    script_task = _get_current_task()
+
+    def handle(signum: int, frame: FrameType | None) -> None:
+        signal.signal(signum, previous_handler)
+        if delivery.is_unacked:
+            on_sigterm()
+            if script_task is not None and _get_current_task() is script_task:
+                raise asyncio.CancelledError  # the script is blocking the event loop
+        elif callable(previous_handler):
+            previous_handler(signum, frame)
+        else:
+            signal.raise_signal(signum)
+
+    signal.signal(signal.SIGTERM, handle)
+
+
+def _get_current_task() -> object:
+    try:
+        return asyncio.current_task()
+    except RuntimeError:  # a synchronous script
+        return None
+
+
+def _get_crashes(delivery: TrackedDelivery) -> int | None:
+    """Return the count of a suspect, or ``None`` for any other message."""
+    crashes = delivery.headers.get(CRASHES_HEADER)
+    return crashes if isinstance(crashes, int) else None
