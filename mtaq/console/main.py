@@ -11,6 +11,7 @@ import ctypes
 import gc
 import ssl
 import sys
+import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -25,6 +26,7 @@ from mtaq.config.console import ConsoleOptions
 from mtaq.console.app import create_app
 from mtaq.console.console import Console
 from mtaq.console.proxy import apply_forwarded_headers
+from mtaq.localdb.temp_files import has_temp_directory
 from mtaq.model.errors import ConfigError
 from mtaq.net.certificates import ServerTls, TlsOptions
 from mtaq.net.listeners import Listener
@@ -68,6 +70,8 @@ class WebConsole:
             OSError: Another console is already running for this instance.
         """
         sys.setswitchinterval(SWITCH_INTERVAL_S)
+        if not has_temp_directory():  # uploads are spooled to unnamed temporary files
+            tempfile.tempdir = self._settings.process.data_directory
         tasks = BackgroundTasks(self._events)
         tasks.start(trim_memory_loop())
         console = Console(self._settings, self._events)

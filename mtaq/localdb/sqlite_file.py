@@ -22,6 +22,7 @@ from pathlib import Path
 from mtaq.localdb.disk_space import measure_disk_space
 from mtaq.localdb.file_locks import RangeLocks, open_private
 from mtaq.localdb.sqlite_guard import SqliteGuard
+from mtaq.localdb.temp_files import choose_temp_store
 from mtaq.model.errors import ConfigError
 
 _WRITE_LOCK, _TURNSTILE_LOCK = 0, 1  # lock file offsets; callers may use those from FIRST_FREE_BYTE up
@@ -91,7 +92,7 @@ class SqliteFile:
                 os.close(open_private(self._path))
             connection = sqlite3.connect(self._path, timeout=_BUSY_TIMEOUT_MS / 1000, isolation_level=None)
             try:
-                for pragma in (*_PRAGMAS, *_build_wal_limit_pragmas(self._path.parent)):
+                for pragma in (*_PRAGMAS, choose_temp_store(), *_build_wal_limit_pragmas(self._path.parent)):
                     connection.execute(f"PRAGMA {pragma}").fetchall()
                 self._check_format(connection)
                 self._guard = SqliteGuard(self._path)

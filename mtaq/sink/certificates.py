@@ -6,8 +6,8 @@ trust.
 
 from __future__ import annotations
 
+import os
 import ssl
-import tempfile
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -76,10 +76,10 @@ def build_tls_context(profile: Profile, authority: SinkAuthority) -> ssl.SSLCont
     if isinstance(profile.certificate, Path):
         context = server_context(profile.certificate, profile.key, min_version=profile.tls_min)
     else:
-        with tempfile.NamedTemporaryFile(suffix=".pem") as file:  # the ssl module loads certificates only from files
+        with open(os.memfd_create("certificate"), "wb") as file:  # the ssl module loads certificates only from files
             file.write(authority.issue(profile.certificate, profile.hostname))
             file.flush()
-            context = server_context(Path(file.name), min_version=profile.tls_min)
+            context = server_context(Path(f"/proc/self/fd/{file.fileno()}"), min_version=profile.tls_min)
     context.maximum_version = _TLS_VERSIONS[profile.tls_max]
     return context
 

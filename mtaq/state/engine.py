@@ -16,6 +16,7 @@ from sqlalchemy import URL, Connection, Engine, create_engine, event
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from mtaq.cluster.database import parse_postgresql_address
+from mtaq.localdb.temp_files import choose_temp_store
 from mtaq.net.counters import boot_id
 
 #: Timeouts for connecting or acquiring a lock, and for one statement.
@@ -99,7 +100,7 @@ def _create_sqlite_engine(path: Path) -> Engine:
     @event.listens_for(engine, "connect")
     def prepare(connection: Any, _record: object) -> None:
         # A commit takes effect when the journal is deleted; EXTRA syncs that deletion too.
-        for pragma in ("journal_mode = DELETE", "synchronous = EXTRA", "trusted_schema = OFF"):
+        for pragma in ("journal_mode = DELETE", "synchronous = EXTRA", "trusted_schema = OFF", choose_temp_store()):
             connection.execute(f"PRAGMA {pragma}").fetchall()
 
     @event.listens_for(engine, "begin")

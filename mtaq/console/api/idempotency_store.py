@@ -19,6 +19,7 @@ from typing import NamedTuple, Protocol
 
 from mtaq.cluster.api_requests import EarlierRequest, LocalRequest
 from mtaq.console.problems import FieldError
+from mtaq.localdb.temp_files import choose_temp_store
 
 #: The oldest requests are evicted beyond this number.
 MAX_REQUESTS = 100_000
@@ -209,7 +210,7 @@ class IdempotencyStore:
     def _connection(self) -> sqlite3.Connection:
         if self._db is None:
             self._db = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False)
-            self._db.executescript(_SCHEMA)
+            self._db.executescript(f"PRAGMA {choose_temp_store()}; {_SCHEMA}")
         return self._db
 
 

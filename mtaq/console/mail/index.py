@@ -15,6 +15,7 @@ import orjson
 
 from mtaq.console.mail.indexing import ROWS_PER_SECOND, SCHEMA, Indexer
 from mtaq.console.stats import report_counts, site_hours
+from mtaq.localdb.temp_files import choose_temp_store
 from mtaq.telemetry.query import fold_case
 
 #: The schema version. An index with a different version is rebuilt.
@@ -55,6 +56,7 @@ class MailIndex:
     def _open(self) -> sqlite3.Connection:
         db = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False, cached_statements=256)
         db.executescript("PRAGMA journal_mode = WAL; PRAGMA synchronous = OFF; PRAGMA cache_size = -2000")
+        db.execute(f"PRAGMA {choose_temp_store()}")
         db.create_function("fold_case", 1, lambda text: text and fold_case(text), deterministic=True)
         return db
 
