@@ -30,6 +30,7 @@ from mtaq.config.message_checks import (
     parse_service_url,
 )
 from mtaq.config.option import option
+from mtaq.config.process import derive_smtp_memory
 from mtaq.config.ranges import IpRanges
 from mtaq.config.values import (
     choice,
@@ -48,20 +49,22 @@ EnvelopeSyntax = Literal["strict", "common", "loose"]
 MinTlsVersion = Literal["1.0", "1.1", "1.2", "1.3"]
 DomainRequirement = Literal["any", "qualified", "resolvable"]
 RelayPolicy = Literal["authenticated", "range", "none"]
-ExtractMode = Literal["true", "false", "trusted"]
+ExtractMode = Literal["true", "false", "trusted", "relay"]
 ParseMode = Literal["none", "headers", "full"]
 
 _parse_relay_policy: Callable[[str], RelayPolicy] = choice("authenticated", "range", "none")
 
 
 def extract_mode(text: str) -> ExtractMode:
-    """Parse a boolean or ``trusted``."""
+    """Parse a boolean, ``trusted`` or ``relay``."""
     if text.lower() == "trusted":
         return "trusted"
+    if text.lower() == "relay":
+        return "relay"
     try:
         return "true" if parse_boolean(text) else "false"
     except ValueError:
-        raise ValueError(f"{text!r} is not valid; expected true, false or trusted") from None
+        raise ValueError(f"{text!r} is not valid; expected true, false, trusted or relay") from None
 
 
 def _parse_delimiters(text: str) -> str:
@@ -97,7 +100,8 @@ class ListenOptions:
         integer(0, 300), "5", unit="seconds",
         doc="How long a client over the connection limit waits for a free slot before getting `421 4.7.0`.")
     smtp_memory: int = option(
-        parse_byte_count, "256MB", unit="bytes",
+        parse_byte_count, derive_smtp_memory, unit="bytes", example="256MB",
+        default_doc="256MB, or a quarter of the container's memory limit if that is less",
         doc="Memory limit for incoming message content, divided evenly among the SMTP server processes. At the "
             "limit, new messages wait, and get `452 4.3.1` if the wait times out.")
 
@@ -249,7 +253,7 @@ class ReceiveOptions:
         extract_mode, "true", per_port=True, reload=True, example="trusted",
         doc="Handling of `x-mq-*` headers. `true` converts them to JSON properties and removes them. `trusted` "
             "does so only for authenticated clients and those in `smtp-extract-range`; for other clients they are "
-            "removed and ignored. `false` leaves them in the message.")
+            "removed and ignored. `relay` also trusts clients that may relay. `false` leaves them in the message.")
     smtp_extract_range: IpRanges = option(
         parse_ranges, "", unit="networks, `;`", per_port=True, reload=True,
         example="192.168.0.0/16",

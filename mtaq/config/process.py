@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import hashlib
+import math
 import os
 import re
 from dataclasses import dataclass
 from typing import Literal
 
 from mtaq.config.addresses import HostPort, listen_address
+from mtaq.config.cgroup import read_cpu_limit, read_memory_limit
 from mtaq.config.option import option
 from mtaq.config.values import (
     choice,
@@ -22,12 +25,15 @@ from mtaq.config.values import (
     validate_http_url,
     validate_server_id,
 )
+from mtaq.model.identity import MAX_SERVER_ID_LENGTH
 
 LogFormat = Literal["auto", "json", "console"]
 LogLevel = Literal["debug", "info", "warning", "error"]
 
 #: How long shutdown waits for transactions and delivery attempts in progress.
 GRACE_S = 30.0
+#: The part of a memory limit that the defaults allow for each worker, including the mail that it holds.
+WORKER_MEMORY_BYTES = 256 << 20
 
 
 def cpu_count() -> int:
@@ -35,9 +41,27 @@ def cpu_count() -> int:
     return len(os.sched_getaffinity(0))
 
 
+def limit_workers(count: int) -> int:
+    """Lower a number of workers to what the cgroup's CPU quota and memory limit can sustain, but not below one."""
+    count = math.ceil(min(count, read_cpu_limit()))
+    return max(1, math.floor(min(count, read_memory_limit() / WORKER_MEMORY_BYTES)))
+
+
+def derive_smtp_memory() -> str:
+    """Return the default ``smtp-memory``: 256 MB, or a quarter of the cgroup's memory limit if that is less."""
+    return f"{max(1, math.floor(min(256, read_memory_limit() / 4 / 2**20)))}MB"
+
+
 def derive_server_id() -> str:
-    """Derive a ``server-id`` from the hostname, replacing invalid characters with dashes."""
-    return re.sub("[^A-Za-z0-9-]+", "-", os.uname().nodename)[:31].strip("-") or "mtaq"
+    """Derive a ``server-id`` from the hostname, replacing invalid characters with dashes.
+
+    A name that is too long ends in a hash, because the names of a deployment's pods differ only at the end.
+    """
+    name = re.sub("[^A-Za-z0-9-]+", "-", os.uname().nodename).strip("-") or "mtaq"
+    if len(name) <= MAX_SERVER_ID_LENGTH:
+        return name
+    suffix = f"-{hashlib.sha256(name.encode()).hexdigest()[:8]}"
+    return name[: MAX_SERVER_ID_LENGTH - len(suffix)].rstrip("-") + suffix
 
 
 # Formatting is off to keep each option compact. option() returns a dataclass field.
@@ -59,11 +83,13 @@ class ProcessOptions:
         doc="System user to switch to after binding the ports.")
     server_id: str = option(
         validate_server_id, derive_server_id, default_doc="the hostname", example="relay1",
-        doc="Prefix of message IDs: 1 to 31 letters, digits or dashes, unique per host.")
+        doc="Prefix of message IDs: 1 to 31 letters, digits or dashes, unique per host. A longer hostname is "
+            "shortened and ends in a hash.")
     smtp_threads: int = option(
-        integer(1, 4096), lambda: str(cpu_count()), default_doc="number of CPUs", example="2",
+        integer(1, 4096), lambda: str(limit_workers(cpu_count())), default_doc="number of CPUs", example="2",
         doc="Number of worker processes for each service (SMTP server and delivery). `mtaq run` starts both, so it "
-            "defaults to half the CPUs for each. Capped at the number of CPUs.")
+            "defaults to half the CPUs for each. Capped at the number of CPUs. In a container, the default is at "
+            "most the CPU limit, rounded up, and one worker per 256 MB of the memory limit.")
     metrics_port: HostPort | None = option(
         optional(listen_address), "", unit="`[host:]port`", example="9100",
         doc="HTTP port for `/metrics`, `/live` and `/ready`, also used by `mtaq health`. Listens on loopback "

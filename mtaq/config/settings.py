@@ -15,7 +15,7 @@ from mtaq.config.console import ConsoleOptions
 from mtaq.config.delivery import DeliverOptions, DnsOptions
 from mtaq.config.inbound import ListenOptions, ReceiveOptions
 from mtaq.config.option import Option
-from mtaq.config.process import LogOptions, ProcessOptions, cpu_count
+from mtaq.config.process import LogOptions, ProcessOptions, cpu_count, limit_workers
 from mtaq.config.queues import QueueOptions
 from mtaq.config.spool import SpoolOptions
 from mtaq.config.state import StateOptions
@@ -174,7 +174,7 @@ def split_cpus_between_roles(settings: Settings) -> Settings:
     """
     if "smtp-threads" in settings.raw_values:
         return settings
-    default_threads = RawValue(str(max(1, cpu_count() // 2)), "default")
+    default_threads = RawValue(str(max(1, limit_workers(cpu_count()) // 2)), "default")
     return build_settings({**settings.raw_values, "smtp-threads": default_threads}, settings.warnings)
 
 

@@ -59,6 +59,8 @@ def apply_mq_headers(message: ReceivedMessage, context: SessionContext) -> dict[
     """
     options, connection = context.policy.options, context.connection
     mode = extraction_mode(options, remote_ip=connection.remote_ip, user=connection.user)
+    if options.smtp_extract == "relay" and context.policy.is_trusted(connection.remote_ip, authenticated=False):
+        mode = "take"
     if mode == "strip":
         message.content = strip_mq_fields(message.content)
     elif mode == "take":

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 import trustme
 
+from mtaq.config.process import cpu_count, limit_workers
 from tests.support.instance import ROOT, Relay, free_port, wait_until
 from tests.support.patience import PATIENCE_S
 from tests.support.wire import Wire
@@ -154,7 +155,7 @@ def test_both_roles_share_the_processors(tmp_path: Path) -> None:
     try:
         relay.start()
         relay.wait_ready()
-        half = max(1, len(os.sched_getaffinity(0)) // 2)
+        half = max(1, limit_workers(cpu_count()) // 2)
         assert [len(relay.worker_pids(role)) for role in ("receive", "deliver")] == [half, half]
         policies = [os.sched_getscheduler(relay.worker_pids(role)[0]) for role in ("receive", "deliver")]
         assert policies == [os.SCHED_OTHER, os.SCHED_BATCH] or os.sched_getscheduler(0) != os.SCHED_OTHER

@@ -97,6 +97,7 @@ def test_reception_and_delivery_change_live():
 
 def test_an_instance_that_does_both_shares_the_processors(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each role has half of them, and at least one process; what somebody has said counts as it is."""
+    monkeypatch.setattr("mtaq.config.settings.limit_workers", lambda count: count)
     for processors, each in ((1, 1), (2, 1), (5, 2), (16, 8)):
         monkeypatch.setattr("mtaq.config.settings.cpu_count", lambda processors=processors: processors)
         shared = split_cpus_between_roles(loaded())

@@ -77,6 +77,20 @@ async def test_fields_of_strangers_are_taken_out_and_ignored() -> None:
     assert made.json["tags"] == ["a"]
 
 
+@pytest.mark.parametrize(
+    ("options", "tags"),
+    [
+        ({"smtp_range": "198.51.100.0/24"}, ["a"]),
+        ({"smtp_range": "198.51.100.0/24", "smtp_relay": "none"}, None),
+        ({"smtp_range": "0.0.0.0/0", "smtp_relay": "none", "smtp_extract_range": "198.51.100.0/24"}, ["a"]),
+    ],
+)
+async def test_extract_relay_trusts_clients_that_may_relay(options, tags):
+    result = await prepared(smtp_extract="relay", **options)
+    assert result.json.get("tags") == tags
+    assert b"X-MQ" not in result.content
+
+
 async def test_fields_are_left_where_they_are() -> None:
     """Under `false` they are fields like all others."""
     made = await prepared(smtp_extract="false")
