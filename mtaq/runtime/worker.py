@@ -233,7 +233,7 @@ async def watch_broker(
                     "no publisher confirms: the cluster may have lost its quorum, or the host may be hung",
                 )
             last_state = state
-        if time.monotonic() >= next_report_at:
+        if state is BrokerState.UP or time.monotonic() >= next_report_at:
             incidents = events.incidents.snapshot()
             # A service's state is down until the service has started, even if its broker is connected.
             is_starting = state is BrokerState.DOWN and service.broker.state is not BrokerState.DOWN
@@ -244,7 +244,8 @@ async def watch_broker(
                 incidents=incidents,
             )
             next_report_at = time.monotonic() + REPORT_INTERVAL_S
-        await asyncio.sleep(POLL_INTERVAL_S)
+        interval_s = REPORT_INTERVAL_S if state is BrokerState.UP else POLL_INTERVAL_S
+        await asyncio.sleep(interval_s - time.time() % interval_s)  # in step with the statistics, to save a wakeup
 
 
 async def watch_peers(service: ReceiveWorker | DeliveryWorker, settings: Settings, events: EventLog, role: str) -> None:

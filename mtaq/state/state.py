@@ -40,8 +40,9 @@ from mtaq.telemetry.tasks import BackgroundTasks
 T = TypeVar("T")
 
 #: Polling intervals. A change must reach every process within two seconds.
-SQLITE_POLL_S = 0.5
-POSTGRESQL_POLL_S = 1.5
+POLL_S = 1.5
+#: For SQLite, if commands cannot announce their changes over RabbitMQ.
+FAST_POLL_S = 0.5
 
 #: The pause between syncs is a multiple of the last sync's duration, within these bounds, however many notifications
 #: arrive.
@@ -278,9 +279,13 @@ def open_state(
     ttl_s: float,
     announce: Callable[[bytes], Awaitable[None]] | None = None,
     for_delivery: bool = True,
+    is_notified: bool = False,
 ) -> State:
-    """Create a ``State`` for the given rule database. No rules are loaded until ``start`` is called."""
-    poll_s = SQLITE_POLL_S if sqlite_path(address) else POSTGRESQL_POLL_S
+    """Create a ``State`` for the given rule database. No rules are loaded until ``start`` is called.
+
+    If *is_notified*, changes are normally announced, so polling is only a fallback.
+    """
+    poll_s = FAST_POLL_S if sqlite_path(address) and not is_notified else POLL_S
     return State(
         Database(address),
         events=events,
@@ -305,6 +310,7 @@ def create_state(settings: Settings, broker: Broker, events: EventLog, *, for_de
         clock=utc_now,
         ttl_s=settings.state.database_ttl,
         announce=partial(broker.broadcast, exchange, timeout_s=ANNOUNCE_TIMEOUT_S) if exchange else None,
+        is_notified=bool(exchange) and not settings.queues.rabbitmq_address[0].startswith("embedded:"),
         for_delivery=for_delivery,
     )
 
