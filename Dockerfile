@@ -16,24 +16,33 @@ RUN HATCH_BUILD_HOOKS_ENABLE=$COMPILE /build/bin/pip wheel \
     --disable-pip-version-check --no-deps --no-build-isolation --wheel-dir dist . \
  && /build/bin/pip --python /opt/mtaq/bin/python install \
     --no-cache-dir --disable-pip-version-check --no-deps --no-index dist/*.whl
+# Your own packages. The constraints keep them from changing the versions that mtaq was tested with.
+COPY docker/requirements.txt docker/
+RUN /build/bin/pip --python /opt/mtaq/bin/python freeze --exclude mtaq >constraints.txt \
+ && /build/bin/pip --python /opt/mtaq/bin/python install \
+    --no-cache-dir --disable-pip-version-check -c constraints.txt -r docker/requirements.txt
 
 FROM python:3.12-slim
 LABEL org.opencontainers.image.title="mtaq" \
       org.opencontainers.image.description="An open-source mail relay that uses RabbitMQ for its queues" \
       org.opencontainers.image.licenses="Apache-2.0"
-# The directories are writable by group 0, so that the image also runs under an arbitrary uid, as on OpenShift.
-RUN groupadd --gid 10001 mtaq \
- && useradd --uid 10001 --gid mtaq --no-create-home --home-dir /var/lib/mtaq --shell /usr/sbin/nologin mtaq \
- && install -d -o mtaq -g 0 -m 0770 /var/lib/mtaq /var/lib/mtaq-instance /run/mtaq
 COPY --from=build /opt/mtaq /opt/mtaq
 COPY docker/image.conf /etc/mtaq/mtaq.conf
 COPY scripts/inbox_to_outbox.py scripts/inbox_to_maildir.py /usr/local/share/mtaq/
+COPY docker/healthcheck /usr/local/bin/mtaq-healthcheck
+# The directories are writable by group 0, so that the image also runs under an arbitrary uid, as on OpenShift.
+# COPY keeps the modes of the checkout, which may be private.
+RUN groupadd --gid 10001 mtaq \
+ && useradd --uid 10001 --gid mtaq --no-create-home --home-dir /var/lib/mtaq --shell /usr/sbin/nologin mtaq \
+ && install -d -o mtaq -g 0 -m 0770 /var/lib/mtaq /var/lib/mtaq-instance /var/lib/mtaq-trial /run/mtaq \
+ && chmod -R a+rX /etc/mtaq /usr/local/share/mtaq \
+ && chmod 755 /usr/local/bin/mtaq-healthcheck
 ENV PATH=/opt/mtaq/bin:$PATH
 USER 10001:10001
 VOLUME /var/lib/mtaq
 # An unprivileged port, so that no container engine needs an extra capability. Publish it as 25.
 EXPOSE 2525
 STOPSIGNAL SIGTERM
-HEALTHCHECK --interval=10s --timeout=6s --start-period=60s --retries=3 CMD ["mtaq", "health"]
+HEALTHCHECK --interval=10s --timeout=6s --start-period=60s --retries=3 CMD ["mtaq-healthcheck"]
 ENTRYPOINT ["mtaq"]
 CMD ["run"]

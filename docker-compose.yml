@@ -4,16 +4,23 @@
 # Add docker/compose.trial.yml to keep mail from reaching the Internet.
 name: mtaq
 
+# Docker's default keeps logs forever, on the disk that also holds the queues.
+x-logging: &logging
+  driver: json-file
+  options: {max-size: 20m, max-file: "5"}
+
 x-mtaq: &mtaq
-  build: .
+  # The setup service builds it.
   image: mtaq
-  pull_policy: build
+  pull_policy: never
   restart: unless-stopped
+  logging: *logging
   # Reaps the orphans that a killed smtp-hook or smtp-auth program leaves behind.
   init: true
   # mtaq waits up to 30 s for transactions in progress.
   stop_grace_period: 60s
   read_only: true
+  # For your scripts and hooks; mtaq runs without it.
   tmpfs: [/tmp]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
@@ -44,26 +51,36 @@ services:
     # RabbitMQ stores its data under this name. With another one it starts without its queues.
     hostname: rabbitmq
     restart: unless-stopped
+    logging: *logging
     stop_grace_period: 60s
     volumes: ["rabbitmq:/var/lib/rabbitmq"]
     secrets:
       - source: rabbitmq-user.conf
         target: /etc/rabbitmq/conf.d/90-user.conf
     ports: ["127.0.0.1:15672:15672"]
+    depends_on:
+      setup:
+        condition: service_completed_successfully
     healthcheck:
-      # Wait for the server to create the Erlang cookie. The check runs as root, and would create an unreadable one.
-      test: test -s /var/lib/rabbitmq/.erlang.cookie && rabbitmq-diagnostics -q check_port_connectivity
-      interval: 10s
-      timeout: 20s
-      retries: 6
-      start_period: 60s
+      # The port opens when the node has booted. rabbitmq-diagnostics would use a second of CPU time for each check.
+      test: ["CMD", "bash", "-c", "</dev/tcp/127.0.0.1/5672"]
+      interval: 5s
+      start_period: 120s
 
-  # Creates the console password and imports the receive volume of an older release, then exits.
+  # Checks that the containers can read their files, creates the console password, and imports the receive volume of an
+  # older release. Then it exits.
   setup:
     <<: *mtaq
+    build: .
+    pull_policy: build
     entrypoint: ["python", "-m", "mtaq.cli.prepare_volume", "/var/lib/mtaq", "/mnt/receive"]
+    command: [
+      "--mtaq-files", "/etc/mtaq/mtaq.conf", "/run/secrets/rabbitmq-address",
+      "--server-files", "/run/secrets/rabbitmq-user.conf",
+    ]
     restart: "no"
-    volumes: ["deliver:/var/lib/mtaq", "receive:/mnt/receive:ro"]
+    secrets: [rabbitmq-address, rabbitmq-user.conf]
+    volumes: ["./docker:/etc/mtaq:ro,z", "deliver:/var/lib/mtaq", "receive:/mnt/receive:ro"]
     depends_on: {}
     healthcheck:
       disable: true
@@ -92,7 +109,8 @@ services:
     command: ["console"]
     ports: ["127.0.0.1:8485:8485"]
     healthcheck:
-      test: ["CMD", "python", "-c", "import socket; socket.socket(socket.AF_UNIX).connect('/run/mtaq/console.sock')"]
+      test: ["CMD", "python", "-Sc", "import socket; socket.socket(socket.AF_UNIX).connect('/run/mtaq/console.sock')"]
+      interval: 30s
 
 volumes:
   rabbitmq:
@@ -109,6 +127,6 @@ volumes:
 
 secrets:
   rabbitmq-address:
-    file: docker/secrets/rabbitmq-address
+    file: ${SECRETS_DIRECTORY:-docker/secrets}/rabbitmq-address
   rabbitmq-user.conf:
-    file: docker/secrets/rabbitmq-user.conf
+    file: ${SECRETS_DIRECTORY:-docker/secrets}/rabbitmq-user.conf

@@ -10,9 +10,14 @@
 # A separate project, so that it doesn't reuse the volumes of a single relay.
 name: mtaq-cluster
 
+x-logging: &logging
+  driver: json-file
+  options: {max-size: 20m, max-file: "5"}
+
 x-rabbitmq: &rabbitmq
   image: rabbitmq:4.3-management
   restart: unless-stopped
+  logging: *logging
   stop_grace_period: 60s
   secrets:
     - source: rabbitmq-user.conf
@@ -23,12 +28,12 @@ x-rabbitmq: &rabbitmq
   depends_on:
     erlang-cookie:
       condition: service_completed_successfully
+    setup:
+      condition: service_completed_successfully
   healthcheck:
-    test: rabbitmq-diagnostics -q check_port_connectivity
-    interval: 10s
-    timeout: 20s
-    retries: 6
-    start_period: 180s
+    test: ["CMD", "bash", "-c", "</dev/tcp/127.0.0.1/5672"]
+    interval: 5s
+    start_period: 240s
 
 x-instance: &instance
   deploy:
@@ -55,10 +60,19 @@ x-instance: &instance
 x-entrypoint: &entrypoint [sh, -c, 'MTAQ_SERVER_ID=$$1-$$(uname -n) exec mtaq "$$@"', mtaq]
 
 services:
+  setup:
+    command: [
+      "--mtaq-files", "/etc/mtaq/mtaq.conf", "/run/secrets/rabbitmq-address", "/run/secrets/database-address",
+      "--server-files", "/run/secrets/rabbitmq-user.conf", "/run/secrets/postgresql-user.sql",
+      "/etc/mtaq/cluster/rabbitmq.conf",
+    ]
+    secrets: [database-address, postgresql-user.sql]
+
   # Gives the RabbitMQ nodes the same random Erlang cookie, then exits.
   erlang-cookie:
     image: rabbitmq:4.3-management
     network_mode: none
+    logging: *logging
     volumes: ["rabbitmq:/mnt/1", "rabbitmq2:/mnt/2", "rabbitmq3:/mnt/3"]
     entrypoint:
       - sh
@@ -86,22 +100,32 @@ services:
   postgresql:
     image: postgres:17
     restart: unless-stopped
+    logging: *logging
     stop_grace_period: 60s
-    environment:
-      # The image requires a superuser password. postgresql-user.sql removes it before the port opens.
-      POSTGRES_PASSWORD: removed-at-first-start
+    # The image requires a superuser password, which postgresql-user.sql removes. It is random in case that script fails.
+    entrypoint:
+      - sh
+      - -euc
+      - POSTGRES_PASSWORD=$$(od -An -N24 -tx1 /dev/urandom | tr -d ' \n') exec docker-entrypoint.sh "$$@"
+      - sh
+    command: [postgres]
     secrets:
       - source: postgresql-user.sql
         target: /docker-entrypoint-initdb.d/user.sql
     volumes: ["postgresql:/var/lib/postgresql/data"]
+    depends_on:
+      setup:
+        condition: service_completed_successfully
     healthcheck:
-      test: pg_isready --quiet --host 127.0.0.1
+      # Unlike pg_isready, this fails if postgresql-user.sql has not run. The image trusts connections on loopback.
+      test: psql --host 127.0.0.1 --username mtaq --no-password --command ''
       interval: 5s
       start_period: 60s
 
   haproxy:
     image: haproxy:3.2
     restart: unless-stopped
+    logging: *logging
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
@@ -150,8 +174,8 @@ configs:
 
 secrets:
   rabbitmq-address:
-    file: docker/secrets/rabbitmq-cluster-address
+    file: ${SECRETS_DIRECTORY:-docker/secrets}/rabbitmq-cluster-address
   database-address:
-    file: docker/secrets/database-address
+    file: ${SECRETS_DIRECTORY:-docker/secrets}/database-address
   postgresql-user.sql:
-    file: docker/secrets/postgresql-user.sql
+    file: ${SECRETS_DIRECTORY:-docker/secrets}/postgresql-user.sql

@@ -1,13 +1,12 @@
-# For trying mtaq out: all mail goes to a test server, and delivery results are kept in the queue "results".
+# Trial mode: all mail goes to a test server instead of its recipients, and can be read in the web console.
 #
-#   docker compose -f docker-compose.yml -f docker/compose.trial.yml up
+#   echo COMPOSE_FILE=docker-compose.yml:docker/compose.trial.yml >> .env
 x-trial: &trial
   environment:
     MTAQ_SMTP_SINK_ADDRESS: sink
     MTAQ_SMTP_SINK_PORT: "2526"
-    MTAQ_RABBITMQ_RESULTS: results
-    # With a results queue, bounces are off by default.
-    MTAQ_RABBITMQ_DSN: outbox
+    MTAQ_SMTP_SINK_DIRECTORY: /var/lib/mtaq-trial
+  volumes: ["trial:/var/lib/mtaq-trial:ro"]
 
 services:
   receive: *trial
@@ -16,13 +15,22 @@ services:
   console: *trial
 
   sink:
-    build: .
     image: mtaq
-    pull_policy: build
+    pull_policy: never
     restart: unless-stopped
-    command: ["sink", "--listen", "0.0.0.0:2526"]
+    logging:
+      driver: json-file
+      options: {max-size: 20m, max-file: "5"}
+    command: ["sink", "--listen", "0.0.0.0:2526", "--trial", "/var/lib/mtaq-trial"]
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
+    volumes: ["trial:/var/lib/mtaq-trial"]
+    depends_on:
+      setup:
+        condition: service_completed_successfully
     healthcheck:
       disable: true
+
+volumes:
+  trial:

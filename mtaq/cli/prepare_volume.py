@@ -5,11 +5,37 @@ from __future__ import annotations
 import argparse
 import os
 import secrets
+import stat
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 from mtaq.model.errors import MtaqError
 from mtaq.smtpauth.crypt import hash_password
+
+#: The user and group of the official RabbitMQ and PostgreSQL images.
+SERVER_ID = 999
+
+
+def find_unreadable_files(mtaq_files: Sequence[Path], server_files: Sequence[Path]) -> list[Path]:
+    """Return the mounted files that mtaq, or RabbitMQ and PostgreSQL, cannot read.
+
+    Compose mounts files with the owner and mode that they have on the host. PostgreSQL never recovers from an
+    unreadable initialisation script, so this must be found out before it starts.
+    """
+    return [
+        *(path for path in mtaq_files if not os.access(path, os.R_OK)),
+        *(path for path in server_files if not _is_readable_by_servers(path)),
+    ]
+
+
+def _is_readable_by_servers(path: Path) -> bool:
+    if not os.access(path, os.F_OK):
+        return False
+    status = path.stat()
+    if status.st_uid == SERVER_ID:
+        return bool(status.st_mode & stat.S_IRUSR)
+    return bool(status.st_mode & (stat.S_IRGRP if status.st_gid == SERVER_ID else stat.S_IROTH))
 
 
 def create_console_user(data_directory: Path) -> None:
@@ -48,11 +74,19 @@ def _write_file(path: Path, text: str) -> None:
 
 
 def main() -> None:
-    """Create the console user and import the old volume."""
+    """Check the mounted files, create the console user and import the old volume."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("data_directory", type=Path)
     parser.add_argument("old_volume", type=Path)
+    parser.add_argument("--mtaq-files", type=Path, nargs="+", default=[], help="files that mtaq reads")
+    parser.add_argument("--server-files", type=Path, nargs="+", default=[], help="files that the other servers read")
     args = parser.parse_args()
+    if unreadable_files := find_unreadable_files(args.mtaq_files, args.server_files):
+        sys.exit(
+            f"mtaq: the containers run as other users and cannot read {', '.join(map(str, unreadable_files))}; on the "
+            "host, run chmod a+r on these files and chmod a+x on docker and docker/cluster; to keep secrets private, "
+            "run chmod 700 on their directory instead"
+        )
     os.umask(0o077)
     try:
         import_old_volume(args.data_directory, args.old_volume)

@@ -65,6 +65,9 @@ class DeliverOptions:
         doc="Test sink: send all mail to this host without MX lookups. Queues and limits still apply, with each "
             "domain treated as a separate site. Empty or `0.0.0.0` disables it.")
     smtp_sink_port: int = option(parse_port, "25", reload=True, doc="Port of the test sink.")
+    smtp_sink_directory: str | None = option(
+        optional(parse_absolute_path), "", reload=True, example="/var/lib/mtaq-trial",
+        doc="The directory given to `mtaq sink --trial`, from which the web console shows delivered mail.")
     smarthost: str | None = option(
         optional(parse_smarthost_list), "", unit="hosts with optional port, `,`", reload=True,
         example="relay.example.com",
@@ -183,6 +186,10 @@ class DeliverOptions:
         aliases=("dsn-envelope",),
         rfc="RFC 3464 §2", example="postmaster@example.com",
         doc="`From:` address of bounces and other DSNs. They always use the null envelope sender.")
+    dsn_untrusted: bool = option(
+        parse_boolean, "true", reload=True,
+        doc="If `rabbitmq-dsn` is set, also generate DSNs for mail from untrusted clients, whose envelope sender may "
+            "be forged. `false` prevents this backscatter.")
     dsn_delay_after: int = option(
         parse_whole_seconds, "14400", unit="seconds", reload=True, rfc="RFC 3461 §4.1",
         doc="Send one delay notification after a message has been deferred this long, if the sender requested it.")

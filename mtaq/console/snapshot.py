@@ -31,6 +31,7 @@ class ConsoleState:
         database: The cluster's database; ``None`` on a single host.
         rules: Rules by type, refreshed every few seconds.
         site_ranking: The time and result of the last ``sites.rank_sites``.
+        settings_in_force: The settings including the relay's reloads; ``None`` before the first health check.
     """
 
     settings: Settings
@@ -41,6 +42,7 @@ class ConsoleState:
     database: SharedDatabase | None = None
     rules: Mapping[str, Sequence[Rule]] = field(default_factory=dict)
     site_ranking: tuple[int, list[str]] = (0, [])
+    settings_in_force: Settings | None = None
     _gauges: SharedCounters | None = None
 
     @cached_property

@@ -198,7 +198,8 @@ class DeliveryWorker:
             tasks.start(sweep_store(self._store, self._broker, settings, self._events))
 
     def _may_bounce(self, properties: Mapping[str, Any]) -> bool:
-        return not self._settings.uses_default_dsn_queue or is_sender_credible(properties, self._settings)
+        bounces_all_mail = self._settings.deliver.dsn_untrusted and not self._settings.uses_default_dsn_queue
+        return bounces_all_mail or is_sender_credible(properties, self._settings)
 
     def show(self, topic: str) -> Sequence[Mapping[str, Any]]:
         """Return this process's rows for a ``mtaq show`` topic."""

@@ -111,11 +111,11 @@ class SinkHost:
     def accept_message(self, get_info: Callable[[], SinkSessionInfo], message: MessageComplete) -> Reply:
         """Store the message and return the reply. If it cannot be written, the client is told to retry."""
         try:
-            self.record.store_message(get_info, message.transaction, message.content)
+            file_name = self.record.store_message(get_info, message.transaction, message.content)
         except OSError as error:
             print(f"not stored: {error}", file=sys.stderr)
             return codes.TRY_LATER
-        return codes.ACCEPTED
+        return reply(250, "2.6.0", f"trial mail stored as {file_name}") if self.record.is_trial else codes.ACCEPTED
 
 
 def _build_session_options(profile: Profile, *, offers_tls: bool) -> SessionOptions:

@@ -23,7 +23,7 @@ from mtaq.sink.addresses import SinkAddress, parse_listen_addresses
 from mtaq.sink.faults import STAGES
 from mtaq.sink.host import SinkHost
 from mtaq.sink.profile import Profile
-from mtaq.sink.record import SinkRecorder
+from mtaq.sink.record import MAX_TRIAL_MESSAGES, SinkRecorder
 from mtaq.sink.script import Script, expand_shorthand_options, get_provider_rule, parse_line, parse_script
 from mtaq.sink.server import SinkBuilder, start, stop
 
@@ -53,6 +53,8 @@ def _add_basic_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add_argument("--maxsize", metavar="SIZE", default="512MB", help="maximum message size; default: 512MB")
     add_argument("--maildir", metavar="DIR", type=Path, help="store each message unchanged as a file in DIR/new")
+    trial_help = f"like --maildir, but keep the last {MAX_TRIAL_MESSAGES} messages for the web console to show"
+    add_argument("--trial", metavar="DIR", type=Path, help=trial_help)
     add_argument("--log", metavar="FILE", type=Path, help="append a JSON line for each message to this file")
     add_argument("--log-all", action="store_true", help="also log connections, rejections and faults")
     add_argument("--discard", action="store_true", help="do not store or print messages")
@@ -135,6 +137,8 @@ def _validate_arguments(args: argparse.Namespace) -> None:
         raise ValueError("--percent: expected a number from 0 to 100")
     if args.discard and args.maildir is not None:
         raise ValueError("--discard cannot be combined with --maildir")
+    if args.trial is not None and (args.discard or args.maildir is not None):
+        raise ValueError("--trial cannot be combined with --discard or --maildir")
     if args.log_all and args.log is None:
         raise ValueError("--log-all needs --log")
 
@@ -169,7 +173,10 @@ def _listen_and_run(
     args: argparse.Namespace, addresses: Sequence[tuple[SinkAddress, bool]], profile: Profile, script: Script
 ) -> int:
     try:
-        recorder = SinkRecorder(maildir=args.maildir, log=args.log, verbose=not args.discard, log_all=args.log_all)
+        recorder = SinkRecorder(
+            maildir=args.trial or args.maildir, log=args.log, verbose=not args.discard, log_all=args.log_all,
+            is_trial=args.trial is not None,
+        )  # fmt: skip
         builder = SinkBuilder(recorder, script, profile, percent=args.percent, seed=args.seed)
         endpoints = [
             (sink, listener)

@@ -10,6 +10,7 @@ import os
 import platform
 import sys
 import time
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -21,6 +22,9 @@ import orjson
 from mtaq.model.address import format_address
 from mtaq.model.message import TlsInfo
 from mtaq.smtp.server_events import MailTransaction
+
+#: How many messages a trial Maildir keeps.
+MAX_TRIAL_MESSAGES = 1000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,15 +52,20 @@ class SinkSessionInfo:
 
 
 class Maildir:
-    """A maildir(5) directory with one file per message. Files appear in ``new`` only when they are complete."""
+    """A maildir(5) directory with one file per message. Files appear in ``new`` only when they are complete.
 
-    def __init__(self, path: Path) -> None:
+    With *max_messages*, the oldest messages are deleted to make room.
+    """
+
+    def __init__(self, path: Path, *, max_messages: int | None = None) -> None:
         self._path = path
         for directory in ("tmp", "new", "cur"):
             (path / directory).mkdir(parents=True, exist_ok=True)
         self._prefix = f"{time.time():.6f}.{os.getpid()}"
         self._host = platform.node().replace("/", "_").replace(":", "_")
         self._message_count = 0
+        self._max_messages = max_messages
+        self._kept_names = deque(sorted(os.listdir(path / "new")) if max_messages else ())
 
     def store(self, content: bytes) -> str:
         """Store *content*, byte for byte, and return the file's name. Names sort in the order of arrival."""
@@ -64,6 +73,10 @@ class Maildir:
         name = f"{self._prefix}_{self._message_count:09d}.{self._host}"
         (self._path / "tmp" / name).write_bytes(content)
         os.rename(self._path / "tmp" / name, self._path / "new" / name)
+        if self._max_messages:
+            self._kept_names.append(name)
+            while len(self._kept_names) > self._max_messages:
+                (self._path / "new" / self._kept_names.popleft()).unlink(missing_ok=True)
         return name
 
 
@@ -75,14 +88,20 @@ class SinkRecorder:
         log: The JSON Lines log file, or ``None``.
         verbose: Whether to print a line for each message.
         log_all: Whether to log connections, rejections and faults as well as messages.
+        is_trial: Whether the web console reads the Maildir, which then keeps only the latest messages.
 
     Attributes:
+        is_trial: Whether replies must name the message's file, so that the console can find it.
         count: The number of accepted messages.
         log_all: Whether session events are logged; always false if there is no log file.
     """
 
-    def __init__(self, *, maildir: Path | None, log: Path | None, verbose: bool, log_all: bool = False) -> None:
-        self._maildir = Maildir(maildir) if maildir is not None else None
+    def __init__(
+        self, *, maildir: Path | None, log: Path | None, verbose: bool, log_all: bool = False, is_trial: bool = False
+    ) -> None:
+        max_messages = MAX_TRIAL_MESSAGES if is_trial else None
+        self._maildir = Maildir(maildir, max_messages=max_messages) if maildir is not None else None
+        self.is_trial = is_trial
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
         self._log_fd = os.open(log, flags, 0o644) if log is not None else None
         self._verbose = verbose
@@ -98,14 +117,15 @@ class SinkRecorder:
 
     def store_message(
         self, get_info: Callable[[], SinkSessionInfo], transaction: MailTransaction, content: bytes
-    ) -> None:
-        """Store and log one message. Other processes can read it once this returns."""
+    ) -> str | None:
+        """Store and log one message, and return the name of its file, if any, which is then complete."""
         file_name = self._maildir.store(content) if self._maildir is not None else None
         if self._log_fd is not None:
             self._write("message", get_info(), _build_message_fields(transaction, content, file_name))
         self.count += 1
         if self._verbose:
             self._print_transaction(transaction, len(content))
+        return file_name
 
     def log_event(self, event: str, info: SinkSessionInfo, **fields: Any) -> None:
         """Log a session event, if ``log_all`` is set."""

@@ -1,4 +1,4 @@
-"""Runs the services of docker-compose.yml as plain processes.
+"""Runs the services of docker-compose.yml, in trial mode, as plain processes.
 
 Commands, environments and mounts come from the compose file. Each volume becomes a directory, and a path that no
 volume covers is private to its container. Only ports and the broker's address are replaced.
@@ -20,13 +20,14 @@ from pathlib import Path
 
 import pytest
 
+from mtaq.client.sync import connect
 from tests.support import compose
-from tests.support.instance import ROOT, Sink, free_port, wait_until
+from tests.support.instance import ROOT, free_port, wait_until
 from tests.support.patience import PATIENCE_S
 
-SERVICES = compose.load(ROOT / "docker-compose.yml")["services"]
+SERVICES = compose.load(ROOT / "docker-compose.yml", ROOT / "docker/compose.trial.yml")["services"]
 CONTAINERS = ("receive", "deliver", "deliver-2", "console", "consumer")
-_CONTAINER_PATH = re.compile(r"/(?:var/lib/mtaq|run/mtaq|run/secrets|etc/mtaq|mnt/receive)")
+_CONTAINER_PATH = re.compile(r"/(?:var/lib/mtaq-trial|var/lib/mtaq|run/mtaq|run/secrets|etc/mtaq|mnt/receive)")
 
 
 class Project:
@@ -34,11 +35,13 @@ class Project:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.sink = Sink(directory)
+        self.sink_port = free_port()
         self.smtp_port, self.console_port = free_port(), free_port()
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        self._metrics_ports = {name: free_port() for name in ("setup", *CONTAINERS)}
+        self._metrics_ports = {name: free_port() for name in ("setup", "sink", *CONTAINERS)}
         shutil.copytree(ROOT / "docker", directory / "docker")
+        for path in (directory / "docker/secrets").iterdir():
+            path.chmod(0o644)  # whatever the umask of the checkout
         (directory / "docker/secrets/rabbitmq-address").write_text(f"embedded://{directory}/queue")
         config = directory / "docker/mtaq.conf"
         config.write_text(self.translate("receive", config.read_text()))
@@ -57,7 +60,7 @@ class Project:
 
     def environment(self, container: str) -> dict[str, str]:
         """Return the environment of a container."""
-        variables = SERVICES[container.partition("-")[0]]["environment"] | {
+        variables = SERVICES[container.partition("-")[0]].get("environment", {}) | {
             "MTAQ_DATA_DIRECTORY": "/var/lib/mtaq",
             "MTAQ_RUN_DIRECTORY": "/run/mtaq",
             "MTAQ_METRICS_PORT": self._metrics_ports[container],
@@ -66,7 +69,7 @@ class Project:
             "MTAQ_WWW_IP": "127.0.0.1",
             "MTAQ_WWW_PORT": self.console_port,
             "MTAQ_SMTP_SINK_ADDRESS": "127.0.0.1",
-            "MTAQ_SMTP_SINK_PORT": self.sink.port,
+            "MTAQ_SMTP_SINK_PORT": self.sink_port,
             "MTAQ_SMTP_THREADS": 1,
         }
         return os.environ | {name: self.translate(container, str(value)) for name, value in variables.items()}
@@ -75,6 +78,7 @@ class Project:
         """Start a container's command."""
         service = SERVICES[container.partition("-")[0]]
         _python, *arguments = *service.get("entrypoint", ["python", "-m", "mtaq"]), *service.get("command", [])
+        arguments = [argument.replace("0.0.0.0:2526", f"127.0.0.1:{self.sink_port}") for argument in arguments]
         command = [sys.executable, *(self.translate(container, argument) for argument in arguments)]
         self.processes[container] = subprocess.Popen(command, env=self.environment(container), cwd=ROOT)
         return self.processes[container]
@@ -82,7 +86,7 @@ class Project:
     def up(self) -> None:
         """Start everything, and wait for the health checks."""
         assert self.start("setup").wait(PATIENCE_S) == 0
-        for container in ("receive", "deliver", "deliver-2", "console"):
+        for container in ("sink", "receive", "deliver", "deliver-2", "console"):
             self.start(container)
         for container in ("receive", "deliver", "deliver-2"):
             wait_until(lambda name=container: self.exec(name, "health", check=False).returncode == 0, container)
@@ -121,7 +125,23 @@ class Project:
 
     def wait_for_mail(self, text: str) -> bytes:
         """Return the first message at the sink that contains *text*."""
-        return wait_until(lambda: [mail for mail in self.sink.contents() if text.encode() in mail], text)[0]
+        return wait_until(lambda: [mail for mail in self.list_mail() if text.encode() in mail], text)[0]
+
+    def list_mail(self) -> list[bytes]:
+        """Return the messages at the sink."""
+        return [path.read_bytes() for path in self.directory.glob("trial/new/*")]
+
+    def log_in(self):
+        """Log in to the console with the generated password, and return a function that requests a path."""
+        browser = urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
+
+        def request(path: str, form: bytes | None = None) -> str:
+            with browser.open(f"http://127.0.0.1:{self.console_port}{path}", form, PATIENCE_S) as response:
+                return response.read().decode()
+
+        password = (self.directory / "deliver/console-password").read_text().strip()
+        request("/login", urllib.parse.urlencode({"user": "admin", "password": password}).encode())
+        return request
 
     def count_events(self, event: str, text: str) -> int:
         """Count the history records of *event* that contain *text*."""
@@ -136,17 +156,17 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Project]:
     """A running project with rules that were added in different containers, and an edited script."""
     project = Project(tmp_path_factory.mktemp("compose"))
     try:
-        project.sink.start()
         project.exec("receive", "suppress add suppressed@example.com")
         project.exec("console", "dkim generate example.org s1")
         project.exec("consumer", "force-error add unknown.example --code 550 --text unknown")
         project.exec("receive", "throttle add --domain slow.example --messages 1/h")
+        project.exec("receive", "local add *@app.example")
+        project.exec("receive", "pause add --domain paused.example")
         project.edit("consumer.py", '# message["headers"]', 'message["headers"]')
         project.edit("consumer.py", '"yes"', "str(len(message.content))")
         project.up()
         yield project
     finally:
-        project.sink.cleanup()
         project.down()
 
 
@@ -171,6 +191,20 @@ def test_sender_gets_a_bounce(project: Project) -> None:
     """Delivery knows that the SMTP server trusted the client."""
     project.send("nobody@unknown.example")
     assert b"report-type=delivery-status" in project.wait_for_mail("nobody@unknown.example")
+
+
+def test_untrusted_sender_gets_no_bounce(project):
+    with connect(f"embedded://{project.directory}/queue") as queues:
+        for name, is_trusted in (("forged", False), ("genuine", True)):
+            message = {
+                "envelope": f"{name}@example.org",
+                "recipient": f"{name}@unknown.example",
+                "mime": "To: a\r\n\r\n",
+            }
+            queues.publish("outbox", message | {"connection": {"trusted": is_trusted}})
+            wait_until(lambda name=name: project.count_events("delivery.failed", f"{name}@unknown"), "the failure")
+    project.wait_for_mail("genuine@unknown.example")
+    assert not any(b"forged@" in mail for mail in project.list_mail())
 
 
 def test_scaled_delivery_shares_rate_limits(project: Project) -> None:
@@ -204,20 +238,18 @@ def test_reload_fails_if_a_worker_rejects_it(project: Project) -> None:
 def test_console_shows_the_whole_relay(project: Project) -> None:
     """The generated password works, the trace is complete, and the metrics of all containers are summed."""
     project.send("traced@example.com")
-    browser = urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
-
-    def request(path: str, form: bytes | None = None) -> str:
-        with browser.open(f"http://127.0.0.1:{project.console_port}{path}", form, PATIENCE_S) as response:
-            return response.read().decode()
-
-    password = (project.directory / "deliver/console-password").read_text().strip()
-    request("/login", urllib.parse.urlencode({"user": "admin", "password": password}).encode())
+    request = project.log_in()
     for event in ("message.accepted", "delivery.delivered"):
         wait_until(lambda event=event: project.count_events(event, "traced@example.com"), event)
     wait_until(lambda: "traced@example.com" in request("/api/v1/messages"), "the console's index")
     series = [line.rpartition(" ")[0] for line in request("/metrics").splitlines() if not line.startswith("#")]
     assert any(name.startswith("mtaq_delivery") for name in series)
     assert len(series) == len(set(series))
+
+
+def test_local_mail_is_not_relayed(project):
+    project.send("support@app.example")
+    wait_until(lambda: "support@app.example" in project.exec("console", "queue peek local").stdout, "the local queue")
 
 
 def test_upgrade_merges_the_old_receive_volume(tmp_path: Path) -> None:

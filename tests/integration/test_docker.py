@@ -18,8 +18,11 @@ from typing import Any
 import pytest
 
 from mtaq.cli.main import build_full_parser
-from mtaq.config import Settings
+from mtaq.cli.prepare_volume import SERVER_ID
+from mtaq.config import Settings, changed_keys
 from mtaq.config import load as load_settings
+from mtaq.sink.certificates import SinkAuthority
+from mtaq.smtpauth.crypt import hash_password
 from tests.support import compose
 from tests.support.haproxy import PROGRAM as HAPROXY
 from tests.support.instance import Program, free_port, wait_until
@@ -31,6 +34,7 @@ COMPOSE_FILE = ROOT / "docker-compose.yml"
 BASE = compose.load(COMPOSE_FILE)
 TRIAL = compose.load(COMPOSE_FILE, ROOT / "docker" / "compose.trial.yml")
 HOST = compose.load(COMPOSE_FILE, ROOT / "docker" / "compose.host.yml")
+EXAMPLE = compose.load(COMPOSE_FILE, ROOT / "docker" / "compose.example.yml")
 CLUSTER = compose.load(COMPOSE_FILE, ROOT / "docker" / "compose.cluster.yml")
 RELAY_SERVICES = ("receive", "deliver", "consumer", "console")
 UID = 10001
@@ -95,7 +99,7 @@ def test_source_ips_are_mapped_only_with_host_networking() -> None:
 def test_service_definitions(name: str) -> None:
     """A service refers only to things that exist, has no privileges, and gets enough time to stop."""
     service = TRIAL["services"][name]
-    if "command" in service:
+    if "command" in service and "entrypoint" not in service:
         build_full_parser().parse_args(service["command"])
     for source in [volume.partition(":")[0] for volume in service.get("volumes", [])]:
         assert source in TRIAL["volumes"] or (ROOT / source).is_dir()
@@ -158,6 +162,84 @@ def test_mail_can_be_sent_from_this_machine_only(project: dict[str, Any]) -> Non
             assert port.startswith("127.0.0.1:")
 
 
+@pytest.mark.parametrize("project", [BASE, TRIAL, HOST, CLUSTER, EXAMPLE])
+def test_image_is_built_once_and_logs_are_rotated(project):
+    services = project["services"]
+    policies = {name: row["pull_policy"] for name, row in services.items() if row.get("image") == "mtaq"}
+    assert policies == dict.fromkeys(policies, "never") | {"setup": "build"}
+    assert [name for name in policies if "build" in services[name]] == ["setup"]
+    assert all({"max-size", "max-file"} <= service["logging"]["options"].keys() for service in services.values())
+
+
+@projects
+def test_setup_checks_every_secret_before_a_server_starts(project):
+    setup = project["services"]["setup"]
+    assert sorted(setup["secrets"]) == sorted(project["secrets"])
+    assert {f"/run/secrets/{name}" for name in project["secrets"]} <= set(setup["command"])
+    for name, service in project["services"].items():
+        assert name == "setup" or "secrets" not in service or "setup" in service["depends_on"] or name == "consumer"
+
+
+@pytest.mark.parametrize(("mode", "is_readable"), [(0o644, True), (0o640, False), (0o600, False)])
+def test_setup_rejects_a_secret_that_the_servers_cannot_read(tmp_path, mode, is_readable):
+    secret = tmp_path / "postgresql-user.sql"
+    secret.touch()
+    secret.chmod(mode)
+    if SERVER_ID in (secret.stat().st_uid, secret.stat().st_gid):
+        pytest.skip("the tests run under the servers' ID")
+    (tmp_path / "old").mkdir()
+    command = [sys.executable, "-m", "mtaq.cli.prepare_volume", tmp_path, tmp_path / "old", "--server-files", secret]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=PATIENCE_S)
+    assert (result.returncode == 0, str(secret) in result.stderr) == (is_readable, not is_readable)
+
+
+def test_postgresql_superuser_password_is_random(tmp_path):
+    service = CLUSTER["services"]["postgresql"]
+    (tmp_path / "docker-entrypoint.sh").write_text('#!/bin/sh\necho "$1 $POSTGRES_PASSWORD"\n')
+    (tmp_path / "docker-entrypoint.sh").chmod(0o755)
+    command = [argument.replace("$$", "$") for argument in service["entrypoint"] + service["command"]]
+    outputs = {subprocess.check_output(command, env={"PATH": f"{tmp_path}:{os.defpath}"}, text=True) for _ in range(2)}
+    assert [bool(re.fullmatch("postgres [0-9a-f]{48}\n", output)) for output in outputs] == [True, True]
+
+
+def test_leaving_trial_mode_changes_only_the_destination():
+    trial, production = settings_of(TRIAL, "deliver"), settings_of(BASE, "deliver")
+    live_keys, restart_keys = changed_keys(trial, production)
+    assert {*live_keys, *restart_keys} == {"smtp-sink-address", "smtp-sink-port", "smtp-sink-directory"}
+    assert (production.queues.rabbitmq_results, production.dsn_queue) == ("results", "outbox")
+
+
+def test_example_ports_require_authentication(tmp_path):
+    certificate = tmp_path / "certificate.pem"
+    certificate.write_bytes(SinkAuthority().issue("good", "relay.example.org"))
+    (tmp_path / "key.pem").symlink_to(certificate)
+    (tmp_path / "users").write_text(f"ada:{hash_password('secret')}\n")
+    service = EXAMPLE["services"]["receive"]
+    environment = {key: value.replace("/etc/mtaq", str(tmp_path)) for key, value in service["environment"].items()}
+    del environment["MTAQ_RABBITMQ_ADDRESS_FILE"]
+    settings = load_settings(path=str(ROOT / "docker/mtaq.conf"), environ=environment, overrides=())
+    public_ports = [int(port.split(":")[-1]) for port in service["ports"] if not port.startswith("127.0.0.1:")]
+    assert [settings.receive(port).smtp_auth_required for port in public_ports] == [True, True]
+    assert set(public_ports) < {*settings.listen.smtp_port, *settings.listen.smtp_secure_port}
+    assert settings.warnings == ()
+
+
+@pytest.mark.peers("git")
+def test_git_ignores_keys_and_trial_mode_but_not_the_supplied_files(tmp_path):
+    private = [
+        ".env", "docker/key.pem", "docker/users", "docker/tls/relay.key", "docker/secrets/smarthost",
+        "docker/private/rabbitmq-address", "docker/private/secret.yaml", "docker/kubernetes/secrets.env",
+    ]  # fmt: skip
+    supplied = [
+        "docker/consumer.py", "docker/mtaq.conf", "docker/requirements.txt", "docker/node/package.json",
+        "docker/kubernetes/mtaq.conf", *(secret["file"] for secret in (CLUSTER["secrets"] | BASE["secrets"]).values()),
+    ]  # fmt: skip
+    shutil.copy(ROOT / ".gitignore", tmp_path)
+    subprocess.run(["git", "init", "--quiet"], cwd=tmp_path, check=True)
+    ignored = subprocess.check_output(["git", "check-ignore", *private, *supplied], cwd=tmp_path, text=True)
+    assert ignored.split() == private
+
+
 # The image.
 
 
@@ -188,10 +270,11 @@ def test_what_is_copied_is_there_and_not_ignored() -> None:
 
 
 def test_image_starts_as_documented() -> None:
-    """Entry point, command and health check are verbs; the port is the configuration's; the user is not root."""
+    """The entry point runs a command; the port is the configuration's; the user is not root."""
     assert json.loads(arguments_of("ENTRYPOINT")) == ["mtaq"]
     build_full_parser().parse_args(json.loads(arguments_of("CMD")))
-    build_full_parser().parse_args(json.loads(arguments_of("HEALTHCHECK").partition(" CMD ")[2])[1:])
+    [health_check] = json.loads(arguments_of("HEALTHCHECK").partition(" CMD ")[2])
+    assert f"COPY docker/healthcheck /usr/local/bin/{health_check}" in instructions()[-1]
     settings = load_settings(path=str(IMAGE_CONFIGURATION), environ={}, overrides=())
     assert settings.listen.smtp_port == (int(arguments_of("EXPOSE")),)
     assert settings.process.data_directory == arguments_of("VOLUME")
@@ -277,6 +360,15 @@ def test_health_needs_a_port_to_ask() -> None:
     assert "metrics-port" in asked.stderr
 
 
+def run_health_script(settings, directory):
+    """Run the image's health check, and return "ready" or the command that it falls back to."""
+    (directory / "mtaq").write_text('#!/bin/sh\necho mtaq "$@"\n')
+    (directory / "mtaq").chmod(0o755)
+    [port] = [setting.partition("=")[2] for setting in settings if setting.startswith("--metrics-port=")]
+    environment = {"PATH": str(directory), "MTAQ_METRICS_PORT": f"0.0.0.0:{port}"}
+    return subprocess.check_output([ROOT / "docker/healthcheck"], env=environment, text=True).strip() or "ready"
+
+
 @pytest.mark.parametrize("verb", ["receive", "deliver"])
 def test_health_follows_an_instance(verb: str, tmp_path: Path) -> None:
     """With the image's configuration the check passes while the instance works, and fails once it has stopped."""
@@ -289,7 +381,9 @@ def test_health_follows_an_instance(verb: str, tmp_path: Path) -> None:
     try:
         program.start()
         wait_until(lambda: mtaq("health", *settings).returncode == 0, "a healthy instance")
+        assert run_health_script(settings, tmp_path) == "ready"
         assert program.stop() == 0
+        assert run_health_script(settings, tmp_path) == "mtaq health"
         assert mtaq("health", *settings).returncode == os.EX_UNAVAILABLE
     finally:
         program.cleanup()

@@ -29,6 +29,7 @@ from mtaq.diagnostics.resolver import check_resolver
 from mtaq.diagnostics.routes import ROUTE_RULE_TYPES, check_routes
 from mtaq.diagnostics.smtp import check_ports
 from mtaq.diagnostics.source_ips import SOURCE_RULE_TYPES, check_source_ips
+from mtaq.diagnostics.trial import check_trial_settings
 from mtaq.runtime import exits
 from mtaq.runtime.loop import run_in_loop
 
@@ -74,6 +75,7 @@ async def run_checks(settings: Settings) -> dict[str, list[Finding]]:
     # First and alone: on a busy host, the other checks' imports would use up its short timeouts.
     observation = await observe(settings)
     checks = {
+        "setup": check_trial_settings(settings),
         "instance": check_instance(settings),
         "broker": check_broker(settings),
         "cluster": check_peers(settings),

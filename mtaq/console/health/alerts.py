@@ -61,7 +61,7 @@ class HealthMonitor:
 
     async def refresh(self) -> None:
         """Collect the relay's current state and assess its health."""
-        settings = await read_settings_in_force(self._state.settings)
+        settings = self._state.settings_in_force = await read_settings_in_force(self._state.settings)
         self._observation = await observe(
             settings, queues=self.queue_status(), rules=self._state.rules, previous=self._observation
         )

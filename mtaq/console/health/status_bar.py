@@ -32,6 +32,7 @@ def build_page_frame(state: ConsoleState, alerts: Sequence[Concern] | None, view
         node=state.settings.process.server_id, at=datetime.fromtimestamp(now, UTC), summary=summary, tone=tone,
         instances=instances, badges=_build_badges(alerts or ()), user=viewer.name, role=viewer.role,
         domains=None if viewer.domains is None else list(viewer.domains),
+        trial_server=(state.settings_in_force or state.settings).deliver.smtp_sink_address,
     )  # fmt: skip
 
 

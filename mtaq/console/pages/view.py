@@ -165,6 +165,7 @@ def build_layout_context(request: Request, frame: Frame, menu_key: str) -> dict[
         "tabs": [entry | {"name": _TAB_TITLES[entry["key"]]} for entry in menu[0][1] if entry["key"] in _TAB_TITLES],
         "user": f"{frame.user or 'Authentication disabled'} ({_ROLE_LABELS[frame.role]}{_format_domains(frame)})",
         "role": frame.role,
+        "trial_server": frame.trial_server,
         "login": frame.user,
         "now": frame.at,
         "tone": frame.tone,

@@ -37,6 +37,8 @@ class Frame(ResponseModel):
     role: Literal["view", "operate", "admin"]
     domains: list[str] | None
     """The domains that the user is restricted to; `None` if unrestricted."""
+    trial_server: str | None = None
+    """In trial mode, the test server that receives all mail: `smtp-sink-address`."""
 
 
 class Concern(ResponseModel):
