@@ -1,0 +1,48 @@
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: mtaq-deliver
+spec:
+  replicas: 2
+  selector:
+    matchLabels:
+      app.kubernetes.io/component: deliver
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/component: deliver
+    spec:
+      containers:
+        - name: mtaq
+          image: mtaq
+          args: [deliver]
+          ports:
+            - {name: metrics, containerPort: 9100}
+          # mtaq starts one worker for each 256 MB of the memory limit, up to the number of CPUs.
+          resources:
+            requests: {cpu: 250m, memory: 512Mi}
+            limits: {memory: 512Mi}
+          # /ready fails while RabbitMQ is down, which a restart would not fix.
+          startupProbe:
+            httpGet: {path: /live, port: metrics}
+            periodSeconds: 2
+            failureThreshold: 60
+          livenessProbe:
+            httpGet: {path: /live, port: metrics}
+            timeoutSeconds: 5
+          readinessProbe:
+            httpGet: {path: /ready, port: metrics}
+            periodSeconds: 5
+            timeoutSeconds: 5
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: mtaq-deliver
+spec:
+  maxUnavailable: 1
+  # Otherwise an outage of RabbitMQ would block node drains.
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels:
+      app.kubernetes.io/component: deliver
