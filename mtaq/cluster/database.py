@@ -1,14 +1,18 @@
 """A process's connections to the cluster's PostgreSQL database.
 
 Nothing depends on session state, so a transaction-pooling PgBouncer works. Mail must keep flowing during an outage, so
-every call has a deadline, and calls fail immediately until a background task has reconnected.
+every call has a deadline, and calls fail immediately until a background task has reconnected. A read-only server, such
+as a standby during a failover, counts as an outage.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
+import re
 import select
+import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +22,7 @@ from mtaq.model.extras import describe_missing_extra
 from mtaq.net.descriptors import shut_down_socket
 from mtaq.telemetry.event_types import CLUSTER_LOST, CLUSTER_RESTORED, CLUSTER_STATEMENT_FAILED
 from mtaq.telemetry.events import EventLog
+from mtaq.telemetry.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
     from psycopg import AsyncConnection
@@ -26,10 +31,16 @@ if TYPE_CHECKING:
 TIMEOUT_S = 5
 RECONNECT_INTERVAL_S = 1.0
 MAX_CONNECTIONS = 3
+#: While statements keep timing out, as on a locked table, the pause before reconnecting doubles up to this.
+MAX_BACKOFF_S = 16.0
 
 _CONFIG_KEY = "database-address"
 _SCHEMA_LOCK = 0x6D746172
-_UNDEFINED_TABLE = "42P01"
+_UNDEFINED_TABLE, _UNDEFINED_FUNCTION, _READ_ONLY = "42P01", "42883", "25006"
+_CANCEL_TIMEOUT_S = 1.0
+_BACKOFF_RESET_S = 60.0
+_TIMEOUT_REASON = "a statement timed out: the server is unreachable or overloaded, or a table is locked"
+_parse_create = re.compile(r"CREATE [A-Z ]*?(?:IF NOT EXISTS|FUNCTION) (\w+)").match
 
 
 class DatabaseUnavailable(MtaqError):
@@ -53,7 +64,12 @@ def parse_postgresql_address(address: str) -> dict[str, Any]:
     except ImportError as error:
         raise ConfigError(describe_missing_extra("postgresql"), key=_CONFIG_KEY) from error
     # Without the encoding, a SQL_ASCII database returns text as bytes.
-    defaults = {"connect_timeout": TIMEOUT_S, "application_name": "mtaq", "client_encoding": "utf8"}
+    defaults = {
+        "connect_timeout": TIMEOUT_S,
+        "application_name": "mtaq",
+        "client_encoding": "utf8",
+        "target_session_attrs": "read-write",
+    }
     try:
         return defaults | conninfo_to_dict(address)
     except psycopg.ProgrammingError:
@@ -84,7 +100,8 @@ class SharedDatabase:
         self._idle_connections: list[AsyncConnection[Any]] = []
         self._connection_slots = asyncio.Semaphore(MAX_CONNECTIONS)
         self._outage_reason: str | None = None
-        self._reconnect_task: asyncio.Task[None] | None = None
+        self._tasks = BackgroundTasks(events)
+        self._backoff_s, self._timed_out_at = 0.0, -math.inf
         self._logged_sqlstates: set[str | None] = set()
 
     @property
@@ -93,7 +110,10 @@ class SharedDatabase:
         return self._outage_reason is None
 
     def add_schema(self, *statements: str) -> None:
-        """Register idempotent DDL statements, which run before the next query."""
+        """Register idempotent DDL statements, which run before the next query.
+
+        A ``CREATE`` statement is skipped if its object exists, so a changed function needs a new name.
+        """
         self._schema_statements += [statement for statement in statements if statement not in self._schema_statements]
 
     async def query(
@@ -122,8 +142,7 @@ class SharedDatabase:
     async def close(self) -> None:
         """Close all connections. Later calls fail."""
         self._outage_reason = "the connection is closed"
-        if self._reconnect_task is not None:
-            self._reconnect_task.cancel()
+        await self._tasks.stop()
         self._close_idle()
 
     @contextlib.asynccontextmanager
@@ -133,30 +152,51 @@ class SharedDatabase:
             if self._outage_reason is not None:
                 raise DatabaseUnavailable(self._outage_reason)
             connection, initial_cancellation_count = None, _count_cancellations()
+            timed_out = asyncio.Event()
             try:
                 connection = self._take_idle_connection() or await self._connect()
-                timer = asyncio.get_running_loop().call_later(timeout_s, _abort_connection, connection)
+                timer = asyncio.get_running_loop().call_later(timeout_s, self._time_out, connection, timed_out)
                 try:
                     if self._applied_statement_count < len(self._schema_statements):
                         await self._apply_schema(connection)
                     yield connection
                 finally:
                     timer.cancel()
+                if timed_out.is_set():  # a commit that is cancelled while it waits for a standby reports success
+                    raise DatabaseUnavailable(_TIMEOUT_REASON)
             except self._driver.Error as error:
                 # The primary message leaves out the row's values, which may be personal data.
                 reason = " ".join((error.diag.message_primary or str(error)).split())
-                if connection is None or connection.closed:
+                if timed_out.is_set():
+                    reason = _TIMEOUT_REASON
+                elif connection is None or connection.closed or error.sqlstate == _READ_ONLY:
                     self._start_outage(reason)
                 else:
                     self._handle_statement_error(error.sqlstate, reason)
-                if (
-                    _count_cancellations() > initial_cancellation_count
-                ):  # the driver's error took the cancellation's place
+                if _count_cancellations() > initial_cancellation_count:  # the error took the cancellation's place
                     raise asyncio.CancelledError from error
                 raise DatabaseUnavailable(reason) from error
             finally:
                 if connection is not None:
-                    self._release(connection)
+                    self._release(connection, is_reusable=not timed_out.is_set())
+
+    def _time_out(self, connection: AsyncConnection[Any], timed_out: asyncio.Event) -> None:
+        timed_out.set()
+        self._tasks.start(self._cancel_statement(connection))
+        if self.is_available:
+            is_repeated = time.monotonic() - self._timed_out_at < _BACKOFF_RESET_S
+            self._backoff_s = min(2 * self._backoff_s, MAX_BACKOFF_S) if is_repeated else RECONNECT_INTERVAL_S
+            self._timed_out_at = time.monotonic()
+            self._start_outage(_TIMEOUT_REASON, pause_s=self._backoff_s)
+
+    async def _cancel_statement(self, connection: AsyncConnection[Any]) -> None:
+        """End a statement on the server too. A backend that waits for a lock does not notice a closed socket."""
+        try:
+            with contextlib.suppress(self._driver.Error, TimeoutError):
+                async with asyncio.timeout(_CANCEL_TIMEOUT_S):
+                    await connection.cancel_safe()
+        finally:
+            _abort_connection(connection)
 
     def _take_idle_connection(self) -> AsyncConnection[Any] | None:
         """Return an idle connection, discarding those that the server closed, for example by restarting."""
@@ -173,8 +213,9 @@ class SharedDatabase:
         # Disable prepared statements: a connection pooler may run each transaction on a different backend.
         return await self._driver.AsyncConnection.connect(**self._parameters, autocommit=True, prepare_threshold=None)
 
-    def _release(self, connection: AsyncConnection[Any]) -> None:
-        if self.is_available and connection.pgconn.transaction_status == self._driver.pq.TransactionStatus.IDLE:
+    def _release(self, connection: AsyncConnection[Any], *, is_reusable: bool) -> None:
+        is_idle = connection.pgconn.transaction_status == self._driver.pq.TransactionStatus.IDLE
+        if is_reusable and is_idle and self.is_available:
             self._idle_connections.append(connection)
         else:
             connection.pgconn.finish()
@@ -183,27 +224,38 @@ class SharedDatabase:
         """Run the new DDL statements. Each gets its own transaction, to avoid deadlocks with other processes."""
         statement_count = len(self._schema_statements)
         for statement in self._schema_statements[self._applied_statement_count : statement_count]:
-            # Without the lock, concurrent CREATE ... IF NOT EXISTS statements conflict.
-            await connection.execute(f"SELECT pg_advisory_xact_lock({_SCHEMA_LOCK}); {statement}".encode())
+            # Even with IF NOT EXISTS, PostgreSQL demands ownership and takes a lock that blocks writers.
+            if match := _parse_create(statement):
+                query = "SELECT WHERE to_regclass(%(name)s) IS NOT NULL OR to_regproc(%(name)s) IS NOT NULL"
+                if (await connection.execute(query, {"name": match[1]})).rowcount:
+                    continue
+            # Without the advisory lock, concurrent CREATE ... IF NOT EXISTS statements conflict.
+            prelude = f"SELECT pg_advisory_xact_lock({_SCHEMA_LOCK}); SET LOCAL lock_timeout = '1s'"
+            await connection.execute(f"{prelude}; {statement}".encode())
         self._applied_statement_count = statement_count
 
     def _handle_statement_error(self, sqlstate: str | None, reason: str) -> None:
-        if sqlstate == _UNDEFINED_TABLE:  # for example, after a restore from an older backup
+        if sqlstate in (_UNDEFINED_TABLE, _UNDEFINED_FUNCTION):  # for example, after a restore from an older backup
             self._applied_statement_count = 0
-        if self._events is not None and sqlstate not in self._logged_sqlstates:
+        if self._events is None:
+            return
+        if sqlstate in self._logged_sqlstates:  # health checks show it for as long as it recurs
+            self._events.incidents.add(CLUSTER_STATEMENT_FAILED.name, {"reason": reason})
+        else:
             self._logged_sqlstates.add(sqlstate)
             self._events.write(CLUSTER_STATEMENT_FAILED, reason=reason)
 
-    def _start_outage(self, reason: str) -> None:
+    def _start_outage(self, reason: str, *, pause_s: float = 0.0) -> None:
         if self._outage_reason is not None:
             return
         self._outage_reason = reason
         self._close_idle()
         if self._events is not None:
             self._events.write(CLUSTER_LOST, reason=reason)
-        self._reconnect_task = asyncio.create_task(self._reconnect())
+        self._tasks.keep_running(lambda: self._reconnect(pause_s))
 
-    async def _reconnect(self) -> None:
+    async def _reconnect(self, pause_s: float) -> None:
+        await asyncio.sleep(pause_s)
         while not await self._probe():  # noqa: ASYNC110 - polls a server
             await asyncio.sleep(RECONNECT_INTERVAL_S)
         self._outage_reason = None
@@ -211,17 +263,17 @@ class SharedDatabase:
             self._events.write(CLUSTER_RESTORED)
 
     async def _probe(self) -> bool:
-        """Return whether the server answers a query. A pooler accepts connections even while the server is down."""
+        """Return whether the server is writable. A pooler accepts connections whatever the state of its server."""
         try:
             async with await self._connect() as connection:
                 timer = asyncio.get_running_loop().call_later(TIMEOUT_S, _abort_connection, connection)
                 try:
-                    await connection.execute("SELECT 1")
+                    cursor = await connection.execute("SHOW transaction_read_only")
+                    return await cursor.fetchone() == ("off",)
                 finally:
                     timer.cancel()
         except (self._driver.Error, OSError):
             return False
-        return True
 
     def _close_idle(self) -> None:
         while self._idle_connections:

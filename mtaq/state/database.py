@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from sqlalchemy import Connection, Engine, func, insert, inspect, select, text, update
-from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy.exc import ProgrammingError, SQLAlchemyError
 
 from mtaq.model.errors import ConfigError, MtaqError
 from mtaq.model.times import utc_now
@@ -121,6 +121,10 @@ class Database:
             if version == 0:
                 connection.execute(text(tables.CREATE_FORMAT))
                 connection.execute(insert(tables.format_table).values(format=0))
+            if engine.dialect.name == "postgresql":
+                # A published table without a key rejects updates. Only its owner may change that.
+                with contextlib.suppress(ProgrammingError), connection.begin_nested():
+                    connection.execute(text("ALTER TABLE mtaq_format REPLICA IDENTITY FULL"))
             for statements in self._migrations[version:]:
                 for statement in statements:
                     connection.execute(text(statement))

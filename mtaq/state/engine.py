@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote, unquote, urlsplit
 
-from sqlalchemy import URL, Connection, Engine, create_engine, event
+from sqlalchemy import URL, Connection, Engine, ExceptionContext, create_engine, event
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from mtaq.cluster.database import parse_postgresql_address
@@ -129,6 +129,11 @@ def _create_postgresql_engine(address: str) -> Engine:
         timeout_s = connection.get_execution_options().get("timeout_s", STATEMENT_TIMEOUT_S)
         connection.exec_driver_sql(f"SET LOCAL statement_timeout = {int(timeout_s * 1000)}")
 
+    @event.listens_for(engine, "handle_error")
+    def leave_read_only_server(context: ExceptionContext) -> None:
+        if isinstance(context.original_exception, psycopg.errors.ReadOnlySqlTransaction):
+            context.is_disconnect = True
+
     return engine
 
 
@@ -145,6 +150,6 @@ def is_transient(error: SQLAlchemyError | OSError) -> bool:
     if sqlite_error_name is not None:
         return str(sqlite_error_name).startswith(("SQLITE_BUSY", "SQLITE_LOCKED"))
     sqlstate = getattr(driver_error, "sqlstate", None)
-    if sqlstate is not None:  # connection, resource, lock, shutdown and rollback errors are transient
-        return str(sqlstate)[:2] in ("08", "53", "55", "57", "40")
+    if sqlstate is not None:  # connection, resource, lock, shutdown, rollback and read-only errors are transient
+        return str(sqlstate).startswith(("08", "53", "55", "57", "40", "25006"))
     return not isinstance(error, OSError)

@@ -25,6 +25,8 @@ _TRACKED_EVENTS = {
     "broker.lost": _IncidentSpec("broker.restored"),
     "journal.lost": _IncidentSpec("journal.restored"),
     "state.lost": _IncidentSpec("state.restored"),
+    "cluster.lost": _IncidentSpec("cluster.restored"),
+    "cluster.statement_failed": _IncidentSpec(),
     "certificate.refused": _IncidentSpec("certificate.renewed", "file"),
     "delivery.token_failed": _IncidentSpec("delivery.token_restored", "route"),
     "delivery.backoff": _IncidentSpec(subject_field="site"),

@@ -53,8 +53,11 @@ def _user() -> str | None:
 class PostgresServer:
     """One server in one directory, which is removed with it."""
 
-    def __init__(self, *, durable: bool = False) -> None:
-        """With *durable*, the server syncs its writes and uses the default buffer size, as in production."""
+    def __init__(self, *, durable: bool = False, primary: PostgresServer | None = None) -> None:
+        """With *durable*, the server syncs its writes and uses the default buffer size, as in production.
+
+        With a *primary*, it is that server's streaming standby.
+        """
         self._tuning = [] if durable else ["-c", "fsync=off", "-c", "shared_buffers=16MB"]
         self.directory = Path(tempfile.mkdtemp(prefix="postgresql-"))
         self._user = _user()
@@ -62,7 +65,10 @@ class PostgresServer:
         self.port = free_port()
         if self._user is not None:
             shutil.chown(self.directory, self._user)
-        self._make()
+        if primary is None:
+            self._make()
+        else:
+            self._copy(primary)
 
     def address(self, database: str) -> str:
         """The ``database-address`` of one database."""
@@ -107,6 +113,18 @@ class PostgresServer:
                 os.killpg(server.pid, signal.SIGKILL)
             server.wait()
 
+    def crash(self) -> None:
+        """Stop the server without a checkpoint, and without waiting for its standby."""
+        assert self._server is not None
+        self._server.send_signal(signal.SIGQUIT)
+        self._server.wait(PATIENCE_S)
+        self.stop()
+
+    def promote(self) -> None:
+        """Make this standby a primary."""
+        with psycopg.connect(self.address("postgres"), autocommit=True) as connection:
+            connection.execute("SELECT pg_promote()")
+
     def remove(self) -> None:
         """Stop the server and forget everything."""
         self.stop()
@@ -123,6 +141,13 @@ class PostgresServer:
             user=self._user, group=self._user, cwd=self.directory, check=True, capture_output=True,
         )  # fmt: skip
 
+    def _copy(self, primary: PostgresServer) -> None:
+        subprocess.run(
+            [self._program("pg_basebackup"), "-D", self.directory / "data", "--dbname", primary.address("postgres"),
+             "--write-recovery-conf", "--checkpoint=fast", "--no-sync"],
+            user=self._user, group=self._user, cwd=self.directory, check=True, capture_output=True,
+        )  # fmt: skip
+
     def _program(self, name: str) -> Path:
         programs = _programs()
         assert programs is not None, "not installed"
@@ -130,9 +155,9 @@ class PostgresServer:
 
 
 @contextlib.contextmanager
-def running_server(*, durable: bool = False) -> Iterator[PostgresServer]:
+def running_server(*, durable: bool = False, primary: PostgresServer | None = None) -> Iterator[PostgresServer]:
     """Give a started server, and remove it afterwards."""
-    server = PostgresServer(durable=durable)
+    server = PostgresServer(durable=durable, primary=primary)
     try:
         server.start()
         yield server

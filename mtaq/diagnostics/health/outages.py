@@ -24,6 +24,7 @@ _RECENT_FAILURES = {
     "certificate.refused": (600, "A new certificate cannot be used", "Install a matching certificate and key."),
     "spool.held": (600, "The spool directory cannot be processed", "Check its permissions and free space."),
     "delivery.held": (120, "The broker is rejecting results or retries", "Check the length limits of its queues."),
+    "cluster.statement_failed": (60, "PostgreSQL is rejecting statements", "Check the database user's privileges."),
     "worker.died": (60, "A worker crashed and was restarted", "See `worker.died` in the log."),
 }
 """Failure events that have no matching recovery event, mapped to (seconds to show the problem, title, fix)."""
@@ -101,6 +102,12 @@ def check_storage(observation: Observation) -> Iterator[Problem]:
             text=f"{effect} {reason}".strip(),
             fix="Check the database in database-address.",
             since=None if database_incident is None else database_incident.since,
+        )  # fmt: skip
+    elif (cluster_incident := observation.processes.latest("cluster.lost")) is not None:
+        yield Problem(
+            rule="away cluster.lost", severity=WARNING, title="PostgreSQL is unavailable",
+            text=f"Hosts share no state, and mail with an idempotency key waits. {as_sentence(cluster_incident.reason)}",
+            fix="Check that database-address leads to the primary.", since=cluster_incident.since,
         )  # fmt: skip
     if observation.store_error:
         yield Problem(

@@ -2,11 +2,21 @@
 
 import asyncio
 
+import psycopg
 import pytest
 
 from mtaq.cluster import lease as leases
+from mtaq.cluster.api_requests import ApiRequestTable
 from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase
+from mtaq.cluster.history_table import _SCHEMA as HISTORY_SCHEMA
+from mtaq.cluster.idempotency import SharedIdempotencyKeys
+from mtaq.cluster.journal_table import JournalTable
 from mtaq.cluster.lease import Lease, read_instance_id
+from mtaq.cluster.logins import SharedLoginFailures
+from mtaq.cluster.quota_tables import QuotaTables
+from mtaq.model.times import utc_now
+from mtaq.state.database import Database, StateUnavailable
+from mtaq.state.tables import MIGRATIONS
 from tests.support.patience import PATIENCE_S
 
 TABLE = "CREATE TABLE IF NOT EXISTS mtaq_example (value int PRIMARY KEY)"
@@ -104,3 +114,89 @@ async def test_a_peer_renews_the_lease_of_a_process_that_is_cut_off(database, mo
 def test_the_instance_id_belongs_to_the_run_directory(tmp_path):
     (tmp_path / "other").mkdir()
     assert read_instance_id(tmp_path) == read_instance_id(tmp_path) != read_instance_id(tmp_path / "other")
+
+
+@pytest.fixture
+def address(postgresql):
+    return postgresql.create_database()
+
+
+@pytest.fixture
+def admin(address):
+    with psycopg.connect(address, autocommit=True) as connection:
+        yield connection
+
+
+async def test_statement_that_times_out_leaves_no_waiting_backend(address, admin):
+    database = SharedDatabase(address)
+    database.add_schema(TABLE)
+    await database.query("SELECT 1")
+    waiting = "SELECT FROM pg_locks JOIN pg_database d ON d.oid = database WHERE NOT granted AND datname = %s"
+
+    async def no_backend_waits():
+        return not admin.execute(waiting, [admin.info.dbname]).rowcount
+
+    with admin.transaction():
+        admin.execute("LOCK TABLE mtaq_example")
+        with pytest.raises(DatabaseUnavailable, match="timed out"):
+            await database.query("INSERT INTO mtaq_example VALUES (1)", timeout_s=0.2)
+        await until(no_backend_waits)
+    await database.close()
+
+
+async def test_server_that_turns_read_only_is_an_outage(database):
+    await database.query("SET default_transaction_read_only = on")
+    with pytest.raises(DatabaseUnavailable, match="read-only"):
+        await database.query("INSERT INTO mtaq_example VALUES (1)")
+    assert not database.is_available
+
+    async def recovered():
+        return database.is_available
+
+    await until(recovered)
+    await database.query("INSERT INTO mtaq_example VALUES (1)")
+
+
+def test_rule_database_reconnects_after_a_read_only_error(address):
+    rules = Database(address)
+    with rules.transaction() as connection:
+        connection.exec_driver_sql("SET default_transaction_read_only = on")
+    with pytest.raises(StateUnavailable, match="read-only"):
+        rules.remove("blocks", [], now=utc_now())
+    assert rules.remove("blocks", [], now=utc_now()) == []
+    rules.close()
+
+
+async def test_existing_schema_needs_no_ownership_and_no_lock(address, admin, tmp_path):
+    async def start(user_address):
+        database = SharedDatabase(user_address)
+        SharedIdempotencyKeys(tmp_path, database)
+        SharedLoginFailures(database, "smtp", window_s=60)
+        Lease(database, instance="a", role="deliver", broker=None, exchange=None)
+        QuotaTables(database), ApiRequestTable(database), JournalTable(database, 1)
+        database.add_schema(*HISTORY_SCHEMA)
+        try:
+            return await database.query("SELECT current_user", timeout_s=PATIENCE_S)
+        finally:
+            await database.close()
+
+    await start(address)
+    user = f"rotated_{admin.info.dbname}"
+    admin.execute(f"CREATE USER {user} PASSWORD 'new'; GRANT ALL ON ALL TABLES IN SCHEMA public TO {user}")
+    with admin.transaction():
+        admin.execute("LOCK TABLE mtaq_idempotency_keys, mtaq_quota_usage IN SHARE UPDATE EXCLUSIVE MODE")
+        assert await start(f"postgresql://{user}:new@{address.rpartition('@')[2]}") == [(user,)]
+
+
+@pytest.mark.parametrize("is_upgrade", [False, True])
+def test_migrations_work_under_logical_replication(address, admin, is_upgrade):
+    if is_upgrade:
+        old = Database(address, migrations=MIGRATIONS[:1])
+        old.open()
+        old.close()
+        admin.execute("ALTER TABLE mtaq_format REPLICA IDENTITY DEFAULT")
+    admin.execute("CREATE PUBLICATION everything FOR ALL TABLES")
+    rules = Database(address)
+    rules.open()
+    rules.close()
+    assert admin.execute("SELECT format FROM mtaq_format").fetchall() == [(len(MIGRATIONS),)]
