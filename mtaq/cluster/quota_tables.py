@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from mtaq.cluster.database import SharedDatabase
 from mtaq.cluster.expiry import keep_deleting_expired
-from mtaq.localdb.quotas import DAY_MINUTES, HOUR_MINUTES, NO_USAGE, Quota, QuotaCharge, QuotaUsage
+from mtaq.localdb.quotas import DAY_MINUTES, HOUR_MINUTES, MAX_SKEW_MINUTES, NO_USAGE, Quota, QuotaCharge, QuotaUsage
 
 #: A process that has not read the usage for this long is presumed dead, and loses its share.
 GONE_AFTER_S = 600
@@ -101,11 +101,23 @@ readers AS (
     WHERE seen_at > now() - interval '{GONE_AFTER_S} s'
       AND origin <> %(origin)s AND origin NOT IN (SELECT origin FROM mtaq_quota_readers)
 )"""
+# This also corrects the times that a wrong clock has left in the future; see ``mtaq.localdb.quotas``.
 _REPORT = f"""
-WITH host AS (
+WITH future AS (
+    DELETE FROM mtaq_quota_usage WHERE ctid = ANY(ARRAY(
+        SELECT ctid FROM mtaq_quota_usage WHERE minute > {_NOW_MINUTE} + {MAX_SKEW_MINUTES} FOR UPDATE SKIP LOCKED))
+    RETURNING *
+), moved AS (
+    INSERT INTO mtaq_quota_usage AS counted
+    SELECT account, {_NOW_MINUTE}, origin, sum(recipients * (minute <= {_NOW_MINUTE} + {DAY_MINUTES})::int)
+    FROM future GROUP BY account, origin ORDER BY account, origin
+    ON CONFLICT (account, minute, origin)
+    DO UPDATE SET recipients = counted.recipients + excluded.recipients, changed_at = now()
+), host AS (
     INSERT INTO mtaq_quota_hosts VALUES (%(origin)s, now()) ON CONFLICT (origin) DO UPDATE SET seen_at = now()
 ), reader AS (
-    INSERT INTO mtaq_quota_readers VALUES (%(origin)s, %(number)s, now(), now()) ON CONFLICT DO NOTHING
+    INSERT INTO mtaq_quota_readers AS reader VALUES (%(origin)s, %(number)s, now(), now())
+    ON CONFLICT (origin, number) DO UPDATE SET joined_at = now() WHERE reader.joined_at > now()
 ), {_READERS}
 SELECT now(), coalesce(min(read_at), now()), coalesce(min(joined_at) FILTER (WHERE origin = %(origin)s), now()),
        1 + count(DISTINCT origin) FILTER (WHERE origin <> %(origin)s)

@@ -5,6 +5,9 @@ transaction, across all processes that share the directory. Counts are kept in o
 until all of it has left the window. A limit is therefore never exceeded, but used quota may be released up to a minute
 late.
 
+Buckets in the future come from a clock that has since been corrected. They are moved to the present, or dropped if they
+are more than a day ahead, so that they never count for longer than a window.
+
 ``mtaq.cluster.quotas`` extends this store to several hosts.
 """
 
@@ -21,6 +24,8 @@ from mtaq.localdb.local_store import LocalStore, StoreSpec
 
 FORMAT_VERSION = 1
 HOUR_MINUTES, DAY_MINUTES = 60, 1440
+#: A bucket may be this far ahead of the reader without a clock error.
+MAX_SKEW_MINUTES = 1
 
 _SCHEMA = """
 CREATE TABLE usage (
@@ -30,7 +35,9 @@ CREATE TABLE usage (
     PRIMARY KEY (account, minute)
 ) WITHOUT ROWID
 """
-_SUM_USAGE_SQL = "SELECT account, sum(recipients * (minute >= :hour)), sum(recipients) FROM usage WHERE minute >= :day"
+_SUM_USAGE_SQL = f"""
+SELECT account, sum(recipients * (abs(minute - :now) <= {HOUR_MINUTES})), sum(recipients) FROM usage
+WHERE minute BETWEEN :now - {DAY_MINUTES} AND :now + {DAY_MINUTES}"""  # noqa: S608 - only constants
 _ADD_USAGE_SQL = (
     "INSERT INTO usage VALUES (?, ?, ?)"
     " ON CONFLICT (account, minute) DO UPDATE SET recipients = recipients + excluded.recipients"
@@ -141,6 +148,7 @@ class QuotaStore:
         minute = self._get_current_minute()
 
         def add_if_allowed(connection: sqlite3.Connection) -> str | None:
+            _move_future_usage(connection, self._get_current_minute(), quota.account)
             usage = _read_usage(connection, minute, quota.account).get(quota.account, NO_USAGE)
             if (limit_description := usage.plus(reserved).exceeded_limit(quota, recipients)) is None:
                 connection.execute(_ADD_USAGE_SQL, (quota.account, minute, recipients))
@@ -167,11 +175,21 @@ class QuotaStore:
 
     def _prune(self, connection: sqlite3.Connection) -> int:
         minute = self._get_current_minute()
+        _move_future_usage(connection, minute)
         return connection.execute("DELETE FROM usage WHERE minute < ?", (minute - DAY_MINUTES,)).rowcount
+
+
+def _move_future_usage(connection: sqlite3.Connection, minute: int, account: str = "") -> None:
+    """Correct the future buckets of one account, or of all accounts if the account name is empty."""
+    condition = f"minute > :latest {'AND account = :account' if account else ''}"
+    parameters = {"latest": minute + MAX_SKEW_MINUTES, "account": account}
+    rows = connection.execute(f"DELETE FROM usage WHERE {condition} RETURNING *", parameters).fetchall()  # noqa: S608
+    near_rows = [(name, minute, recipients) for name, bucket, recipients in rows if bucket <= minute + DAY_MINUTES]
+    connection.executemany(_ADD_USAGE_SQL, near_rows)
 
 
 def _read_usage(connection: sqlite3.Connection, minute: int, account: str = "") -> dict[str, QuotaUsage]:
     """Return one account's quota usage, or that of all accounts if the account name is empty."""
     query = f"{_SUM_USAGE_SQL} {'AND account = :account' if account else ''} GROUP BY account"
-    rows = connection.execute(query, {"account": account, "hour": minute - HOUR_MINUTES, "day": minute - DAY_MINUTES})
+    rows = connection.execute(query, {"account": account, "now": minute})
     return {name: QuotaUsage(hour, day) for name, hour, day in rows}

@@ -274,3 +274,17 @@ async def test_a_host_that_never_read_the_usage_accepts_nothing(hosts, links):
 def test_the_local_counts_may_reach_a_share_of_what_the_others_have_left(total, uploaded, minute, available):
     snapshot = UsageSnapshot(QuotaUsage(total, total), QuotaUsage(uploaded, uploaded), minute=0).at(minute)
     assert 30 - reserve_for_other_hosts(Quota("user ada", 30, 0), snapshot, 3).hour == available
+
+
+@pytest.mark.parametrize(("error_minutes", "usage"), [(720, (5, 5)), (21 * 1440, (0, 0))])
+async def test_usage_from_a_wrong_clock_does_not_stay_in_the_future(hosts, links, error_minutes, usage):
+    query = links[0].database.query
+    await hosts[0].charge(ADA, 5)
+    await query("UPDATE mtaq_quota_usage SET minute = minute + %s", [error_minutes])
+    await backdate(links[0], -60 * error_minutes)
+    await sync(hosts[0])
+    assert await hosts[0].usage(ADA) == usage
+    await query("UPDATE mtaq_quota_usage SET minute = minute - 1441")
+    assert await hosts[0].usage(ADA) == (0, 0)
+    links[0].cut()
+    await hosts[0].charge(ADA, 1)  # the host still has its share for an outage

@@ -87,3 +87,20 @@ async def test_processes_share_an_exact_count(tmp_path: Path) -> None:
     for process in processes:
         process.stdin.close()
     assert sum([int((await process.communicate())[0]) for process in processes]) == 100
+
+
+@pytest.mark.parametrize("error_s", [600, 12 * 3600, 21 * 86_400])
+async def test_corrected_clock_blocks_no_longer_than_the_period(tmp_path, error_s):
+    start = 1_000_000 * 60
+    now = start + error_s
+    store, daily = QuotaStore(tmp_path, clock=lambda: now), Quota("user ada", per_hour=0, per_day=3)
+    await store.charge(daily, 3)
+    now = start
+    if error_s < 86_400:  # setting the clock back a little does not reset the quota
+        with pytest.raises(QuotaExceeded):
+            await store.charge(daily, 1)
+    now = start + 86_400 + 60
+    await store.charge(daily, 3)
+    now = start + max(error_s, 3 * 86_400)
+    assert await store.usage(daily) == QuotaUsage()
+    await store.close()
