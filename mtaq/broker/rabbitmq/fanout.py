@@ -9,10 +9,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import secrets
 from collections.abc import Callable
 
 from aiormq.abc import DeliveredMessage
 from aiormq.channel import Channel
+from aiormq.exceptions import ChannelAccessRefused
 
 from mtaq.broker.options import BrokerOptions
 from mtaq.broker.rabbitmq.link import RPC_TIMEOUT_S, AmqpLink, translate_errors
@@ -65,7 +67,8 @@ class FanoutSubscription:
         self._options = options
         self._exchange = exchange
         self._on_broadcast = on_broadcast
-        self._last_logged_error = ""
+        self._logged_causes: set[type] = set()
+        self._names_queue = False  # for a user who may not use the names that the broker generates
         self._tasks = BackgroundTasks()
         self._tasks.keep_running(self._run)
 
@@ -79,6 +82,10 @@ class FanoutSubscription:
             try:
                 await self._listen()
             except BrokerUnavailable as error:
+                if isinstance(error.__cause__, ChannelAccessRefused):
+                    self._names_queue = not self._names_queue
+                    if self._names_queue:
+                        continue
                 if self._link.is_up:
                     delay_s = _REJECTED_RETRY_DELAY_S
                     self._log_error(error)
@@ -94,7 +101,7 @@ class FanoutSubscription:
             with translate_errors(f"cannot listen to {self._exchange}"):
                 async with asyncio.timeout(RPC_TIMEOUT_S):
                     await self._subscribe(channel)
-            self._last_logged_error = ""
+            self._logged_causes.clear()
             self._dispatch(b"")
             await subscription_ended.wait()
         finally:
@@ -103,6 +110,7 @@ class FanoutSubscription:
     async def _subscribe(self, channel: Channel) -> None:
         await _declare_exchange(channel, self._options, self._exchange)
         declare_result = await channel.queue_declare(
+            f"{self._exchange}.{secrets.token_hex(8)}" if self._names_queue else "",
             exclusive=True,
             auto_delete=True,
             arguments={"x-queue-type": "classic", "x-max-length": _MAX_QUEUE_LENGTH},
@@ -123,9 +131,9 @@ class FanoutSubscription:
             asyncio.get_running_loop().call_exception_handler({"message": message, "exception": error})
 
     def _log_error(self, error: BrokerUnavailable) -> None:
-        """Log each distinct subscription error once. Outages are logged elsewhere."""
-        if str(error) != self._last_logged_error:
-            self._last_logged_error = str(error)
+        """Log each kind of error once; their texts contain random names. Outages are logged elsewhere."""
+        if type(error.__cause__) not in self._logged_causes:
+            self._logged_causes.add(type(error.__cause__))
             _LOG.warning(
                 "%s. Changes from other processes will be detected by polling, a second or two later; retrying "
                 "every %d s",

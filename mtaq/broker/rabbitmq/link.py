@@ -110,6 +110,12 @@ class AmqpLink:
         version_text = str(connection.server_properties.get("version", "")) if connection is not None else ""
         return tuple(int(part) for part in version_text.split(".") if part.isdigit())
 
+    @property
+    def server_product(self) -> str:
+        """The broker's product name; empty when unknown."""
+        connection = self._get_active_connection()
+        return str(connection.server_properties.get("product", "")) if connection is not None else ""
+
     async def open(self) -> None:
         """Connect if not already open. The link then reconnects automatically.
 

@@ -184,6 +184,9 @@ class Topology:
 
     async def declare(self, specs: Sequence[QueueSpec]) -> bool:
         """Create or verify the queues; see ``Broker.declare``."""
+        product = self._link.server_product
+        if product and "RabbitMQ" not in product and any(spec.ladder for spec in specs):
+            _LOG.warning("the broker is %s, not RabbitMQ: it may lose confirmed mail in a power failure", product)
         with translate_errors("cannot declare the queues"):
             async with self._lock, asyncio.timeout(_DECLARE_TIMEOUT_S):
                 plan = plan_topology(specs, self._options, unit_s=self._unit_s)
