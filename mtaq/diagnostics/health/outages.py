@@ -106,7 +106,7 @@ def check_storage(observation: Observation) -> Iterator[Problem]:
     elif (cluster_incident := observation.processes.latest("cluster.lost")) is not None:
         yield Problem(
             rule="away cluster.lost", severity=WARNING, title="PostgreSQL is unavailable",
-            text=f"Hosts share no state, and mail with an idempotency key waits. {as_sentence(cluster_incident.reason)}",
+            text=f"Mail with an idempotency key waits. {as_sentence(cluster_incident.reason)}",
             fix="Check that database-address leads to the primary.", since=cluster_incident.since,
         )  # fmt: skip
     if observation.store_error:
