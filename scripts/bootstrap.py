@@ -54,6 +54,8 @@ TEST_PACKAGES = {
     "chromium": ["chromium"],
     "nginx-light": ["nginx"],
     "dovecot-core": ["dovecot"],
+    "dovecot-lmtpd": ["/usr/lib/dovecot/lmtp"],
+    "microsocks": ["microsocks"],
     "prometheus": ["promtool"],
     "man-db": ["man"],
     "gcc": ["gcc"],

@@ -42,6 +42,7 @@ KEPT_TO = {
     "pamqp": {"broker"},
     "sqlite3": {"localdb", "broker", "examples", "console"},
     "sqlalchemy": {"state"},
+    "python_socks": {"net"},
     "psycopg": {"state", "cluster", "examples"},
     "re2": {"state", "templating"},
     "dns": {"dns"},

@@ -4,8 +4,8 @@
 A route's fallback is tried if the route fails before MAIL or mtaq has paused it.
 
 A source IP is skipped if it is unusable, blocked by the site, paused, or at its daily warm-up cap. The attempt ends
-with state ``bind`` and result ``error`` only if no source IP can be bound. A message that has to wait raises
-``Postponed`` before anything is sent. In a cluster, so does a message whose source IP is on another host; see
+with state ``bind`` and result ``error`` only if no source IP can be bound or has a working proxy. A message that has to
+wait raises ``Postponed`` before anything is sent. In a cluster, so does one whose source IP is on another host; see
 ``mtaq.deliver.routing.reroute``.
 """
 
@@ -25,7 +25,7 @@ from mtaq.deliver.attempt_result import AttemptResult, HostFailure, result_from_
 from mtaq.deliver.cancellation import check_cancelled
 from mtaq.deliver.category import is_account_problem, is_ip_blocked, last_greylisted_ip
 from mtaq.deliver.classify import is_last_attempt
-from mtaq.deliver.connector import is_source_unusable
+from mtaq.deliver.connector import is_proxy_failure, is_source_unusable
 from mtaq.deliver.delays.parking import ParkingState, Postponed
 from mtaq.deliver.intake import build_transaction, parse_envelope
 from mtaq.deliver.routing.accounts import SmarthostAccounts
@@ -44,14 +44,22 @@ from mtaq.deliver.tls.policy import TlsPolicies, TlsRequirement
 from mtaq.mime.fold import shorten_long_lines
 from mtaq.model.errors import BadMessage, ClaimConflict, OutOfFiles, StoreError
 from mtaq.model.message import OutboxMessage
+from mtaq.net.socks import SocksProxy
 from mtaq.smtp.client_commands import OnContent, Transaction
 from mtaq.smtp.data import has_long_line
 from mtaq.state.rules.pool import find_pool
 from mtaq.state.rules.route import DEFAULT_ROUTE, RouteRule
+from mtaq.state.rules.source import find_proxy
 from mtaq.state.rules.tls import TlsLevel, TlsRuleSecurity, tls_level
 from mtaq.state.rules.warm_up import daily_cap
 from mtaq.state.scopes import DeliveryPath
-from mtaq.telemetry.event_types import DELIVERY_FALLBACK, DELIVERY_FOLDED, DELIVERY_UNWELCOME, DELIVERY_WAITING
+from mtaq.telemetry.event_types import (
+    DELIVERY_FALLBACK,
+    DELIVERY_FOLDED,
+    DELIVERY_PROXY_FAILED,
+    DELIVERY_UNWELCOME,
+    DELIVERY_WAITING,
+)
 from mtaq.telemetry.events import EventLog
 
 #: Mail over today's warm-up cap is spread over this many seconds at the start of the next day.
@@ -73,6 +81,8 @@ def required_tls_level(
     message: OutboxMessage, route: Route, options: DeliverOptions, rule: TlsLevel | None = None
 ) -> TlsRuleSecurity:
     """Return the TLS level required for *message* on *route*; *rule* is the destination's TLS rule, if any."""
+    if route.socket_path is not None:
+        return "optional"  # the mail never leaves this host
     level = None if rule is None else rule.level
     security: TlsRuleSecurity = route.security or message.security or level or options.delivery_security
     if level is not None and route.security is not None and message.smarthost is None:
@@ -230,6 +240,8 @@ class AttemptRunner:
             site = context.site = route.site
             if rule is not None and rule.replace_sender is not None:
                 transaction = replace_sender(transaction, rule.replace_sender)
+            if route.is_lmtp and transaction.requiretls:  # final delivery: no further hop has to honor it
+                transaction = replace(transaction, requiretls=False)
             if transaction.body != "binarymime" and has_long_line(transaction.content):
                 transaction = await self._fold_long_lines(transaction, message)
             transaction = await self._signing_planner.plan(message, transaction)
@@ -239,7 +251,7 @@ class AttemptRunner:
             )
             tls_requirement = await self._lookup_limiter.run(domain, find_tls_requirement, parking_state)
 
-            sources = self._select_sources(message, parking_state)
+            sources = SourceIps((None,)) if route.is_lmtp else self._select_sources(message, parking_state)
             result = await self._send(message, transaction, route, tls_requirement, sources.preferred, context)
             if result.result == "accepted":
                 result.site = site
@@ -278,12 +290,18 @@ class AttemptRunner:
                 self._clock(),
             )
             limits, todays_cap = route_limits(rules, path, route, self.options), None
+            proxy = None
             if rules.tables:
                 if (pause := delivery_rules.check_pause(path, context.sender_domain, message, now)) is not None:
                     postponements.append(pause)
                     continue
                 todays_cap = daily_cap(rules, path, today=now.astimezone(UTC).date())
-            if search is not None and source is not None and not await search.should_try_here(source):
+                proxy = find_proxy(rules, source)
+            if proxy is not None:  # any host can use it
+                if len(sources) > 1 and (failure := self.ip_backoff.cached_proxy_failure(proxy, now)) is not None:
+                    failures.append(failure)
+                    continue
+            elif search is not None and source is not None and not await search.should_try_here(source):
                 continue
             result = self.ip_backoff.cached_rejection(source, route, now)
             if result is None:
@@ -313,7 +331,9 @@ class AttemptRunner:
                     self._tls.report_sessions(domain, result.peer.sessions)
                 if result.result == "accepted":
                     return result
-                if result.state == "bind" and search is not None and search.wait_if_owned(source or ""):
+                if proxy is not None and is_proxy_failure(result):
+                    self._start_proxy_backoff(proxy, source, result)
+                elif result.state == "bind" and search is not None and search.wait_if_owned(source or ""):
                     continue  # the IP has only just left this host
                 if result.final and route.is_smarthost and is_account_problem(result):
                     result = replace(result, final=False)
@@ -403,6 +423,10 @@ class AttemptRunner:
                 reply_text=result.description,
             )
 
+    def _start_proxy_backoff(self, proxy: SocksProxy, source: str | None, result: AttemptResult) -> None:
+        if self.ip_backoff.start_for_proxy(proxy, result, self._clock(), self.options.retry_interval[0]):
+            self._events.write(DELIVERY_PROXY_FAILED, egress_source=source, reason=result.description)
+
     def _warm_up_delay_s(self, now: datetime) -> float:
         today = now.astimezone(UTC).date()
         tomorrow = datetime.combine(today + timedelta(days=1), time(), UTC)
@@ -418,10 +442,10 @@ def _select_failure(failures: Sequence[AttemptResult], postponements: Sequence[P
     """Pick the failure to report when no source IP worked, preferring a rejection to a bind error.
 
     Raises:
-        Postponed: At least one source IP will be usable after a wait, and none was rejected. A rejection is reported
+        Postponed: At least one source IP will be usable after a wait. A rejection or a proxy failure is reported
             instead of postponing, because it may clear before the wait ends.
     """
-    rejection = next(filter(is_ip_blocked, failures), None)
+    rejection = next(filter(is_ip_blocked, failures), None) or next(filter(is_proxy_failure, failures), None)
     if rejection is not None:
         return rejection
     if postponements:

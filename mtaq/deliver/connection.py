@@ -73,7 +73,7 @@ class OutboundConnection:
         self._stream = stream
         self._session = session
         self._timeouts = timeouts
-        self._peer_info = peer_info._replace(source=stream.local_ip, destination=stream.remote_ip)
+        self._peer_info = peer_info._replace(source=stream.local_ip or None, destination=stream.remote_ip or None)
         self._is_broken = False
         self._recipient_count = 1
         self._now = asyncio.get_running_loop().time
@@ -273,7 +273,9 @@ class OutboundConnection:
         results = [self._recipient_result(response, peer, error_result) for response in session.replies]
         if recipient_count == 1:
             return results
-        return separate_results(results, transaction.forward_paths, self._transcript, transcript_start)
+        return separate_results(
+            results, transaction.forward_paths, self._transcript, transcript_start, is_lmtp=session.is_lmtp
+        )
 
     def _recipient_result(
         self, response: HostReply | None, peer: PeerInfo, error_result: AttemptResult | None

@@ -8,6 +8,9 @@ security (RFC 7435 §3). Passwords are sent in plaintext only if the route allow
 
 The caller charges the first connection to the rate limit; further ones are charged here. If all addresses fail, a
 transient failure takes precedence, because an unreachable host might still accept the mail.
+
+A source IP with a proxy connects only through that proxy. A failure may then be the proxy's fault, so it never marks an
+address offline, and another source IP is tried.
 """
 
 from __future__ import annotations
@@ -31,9 +34,12 @@ from mtaq.deliver.routing.router import NetworkContext, Route, Router, Target, i
 from mtaq.deliver.tls.policy import TlsCheck, TlsPlan, TlsPolicies, TlsPolicyViolation, TlsRequirement
 from mtaq.deliver.tls.session import TlsProblem, TlsSession, classify_handshake_error, count_session
 from mtaq.model.errors import OutOfFiles, SourceUnusable, is_out_of_files
-from mtaq.net.connect import connect
+from mtaq.net.connect import TcpStream, connect, connect_to_socket
+from mtaq.net.socks import ProxyUnavailable, connect_through_proxy
 from mtaq.smtp.client_commands import NO_REQUIRETLS
 from mtaq.smtp.client_session import ClientSession
+from mtaq.state.rule_set import LiveRules
+from mtaq.state.rules.source import find_proxy
 from mtaq.telemetry.transcript import NOTE, Chunk
 
 #: How often to recheck while waiting for the connection rate limit.
@@ -83,8 +89,10 @@ class Connector:
         now: Callable[[], float],
         offline: OfflineAddresses,
         tls: TlsPolicies,
+        rules: LiveRules,
     ) -> None:
         self.options = options
+        self._rules = rules
         self._router = router
         self._accounts = accounts
         self._network = network
@@ -115,7 +123,9 @@ class Connector:
         ]
         if not usable_targets:
             raise HostFailure(_make_wrong_family_result(route, source))
-        usable_targets = self._offline_addresses.filter_online(usable_targets, source)
+        is_proxied = find_proxy(self._rules, source) is not None
+        if not is_proxied:
+            usable_targets = self._offline_addresses.filter_online(usable_targets, source)
         if not usable_targets:
             raise HostFailure(_make_all_offline_result(route))
         deadline = self._now() + self.options.delivery_attempt_timeout
@@ -132,7 +142,7 @@ class Connector:
                 connection = await self._open_target(target, source, tls, route, deadline, sessions, budget, transcript)
             except HostFailure as failure:
                 failures.append(failure.result)
-                if _is_unreachable(failure.result):
+                if _is_unreachable(failure.result) and not is_proxied:
                     self._offline_addresses.record_failure(source, target, failure.result.description)
                 should_skip_server = is_site_wide_rejection(failure.result) or is_login_rejected(failure.result)
                 rejection_counts[server] += (
@@ -143,7 +153,10 @@ class Connector:
             else:
                 connection.set_tls_sessions(tuple(sessions))
                 return connection
-        raise HostFailure(_attach_tls_sessions(sessions, _select_failure(failures)))
+        result = _select_failure(failures)
+        if is_proxied and _is_unreachable(result):
+            result = replace(result, try_next_source=True)
+        raise HostFailure(_attach_tls_sessions(sessions, result))
 
     async def _open_target(
         self,
@@ -255,31 +268,44 @@ class Connector:
         peer_info = PeerInfo(
             host=target.host,
             source=source,
-            destination=target.address,
+            destination=None if target.is_socket else target.address,
             tls_policy=candidate.tls_plan.label,
             transcript=candidate.transcript,
         )
         timeouts = self.options.delivery_timeouts
         try:
-            async with asyncio.timeout_at(min(candidate.deadline, self._now() + timeouts.connect)):
-                stream = await connect(target.address, target.port, source=source)
+            stream = await self._open_stream(target, source, min(candidate.deadline - self._now(), timeouts.connect))
+        except ProxyUnavailable as error:
+            raise HostFailure(_make_proxy_failure_result(source, error)) from error
         except SourceUnusable as error:
             raise HostFailure(_make_bind_failure_result(str(error))) from error
         except OSError as error:
             if is_out_of_files(error):
                 raise OutOfFiles(f"cannot connect to {target.host}: {error.strerror}") from error
-            result = _connect_failure_result(error, peer_info)
+            result = _connect_failure_result(error, target, peer_info)
             candidate.transcript.append((self._now(), NOTE, result.description))
             raise HostFailure(result) from error
         endpoints = f"{target.host} [{stream.remote_ip}]:{target.port} from {stream.local_ip}"
-        candidate.transcript.append((self._now(), NOTE, f"connected to {endpoints}"))
-        session = ClientSession(self._ehlo_name(stream.local_ip or source))
+        candidate.transcript.append(
+            (self._now(), NOTE, f"connected to {target.address if target.is_socket else endpoints}")
+        )
+        session = ClientSession(self._ehlo_name(stream.local_ip or source), is_lmtp=target.is_lmtp)
         connection = OutboundConnection(stream, session, timeouts, peer_info, candidate.transcript)
         if not candidate.implicit_tls:
             async with _close_on_failure(connection):
                 await connection.greet(candidate.deadline)
             self._offline_addresses.record_success(source, target)
         return connection
+
+    async def _open_stream(self, target: Target, source: str | None, timeout_s: float) -> TcpStream:
+        if source is not None and (proxy := find_proxy(self._rules, source)) is not None:
+            return await connect_through_proxy(
+                proxy, target.address, target.port, public_ip=source, timeout_s=timeout_s
+            )
+        async with asyncio.timeout(timeout_s):
+            if target.is_socket:
+                return await connect_to_socket(target.address)
+            return await connect(target.address, target.port, source=source)
 
 
 @asynccontextmanager
@@ -370,9 +396,9 @@ def _make_all_offline_result(route: Route) -> AttemptResult:
     return AttemptResult(state="connect", result="error", status="4.4.1", description=text)
 
 
-def _connect_failure_result(error: OSError, peer_info: PeerInfo) -> AttemptResult:
+def _connect_failure_result(error: OSError, target: Target, peer_info: PeerInfo) -> AttemptResult:
     timed_out = isinstance(error, TimeoutError)
-    text = f"no connection to {peer_info.host} [{peer_info.destination}]"
+    text = f"no connection to {target.host} [{target.address}]"
     return AttemptResult(
         state="connect",
         result="timeout" if timed_out else "error",
@@ -410,6 +436,11 @@ def _make_bind_failure_result(description: str) -> AttemptResult:
     )
 
 
+def _make_proxy_failure_result(source: str | None, error: ProxyUnavailable) -> AttemptResult:
+    text = f"the proxy for source IP {source} is unavailable: {error}"
+    return AttemptResult(state="bind", result="error", status="4.3.5", description=text, try_next_source=True)
+
+
 def _make_wrong_family_result(route: Route, source: str | None) -> AttemptResult:
     text = f"no MX host of {route.site} has an address in the same family (IPv4 or IPv6) as source IP {source}"
     return AttemptResult(state="connect", result="error", status="4.4.4", description=text, try_next_source=True)
@@ -417,4 +448,9 @@ def _make_wrong_family_result(route: Route, source: str | None) -> AttemptResult
 
 def is_source_unusable(result: AttemptResult) -> bool:
     """Return whether the source IP could not be bound, or the destination has no address of its family."""
-    return result.state == "bind" or (result.state == "connect" and result.status == "4.4.4")
+    return (result.state, result.status) in (("bind", "5.3.5"), ("connect", "4.4.4"))
+
+
+def is_proxy_failure(result: AttemptResult) -> bool:
+    """Return whether a connection failed because the source IP's proxy is unavailable."""
+    return (result.state, result.status) == ("bind", "4.3.5")

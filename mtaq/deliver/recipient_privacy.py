@@ -19,7 +19,12 @@ OTHER_RECIPIENT = "[another recipient]"
 
 
 def separate_results(
-    results: Sequence[AttemptResult], recipients: Sequence[Address], transcript: Sequence[Chunk], start: int
+    results: Sequence[AttemptResult],
+    recipients: Sequence[Address],
+    transcript: Sequence[Chunk],
+    start: int,
+    *,
+    is_lmtp: bool = False,
 ) -> list[AttemptResult]:
     """Return each recipient's result with all references to the other recipients removed.
 
@@ -27,7 +32,7 @@ def separate_results(
         transcript: The transcript of the connection, in which the transaction begins at index *start*.
     """
     addresses = [str(recipient).lower() for recipient in recipients]
-    lines = _assign_lines_to_recipients(transcript[start:])
+    lines = _assign_lines_to_recipients(transcript[start:], is_lmtp)
     redactor = _Redactor(addresses)
     started_at = lines[0][1][0] if lines else 0.0
     shared_chunks: list[Chunk] = [*transcript[:start], (started_at, NOTE, f"one of {len(recipients)} recipients")]
@@ -39,10 +44,14 @@ def separate_results(
     return separated_results
 
 
-def _assign_lines_to_recipients(chunks: Sequence[Chunk]) -> list[tuple[int | None, Chunk]]:
-    """Split a transcript into lines, and pair each RCPT command or reply with the index of its recipient."""
+def _assign_lines_to_recipients(chunks: Sequence[Chunk], is_lmtp: bool) -> list[tuple[int | None, Chunk]]:
+    """Split a transcript into lines, and pair each RCPT command or reply with the index of its recipient.
+
+    In LMTP, each accepted recipient also has its own reply to the content.
+    """
     lines: list[tuple[int | None, Chunk]] = []
     unanswered_commands: deque[int | None] = deque()
+    accepted_recipients: deque[int] = deque()
     recipient_count, partial_line = 0, b""
     for chunk in chunks:
         at, direction, data = chunk
@@ -57,9 +66,15 @@ def _assign_lines_to_recipients(chunks: Sequence[Chunk]) -> list[tuple[int | Non
         else:
             *complete_lines, partial_line = (partial_line + data).split(b"\n")
             for line in complete_lines:
-                lines.append((unanswered_commands[0] if unanswered_commands else None, (at, RECEIVED, line + b"\n")))
-                if unanswered_commands and line[3:4] != b"-":
-                    unanswered_commands.popleft()
+                if is_lmtp and not unanswered_commands and accepted_recipients and not line.startswith(b"421"):
+                    owners: deque[int] | deque[int | None] = accepted_recipients
+                else:
+                    owners = unanswered_commands
+                lines.append((owners[0] if owners else None, (at, RECEIVED, line + b"\n")))
+                if owners and line[3:4] != b"-":
+                    owner = owners.popleft()
+                    if owners is unanswered_commands and owner is not None and line.startswith(b"2"):
+                        accepted_recipients.append(owner)
     return lines
 
 

@@ -161,6 +161,7 @@ class DeliveryService:
             ehlo_name=names.ehlo_name,
             now=self._loop.time,
             offline=self._offline_addresses,
+            rules=resources.rules,
         )
         self._dispatcher = Dispatcher(
             options,

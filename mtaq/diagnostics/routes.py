@@ -6,18 +6,24 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 
-from mtaq.config import Settings
+from mtaq.config import DeliveryTimeouts, Settings
 from mtaq.config.smarthost import OAuth2Login, SmarthostAddress
+from mtaq.deliver.attempt_result import HostFailure, PeerInfo
+from mtaq.deliver.connection import OutboundConnection
 from mtaq.deliver.routing.credentials import SmarthostCredentials
 from mtaq.deliver.routing.oauth2 import TokenError, TokenSource
-from mtaq.deliver.routing.router import build_smarthost_route
+from mtaq.deliver.routing.router import Route, build_smarthost_route
 from mtaq.diagnostics.finding import ERROR, OK, WARNING, Finding
 from mtaq.diagnostics.smtp import ProbeFailed, probe_smtp
 from mtaq.model.times import utc_now
+from mtaq.net.connect import connect_by_name, connect_to_socket
+from mtaq.smtp.client_session import ClientSession
 from mtaq.state.rule import Rule
 from mtaq.state.rules.route import DEFAULT_ROUTE, RouteRule, default_route
 
 ROUTE_RULE_TYPES = ("routes",)
+
+_LMTP_TIMEOUT_S = 10.0
 
 _MICROSOFT_OAUTH2_FIX = (
     "grant the application SMTP.SendAsApp, run New-ServicePrincipal and Add-MailboxPermission, and enable SMTP AUTH "
@@ -50,7 +56,10 @@ async def check_routes(settings: Settings, rules: Mapping[str, Sequence[Rule]]) 
 
 async def check_smarthosts(settings: Settings, rule: RouteRule) -> list[Finding]:
     """Connect and authenticate to each host of a route, with the TLS requirements that delivery uses."""
-    credentials = build_smarthost_route(rule).credentials
+    route = build_smarthost_route(rule)
+    if route.is_lmtp:
+        return [await _check_lmtp_server(rule, route)]
+    credentials = route.credentials
     if isinstance(credentials, OAuth2Login):
         try:
             token = await TokenSource(credentials, now=time.monotonic, on_change=lambda error: None).get()
@@ -58,6 +67,23 @@ async def check_smarthosts(settings: Settings, rule: RouteRule) -> list[Finding]
             return [Finding(ERROR, f"route {rule.name}: {error}", _suggest_settings_fix(rule, "smarthost-oauth2-*"))]
         credentials = SmarthostCredentials(credentials.user, token, is_token=True)
     return await asyncio.gather(*(_check_host(settings, rule, address, credentials) for address in rule.addresses))
+
+
+async def _check_lmtp_server(rule: RouteRule, route: Route) -> Finding:
+    label, timeouts = f"route {rule.name}: LMTP server {rule.lmtp}", DeliveryTimeouts()
+    try:
+        async with asyncio.timeout(_LMTP_TIMEOUT_S):
+            path = route.socket_path
+            stream = await (connect_to_socket(path) if path else connect_by_name(route.hosts[0].name, route.port))
+            session = ClientSession("localhost", is_lmtp=True)
+            connection = OutboundConnection(stream, session, timeouts, PeerInfo(route.site))
+            try:
+                await connection.greet(asyncio.get_running_loop().time() + _LMTP_TIMEOUT_S)
+            finally:
+                await connection.close()
+    except (OSError, HostFailure) as error:
+        return Finding(ERROR, f"{label}: {str(error) or 'timed out'}", _suggest_settings_fix(rule, ""))
+    return Finding(OK, f"{label}: LHLO succeeded")
 
 
 async def _check_host(

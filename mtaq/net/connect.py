@@ -1,5 +1,5 @@
 # Compiled with mypyc: read docs/develop/compiled.md before editing.
-"""Outbound TCP streams for delivery, optionally bound to a source IP.
+"""Outbound streams for delivery: TCP, optionally bound to a source IP, or a Unix socket.
 
 Works with both asyncio and uvloop, with flow control in both directions. Callers are responsible for timeouts. Only
 ``OSError`` is raised.
@@ -276,6 +276,12 @@ async def connect(address: str, port: int, *, source: str | None = None) -> TcpS
     return stream
 
 
+async def connect_to_socket(path: str) -> TcpStream:
+    """Connect to a Unix socket; the stream's IP addresses are empty. The caller sets the timeout."""
+    _, stream = await asyncio.get_running_loop().create_unix_connection(TcpStream, path)
+    return stream
+
+
 async def connect_by_name(host: str, port: int) -> TcpStream:
     """Connect to the first reachable address of *host*, using the system resolver. The caller sets the timeout.
 
@@ -332,8 +338,8 @@ def _fail_with_timeout(waiter: asyncio.Future[None]) -> None:
 
 
 def _ip_from_sockaddr(sockaddr: Any) -> str:
-    """Return the IP of a socket address; empty if the peer has already disconnected."""
-    return str(parse_unmapped_ip(sockaddr[0])) if sockaddr else ""
+    """Return the IP of a socket address; empty for a Unix socket, or if the peer has already disconnected."""
+    return str(parse_unmapped_ip(sockaddr[0])) if isinstance(sockaddr, tuple) else ""
 
 
 def _describe_error(error: Exception | None) -> str:

@@ -107,7 +107,7 @@ _mtaq_words() {
         'rewrite show') found='--help --json --config' ;;
         'rewrite test') found='--help --json --config --envelope --tag' ;;
         'route') found='add list remove show test providers' ;;
-        'route add') found='--help --json --config --direct --domain --sender --tag --provider --security --username --password-file --oauth2-tenant --oauth2-client-id --oauth2-client-secret-file --oauth2-refresh-token-file --oauth2-token-url --oauth2-scope --oauth2-token-file --allow-plaintext-auth --replace-sender --fallback --reason --expires --for' ;;
+        'route add') found='--help --json --config --direct --lmtp --domain --sender --tag --provider --security --username --password-file --oauth2-tenant --oauth2-client-id --oauth2-client-secret-file --oauth2-refresh-token-file --oauth2-token-url --oauth2-scope --oauth2-token-file --allow-plaintext-auth --replace-sender --fallback --reason --expires --for' ;;
         'route list') found='--help --json --config' ;;
         'route remove') found='--help --json --config' ;;
         'route show') found='--help --json --config' ;;
@@ -121,7 +121,7 @@ _mtaq_words() {
         'sender test') found='--help --json --config --user --token' ;;
         'sender usage') found='--help --json --config' ;;
         'source') found='set list remove forget' ;;
-        'source set') found='--help --json --config' ;;
+        'source set') found='--help --json --config --proxy --username --password-file' ;;
         'source list') found='--help --json --config' ;;
         'source remove') found='--help --json --config' ;;
         'source forget') found='--help --json --config' ;;

@@ -6,9 +6,9 @@ are empty. ``step`` selects the current timeout. Rejections are values (``replie
 protocol violations raise ``RemoteProtocolError``, and earlier replies remain valid. After an error, a 421 (RFC 5321
 §3.8) or a session rejection, ``closing`` is true and no new transaction can start.
 
-Implements RFC 5321 with PIPELINING (RFC 2920), CHUNKING (RFC 3030), STARTTLS (RFC 3207) and AUTH (RFC 4954).
-``mtaq.deliver`` chooses the host and enforces TLS, including before AUTH. ``mtaq.smtp.client_commands`` formats the
-commands.
+Implements RFC 5321 with PIPELINING (RFC 2920), CHUNKING (RFC 3030), STARTTLS (RFC 3207) and AUTH (RFC 4954), and
+LMTP (RFC 2033). ``mtaq.deliver`` chooses the host and enforces TLS, including before AUTH.
+``mtaq.smtp.client_commands`` formats the commands.
 """
 
 from __future__ import annotations
@@ -109,6 +109,7 @@ class ClientSession:
     """One SMTP client session; see the module docstring for usage.
 
     Attributes:
+        is_lmtp: Whether the server speaks LMTP.
         extensions: From the last EHLO reply; empty before EHLO and after HELO.
         banner_name: The hostname in the server's greeting.
         rejection: The negative greeting or EHLO reply, if any.
@@ -126,7 +127,7 @@ class ClientSession:
         closing: Whether the session is unusable for anything but ``quit``.
     """
 
-    def __init__(self, ehlo_name: str) -> None:
+    def __init__(self, ehlo_name: str, *, is_lmtp: bool = False) -> None:
         self.extensions = PeerExtensions()
         self.banner_name = ""
         self.rejection: HostReply | None = None
@@ -141,6 +142,7 @@ class ClientSession:
         self.content_bytes = self.content_bytes_sent = 0
         self.closing = False
         self._ehlo_name = ehlo_name
+        self.is_lmtp = is_lmtp
         self._parser = ReplyParser()
         self._unsent_commands: deque[tuple[PendingCommand, bytes]] = deque()
         self._greeted = False
@@ -309,7 +311,7 @@ class ClientSession:
         if reply.code < 300:
             self._greeted = True
             self.extensions = parse_extensions(reply.lines[1:])
-        elif reply.is_permanent:
+        elif reply.is_permanent and not self.is_lmtp:
             # RFC 5321 §3.2: fall back to HELO.
             self._unsent_commands.append((_HELO, b"HELO %b\r\n" % self._ehlo_name.encode("ascii")))
         else:
@@ -323,7 +325,8 @@ class ClientSession:
 
     def _queue_ehlo(self) -> None:
         self.extensions = PeerExtensions()
-        self._unsent_commands.append((_EHLO, b"EHLO %b\r\n" % self._ehlo_name.encode("ascii")))
+        verb = b"LHLO" if self.is_lmtp else b"EHLO"
+        self._unsent_commands.append((_EHLO, b"%b %b\r\n" % (verb, self._ehlo_name.encode("ascii"))))
 
     def _set_rejection(self, state: State, reply: Reply) -> None:
         self.rejection = HostReply(state, reply)
@@ -413,7 +416,12 @@ class ClientSession:
 
     def _on_content(self, reply: Reply) -> None:
         self._needs_reset = reply.code >= 400
-        self._fill_missing_replies("message", reply)
+        if not self.is_lmtp:
+            self._fill_missing_replies("message", reply)
+        elif None in self.replies:  # RFC 2033 §4.2: one reply for each accepted recipient, in order
+            self.replies[self.replies.index(None)] = HostReply("message", reply)
+            if None in self.replies:
+                self.pending.append(_CONTENT)
 
     def _fill_missing_replies(self, state: State, reply: Reply) -> None:
         """Record *reply* for every recipient that has no reply yet."""

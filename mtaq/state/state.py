@@ -120,7 +120,8 @@ class State:
 
     def ehlo_name(self, ip: str) -> str | None:
         """Return the EHLO name configured for the local *ip*, or ``None``."""
-        ehlo_names: dict[str, str] = self.rules.tables.get("sources", {})
+        sources = self.rules.tables.get("sources")
+        ehlo_names: dict[str, str] = {} if sources is None else sources.ehlo_names
         name = ehlo_names.get(ip)
         if name is None and ":" in ip and ehlo_names:
             with contextlib.suppress(ValueError):

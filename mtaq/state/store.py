@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from datetime import datetime
 from typing import Any
 
@@ -12,7 +12,7 @@ from sqlalchemy import ColumnElement, Connection, Table, bindparam, delete, func
 from mtaq.model.errors import MtaqError
 from mtaq.model.times import format_time
 from mtaq.state.rows import from_json, to_json
-from mtaq.state.rule import Rule, RuleType
+from mtaq.state.rule import Rule, RuleType, declared_arguments
 from mtaq.state.tables import DEDICATED_TABLES, shared_rules
 
 #: Maximum number of manual rules per type. Rules are checked for every message, and more than this suggests a runaway
@@ -31,16 +31,39 @@ class TooManyRules(MtaqError):
 def read(connection: Connection, rule_type: RuleType) -> list[Any]:
     """Return all rules of a type, including expired ones. Invalid rows are skipped."""
     rules = []
+    extra_fields = _read_extra_fields(connection, rule_type)
     for row in connection.execute(select(_get_table(rule_type)).where(*_build_type_filter(rule_type))).mappings():
         try:
-            rules.append(
-                from_json(
-                    rule_type.rule_class, dict(row) if rule_type.name in DEDICATED_TABLES else json.loads(row["entry"])
-                )
-            )
+            data = dict(row) if rule_type.name in DEDICATED_TABLES else json.loads(row["entry"])
+            rule = from_json(rule_type.rule_class, data)
+            if rule.id in extra_fields:
+                rule = from_json(rule_type.rule_class, data | json.loads(extra_fields[rule.id]))
         except ValueError:
             continue
+        rules.append(rule)
     return rules
+
+
+def _read_extra_fields(connection: Connection, rule_type: RuleType) -> dict[str, str]:
+    """Return the fields that have no column in a dedicated table, as JSON by rule ID."""
+    if rule_type.name not in DEDICATED_TABLES:
+        return {}
+    query = select(shared_rules.c.id, shared_rules.c.entry).where(shared_rules.c.kind == rule_type.name)
+    return {row.id: row.entry for row in connection.execute(query)}
+
+
+def _remove_extra_fields(connection: Connection, rule_type: RuleType, ids: Iterable[str]) -> None:
+    for id in _read_extra_fields(connection, rule_type).keys() & ids:
+        connection.execute(delete(shared_rules).where(shared_rules.c.kind == rule_type.name, shared_rules.c.id == id))
+
+
+def _replace_extra_fields(connection: Connection, rule_type: RuleType, rules: Collection[Rule]) -> None:
+    _remove_extra_fields(connection, rule_type, (rule.id for rule in rules))
+    common_names = {"id", *declared_arguments(Rule), "automatic", *DEDICATED_TABLES[rule_type.name].c.keys()}
+    for rule in rules:
+        if fields := {name: value for name, value in to_json(rule).items() if name not in common_names}:
+            row = {"kind": rule_type.name, "id": rule.id, "entry": json.dumps(fields), "automatic": rule.automatic}
+            connection.execute(insert(shared_rules), row)
 
 
 def put(connection: Connection, rule_type: RuleType, rules: Iterable[Rule], *, now: datetime) -> list[Rule]:
@@ -57,6 +80,8 @@ def put(connection: Connection, rule_type: RuleType, rules: Iterable[Rule], *, n
     _remove(connection, rule_type, rules_by_id.keys() & existing_expiries.keys())
     if rules_by_id:
         connection.execute(insert(_get_table(rule_type)), [_to_row(rule_type, rule) for rule in rules_by_id.values()])
+    if rule_type.name in DEDICATED_TABLES:
+        _replace_extra_fields(connection, rule_type, rules_by_id.values())
     _enforce_limits(connection, rule_type)
     return [rule for id, rule in rules_by_id.items() if id not in existing_expiries]
 
@@ -67,6 +92,7 @@ def remove(connection: Connection, rule_type: RuleType, ids: Iterable[str], *, n
     id_list = list(dict.fromkeys(ids))
     existing_expiries = _read_expiries(connection, rule_type, id_list)
     _remove(connection, rule_type, existing_expiries)
+    _remove_extra_fields(connection, rule_type, existing_expiries)
     return [id for id in id_list if id in existing_expiries]
 
 

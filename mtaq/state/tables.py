@@ -97,7 +97,11 @@ DEDICATED_TABLES = {
         Column("created_at", Text),
     ),
 }
-"""Rule types that predate the shared table and have one column per field. New types use the shared table."""
+"""Rule types that predate the shared table and have one column per field. New types use the shared table.
+
+Fields that were added later have no column, because a migration would lock older versions out of the database. They are
+kept in the shared table, under the rule's type and ID.
+"""
 
 suppressions = Table(
     "mtaq_suppressions",

@@ -305,6 +305,12 @@ DELIVERY_UNWELCOME = Event(
     "A site rejected a source IP before any mail was sent; that IP is not used for the site for a few minutes.",
     "site egress_source mx_host reply_code enhanced_code reply_text",
 )
+DELIVERY_PROXY_FAILED = Event(
+    "delivery.proxy_failed",
+    WARNING,
+    "A source IP's SOCKS5 proxy is down or rejected the login; mail uses the other source IPs or is deferred.",
+    "egress_source reason",
+)
 DELIVERY_ROUTE_PAUSED = Event(
     "delivery.route_paused",
     WARNING,

@@ -11,6 +11,7 @@ import stat
 import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -177,6 +178,17 @@ def test_sources(database):
     assert database.list_rules("sources") == [source("192.0.2.1", "b.example")]
     assert database.remove("sources", ["192.0.2.1", "192.0.2.2"], now=START) == ["192.0.2.1"]
     assert database.list_rules("sources") == []
+
+
+def test_source_proxy_is_stored_and_replaced(database):
+    plain = source("192.0.2.1", "a.example")
+    proxied = replace(plain, proxy="proxy.example:1080", username="mtaq", password="secret")
+    for rule in (proxied, replace(proxied, password="changed"), plain, proxied):
+        database.put([rule], now=START)
+        assert database.list_rules("sources") == [rule]
+    database.remove("sources", [plain.id], now=START)
+    with database.transaction() as connection:
+        assert connection.execute(text("SELECT count(*) FROM mtaq_control")).scalar_one() == 0
 
 
 @pytest.mark.parametrize(

@@ -88,6 +88,7 @@ FORM_LAYOUTS = {
             FieldLabel("security", "TLS level", "default"), _REASON,
         ),
         (
+            FieldLabel("lmtp", "LMTP server or socket, instead of smarthosts", "none"),
             FieldLabel("fallback", "Fallback route", "none"),
             FieldLabel("replace_sender", "Replace the sender with", "unchanged"),
             FieldLabel("oauth2_tenant", "Microsoft 365 tenant"), FieldLabel("oauth2_client_id", "OAuth2 client ID"),
@@ -134,7 +135,11 @@ FORM_LAYOUTS = {
         )
     ),
     "sources": FormLayout(
-        (FieldLabel("ip", "Source IP", "192.0.2.10"), FieldLabel("ehlo_name", "EHLO name", "mail.example.com"))
+        (FieldLabel("ip", "Source IP", "192.0.2.10"), FieldLabel("ehlo_name", "EHLO name", "mail.example.com")),
+        (
+            FieldLabel("proxy", "SOCKS5 proxy", "none"), FieldLabel("username", "Proxy username", "none"),
+            FieldLabel("password", "Proxy password"),
+        ),
     ),
     "pools": FormLayout(
         (

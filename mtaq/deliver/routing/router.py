@@ -11,7 +11,7 @@ import ipaddress
 import random
 import ssl
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from itertools import groupby
 
@@ -29,8 +29,16 @@ from mtaq.model.times import utc_now
 from mtaq.smtp.grammar import to_a_label_domain
 from mtaq.state.rule_set import LiveRules
 from mtaq.state.rules.dns_override import DnsOverride, dns_override
-from mtaq.state.rules.route import DEFAULT_ROUTE, RouteRule, default_route, find_route, match_route
-from mtaq.state.values import normalize_address
+from mtaq.state.rules.route import (
+    DEFAULT_LMTP_PORT,
+    DEFAULT_ROUTE,
+    LMTP_SITE_PREFIX,
+    RouteRule,
+    default_route,
+    find_route,
+    match_route,
+)
+from mtaq.state.values import normalize_address, parse_host
 
 #: Maximum MX hosts considered per domain.
 MAX_HOSTS = 20
@@ -64,6 +72,8 @@ class Route:
         provider: The name of the smarthost's preset, if any.
         max_recipients: The provider's limit per transaction, if any.
         allow_plaintext_auth: Whether the password may be sent without TLS.
+        is_lmtp: Whether the server speaks LMTP.
+        socket_path: The LMTP server's Unix socket, which takes the place of *hosts*.
     """
 
     site: str
@@ -77,6 +87,8 @@ class Route:
     provider: str | None = None
     max_recipients: int | None = field(default=None, compare=False)
     allow_plaintext_auth: bool = False
+    is_lmtp: bool = False
+    socket_path: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -103,6 +115,12 @@ class Target:
     host: str
     address: str
     port: int
+    is_lmtp: bool = False
+
+    @property
+    def is_socket(self) -> bool:
+        """Whether ``address`` is the path of a Unix socket."""
+        return self.is_lmtp and self.address.startswith("/")
 
 
 class Router:
@@ -229,6 +247,8 @@ class Router:
         if self.options.smtp_sink_address is not None:
             sink = self.options.smtp_sink_address
             return await self._resolve(Route(sink, (MxHost(0, sink),), self.options.smtp_sink_port, is_configured=True))
+        if route.socket_path is not None:
+            return [Target(route.site, route.socket_path, route.port, is_lmtp=True)]
         return await self._resolve(route)
 
     async def _resolve(self, route: Route) -> list[Target]:
@@ -292,7 +312,7 @@ class Router:
             equal_preference_hosts = list(group)
             self._rng.shuffle(equal_preference_hosts)
             targets += [
-                Target(host.name, ip, host.port or route.port)
+                Target(host.name, ip, host.port or route.port, route.is_lmtp)
                 for host, addresses in equal_preference_hosts
                 for ip in addresses
             ]
@@ -327,12 +347,14 @@ def _build_override_route(override: DnsOverride, port: int, security: Security |
 
 
 def build_smarthost_route(rule: RouteRule) -> Route:
-    """Build the route through the smarthosts of a route rule. The rule must not specify direct delivery."""
-    addresses = rule.addresses
-    port = addresses[0].port or 25
+    """Build the route to the smarthosts or the LMTP server of a rule, which must not specify direct delivery."""
     credentials: SmarthostCredentials | OAuth2Login | None = LoginSettings.read_from(rule).resolve()
     if rule.username is not None and rule.password is not None:
         credentials = SmarthostCredentials(rule.username, rule.password)
+    if rule.lmtp is not None:
+        return _build_lmtp_route(rule, rule.lmtp, credentials)
+    addresses = rule.addresses
+    port = addresses[0].port or 25
     return Route(
         ",".join(sorted({address.host for address in addresses})),
         tuple(
@@ -347,6 +369,23 @@ def build_smarthost_route(rule: RouteRule) -> Route:
         name=rule.name,
         provider=rule.provider,
         max_recipients=load_smarthost_providers()[rule.provider].max_recipients if rule.provider else None,
+        allow_plaintext_auth=rule.allow_plaintext_auth,
+    )
+
+
+def _build_lmtp_route(rule: RouteRule, server: str, credentials: SmarthostCredentials | OAuth2Login | None) -> Route:
+    """Build an LMTP route. It is not a smarthost: its replies concern the recipients, never an account of ours."""
+    site = LMTP_SITE_PREFIX + rule.name.lower()
+    route = Route(site, (), 0, is_configured=True, name=rule.name, is_lmtp=True)
+    if server.startswith("/"):
+        return replace(route, socket_path=server)
+    host, port = parse_host(server)
+    return replace(
+        route,
+        hosts=(MxHost(0, host),),
+        port=port or DEFAULT_LMTP_PORT,
+        credentials=credentials,
+        security=rule.security or "opportunistic",
         allow_plaintext_auth=rule.allow_plaintext_auth,
     )
 

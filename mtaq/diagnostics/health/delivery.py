@@ -15,7 +15,7 @@ from mtaq.diagnostics.health.outages import TOKEN_FIX
 from mtaq.diagnostics.health.problem import Problem, count_messages
 from mtaq.diagnostics.health.recent_mail import Attempt
 from mtaq.model.outcome import State
-from mtaq.state.rules.route import RouteRule, default_route
+from mtaq.state.rules.route import LMTP_SITE_PREFIX, RouteRule, default_route
 
 #: Fewer stuck messages may be due to one mistyped domain, so they matter only if nothing else is delivered.
 MIN_MESSAGES = 5
@@ -150,13 +150,15 @@ def _describe_cause(
     if cause == "bind":
         return (
             "The source IP is unusable",
-            f"Check that this host has the IPs in smtp-default-ips and pools. {retry_hint}",
+            f"Check that this host has the IPs in smtp-default-ips and pools, or that their proxies work. {retry_hint}",
         )
     if cause == "auth":
         fix = f"Check smarthost-username and smarthost-password, or the route's credentials. {retry_hint}"
         return f"Authentication at {target} is failing", fix
     if cause == "connect":
-        if _is_smarthost(observation, site):
+        if site.startswith(LMTP_SITE_PREFIX):
+            fix = "Check that the LMTP server is running, and that mtaq may connect to its port or socket."
+        elif _is_smarthost(observation, site):
             fix = "Check the smarthost's name and port, and that no firewall blocks the connection."
         elif affects_all_sites:
             fix = (

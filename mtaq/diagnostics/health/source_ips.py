@@ -20,13 +20,13 @@ def check_owners(observation: Observation) -> Iterator[Problem]:
 
     Only IPs that are configured or have mail waiting are reported, because containers leave many unused IPs behind.
     """
-    unavailable_set = IpSet(entry.ip for entry in observation.unavailable_ips)
+    proxied_ips = {rule.ip for rule in observation.rules.get("sources", ()) if isinstance(rule, Source) and rule.proxy}
+    unavailable_ips = [entry for entry in observation.unavailable_ips if entry.ip not in proxied_ips]
+    unavailable_set = IpSet(entry.ip for entry in unavailable_ips)
     configured_ips = (
         set(map(unavailable_set.find, _list_configured_ips(observation))) if unavailable_set.entries else set()
     )
-    relevant_entries = [
-        entry for entry in observation.unavailable_ips if entry.has_waiting_mail or entry.ip in configured_ips
-    ]
+    relevant_entries = [entry for entry in unavailable_ips if entry.has_waiting_mail or entry.ip in configured_ips]
     for owner, group in groupby(relevant_entries, key=lambda entry: entry.owner):
         entries = sorted(group, key=lambda entry: not entry.has_waiting_mail)
         first_entry, ips = entries[0], ", ".join(entry.ip for entry in entries[:MAX_LISTED_IPS])

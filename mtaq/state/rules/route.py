@@ -1,4 +1,4 @@
-"""Send selected mail through named smarthosts, or directly."""
+"""Send selected mail through named smarthosts, directly, or to an LMTP server."""
 
 from __future__ import annotations
 
@@ -38,6 +38,8 @@ from mtaq.state.values import (
     normalize_address,
     parse_address,
     parse_domain_only,
+    parse_host,
+    parse_plain_text,
     parse_recipients,
     parse_scope_domain,
     parse_tag,
@@ -47,13 +49,21 @@ from mtaq.state.values import (
 DEFAULT_ROUTE = "default"
 #: Maximum hosts per route.
 MAX_HOSTS = 20
+DEFAULT_LMTP_PORT = 24
+#: The site of an LMTP route is this prefix and the route's name.
+LMTP_SITE_PREFIX = "lmtp:"
 
+#: Stored as an LMTP route's smarthost. Versions without LMTP cannot resolve it (RFC 6761 §6.4), so they defer the mail
+#: instead of sending it elsewhere.
+_LMTP_PLACEHOLDER = ("lmtp.invalid",)
+#: The size of ``sun_path`` on Linux, without the terminator.
+_MAX_SOCKET_PATH_BYTES = 107
 _NULL_SENDER = "<>"
 #: Ranks a condition that a route does not have below every match.
 _WILDCARD_RANK = sys.maxsize
 #: The fields that decide who receives a route's secrets, and over what kind of connection.
 _SECRET_DESTINATION_FIELDS = (
-    "hosts", "provider", "security", "allow_plaintext_auth", "oauth2_token_url", "oauth2_tenant",
+    "hosts", "lmtp", "provider", "security", "allow_plaintext_auth", "oauth2_token_url", "oauth2_tenant",
 )  # fmt: skip
 
 
@@ -64,6 +74,19 @@ def _parse_sender_pattern(text: str) -> str:
     if "@" in pattern and ("*" in pattern or "?" in pattern):
         raise ValueError(f"{text!r} is not supported; expected an address, a domain, *.example.com or <>")
     return pattern
+
+
+def _parse_lmtp_server(text: str) -> str:
+    """Parse a socket path or ``host[:port]``, optionally with Postfix's ``unix:`` or ``inet:`` prefix."""
+    if text.startswith(("/", "unix:")):
+        path = parse_absolute_path(parse_plain_text(text.removeprefix("unix:"), "the socket path"))
+        if len(path.encode()) > _MAX_SOCKET_PATH_BYTES:
+            raise ValueError(f"the socket path is too long; expected at most {_MAX_SOCKET_PATH_BYTES} bytes")
+        return path
+    host, port = parse_host(text.removeprefix("inet:"))
+    if port == 25:
+        raise ValueError("LMTP cannot use the SMTP port (RFC 2033 §5); expected another one, usually 24")
+    return str(SmarthostAddress(host, port or DEFAULT_LMTP_PORT))
 
 
 def _parse_sender(text: str) -> str:
@@ -85,6 +108,10 @@ class RouteRule(Rule):
     direct: bool = cli_field(
         "--direct", "", None, "deliver to the recipients' MX hosts", action="store_true", default=False
     )
+    lmtp: str | None = cli_field(
+        "--lmtp", "SERVER", _parse_lmtp_server,
+        "deliver to this LMTP server: HOST[:PORT] (default port: 24), or the path of a Unix socket", default=None,
+    )  # fmt: skip
     domains: tuple[str, ...] = cli_field(
         "--domain", "DOMAIN", parse_scope_domain,
         "only mail to this domain or wildcard (*.example.com); may be repeated",
@@ -149,12 +176,18 @@ class RouteRule(Rule):
     )
 
     def _validate(self) -> None:
+        if self.lmtp is not None:
+            if self.hosts not in ((), _LMTP_PLACEHOLDER) or self.provider is not None or self.direct:
+                raise ValueError("--lmtp cannot be combined with smarthosts, --provider or --direct")
+            if self.lmtp.startswith("/") and (self.security is not None or self.username is not None):
+                raise ValueError("a Unix socket uses neither TLS nor authentication; remove --security and --username")
+            self._set(hosts=_LMTP_PLACEHOLDER)
         if self.hosts:
             self._set(hosts=tuple(map(str, parse_smarthosts(" ".join(self.hosts)))))
         if self.provider is not None:
             parse_provider_name(self.provider)  # a newer version may have stored another one
         if self.direct == bool(self.hosts or self.provider):
-            raise ValueError("specify either a smarthost (by hostname or with --provider) or --direct")
+            raise ValueError("specify either a smarthost (by hostname or with --provider), --direct or --lmtp")
         if len(self.hosts) > MAX_HOSTS or max(map(len, (self.domains, self.senders, self.tags))) > MAX_ITEMS:
             raise ValueError(f"expected at most {MAX_HOSTS} hosts, and {MAX_ITEMS} values per condition")
         if self.direct and self.username is not None:
@@ -172,8 +205,8 @@ class RouteRule(Rule):
 
     @property
     def addresses(self) -> tuple[SmarthostAddress, ...]:
-        """The smarthosts in order of preference, each with its port; empty for direct delivery."""
-        if self.direct:
+        """The smarthosts in order of preference, each with its port; empty for direct delivery and LMTP."""
+        if self.direct or self.lmtp is not None:
             return ()
         provider = load_smarthost_providers()[self.provider] if self.provider else None
         hosts = " ".join(self.hosts) or (provider.host if provider else "")
@@ -290,7 +323,7 @@ def _format_row(route: RouteRule) -> Row:
     uses_oauth2 = route.oauth2_client_id or route.oauth2_token_file
     return {
         "mail": "; ".join(f"{label} {', '.join(values)}" for label, values in conditions if values) or "by name only",
-        "hosts": ", ".join(map(str, route.addresses)) or "direct",
+        "hosts": ", ".join(map(str, route.addresses)) or ("direct" if route.direct else f"LMTP {route.lmtp}"),
         "provider": route.provider,
         "security": "verified" if uses_oauth2 else route.tls_level,
         "login": f"{route.username} (OAuth2)" if uses_oauth2 else route.username,
@@ -304,7 +337,7 @@ RuleType(
     rule_class=RouteRule,
     table=Routes,
     command="route",
-    add_help="add a named route that delivers through smarthosts or to MX hosts; replaces a route with that name",
+    add_help="add a named route to smarthosts, MX hosts or an LMTP server; replaces a route with that name",
     singular_name="route",
     empty_text="no named routes",
     id_metavar="NAME",
