@@ -52,6 +52,9 @@ DEFAULT_RETRY_DELAYS_S = (1.0, 5.0, 30.0, 120.0)
 PAUSES_S = DEFAULT_RETRY_DELAYS_S  # former name
 #: Maximum time a message that is not yet due may occupy a prefetch slot.
 _MAX_HOLD_S = 5.0
+#: After a message that took this long, the event loop gets time for its I/O.
+_SLOW_MESSAGE_S = 0.2
+_MIN_CATCH_UP_S, _MAX_CATCH_UP_S = 0.002, 1.0
 
 _log = logging.getLogger("mtaq.client")
 
@@ -99,6 +102,7 @@ class Consumption:
         self._has_forward_failed = False
         self._pending_error: Exception | None = None
         self._last_outage_log_at = -math.inf
+        self._last_request_at = math.inf
         self._held_deliveries: dict[int, TrackedDelivery] = {}  # messages not yet due, keyed by id()
         self._start_lock = asyncio.Lock()
         self._stopped = asyncio.Event()
@@ -166,6 +170,10 @@ class Consumption:
         return not (self._prefetch_buffer.is_empty or self._forward_window.is_full or self.is_stopped)
 
     async def _next_delivery(self, deadline: float | None) -> TrackedDelivery | None:
+        now = time.monotonic()
+        is_slow, self._last_request_at = now - self._last_request_at > _SLOW_MESSAGE_S, now
+        if is_slow and deadline is None and self.has_ready_message:
+            await self._let_loop_catch_up()
         if self.has_ready_message:
             return await self._prefetch_buffer.get()
         if deadline is None and not self._forward_window.is_empty:
@@ -174,6 +182,14 @@ class Consumption:
         async with asyncio.timeout_at(deadline):
             await self._forward_window.wait_for_room()
             return await self._prefetch_buffer.get()
+
+    async def _let_loop_catch_up(self) -> None:
+        """Finish the pending forwards and acks, which would time out if the script blocks the loop on every message."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_MAX_CATCH_UP_S):
+                await self._forward_window.drain()
+        await asyncio.sleep(_MIN_CATCH_UP_S)
+        self._last_request_at = time.monotonic()
 
     async def _hold_if_not_due(self, delivery: TrackedDelivery) -> bool:
         """Withhold a message that is stale or not yet due; return whether it was withheld."""

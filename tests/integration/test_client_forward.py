@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from datetime import timedelta
 from decimal import Decimal
 from pathlib import Path
@@ -18,7 +19,7 @@ from mtaq.model.copies import identify_body
 from mtaq.model.outbox import decode_outbox
 from mtaq.model.queue_message import QueueMessage
 from tests.integration.test_client import address, inbox_json, names, operator, put, take  # noqa: F401
-from tests.support.patience import until
+from tests.support.patience import PATIENCE_S, until
 
 # ruff: noqa: F811 - the imported fixtures are used as arguments
 
@@ -282,3 +283,19 @@ async def test_former_names_still_work(embedded: str, names: dict[str, str]) -> 
             assert (copy.was_handed_out, copy.trace, await messages.next(give_up=0)) == (True, {}, None)
             await messages.refuse(copy, "no")
         assert (await take(broker, names["dead"]))[0].headers["reason"] == "no"
+
+
+async def test_forwards_finish_although_the_script_blocks_the_loop(address, names, monkeypatch):
+    monkeypatch.setattr("mtaq.client.consumption._MAX_CATCH_UP_S", PATIENCE_S)
+    async with operator(address, names) as broker:
+        for number in range(3):
+            await put(broker, names["inbox"], inbox_json(number=number), correlation_id=f"srv.{number}")
+        async with connect(address) as queues, asyncio.timeout(PATIENCE_S):
+            messages = queues.consume(names["inbox"])
+            first = await anext(messages)
+            await until(lambda: len(messages.unacked.snapshot()) == 3)
+            async with first:
+                time.sleep(0.25)
+                first.forward(names["outbox"])
+            await anext(messages)
+            assert [delivery.correlation_id for delivery in messages.unacked.snapshot()] == ["srv.1", "srv.2"]

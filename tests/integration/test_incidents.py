@@ -423,7 +423,7 @@ def test_script_hung_slow_and_crashing(request: pytest.FixtureRequest, tmp_path:
         assert 'mtaq_queue_messages{queue="inbox"} 1' in site.metrics()
 
         site.send()
-        poll(lambda: find_alert()["messages"] == MESSAGES + 1, "unacknowledged mail to be counted")
+        poll(lambda: (find_alert() or {}).get("messages") == MESSAGES + 1, "unacknowledged mail to be counted")
         assert {each["name"]: each["amount"] for each in site.api("now")["line"]}["inbox"] == MESSAGES + 1
         time.sleep(MAX_INBOX_AGE_S - 20)
         (tmp_path / "hang").rename(tmp_path / "slow")
