@@ -39,6 +39,7 @@ TEST_PACKAGES = {
     "nodejs": ["node"],
     "npm": ["npm"],
     "php-cli": ["php"],
+    "php-curl": ["/usr/lib/php/*/curl.so"],
     "php-amqplib": ["/usr/share/php/PhpAmqpLib/autoload.php"],
     "node-nodemailer": ["/usr/share/nodejs/nodemailer/package.json"],
     "libnet-ssleay-perl": ["/usr/lib/*/perl5/*/Net/SSLeay.pm", "/usr/lib64/perl5/*/Net/SSLeay.pm"],  # TLS in swaks

@@ -89,12 +89,10 @@ def get_script_queue_names(settings: Settings) -> set[str]:
     return {name for name in names if name and name != queues.rabbitmq_outbox}
 
 
-async def read_depths(settings: Settings, broker: Broker) -> dict[str, QueueDepth | None]:
-    """Return the depths of the configured queues, with the unacknowledged messages of those that scripts consume."""
-    depths = dict(await broker.depths([spec.name for spec in required_queues(settings)]))
+async def inspect_script_queues(settings: Settings, broker: Broker) -> dict[str, QueueDepth | None]:
+    """Return the depths of the queues that scripts consume, with their unacknowledged messages."""
     names = sorted(get_script_queue_names(settings))
-    depths.update(zip(names, await asyncio.gather(*map(broker.inspect, names)), strict=True))
-    return depths
+    return dict(zip(names, await asyncio.gather(*map(broker.inspect, names)), strict=True))
 
 
 def archive_queues(settings: Settings) -> list[str]:

@@ -63,7 +63,8 @@ class RabbitMQBroker:
         self._ladder_unit_s = ladder_unit_s
         self._urgent_queues = UrgentQueues(Topology(self._consume_link, options, unit_s=ladder_unit_s))
         api = ManagementApi.locate(options.addresses, options.management_url, verify=options.verify)
-        self._unacked_inspector = UnackedInspector(self._publish_link, self._topology, api, options)
+        status_link = AmqpLink(options.addresses, options, "status")
+        self._unacked_inspector = UnackedInspector(status_link, self._topology, api, options)
         self._consumers: list[UrgentFirstConsumer] = []
         self._subscriptions: list[FanoutSubscription] = []
 

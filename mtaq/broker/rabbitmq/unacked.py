@@ -21,12 +21,16 @@ from mtaq.broker.rabbitmq.topology import Topology
 from mtaq.model.errors import BrokerError
 from mtaq.model.queue_message import OldestMessage, QueueDepth
 
-_REPLY_TIMEOUT_S = 1.0
+#: How long the scripts have to reply, and how long that may take including the connection.
+_REPLY_TIMEOUT_S, _POLL_TIMEOUT_S = 1.0, 3.0
 _API_TIMEOUT_S, _API_RETRY_S = 1.5, 15.0
 
 
 class UnackedInspector:
-    """Implements ``Broker.inspect``."""
+    """Implements ``Broker.inspect``.
+
+    Queries use a *link* of their own, because a resource alarm blocks every connection that publishes.
+    """
 
     def __init__(self, link: AmqpLink, topology: Topology, api: ManagementApi | None, options: BrokerOptions) -> None:
         self._link = link
@@ -58,13 +62,15 @@ class UnackedInspector:
         """Stop listening for replies."""
         polls, self._polls = self._polls, {}
         await asyncio.gather(*(poll.subscription.stop() for poll in polls.values()))
+        await self._link.close()
 
     async def _ask_scripts(self, queue: str, consumer_count: int) -> list[ConsumerStatus]:
         replies: list[ConsumerStatus] = []
         exchange = status_exchange(queue)
         with contextlib.suppress(BrokerError, TimeoutError):
-            async with asyncio.timeout(_REPLY_TIMEOUT_S):
+            async with asyncio.timeout(_POLL_TIMEOUT_S):
                 if queue not in self._polls and await self._topology.has_exchange(exchange):
+                    await self._link.open()
                     self._polls[queue] = self._polls.get(queue) or _StatusPoll(self._link, self._options, exchange)
                 if queue in self._polls and not self._link.is_blocked:
                     await self._polls[queue].collect(replies, consumer_count)
@@ -99,17 +105,19 @@ class _StatusPoll:
         self.subscription = FanoutSubscription(link, options, exchange, self._on_broadcast)
 
     async def collect(self, replies: list[ConsumerStatus], consumer_count: int) -> None:
-        """Append to *replies* until they cover all consumers. The caller sets the timeout.
+        """Append to *replies* until they cover all consumers.
 
-        Without consumers this never returns, because a script that is shutting down may still hold messages.
+        Raises:
+            TimeoutError: They don't, or there are no consumers: a script that is shutting down may still hold messages.
         """
         await self._is_listening.wait()
         query = secrets.token_hex(8)
         incoming = self._replies_by_query[query] = asyncio.Queue()
         try:
             await broadcast(self._link, self._options, self._exchange, encode_query(query), timeout_s=_REPLY_TIMEOUT_S)
-            while not 0 < consumer_count <= _count_consumers(replies):
-                replies.append(await incoming.get())
+            async with asyncio.timeout(_REPLY_TIMEOUT_S):
+                while not 0 < consumer_count <= _count_consumers(replies):
+                    replies.append(await incoming.get())
         finally:
             del self._replies_by_query[query]
 

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 
 from mtaq.broker.port import Broker
-from mtaq.broker.setup import create_broker, read_depths, required_queues
+from mtaq.broker.setup import create_broker, inspect_script_queues, required_queues
 from mtaq.config import Settings
 from mtaq.model.errors import BrokerError, BrokerUnavailable
 from mtaq.model.queue_message import BrokerState, QueueDepth
@@ -50,7 +50,8 @@ class QueueMonitor:
                     if self.broker.state is BrokerState.DOWN:
                         raise BrokerUnavailable(self.broker.failure_reason)
                     started_at = time.time()
-                    self.depths = await read_depths(self._settings, self.broker)
+                    depths = await self.broker.depths(self.names)
+                    self.depths = {**depths, **await inspect_script_queues(self._settings, self.broker)}
                     self.sampled_at = started_at
                     self.unavailable_since = None
                     self._samples.append(

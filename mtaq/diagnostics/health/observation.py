@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from mtaq.broker.address import EmbeddedAddress, parse_addresses
 from mtaq.broker.connect import connection
-from mtaq.broker.setup import read_depths
+from mtaq.broker.setup import inspect_script_queues, required_queues
 from mtaq.cluster.database import SharedDatabase
 from mtaq.cluster.ip_owners import IpOwners, UnavailableIp, relay_name
 from mtaq.config import Settings
@@ -154,15 +154,19 @@ def _find_embedded_queue_directory(settings: Settings) -> Path | None:
 
 
 async def _read_depths(settings: Settings) -> QueueStatus:
+    depths: dict[str, QueueDepth | None] = {}
     try:
         directory = _find_embedded_queue_directory(settings)
         if directory is not None and not directory.exists():  # connecting would create it
             return QueueStatus({})
         # The outer timeout ends the wait for a hung broker to confirm that the connection is closed.
         async with asyncio.timeout(TIMEOUT_S + 1), asyncio.timeout(TIMEOUT_S), connection(settings) as broker:
-            return QueueStatus(await read_depths(settings, broker))
+            depths |= await broker.depths([spec.name for spec in required_queues(settings)])
+            depths |= await inspect_script_queues(settings, broker)
     except (MtaqError, OSError) as error:
-        return QueueStatus({}, _describe_error(error))
+        if not depths:  # otherwise the broker has answered, and only the scripts have not
+            return QueueStatus({}, _describe_error(error))
+    return QueueStatus(depths)
 
 
 def _read_rules(settings: Settings) -> dict[str, list[Any]]:
