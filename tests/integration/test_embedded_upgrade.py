@@ -13,6 +13,7 @@ async def test_messages_without_a_time_are_kept_and_have_no_age(tmp_path):
     with contextlib.closing(sqlite3.connect(tmp_path / "queue.db")) as database:
         database.executescript(f"""{tables.SCHEMA}
             PRAGMA user_version = 1;
+            ALTER TABLE messages DROP COLUMN queued_at;
             INSERT INTO queues VALUES (1, 'inbox', 0);
             INSERT INTO messages VALUES (1, 1, 0, 2, NULL, NULL, 1);
             INSERT INTO contents VALUES (1, CAST('["a", "old.1", "", {{}}]' AS BLOB), CAST('{{}}' AS BLOB));

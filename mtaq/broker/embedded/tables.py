@@ -28,6 +28,7 @@ CREATE TABLE messages (
     size_bytes INTEGER NOT NULL,
     due_at REAL,                           -- by the queue's clock; NULL if ready
     owner INTEGER,                         -- the consuming process; NULL if unconsumed
+    queued_at REAL,                        -- by the queue's clock; NULL if an older release wrote the row
     redelivered INTEGER NOT NULL DEFAULT 0 -- 1 once it has been requeued, plus 1 for each owner that left with it
 );
 CREATE INDEX ready ON messages (queue, priority DESC, id) WHERE owner IS NULL AND due_at IS NULL;
@@ -96,7 +97,7 @@ _STREAM_THRESHOLD_BYTES = 1 << 20
 
 
 def add_missing_columns(connection: sqlite3.Connection) -> None:
-    """Add ``queued_at``, a time by the queue's clock. Older releases ignore it, and leave it NULL."""
+    """Upgrade a database of an older release, which can go on using it."""
     if "queued_at" not in (column[1] for column in connection.execute("PRAGMA table_info(messages)").fetchall()):
         connection.execute("ALTER TABLE messages ADD COLUMN queued_at REAL")
 
