@@ -1,7 +1,10 @@
 """Cancel queued mail, for ``mtaq cancel``, the console and the API.
 
-Messages are looked up in the history first, which is fast enough to stop a campaign in progress. The queues are scanned
-only for messages that the history does not cover: dead letters, and mail that no delivery worker has seen yet.
+A request is saved as a condition with a cutoff time (``mtaq.state.cancellations``), so it also stops mail that workers
+and scripts are holding. Mail from other AMQP programs has no arrival time to compare, so the count gives it one.
+
+A message is reported as cancelled only on evidence: a scan marked it in the outbox, it was still in the inbox after the
+workers had loaded the condition, or a worker left a receipt. A message that is being transmitted leaves none of these.
 """
 
 from __future__ import annotations
@@ -9,64 +12,83 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shlex
-import time
-from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass, field
+import sys
+import uuid
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from functools import partial
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, TypeVar
 
 from mtaq.admin.dead_letters import NON_MAIL_TYPES
-from mtaq.admin.history import describe_content, describe_envelope, record_events
-from mtaq.broker.port import REMOVE, Broker, Removal
+from mtaq.admin.history import record_events
+from mtaq.admin.scan import scan_all
+from mtaq.broker.port import REMOVE, Broker, Removal, ScanSelector
 from mtaq.cluster.history import SYNC_INTERVAL_S, shares_history
 from mtaq.config import Settings
-from mtaq.deliver.delays.auto_requeue import SweepLock
-from mtaq.deliver.delays.requeue import REPUBLISH_HEADERS, QueuedMail
+from mtaq.deliver.cancellation import Candidate, can_match_queued, format_mark
+from mtaq.deliver.claimed import ensure_id
+from mtaq.deliver.delays.auto_requeue import PROPAGATION_S, SweepLock
+from mtaq.deliver.delays.requeue import REPUBLISH_HEADERS
+from mtaq.model.copies import format_amqp_id
 from mtaq.model.errors import BrokerError
-from mtaq.model.queue_message import ScannedMessage
-from mtaq.model.times import utc_now
+from mtaq.model.queue_message import (
+    ARRIVED_HEADER,
+    CANCELLED_HEADER,
+    OUTBOX_TYPE,
+    QueueMessage,
+    ScanCounts,
+    ScannedMessage,
+    copy_for_republish,
+)
+from mtaq.model.times import to_unix_ms, utc_now
 from mtaq.state.audit_log import Author
 from mtaq.state.blocking import run_in_thread
-from mtaq.state.cancellations import ANY_RECIPIENT, CancellationKey, add_cancellations, cancellation_key
+from mtaq.state.cancellations import ANY_RECIPIENT, Cancellation, Receipt, Target, read_receipts, save_cancellation
 from mtaq.state.database import Database, StateUnavailable
-from mtaq.telemetry.event_types import MESSAGE_CANCELLED, MESSAGE_PURGED
-from mtaq.telemetry.events import Record
+from mtaq.telemetry.event_types import MESSAGE_CANCELLED, MESSAGE_PURGED, Event
 from mtaq.telemetry.history import WRITE_INTERVAL_S
 from mtaq.telemetry.message_trace import get_transaction_id
-from mtaq.telemetry.pending import SYNTHETIC_ID_PREFIX, PendingMessage
+from mtaq.telemetry.pending import PendingMessage
 from mtaq.telemetry.query import Query
 
+T = TypeVar("T")
+
 DATABASE_TIMEOUT_S = 60.0
+#: A worker saves its receipts within this time.
+RECEIPT_DELAY_S = 2.0
+_MAX_RECEIPT_POLLS = 10
+#: A scan is repeated if workers took some of the messages that it was marking.
+_MAX_MARKING_SCANS = 3
 _NOTIFY_TIMEOUT_S = 1.0
 #: After this time, the history contains everything that happened before the request.
 _HISTORY_DELAY_S = 1.2 * WRITE_INTERVAL_S
-#: Search terms that can be checked against a queued message alone.
-_ENVELOPE_TERMS = frozenset({"to", "from", "address", "tag"})
-_CONTENT_TERMS = frozenset({"id", "address", "message-id", "subject", "text"})
-_INEXACT_MATCH_WARNING = (
-    "Some of these messages have no message-id, so other queued mail with the same sender, recipient and tags"
-    " may be cancelled as well or instead."
-)
+_UNCOUNTED_CAUTION = "Matching mail that a worker or script is holding cannot be counted, but will be cancelled too."
+_HISTORY_CAUTION = "This search needs the history, so it misses mail that has not been recorded yet."
 
-CancelResult = Literal["cancelled", "deleted", "consumed", "not_queued"]
-"""``deleted`` is for dead letters. ``consumed``: a script has the message, which is cancelled if it is passed on."""
+CancelMode = Literal["count", "preview", "cancel"]
+CancelResult = Literal["cancelled", "deleted", "consumed", "unconfirmed", "not_queued"]
+"""``deleted`` is for dead letters. ``consumed``: a script took the message. ``unconfirmed``: it is in no queue, so it
+may be in transmission. Both are cancelled unless their attempt has begun."""
 
 
 class CancelRequest(NamedTuple):
-    """A request to cancel messages, selected either by message ID or by a search query.
+    """A request to cancel messages, selected either by ID or by a search query.
 
     Attributes:
         bounce: Whether to notify the senders.
         outcome: ``waiting`` leaves out dead letters, and ``failed`` selects only them.
-        is_allowed: Given a message's history fields, returns whether the user may cancel it.
+        domains: Restricts the request to mail from or to these domains.
+        cutoff: From the report of a preview. Mail that arrived later is left alone.
     """
 
     ids: Sequence[str] = ()
     query: Query | None = None
     bounce: bool = False
     outcome: str = "all"
-    is_allowed: Callable[[Record], bool] = lambda record: True
+    domains: Sequence[str] | None = None
+    cutoff: datetime | None = None
 
     @property
     def command(self) -> str:
@@ -81,6 +103,7 @@ class CancelledMessage(NamedTuple):
     id: str
     recipient: str
     result: CancelResult
+    copy_id: str = ""
 
 
 @dataclass
@@ -88,11 +111,15 @@ class CancelReport:
     """The outcome of a cancel request.
 
     Attributes:
-        warnings: The steps that failed after some messages had been cancelled.
-        cautions: Possible side effects, to show before the user confirms.
+        cutoff: Mail that arrived later is not affected.
+        may_match_more: Whether the cancellation may stop messages that a preview cannot count.
+        warnings: The steps that failed.
+        cautions: The limits of the count.
     """
 
+    cutoff: datetime
     messages: list[CancelledMessage] = field(default_factory=list)
+    may_match_more: bool = False
     warnings: list[str] = field(default_factory=list)
     cautions: list[str] = field(default_factory=list)
 
@@ -108,218 +135,260 @@ async def cancel_messages(
     find_pending: Callable[[], Awaitable[list[PendingMessage]]],
     *,
     author: Author,
-    dry_run: bool = False,
+    mode: CancelMode,
 ) -> CancelReport:
     """Cancel the selected messages, and record that in the history and the audit log.
 
     Args:
         find_pending: Returns the selected messages that are unfinished according to the history.
+        mode: ``count`` changes nothing. ``preview`` also prepares for a request with the report's cutoff.
 
     Raises:
         StateUnavailable: The database is unreachable. The request may have been partly applied, so retry it.
         BrokerError: The queues cannot be read, and nothing was cancelled.
     """
-    started_at, canceller = time.monotonic(), _Canceller(broker, settings, request, author, dry_run=dry_run)
-    await canceller.cancel(await find_pending())
+    canceller = _Canceller(broker, settings, request, find_pending, author)
+    await canceller.read_history()
+    if mode != "cancel":
+        await canceller.count(should_stamp=mode == "preview")
+        await canceller.scan_dead_letters(should_delete=False)
+        return canceller.build_preview()
+    await canceller.save()  # before the scans, which are slow
     try:
-        try:
-            await canceller.scan_queues()
-        except BrokerError as error:
-            if not canceller.pending:
-                raise
-            canceller.report.warnings.append(f"Dead letters and new mail in the outbox were not searched: {error}")
-        if not dry_run and (not request.ids or canceller.missing_ids()):
-            delay_s = _HISTORY_DELAY_S + (1.2 * SYNC_INTERVAL_S if shares_history(settings) else 0)
-            await asyncio.sleep(started_at + delay_s - time.monotonic())
-            await canceller.cancel(await find_pending())
-    finally:
-        await canceller.finish()
-    return canceller.report
+        await canceller.count(should_stamp=True)
+        await canceller.save()
+        await canceller.stop_queued_mail()
+        await canceller.scan_dead_letters(should_delete=True)
+    except BrokerError as error:
+        canceller.report.warnings.append(f"Some queues were not searched, so run the command again: {error}")
+    return await canceller.finish()
 
 
 class _Canceller:
-    """Carries out one cancel request and builds its report."""
+    """The steps of one cancel request."""
 
     def __init__(
-        self, broker: Broker, settings: Settings, request: CancelRequest, author: Author, *, dry_run: bool
+        self,
+        broker: Broker,
+        settings: Settings,
+        request: CancelRequest,
+        find_pending: Callable[[], Awaitable[list[PendingMessage]]],
+        author: Author,
     ) -> None:
         self._broker, self._settings, self._request, self._author = broker, settings, request, author
-        self._dry_run = dry_run
-        self._can_match_queued = _can_match_queued(request.query)
-        self._copy_counts: Counter[CancellationKey] = Counter()
-        self._known_dead_letters: list[PendingMessage] = []
-        self._deleted_records: list[Record] = []
-        self.pending: list[PendingMessage] = []
-        self.report = CancelReport()
+        self._find_pending, self._queues = find_pending, settings.queues
+        self._id, self._started_at = uuid.uuid4().hex, utc_now()
+        self._query = request.query if request.query is not None and can_match_queued(request.query) else None
+        self._needs_history = request.query is not None and self._query is None
+        self._has_workers = True
+        self._pending: list[PendingMessage] = []
+        self._targets: set[Target] = set()
+        self._counted: dict[str, Receipt] = {}  # these three by copy ID
+        self._in_inbox: dict[str, Receipt] = {}
+        self._confirmed: dict[str, Receipt] = {}
+        self._dead_letters: list[Receipt] = []
+        self.report = CancelReport(min(request.cutoff or self._started_at, self._started_at))
 
-    def missing_ids(self) -> set[str]:
-        """Return the requested IDs that have not been found."""
-        found_ids = {message.id for message in self.pending} | {
-            record["message_id"] for record in self._deleted_records
-        }
-        requested_ids = set(self._request.ids)
-        return requested_ids - found_ids - {get_transaction_id(id) for id in found_ids - requested_ids if id}
+    def _build_cancellation(self, outcome: str = "waiting") -> Cancellation:
+        """Return the condition for queued mail or, with the outcome ``failed``, for dead letters."""
+        request, cutoff_ms = self._request, to_unix_ms(self.report.cutoff)
+        cancellation = Cancellation(self._id, cutoff_ms, request.bounce, targets=frozenset(self._targets))
+        if request.outcome not in ("all", outcome):
+            return cancellation
+        return cancellation._replace(ids=frozenset(request.ids), query=self._query, domains=request.domains)
 
-    async def cancel(self, pending_messages: Iterable[PendingMessage]) -> None:
-        """Cancel *pending_messages*, skipping any that this request or an earlier one has already cancelled."""
-        copy_counts: Counter[CancellationKey] = Counter()
-        new_messages: list[PendingMessage] = []
-        for message in sorted(pending_messages, key=lambda message: not message.is_cancelled):
-            if message.is_dead:
-                self._known_dead_letters.append(message)
-                continue
-            key = _get_cancellation_key(message)
-            copy_counts[key] += 1
-            is_known = key not in self._copy_counts and (message.id, ANY_RECIPIENT) in self._copy_counts
-            if copy_counts[key] > self._copy_counts[key] and not is_known and not message.is_cancelled:
-                new_messages.append(message)
-        self._copy_counts |= copy_counts
-        if new_messages and not self._dry_run:
-            await self._save_cancellations(new_messages, copy_counts)
-        self.pending += new_messages
+    async def read_history(self) -> None:
+        """Add the messages in the history that the condition might not match by itself."""
+        if self._needs_history:
+            await asyncio.sleep(_HISTORY_DELAY_S + (1.2 * SYNC_INTERVAL_S if shares_history(self._settings) else 0))
+        self._pending = await self._find_pending()
+        query = self._build_cancellation().query
+        is_covered = query is not None and all(term.kind in ("to", "from", "tag") for term in query.terms)
+        self._targets = {message.target for message in self._pending if message.is_awaiting_script or not is_covered}
 
-    async def _save_cancellations(
-        self, new_messages: Sequence[PendingMessage], copy_counts: Counter[CancellationKey]
-    ) -> None:
-        keys = [
-            key for key in {_get_cancellation_key(message) for message in new_messages} for _ in range(copy_counts[key])
-        ]
-        at, bounce = utc_now(), self._request.bounce
-        await self._update_database(lambda database: add_cancellations(database, keys, bounce=bounce, now=at))
+    async def save(self) -> None:
+        """Save the condition, and tell the workers."""
+        await self._use_database(partial(save_cancellation, cancellation=self._build_cancellation(), now=utc_now()))
         if (exchange := self._settings.state.cluster_exchange) is not None:
             with contextlib.suppress(BrokerError, TimeoutError):  # the workers also poll
                 await self._broker.broadcast(exchange, b"changed", timeout_s=_NOTIFY_TIMEOUT_S)
+
+    async def count(self, *, should_stamp: bool) -> None:
+        """Find the selected mail in the inbox and the outbox, and set the cutoff unless the request has one.
+
+        Args:
+            should_stamp: Whether to give an arrival time to ready mail that has none, by republishing it.
+        """
+        outbox, cancellation = self._queues.rabbitmq_outbox, self._build_cancellation()
+        depth = (await self._broker.depths([outbox]))[outbox]
+        self._has_workers = depth is not None and depth.consumers > 0
+        if self._request.cutoff is None:
+            cancellation = cancellation._replace(cutoff_ms=sys.maxsize)
+
+        def visit(message: ScannedMessage) -> QueueMessage | None:
+            candidate = Candidate(message)
+            if CANCELLED_HEADER in message.headers or not candidate.matches(cancellation):
+                return None
+            receipt, copy = _copy_with_header(message, candidate, ARRIVED_HEADER, to_unix_ms(utc_now()))
+            self._counted[receipt.copy_id] = receipt
+            # A delayed message cannot be replaced without losing its delay.
+            return copy if should_stamp and candidate.arrived_ms is None and not self._is_delayed(message) else None
+
+        self._counted = await self._scan_inbox(cancellation)
+        self._targets |= {(receipt.id or receipt.copy_id, ANY_RECIPIENT) for receipt in self._counted.values()}
+        if self._request.cutoff is None:
+            await self._scan_outbox(visit)
+            self.report.cutoff = utc_now()
+
+    async def stop_queued_mail(self) -> None:
+        """Mark the selected mail in the outbox and its delay queues, so that workers fail it now, and count it."""
+        if self._has_workers:
+            await asyncio.sleep(PROPAGATION_S)
+        cancellation, marked = self._build_cancellation(), []
+        mark = format_mark(cancellation)
+
+        def visit(message: ScannedMessage) -> QueueMessage | None:
+            candidate = Candidate(message)
+            if message.headers.get(CANCELLED_HEADER) == mark:
+                self._confirmed[candidate.identity.id] = candidate.receipt
+            if CANCELLED_HEADER in message.headers or not candidate.matches(cancellation):
+                return None
+            if candidate.arrived_ms is None and not self._is_delayed(message):  # it arrived after the count
+                return None
+            receipt, copy = _copy_with_header(message, candidate, CANCELLED_HEADER, mark)
+            marked.append(receipt)
+            return copy
+
+        self._in_inbox = await self._scan_inbox(cancellation._replace(ids=frozenset(), query=None))
+        for _ in range(_MAX_MARKING_SCANS):
+            if (await self._scan_outbox(visit)).moved == len(marked):
+                self._confirmed |= {receipt.copy_id: receipt for receipt in marked}
+                return
+            marked.clear()
+
+    def _is_delayed(self, message: ScannedMessage) -> bool:
+        return message.delay_s > 0 or message.queue.startswith(f"{self._queues.rabbitmq_outbox}.delay.")
+
+    async def _scan_outbox(self, visit: ScanSelector) -> ScanCounts:
+        # The lock keeps this scan and the workers' sweep from hiding messages from each other.
+        async with SweepLock(Path(self._settings.process.run_directory)).acquire():
+            return await scan_all(self._broker, self._queues.rabbitmq_outbox, visit)
+
+    async def _scan_inbox(self, cancellation: Cancellation) -> dict[str, Receipt]:
+        """Return the selected messages in the inbox. A script's copy of one without an arrival time is new mail."""
+        cancelled_ids, receipts = {message.id for message in self._pending if message.is_cancelled}, {}
+
+        def visit(message: ScannedMessage) -> None:
+            candidate = Candidate(message)
+            if candidate.arrived_ms is not None and candidate.matches(cancellation):
+                receipt = candidate.receipt._replace(copy_id=ensure_id(candidate.identity).id)
+                if receipt.id not in cancelled_ids:
+                    receipts[receipt.copy_id] = receipt
+
+        if (inbox := self._queues.rabbitmq_inbox) and inbox != self._queues.rabbitmq_outbox:
+            await scan_all(self._broker, inbox, visit)
+        return receipts
+
+    async def scan_dead_letters(self, *, should_delete: bool) -> None:
+        """Find the selected dead letters."""
+        cancellation = self._build_cancellation("failed")
+
+        def visit(message: ScannedMessage) -> Removal | None:
+            candidate = Candidate(message)
+            if message.type in NON_MAIL_TYPES or not candidate.matches(cancellation):
+                return None
+            self._dead_letters.append(candidate.receipt)
+            return REMOVE if should_delete else None
+
+        if self._request.outcome in ("all", "failed"):
+            await self._broker.scan(self._queues.rabbitmq_dead, visit)
+
+    def build_preview(self) -> CancelReport:
+        """Report what a cancellation would do."""
+        self._list_messages(list(self._counted.values()), "cancelled")
+        if self._has_workers and not self._needs_history and self._request.outcome in ("all", "waiting"):
+            self.report.may_match_more = True
+            self.report.cautions.append(_UNCOUNTED_CAUTION)
+        return self.report
+
+    async def finish(self) -> CancelReport:
+        """Collect the workers' receipts, complete the report, and write the history and the audit log."""
+        report, receipts = self.report, []
+        confirmed_ids = {*self._confirmed, *self._in_inbox}
+        unexpected_count = 0
+        for _ in range(_MAX_RECEIPT_POLLS if self._has_workers else 0):
+            await asyncio.sleep(RECEIPT_DELAY_S)
+            receipts = await self._use_database(partial(read_receipts, id=self._id))
+            previous_count = unexpected_count
+            unexpected_count = sum(confirmed_ids.isdisjoint((each.copy_id, each.parent_id)) for each in receipts)
+            if unexpected_count == previous_count:
+                break
+        cancelled = self._confirmed | {receipt.copy_id: receipt for receipt in receipts}
+        copied_ids = {id for receipt in cancelled.values() for id in (receipt.id, receipt.parent_id)}
+        # An inbox message counts only if its copies don't.
+        cancelled |= {id: receipt for id, receipt in self._in_inbox.items() if copied_ids.isdisjoint((id, receipt.id))}
+        self._pending = await self._find_pending()
+        self._list_messages(list(cancelled.values()), "unconfirmed")
+        await self._record(MESSAGE_CANCELLED, cancelled.values(), self._started_at)
+        await self._record(MESSAGE_PURGED, self._dead_letters, utc_now(), self._queues.rabbitmq_dead)
+        audit_text = f"{len(cancelled) + len(self._dead_letters):,} cancelled: {self._request.command}"
+        try:
+            await self._use_database(lambda database: database.audit_operation(audit_text))
+        except (StateUnavailable, TimeoutError):
+            report.warnings.append("This action was not recorded in the audit log because the database is unavailable.")
+        return report
+
+    def _list_messages(self, cancelled: Sequence[Receipt], history_result: CancelResult) -> None:
+        """Fill in the report. Messages that only the history knows of get *history_result*."""
+        messages, found = self.report.messages, set()
+        results: dict[CancelResult, Sequence[Receipt]] = {"cancelled": cancelled, "deleted": self._dead_letters}
+        for result, receipts in results.items():
+            for receipt in receipts:
+                messages.append(CancelledMessage(receipt.id, receipt.recipient, result, receipt.copy_id))
+                found |= {(id, receipt.recipient.lower()) for id in (receipt.id, receipt.copy_id)}
+                found |= {(id, ANY_RECIPIENT) for id in (receipt.id, receipt.copy_id, receipt.parent_id)}
+        for pending in self._pending:
+            is_new = pending.first_seen_s > self.report.cutoff.timestamp()
+            if not (is_new or pending.is_cancelled or pending.is_dead or pending.target in found):
+                result = "consumed" if pending.is_awaiting_script else history_result
+                messages.append(CancelledMessage(pending.id, pending.recipient, result, pending.copy_id))
+        found_ids = {id for id, _ in found} | {id for message in messages for id in (message.id, message.copy_id)}
+        missing_ids = set(self._request.ids) - found_ids
+        missing_ids -= {get_transaction_id(id) for id in found_ids.difference(self._request.ids)}
+        messages += [CancelledMessage(id, "", "not_queued") for id in sorted(missing_ids)]
+        if self._needs_history:
+            self.report.cautions.append(_HISTORY_CAUTION)
+
+    async def _record(self, event: Event, receipts: Iterable[Receipt], at: datetime, queue: str | None = None) -> None:
         records = (
             {
-                "message_id": queued_message.id,
-                "reverse_path": queued_message.sender,
-                "forward_path": queued_message.recipient,
-                "user": self._user,
+                "message_id": receipt.id or None,
+                "copy_id": receipt.copy_id or None,
+                "reverse_path": receipt.sender,
+                "forward_path": receipt.recipient,
+                "queue": queue,
+                "user": self._author.name or None,
             }
-            for queued_message in new_messages
-            if queued_message.id and not queued_message.is_consumed
+            for receipt in receipts
+            if receipt.id or event is MESSAGE_PURGED
         )
-        await asyncio.to_thread(record_events, self._settings, MESSAGE_CANCELLED, records, at=at)
+        await asyncio.to_thread(record_events, self._settings, event, records, at=at)
 
-    @property
-    def _user(self) -> str | None:
-        return self._author.name or None
-
-    async def scan_queues(self) -> None:
-        """Delete the selected dead letters, and cancel selected mail in the outbox that the history does not show."""
-        if self._request.outcome in ("all", "failed"):
-            await self._delete_dead_letters()
-        missing_ids, outbox = self.missing_ids(), self._settings.queues.rabbitmq_outbox
-        missing_keys = {(id, ANY_RECIPIENT) for id in missing_ids}
-        if self._request.outcome not in ("all", "waiting") or not (missing_ids or self._can_match_queued):
-            return
-        pending_messages: list[PendingMessage] = []
-
-        def collect(scanned_message: ScannedMessage) -> None:
-            if (record := self._describe_if_selected(scanned_message, missing_keys)) is not None:
-                pending_messages.append(PendingMessage.from_record(record))
-
-        await self._broker.scan(outbox, collect, republish_headers=REPUBLISH_HEADERS)
-        # Delayed mail is in the history, unless that is disabled or not shared between hosts.
-        if missing_ids or not self.pending:
-            # The lock keeps this scan from hiding messages from the workers' sweep.
-            async with SweepLock(Path(self._settings.process.run_directory)).acquire():
-                await self._broker.scan(outbox, collect, delayed=True, republish_headers=REPUBLISH_HEADERS)
-        await self.cancel(pending_messages)
-
-    async def _delete_dead_letters(self) -> None:
-        queue = self._settings.queues.rabbitmq_dead
-        # A script's copies may share an ID, so a search result selects only the dead letter for its own recipient.
-        keys = {(id, ANY_RECIPIENT) for id in self._request.ids} | {
-            *map(_get_cancellation_key, [*self._known_dead_letters, *self.pending])
-        }
-
-        def select_removal(scanned_message: ScannedMessage) -> Removal | None:
-            record = (
-                None
-                if scanned_message.type in NON_MAIL_TYPES
-                else self._describe_if_selected(scanned_message, keys, scanned_message.correlation_id)
-            )
-            if record is None:
-                return None
-            self._deleted_records.append(record | {"queue": queue, "user": self._user})
-            return None if self._dry_run else REMOVE
-
-        await self._broker.scan(queue, select_removal)
-        if not self._dry_run:
-            await asyncio.to_thread(record_events, self._settings, MESSAGE_PURGED, self._deleted_records, at=utc_now())
-
-    def _describe_if_selected(
-        self, scanned_message: ScannedMessage, keys: Collection[CancellationKey], fallback_id: str = ""
-    ) -> Record | None:
-        """Return a queued message's history fields if it matches a cancellation key or the query, else ``None``."""
-        mail, query = QueuedMail(scanned_message), self._request.query
-        record = describe_envelope(mail.properties)
-        id = record["message_id"] = record["message_id"] or fallback_id
-        if not id or not any(key in keys for key in _list_matching_keys(record)):
-            if query is None or not self._can_match_queued:
-                return None
-            needs_content = any(term.kind in _CONTENT_TERMS for term in query.terms)
-            if not query.matches(record | describe_content(mail.properties) if needs_content else record):
-                return None
-        return record if self._request.is_allowed(record) else None
-
-    async def finish(self) -> None:
-        """Complete the report and write the audit log."""
-        report = self.report
-        deleted_keys = {
-            key for record in self._deleted_records if record["message_id"] for key in _list_matching_keys(record)
-        }
-        report.messages += [
-            CancelledMessage(message.id, message.recipient, "consumed" if message.is_consumed else "cancelled")
-            for message in self.pending
-            if _get_cancellation_key(message) not in deleted_keys
-        ]
-        report.messages += [
-            CancelledMessage(record["message_id"], record["forward_path"], "deleted")
-            for record in self._deleted_records
-        ]
-        if any(not message.id or message.id.startswith(SYNTHETIC_ID_PREFIX) for message in self.pending):
-            report.cautions.append(_INEXACT_MATCH_WARNING)
-        if report.messages and not self._dry_run:
-            audit_text = f"{len(report.messages):,} cancelled: {self._request.command}"
-            try:
-                await self._update_database(lambda database: database.audit_operation(audit_text))
-            except (StateUnavailable, TimeoutError):
-                report.warnings.append(
-                    "This action was not recorded in the audit log because the database is unavailable."
-                )
-        report.messages += [CancelledMessage(id, "", "not_queued") for id in sorted(self.missing_ids())]
-
-    async def _update_database(self, operation: Callable[[Database], None]) -> None:
-        def run() -> None:
+    async def _use_database(self, operation: Callable[[Database], T]) -> T:
+        def run() -> T:
             database = Database(self._settings.database_address, author=self._author)
             database.open()
             with contextlib.closing(database):
-                operation(database)
+                return operation(database)
 
-        await run_in_thread(run, timeout_s=DATABASE_TIMEOUT_S)
-
-
-def _get_cancellation_key(message: PendingMessage) -> CancellationKey:
-    if message.is_awaiting_script:
-        return message.id, ANY_RECIPIENT
-    id = "" if message.id.startswith(SYNTHETIC_ID_PREFIX) else message.id
-    return cancellation_key(id, message.recipient, message.sender, [message.tags])
+        return await run_in_thread(run, timeout_s=DATABASE_TIMEOUT_S)
 
 
-def _list_matching_keys(record: Record) -> tuple[CancellationKey, CancellationKey]:
-    """Return the two cancellation keys that match a message: its ID with its recipient, and with any recipient."""
-    id = record["message_id"]
-    return cancellation_key(id, record["forward_path"], "", ()), (id, ANY_RECIPIENT)
-
-
-def _can_match_queued(query: Query | None) -> bool:
-    """Return whether *query* can be checked against a queued message.
-
-    Negated text terms cannot be checked, because the text might appear in a server's reply rather than in the message.
-    """
-    return query is not None and all(
-        term.kind in _ENVELOPE_TERMS | _CONTENT_TERMS and not (term.negated and term.kind == "text")
-        for term in query.terms
-    )
+def _copy_with_header(
+    message: ScannedMessage, candidate: Candidate, name: str, value: str | int
+) -> tuple[Receipt, QueueMessage]:
+    """Return a replacement for a message that has another AMQP header, and a copy ID if it had none."""
+    identity = ensure_id(candidate.identity)
+    copy = copy_for_republish(message, {**message.headers, **REPUBLISH_HEADERS, name: value}, type=OUTBOX_TYPE)
+    amqp_id = message.publish_id or format_amqp_id(identity.id, identity.checksum, identity.parent_id)
+    return candidate.receipt._replace(copy_id=identity.id), replace(copy, publish_id=amqp_id)

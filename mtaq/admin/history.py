@@ -4,25 +4,21 @@ from __future__ import annotations
 
 import functools
 import threading
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from datetime import datetime
 from itertools import islice
 from pathlib import Path
-from typing import Any
 
 import orjson
 
 from mtaq.cluster.history import history_limits
 from mtaq.config import Settings
-from mtaq.mime.extract import extract_shared_fields
-from mtaq.model.codec import get_inline_content, get_stored_header, is_stored
-from mtaq.model.errors import BadMessage
 from mtaq.model.times import utc_now
 from mtaq.telemetry.event_types import LEVEL_NAMES, MESSAGE_INJECTED, Event
 from mtaq.telemetry.events import Record
-from mtaq.telemetry.history import MAX_PENDING, MAX_SUBJECT_CHARS, HistoryLimits, HistoryWriter, clean_header_id
+from mtaq.telemetry.history import MAX_PENDING, HistoryLimits, HistoryWriter
+from mtaq.telemetry.history_fields import describe_content, describe_envelope
 
-_MAX_HEADER_BYTES = 256 * 1024
 _write_lock = threading.Lock()
 
 
@@ -63,36 +59,3 @@ def has_recorded_events() -> bool:
 @functools.lru_cache(maxsize=1)
 def _get_writer(directory: Path, limits: HistoryLimits) -> HistoryWriter:
     return HistoryWriter(directory, "admin", limits, utc_now)
-
-
-def describe_envelope(properties: Mapping[str, Any]) -> Record:
-    """Return the history fields that identify a message, given its untrusted JSON."""
-    message_id, sender, recipient, tags = map(properties.get, ("message-id", "envelope", "recipient", "tags"))
-    return {
-        "message_id": message_id if isinstance(message_id, str) and message_id else None,
-        "reverse_path": sender if isinstance(sender, str) else "",
-        "forward_path": recipient if isinstance(recipient, str) else "",
-        "tags": (",".join(map(str, tags)) or None) if isinstance(tags, list) else None,
-    }
-
-
-def describe_content(properties: Mapping[str, Any]) -> Record:
-    """Return a message's subject and ``Message-ID`` as history fields. Unrendered templates are left out."""
-    mime = properties.get("mime")
-    headers = mime if isinstance(mime, dict) else extract_shared_fields(read_header_section(properties), "")
-    values = {"subject": headers.get("subject"), "header_id": clean_header_id(headers.get("message-id"))}
-    is_template = properties.get("data") is not None
-    return {
-        name: value[:MAX_SUBJECT_CHARS]
-        for name, value in values.items()
-        if value and isinstance(value, str) and not (is_template and "{" in value)
-    }
-
-
-def read_header_section(properties: Mapping[str, Any]) -> bytes:
-    """Return the first bytes of a message, which hold its headers; empty if the JSON has no headers."""
-    try:
-        content = get_stored_header(properties) if is_stored(properties) else get_inline_content(properties)
-    except BadMessage:
-        return b""
-    return (content or b"")[:_MAX_HEADER_BYTES]

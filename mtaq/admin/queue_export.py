@@ -23,9 +23,9 @@ from mtaq.broker.port import Broker
 from mtaq.model.codec import CONTENT_PROPERTIES, is_stored
 from mtaq.model.copies import AMQP_ID_PREFIX, LEGACY_ID_PREFIX
 from mtaq.model.errors import BadMessage, ContentLost, UnconfirmedPublish
-from mtaq.model.queue_message import IMPORT_HEADER, QueueMessage, ScannedMessage
+from mtaq.model.queue_message import ARRIVED_HEADER, CANCELLED_HEADER, IMPORT_HEADER, QueueMessage, ScannedMessage
 from mtaq.model.stored_key import StoredKey, parse_key
-from mtaq.model.times import format_time, parse_time, utc_now
+from mtaq.model.times import format_time, parse_time, to_unix_ms, utc_now
 from mtaq.store.content import MessageStore
 from mtaq.templating.render import list_attachment_keys
 
@@ -198,14 +198,17 @@ async def publish_exported(broker: Broker, queue: str, messages: Sequence[Export
     """Publish the messages to *queue* concurrently, and wait for all publisher confirms.
 
     Mail that mtaq has identified is marked as imported, so that it gets another attempt if it has since failed.
+    All mail arrives anew, so earlier cancellations don't apply to it.
     """
     now, import_header = utc_now(), {IMPORT_HEADER: secrets.token_hex(8)}
 
     async def publish(message: ExportedMessage) -> None:
         delay_s = 0.0 if message.due is None else max(0.0, (message.due - now).total_seconds())
         queue_message = message.queue_message
+        headers = {name: value for name, value in queue_message.headers.items() if name != CANCELLED_HEADER}
         if (queue_message.publish_id or "").startswith((AMQP_ID_PREFIX, LEGACY_ID_PREFIX)):
-            queue_message = replace(queue_message, headers={**queue_message.headers, **import_header})
+            headers |= import_header
+        queue_message = replace(queue_message, headers=headers | {ARRIVED_HEADER: to_unix_ms(now)})
         try:
             await broker.publish(queue, queue_message, timeout_s=_PUBLISH_TIMEOUT_S, delay_s=delay_s)
         except UnconfirmedPublish:

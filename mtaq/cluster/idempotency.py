@@ -66,6 +66,12 @@ class SharedIdempotencyKeys(IdempotencyKeys):
         local_claim = await self.find_local_claim(key)
         return await self._batcher.submit(local_claim or KeyClaim(key, owner, ttl_s))
 
+    async def release(self, key: bytes, owner: str) -> None:
+        """See ``IdempotencyKeys.release``."""
+        await super().release(key, owner)
+        statement = "DELETE FROM mtaq_idempotency_keys WHERE key = %b AND owner = %b"
+        await self._database.query(statement, [key, owner.encode("utf-8", "surrogatepass")])
+
     async def close(self) -> None:
         """Stop the background tasks and close the local claims."""
         await self._tasks.stop()

@@ -24,6 +24,7 @@ from mtaq.config.smarthost import OAuth2Login
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure, result_from_store_error
 from mtaq.deliver.cancellation import check_cancelled
 from mtaq.deliver.category import is_account_problem, is_ip_blocked, last_greylisted_ip
+from mtaq.deliver.claimed import ClaimedMessage
 from mtaq.deliver.classify import is_last_attempt
 from mtaq.deliver.connector import is_proxy_failure, is_source_unusable
 from mtaq.deliver.delays.parking import ParkingState, Postponed
@@ -106,6 +107,7 @@ def _stricter_level(first: TlsRuleSecurity, second: TlsRuleSecurity) -> TlsRuleS
 class _AttemptContext:
     """Attempt parameters that do not depend on the source IP; see ``AttemptRunner.run``."""
 
+    claimed: ClaimedMessage
     deadline: float
     expires_at: datetime
     parked: ParkingState | None
@@ -162,6 +164,7 @@ class AttemptRunner:
         expires_at: datetime,
         parked: ParkingState | None,
         on_content: OnContent,
+        claimed: ClaimedMessage,
         urgent: bool,
     ) -> tuple[AttemptResult, OutboxMessage]:
         """Attempt delivery once; return the result and the message with the rewrite rules applied.
@@ -171,6 +174,7 @@ class AttemptRunner:
             expires_at: When the message expires.
             parked: State saved when the message was last parked.
             on_content: Called before the first byte of content is sent.
+            claimed: The queue message, for cancellations.
             urgent: Whether the message goes ahead of normal-priority mail.
 
         Raises:
@@ -182,11 +186,11 @@ class AttemptRunner:
         delivery_rules = self._delivery_rules
         while True:
             rewritten_message, options = message, self.options
-            context = _AttemptContext(deadline, expires_at, parked, urgent)
+            context = _AttemptContext(claimed, deadline, expires_at, parked, urgent)
             has_rules = bool(delivery_rules.rules.tables)  # skip rule lookups when no rules exist
             try:
                 if has_rules:
-                    if (cancelled_result := check_cancelled(delivery_rules.rules, message)) is not None:
+                    if (cancelled_result := check_cancelled(delivery_rules.rules, claimed)) is not None:
                         return cancelled_result, message
                     rewritten_message = delivery_rules.apply_rewrites(message, options)
                 sender, recipient = parse_envelope(rewritten_message, options)
@@ -292,6 +296,8 @@ class AttemptRunner:
             limits, todays_cap = route_limits(rules, path, route, self.options), None
             proxy = None
             if rules.tables:
+                if check_cancelled(rules, context.claimed) is not None:  # during a DNS lookup or signing
+                    raise RulesChanged
                 if (pause := delivery_rules.check_pause(path, context.sender_domain, message, now)) is not None:
                     postponements.append(pause)
                     continue

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import time
 import uuid
 from dataclasses import dataclass
 from typing import Any, Final
@@ -26,6 +27,7 @@ class ClaimedMessage:
 
     Attributes:
         key: The journal key: ``identity.key``, unless ``DeliveryJournal.choose_key`` has replaced it.
+        consumed_ms: When this process read it, in Unix milliseconds.
         copy_number: Its ordinal among identical messages without an AMQP ``message_id``; 0 if it has one.
     """
 
@@ -33,6 +35,7 @@ class ClaimedMessage:
     identity: CopyIdentity
     key: bytes
     message: OutboxMessage
+    consumed_ms: int
     copy_number: int = 0
 
     def add_identity(self, outcome: Outcome) -> None:
@@ -77,7 +80,7 @@ def read_delivery(delivery: QueueDelivery, outbox: str) -> ClaimedMessage:
         orjson.dumps(message.properties)
     except TypeError as error:
         raise BadMessage(f"cannot be serialized as JSON: {error}") from error
-    return ClaimedMessage(delivery, identity, identity.key, message)
+    return ClaimedMessage(delivery, identity, identity.key, message, time.time_ns() // 1_000_000)
 
 
 def ensure_id(identity: CopyIdentity) -> CopyIdentity:

@@ -3,7 +3,7 @@
 The first message claims its key and recipient before anything is sent. While the claim lasts, duplicates fail with
 ``process``/``invalid`` and name the original. The claim's owner is identified by its ``message-id`` or, failing that,
 by its queue message. This identity survives redelivery and parking. Retries skip the check, so they can outlive the
-claim.
+claim. Cancelling a message releases its claim.
 
 While a cluster's database is unavailable, messages with a key are parked, so that other mail keeps flowing.
 """
@@ -14,15 +14,19 @@ import hashlib
 import time
 import uuid
 from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TypeVar
 
 from mtaq.cluster.database import DatabaseUnavailable
 from mtaq.deliver.attempt_result import AttemptResult
-from mtaq.deliver.delays.parking import Postponed
+from mtaq.deliver.delays.parking import Headers, Postponed
 from mtaq.localdb.idempotency import IdempotencyKeys
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.legacy_ids import legacy_journal_key
 from mtaq.model.message import OutboxMessage
 from mtaq.model.queue_message import REDELIVERED_HEADER, QueueDelivery
+
+T = TypeVar("T")
 
 #: AMQP header that preserves the owner ID of a parked message without ``message-id``.
 OWNER_HEADER = "idempotency-owner"
@@ -57,20 +61,40 @@ class DuplicateFilter:
         if message.idempotency_key is None or message.attempts:
             return None
         our_id = _make_owner_id(delivery, message)
+        claim = partial(self._keys.claim, _compute_claim_digest(message), our_id, ttl_s=ttl_s)
+        is_exact = not message.message_id and not _may_have_other_id(delivery)
+        owner_id = await self._call_store(claim, {EXACT_OWNER_HEADER: our_id} if is_exact else {})
+        return None if _is_own_claim(owner_id, our_id, delivery) else _make_duplicate_result(owner_id)
+
+    async def release(self, delivery: QueueDelivery, message: OutboxMessage, has_claimed: bool) -> None:
+        """Release the key of a cancelled message, unless another message owns it.
+
+        Args:
+            has_claimed: Whether ``check`` has passed this delivery.
+
+        Raises:
+            Postponed: The cluster's database is unavailable.
+        """
+        if message.idempotency_key is None:
+            return
+        digest, our_id = _compute_claim_digest(message), _make_owner_id(delivery, message)
+        owner_id = await self._call_store(partial(self._keys.claim, digest, our_id, ttl_s=0), {})  # only reads
+        # The random owner ID of a message without a message-id is kept only while it is parked.
+        has_lost_id = owner_id.startswith(_KEY_PREFIX) and (has_claimed or message.attempts > 0)
+        if has_lost_id or _is_own_claim(owner_id, our_id, delivery):
+            await self._call_store(partial(self._keys.release, digest, owner_id), {})
+
+    async def _call_store(self, call: Callable[[], Awaitable[T]], parking_headers: Headers) -> T:
         while True:
             try:
-                owner_id = await self._keys.claim(_compute_claim_digest(message), our_id, ttl_s=ttl_s)
-                break
+                result = await call()
             except BrokerUnavailable:
                 await self._wait_for_store()
             except DatabaseUnavailable as error:
-                is_exact = not message.message_id and not _may_have_other_id(delivery)
-                headers = {EXACT_OWNER_HEADER: our_id} if is_exact else {}
-                raise Postponed(self._compute_outage_delay_s(), "database", headers=headers) from error
-        self._outage_started_at = None
-        if owner_id == our_id or (_may_have_other_id(delivery) and _is_same_queue_message(owner_id, our_id)):
-            return None
-        return _make_duplicate_result(owner_id)
+                raise Postponed(self._compute_outage_delay_s(), "database", headers=parking_headers) from error
+            else:
+                self._outage_started_at = None
+                return result
 
     def _compute_outage_delay_s(self) -> float:
         now = time.monotonic()
@@ -123,8 +147,11 @@ def _may_have_other_id(delivery: QueueDelivery) -> bool:
     return delivery.redelivered or bool(delivery.headers.get(REDELIVERED_HEADER))
 
 
-def _is_same_queue_message(owner_id: str, our_id: str) -> bool:
-    return owner_id.startswith(_KEY_PREFIX) and owner_id.rpartition(":")[0] == our_id.rpartition(":")[0]
+def _is_own_claim(owner_id: str, our_id: str, delivery: QueueDelivery) -> bool:
+    is_same_queue_message = (
+        owner_id.startswith(_KEY_PREFIX) and owner_id.rpartition(":")[0] == our_id.rpartition(":")[0]
+    )
+    return owner_id == our_id or (is_same_queue_message and _may_have_other_id(delivery))
 
 
 def _make_duplicate_result(owner_id: str) -> AttemptResult:

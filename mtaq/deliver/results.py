@@ -26,6 +26,7 @@ import orjson
 
 from mtaq.broker.port import Broker
 from mtaq.deliver.bounces import DsnMessage, build_dsn, is_undeliverable_bounce
+from mtaq.deliver.cancellation import build_arrival_headers
 from mtaq.deliver.claimed import ClaimedMessage, ensure_id, format_next_amqp_id
 from mtaq.deliver.classify import id_seed
 from mtaq.deliver.delays.parking import Headers, copy_parking_headers, site_headers
@@ -40,6 +41,8 @@ from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import apply_outbox_changes, build_outbox_properties, encode_result
 from mtaq.model.outcome import Outcome
 from mtaq.model.queue_message import (
+    ARRIVED_HEADER,
+    CANCELLED_HEADER,
     DSN_TYPE,
     IMPORT_HEADER,
     OUTBOX_TYPE,
@@ -67,6 +70,8 @@ MAX_REJECTIONS: Final = 10
 MAX_REASON_CHARS: Final = 500
 #: The AMQP limit, in bytes.
 MAX_CORRELATION_ID_BYTES: Final = 255
+
+_REPUBLISHED_HEADERS: Final = (SCRIPT_HEADER, IMPORT_HEADER, ARRIVED_HEADER, CANCELLED_HEADER)
 
 
 class ResultPublisher:
@@ -145,7 +150,8 @@ class ResultPublisher:
         queue_message = _copy_for_republish(
             claimed_message.delivery, _truncate_id(claimed_message.message.message_id), outcome.get("headers")
         )
-        queue_message = replace(queue_message, priority=claimed_message.priority)
+        headers = {**queue_message.headers, **build_arrival_headers(claimed_message)}
+        queue_message = replace(queue_message, priority=claimed_message.priority, headers=headers)
         if not claimed_message.delivery.publish_id:
             queue_message = replace(queue_message, publish_id=_derive_amqp_id(claimed_message, outcome, b"parked"))
         if "queue" in outcome and await self._publish(outcome["queue"], queue_message) is None:
@@ -207,6 +213,7 @@ class ResultPublisher:
         amqp_id = _derive_amqp_id(claimed_message, outcome, b"retry", compute_checksum(properties))
         queue_message = _build_follow_up(claimed_message, orjson.dumps(properties), OUTBOX_TYPE, amqp_id)
         headers = {**queue_message.headers, **site_headers(outcome.get("site", ""))}
+        headers |= build_arrival_headers(claimed_message)
         queue_message = replace(queue_message, priority=claimed_message.priority, headers=headers)
         due_at = parse_time(outcome["next"])
         rejection = await self._publish(self._names.outbox, queue_message, until=due_at, max_rejections=MAX_REJECTIONS)
@@ -394,7 +401,7 @@ def _copy_for_republish(
         priority=delivery.priority,
         headers={
             **_get_trace_headers(delivery),
-            **{name: delivery.headers[name] for name in (SCRIPT_HEADER, IMPORT_HEADER) if name in delivery.headers},
+            **{name: delivery.headers[name] for name in _REPUBLISHED_HEADERS if name in delivery.headers},
             **copy_owner_headers(delivery),
             **(copy_parking_headers(delivery.headers) if headers is None else headers),
             REDELIVERED_HEADER: True,

@@ -19,17 +19,19 @@ from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt import AttemptRunner
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
 from mtaq.deliver.bounces import DsnPlanner
-from mtaq.deliver.cancellation import check_cancelled, complete_cancellation
+from mtaq.deliver.cancellation import check_cancelled, confirm_cancellation
 from mtaq.deliver.claimed import ClaimedMessage, is_first_delivery, read_delivery, validate_result_queues
-from mtaq.deliver.classify import build_outcome
+from mtaq.deliver.classify import MAX_RETRY_S, build_outcome
 from mtaq.deliver.combine import count_copies
 from mtaq.deliver.connector import Connector
 from mtaq.deliver.contents import ContentLoader, needs_store
 from mtaq.deliver.delays.parking import (
+    GRACE_HEADER,
     UNTIL_HEADER,
     Headers,
     ParkingState,
     Postponed,
+    build_grace_headers,
     build_parking_headers,
     parse_parking_headers,
 )
@@ -64,10 +66,15 @@ from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import apply_outbox_changes
 from mtaq.model.outcome import Outcome
 from mtaq.model.queue_message import IMPORT_HEADER, URGENT_PRIORITY, QueueDelivery
-from mtaq.model.times import parse_time
 from mtaq.net.slots import ConnectionSlots
 from mtaq.state.rule_set import LiveRules
-from mtaq.telemetry.event_types import DELIVERY_BACKOFF, DELIVERY_HOST_OFFLINE, DELIVERY_UNCHANGED, DELIVERY_WAITING
+from mtaq.telemetry.event_types import (
+    CANCELLED,
+    DELIVERY_BACKOFF,
+    DELIVERY_HOST_OFFLINE,
+    DELIVERY_UNCHANGED,
+    DELIVERY_WAITING,
+)
 from mtaq.telemetry.events import EventLog
 from mtaq.templating.render import render_message_async
 
@@ -314,8 +321,6 @@ class DeliveryService:
         if entry is not None and not entry.settled:  # even for an identical message, which overwrites the entry
             await self._publisher.publish_outcome(claimed_message, entry.data)
             claim.settle()
-            if entry.data["outcome"] in ("delivered", "failed"):
-                complete_cancellation(self._resources.rules, claimed_message.message)
         return earlier.is_duplicate
 
     async def _attempt(self, claim: Claim) -> tuple[AttemptResult | None, Outcome]:
@@ -328,9 +333,10 @@ class DeliveryService:
             now=self._clock(),
             max_delivertime=timedelta(0, self._options.max_delivertime),
             seen_at=None if parking_state is None else parking_state.seen_at,
+            grace_until=None if parking_state is None else parking_state.grace_until,
             flushed=bool(headers.get(REQUEUE_HEADER)),
         )
-        if schedule.until is not None and check_cancelled(self._resources.rules, message, schedule.seen_at) is None:
+        if schedule.until is not None and check_cancelled(self._resources.rules, claimed_message) is None:
             self._logger.log_scheduled(claimed_message, schedule.until)
             return None, _build_parked_outcome(claimed_message, schedule.until, None)
         while not self._journal.is_writable:
@@ -339,6 +345,8 @@ class DeliveryService:
         started_at = self._loop.time()
         try:
             result, rewritten_message = await self._send(claim, started_at, schedule, parking_state)
+            if result.reason == CANCELLED:
+                await self._duplicate_filter.release(claimed_message.delivery, message, claim.has_idempotency_key)
         except Postponed as postponement:
             return None, self._postpone(claimed_message, postponement, schedule, parking_state)
         duration_ms = int((self._loop.time() - started_at) * 1000)
@@ -357,10 +365,8 @@ class DeliveryService:
         """
         claimed_message = claim.claimed
         message = claimed_message.message
-        if self._resources.rules.tables:
-            cancelled_result = check_cancelled(self._resources.rules, message, schedule.seen_at)
-            if cancelled_result is not None:
-                return cancelled_result, message
+        if (cancelled_result := check_cancelled(self._resources.rules, claimed_message)) is not None:
+            return cancelled_result, message
         if schedule.action == "expire":
             return _EXPIRED_RESULT, message
         if message.idempotency_key is not None and not claim.has_idempotency_key:
@@ -376,9 +382,10 @@ class DeliveryService:
             result, rewritten_message = await self._attempt_runner.run(
                 message,
                 deadline=started_at + self._options.delivery_attempt_timeout,
-                expires_at=schedule.expires_at,
+                expires_at=schedule.parking_deadline,
                 parked=parking_state,
                 on_content=claim.mark_sending,
+                claimed=claimed_message,
                 urgent=claimed_message.priority >= URGENT_PRIORITY,
             )
         except HostFailure as failure:
@@ -389,9 +396,8 @@ class DeliveryService:
 
     def _report(self, claimed_message: ClaimedMessage, result: AttemptResult, outcome: Outcome) -> None:
         """Log an outcome that has been journaled."""
-        rules = self._resources.rules
-        if rules.tables and outcome["outcome"] != "deferred":
-            complete_cancellation(rules, claimed_message.message, parse_time(outcome["seen"]))
+        if result.reason == CANCELLED:
+            confirm_cancellation(self._resources.rules, claimed_message)
         self._logger.log_outcome(claimed_message, result, outcome)
 
     async def _wait_for_claim(self, delivery: QueueDelivery, conflict_count: int) -> bool:
@@ -478,7 +484,7 @@ class DeliveryService:
         previous_parking_state: ParkingState | None,
     ) -> Outcome:
         """Decide to park a message, at most until it expires, or to pass it to the host that has its source IP."""
-        now = self._clock()
+        now, grace_headers = self._clock(), build_grace_headers(schedule.grace_until)
         if isinstance(postponement, Rerouted):
             queue = postponement.choose_queue(self._names.outbox, claimed_message.priority)
             self._logger.log_rerouted(claimed_message.message, postponement.source, queue)
@@ -488,16 +494,14 @@ class DeliveryService:
                 seen_at=schedule.seen_at,
                 is_recorded=is_in_history(claimed_message),
             )
-            headers |= owner_headers(claimed_message.delivery, claimed_message.message)
+            headers |= grace_headers | owner_headers(claimed_message.delivery, claimed_message.message)
             return _build_parked_outcome(claimed_message, now, headers, queue)
-        remaining_lifetime = schedule.expires_at - now
-        until = (
-            schedule.expires_at
-            if postponement.wait_s >= remaining_lifetime.total_seconds()
-            else now + timedelta(seconds=postponement.wait_s)
-        )
+        until = now + timedelta(seconds=min(postponement.wait_s, MAX_RETRY_S))
+        is_held = GRACE_HEADER in postponement.headers and claimed_message.message.expires_at is None
+        if not is_held and schedule.action != "expire":  # cancelled mail may have to wait after it has expired
+            until = min(until, schedule.parking_deadline)
         self._logger.log_parked(claimed_message, postponement, until)
-        headers = build_parking_headers(postponement, until, schedule.seen_at, previous_parking_state)
+        headers = grace_headers | build_parking_headers(postponement, until, schedule.seen_at, previous_parking_state)
         headers |= owner_headers(claimed_message.delivery, claimed_message.message)
         return _build_parked_outcome(claimed_message, until, headers)
 

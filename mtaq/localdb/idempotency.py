@@ -86,6 +86,12 @@ class IdempotencyKeys:
 
         return await self._store.write(claim_if_free)
 
+    async def release(self, key: bytes, owner: str) -> None:
+        """Delete the claim on *key* if *owner* holds it. Raises the same errors as ``claim``."""
+        if self._store.exists():
+            statement = "DELETE FROM claims WHERE key = ? AND owner = ?"
+            await self._store.write(lambda connection: connection.execute(statement, (key, owner)).rowcount)
+
     async def find_local_claim(self, key: bytes) -> KeyClaim | None:
         """Return this host's unexpired claim on *key*, if any."""
         if not self._store.exists():

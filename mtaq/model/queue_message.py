@@ -29,6 +29,12 @@ REDELIVERED_HEADER: Final = "redelivered"
 #: AMQP header that ``mtaq queue import`` sets to a random value.
 IMPORT_HEADER: Final = "imported"
 
+#: AMQP header with the time at which a message entered mtaq, in Unix milliseconds, unless its copy ID has that time.
+ARRIVED_HEADER: Final = "arrived"
+
+#: AMQP header that ``mtaq cancel`` sets on the mail that it finds in the outbox.
+CANCELLED_HEADER: Final = "cancelled-by"
+
 #: AMQP header of a result: ``delivered``, ``deferred`` or ``failed``.
 OUTCOME_HEADER: Final = "outcome"
 

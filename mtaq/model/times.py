@@ -23,6 +23,11 @@ def _format_unix_time(seconds: int) -> str:
     return (_EPOCH + timedelta(seconds=seconds)).isoformat(" ", "seconds")[:19]
 
 
+def to_unix_ms(timestamp: datetime) -> int:
+    """Return a time in whole Unix milliseconds."""
+    return round(timestamp.timestamp() * 1_000_000) // 1000
+
+
 def parse_time(text: str) -> datetime:
     """Parse a JSON timestamp. ISO 8601's ``T``, fractions and offsets are accepted too.
 

@@ -37,7 +37,7 @@ RESERVED = frozenset(
         "mime", "mime-base64", "mime-header", "mime-header-base64", "key", "recipient", "recipients", "message-id",
         "received", "hostname", "connection",
         "spool", "size", "checks", "extracted", "results", "refused", "report", "seen", "dkim", "headers", "data",
-        "body", "smtputf8", "requiretls", "copy-id", "parent-copy-id",
+        "body", "smtputf8", "requiretls", "copy-id", "parent-copy-id", "idempotency-scope",
     )
 )  # fmt: skip
 """Properties that headers cannot set: session details, delivery state, and JSON-only structures."""

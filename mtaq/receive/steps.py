@@ -73,6 +73,8 @@ def apply_mq_headers(message: ReceivedMessage, context: SessionContext) -> dict[
             message.properties, message.recipients = merge_properties(
                 message.properties, message.recipients, extraction.properties
             )
+            if connection.user is not None and "idempotency-key" in extraction.properties:
+                message.properties["idempotency-scope"] = f"smtp:{connection.user}"
         message.content = extraction.content
         return extraction.properties
     return {}

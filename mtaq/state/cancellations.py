@@ -1,21 +1,15 @@
-"""Pending cancellations of queued messages.
+"""Cancellations in the rule database: a condition and a cutoff, which workers check before each attempt.
 
-Finding a message in a long queue takes time, so a cancellation is saved in the rule database instead. Every delivery
-worker loads it within two seconds and fails the message when it next sees it. The cancellation is then deleted, so a
-corrected message may reuse the ID.
+Every delivery worker loads a new cancellation within two seconds. It saves a receipt for each message that it stops, so
+that ``mtaq.admin.cancel`` can report mail that no queue scan can see.
 
-If a message finishes before its cancellation arrives, the unused cancellation must not affect later mail with the same
-key. Queued messages carry no publish time that would tell the two apart. A worker therefore waits until the delivery
-workers have seen all mail that was queued when the cancellation was requested. After that point, the cancellation
-applies only to messages that had already been seen by then.
-
-The table is created on first use, so it needs no schema migration.
+The tables are created on first use, so they need no schema migration.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Mapping
+import json
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import NamedTuple
@@ -25,113 +19,124 @@ from sqlalchemy import Connection, func, inspect, select, text
 from mtaq.model.times import format_time
 from mtaq.state.database import Database
 from mtaq.state.rule_set import LiveRules
-from mtaq.state.tables import changes
+from mtaq.telemetry.query import Query, Term
 
 #: The name of the version counter, and the key in ``LiveRules.tables``.
 CANCELLATIONS = "cancellations"
-#: How long a cancellation waits for its message.
+#: How long a cancellation waits for mail that a script is holding.
 LIFETIME = timedelta(days=30)
-#: In place of a recipient: every message with this ID, since a script may change the recipient or send copies.
+#: In place of a recipient: the message and all its copies, since a script may change the recipient.
 ANY_RECIPIENT = ""
-#: How long an ``ANY_RECIPIENT`` cancellation waits for further copies after the first.
-_COPIES_LIFETIME = timedelta(hours=1)
 
-_TABLE = "mtaq_cancellations"
+_RECEIPT_LIFETIME = timedelta(days=1)
 _ADVISORY_LOCK = 0x6D746171  # the same advisory lock that migrations take
 _CREATE_TABLES = (
-    "CREATE TABLE IF NOT EXISTS mtaq_cancellations (message TEXT NOT NULL, recipient TEXT NOT NULL,"
-    " bounce BOOLEAN NOT NULL, copies INTEGER NOT NULL, request BIGINT NOT NULL, expires_at VARCHAR(19) NOT NULL,"
-    " seen_before VARCHAR(19), PRIMARY KEY (message, recipient))"
+    "CREATE TABLE IF NOT EXISTS mtaq_cancel_requests (id TEXT PRIMARY KEY, revision INTEGER NOT NULL,"
+    " definition TEXT NOT NULL, expires_at VARCHAR(19) NOT NULL)",
+    "CREATE TABLE IF NOT EXISTS mtaq_cancel_receipts (request TEXT NOT NULL, copy_id TEXT NOT NULL,"
+    " receipt TEXT NOT NULL, expires_at VARCHAR(19) NOT NULL, PRIMARY KEY (request, copy_id))",
 )
-_INSERT = (
-    "INSERT INTO mtaq_cancellations VALUES (?, ?, ?, ?, ?, ?, NULL)"
-    " ON CONFLICT (message, recipient) DO UPDATE SET bounce = excluded.bounce, copies = excluded.copies,"
-    " request = excluded.request, expires_at = excluded.expires_at, seen_before = NULL"
+_SAVE_REQUEST = (
+    "INSERT INTO mtaq_cancel_requests VALUES (:id, 1, :definition, :expires_at)"
+    " ON CONFLICT (id) DO UPDATE SET revision = mtaq_cancel_requests.revision + 1, definition = excluded.definition"
 )
-_DECREMENT_COPIES = (
-    "UPDATE mtaq_cancellations SET copies = copies - :copies, expires_at = coalesce(:expires_at, expires_at)"
-    " WHERE message = :message AND recipient = :recipient"
-)
-_DELETE_FINISHED = "DELETE FROM mtaq_cancellations WHERE copies <= 0 OR expires_at <= :now"
-#: ``ANY_RECIPIENT`` is used only with unique IDs, and its messages may reach the outbox at any time.
-_SET_SEEN_BEFORE = (
-    "UPDATE mtaq_cancellations SET seen_before = :at"
-    " WHERE request <= :request AND recipient <> '' AND seen_before IS NULL"
-)
-_SELECT = "SELECT message, recipient, bounce, request, seen_before FROM mtaq_cancellations WHERE expires_at > :now"
+_SELECT_REVISIONS = "SELECT id, revision FROM mtaq_cancel_requests WHERE expires_at > :now"
+_SAVE_RECEIPT = "INSERT INTO mtaq_cancel_receipts VALUES (:request, :copy_id, :receipt, :until) ON CONFLICT DO NOTHING"
+_SELECT_LEGACY = "SELECT * FROM mtaq_cancellations WHERE copies > 0 AND expires_at > :now"
+_COUNT_LEGACY = "UPDATE mtaq_cancellations SET copies = copies - 1 WHERE message = :message AND recipient = :recipient"
 
-CancellationKey = tuple[str, str]
-"""A message's identity and its lowercase recipient; see ``cancellation_key``."""
+Target = tuple[str, str]
+"""A message ID or copy ID, and a lowercase recipient or ``ANY_RECIPIENT``."""
 
 
-def cancellation_key(message_id: str, recipient: str, sender: str, tags: Iterable[str]) -> CancellationKey:
-    """Return a message's cancellation key. A message without an ID is identified by its envelope and tags."""
-    identity = message_id or f"<{sender.lower()}> {','.join(tags)}"
-    return identity.replace("\0", ""), recipient.lower().replace("\0", "")  # PostgreSQL cannot store NUL
+class Cancellation(NamedTuple):
+    """Cancels the mail that arrived by the cutoff and matches the IDs, the query or a target.
+
+    Attributes:
+        cutoff_ms: In Unix milliseconds.
+        ids: Message, copy or transaction IDs.
+        query: Has only terms that can be checked against a queued message.
+        domains: Restricts *ids* and *query* to mail from or to these domains.
+        targets: The messages that were selected in the history or the inbox.
+    """
+
+    id: str
+    cutoff_ms: int
+    bounce: bool = False
+    ids: frozenset[str] = frozenset()
+    query: Query | None = None
+    domains: Sequence[str] | None = None
+    targets: frozenset[Target] = frozenset()
+
+
+class Receipt(NamedTuple):
+    """A message that a cancellation stopped. *id* is its ``message-id``, and may be empty."""
+
+    copy_id: str
+    id: str
+    parent_id: str
+    sender: str
+    recipient: str
 
 
 @dataclass
-class Progress:
-    """The cancellation work that this process has done since it last synced with the database.
+class CancellationTable:
+    """The cancellations loaded in one process, and its progress that has yet to be saved.
 
     Attributes:
-        completed: The cancellations whose messages have a final outcome.
-        drained: For each cancel request, the time by which delivery had seen all mail queued before the request.
+        cancellations: By ID and revision, latest cutoff first.
+        legacy: The cancellations that mtaq 0.2 saved for single messages: whether to bounce, and the formatted time
+            before which a worker must have seen the message, if any.
+        receipts: Each with the ID of its cancellation.
+        used_legacy_keys: The keys in *legacy* whose messages have a final outcome.
     """
 
-    completed: Counter[CancellationKey] = field(default_factory=Counter)
-    drained: dict[int, datetime] = field(default_factory=dict)
-
-    def __bool__(self) -> bool:
-        return bool(self.completed or self.drained)
-
-
-class CancellationTable(NamedTuple):
-    """The cancellations loaded in one process.
-
-    Attributes:
-        bounces: Whether to send a bounce, for each cancelled message.
-        seen_before: The formatted cutoff time of each cancellation that no longer applies to new mail.
-        latest_request: Increases whenever cancellations are added.
-        progress: The work done on these cancellations, to be saved at the next sync.
-    """
-
-    bounces: Mapping[CancellationKey, bool]
-    seen_before: Mapping[CancellationKey, str]
-    latest_request: int
-    progress: Progress
-
-    def find(self, key: CancellationKey, seen_at: datetime) -> CancellationKey | None:
-        """Return the key of the cancellation that applies to a message, or ``None``.
-
-        *seen_at* is the time at which a delivery worker first saw the message.
-        """
-        if key in self.bounces and (key not in self.seen_before or format_time(seen_at) < self.seen_before[key]):
-            return key
-        return (key[0], ANY_RECIPIENT) if (key[0], ANY_RECIPIENT) in self.bounces else None
+    cancellations: dict[tuple[str, int], Cancellation] = field(default_factory=dict)
+    legacy: dict[Target, tuple[bool, str | None]] = field(default_factory=dict)
+    receipts: list[tuple[str, Receipt]] = field(default_factory=list)
+    used_legacy_keys: list[Target] = field(default_factory=list)
 
 
-def add_cancellations(database: Database, keys: Iterable[CancellationKey], *, bounce: bool, now: datetime) -> None:
-    """Cancel messages. Repeat a key to cancel several identical messages.
+def save_cancellation(database: Database, cancellation: Cancellation, *, now: datetime) -> None:
+    """Add a cancellation, or replace the one with its ID.
 
     Raises:
         StateUnavailable: Nothing was written.
     """
+    row = {"id": cancellation.id, "definition": _encode(cancellation), "expires_at": format_time(now + LIFETIME)}
     with database.versioned_transaction(CANCELLATIONS) as connection:
-        version = connection.execute(select(changes.c.version).where(changes.c.name == CANCELLATIONS)).scalar_one()
-        expires_at = format_time(now + LIFETIME)
-        rows = [(*key, bounce, copies, version, expires_at) for key, copies in sorted(Counter(keys).items())]
-        _create_table(connection)
-        connection.execute(text(_DELETE_FINISHED), {"now": format_time(now)})
-        # Bypass SQLAlchemy's parameter processing, which takes seconds for a large campaign.
-        connection.exec_driver_sql(_INSERT if connection.dialect.name == "sqlite" else _INSERT.replace("?", "%s"), rows)
+        if not inspect(connection).has_table("mtaq_cancel_receipts"):
+            if connection.dialect.name == "postgresql":  # two instances could create the tables concurrently
+                connection.execute(select(func.pg_advisory_xact_lock(_ADVISORY_LOCK)))
+            for statement in _CREATE_TABLES:
+                connection.execute(text(statement))
+        connection.execute(text("DELETE FROM mtaq_cancel_requests WHERE expires_at <= :now"), {"now": format_time(now)})
+        connection.execute(text("DELETE FROM mtaq_cancel_receipts WHERE expires_at <= :now"), {"now": format_time(now)})
+        connection.execute(text(_SAVE_REQUEST), row)
 
 
-def _create_table(connection: Connection) -> None:
-    if not inspect(connection).has_table(_TABLE):
-        if connection.dialect.name == "postgresql":  # two instances could create the table concurrently
-            connection.execute(select(func.pg_advisory_xact_lock(_ADVISORY_LOCK)))
-        connection.execute(text(_CREATE_TABLES))
+def read_receipts(database: Database, id: str) -> list[Receipt]:
+    """Return the messages that workers have stopped because of a cancellation."""
+    with database.transaction() as connection:
+        rows = connection.execute(text("SELECT receipt FROM mtaq_cancel_receipts WHERE request = :id"), {"id": id})
+        return [Receipt(*json.loads(receipt)) for receipt in rows.scalars()]
+
+
+def _encode(cancellation: Cancellation) -> str:
+    fields = cancellation._asdict() | {"ids": list(cancellation.ids), "targets": list(cancellation.targets)}
+    if (query := cancellation.query) is not None:
+        fields["query"] = {"terms": query.terms, "times": [at and at.isoformat() for at in (query.since, query.until)]}
+    return json.dumps(fields)
+
+
+def _load_cancellation(connection: Connection, id: str) -> Cancellation:
+    statement = text("SELECT definition FROM mtaq_cancel_requests WHERE id = :id")
+    fields = json.loads(connection.execute(statement, {"id": id}).scalar_one())
+    if (query := fields["query"]) is not None:
+        since, until = (at and datetime.fromisoformat(at) for at in query["times"])
+        fields["query"] = Query(tuple(Term(*term) for term in query["terms"]), since, until)
+    fields |= {"ids": frozenset(fields["ids"]), "targets": frozenset(map(tuple, fields["targets"]))}
+    return Cancellation(**fields)
 
 
 class CancellationSync:
@@ -139,61 +144,53 @@ class CancellationSync:
 
     def __init__(self, rules: LiveRules) -> None:
         self._rules = rules
-        self._progress = Progress()
-        self._latest_request = 0
+        self._table = CancellationTable()
 
-    def unsaved(self) -> Progress:
-        """Return a copy of the cancellation progress that has not been saved to the database yet."""
-        return Progress(self._progress.completed.copy(), self._progress.drained.copy())
+    @property
+    def has_progress(self) -> bool:
+        """Whether there is anything to save."""
+        return bool(self._table.receipts or self._table.used_legacy_keys)
 
-    def exchange(self, database: Database, progress: Progress, now: datetime) -> CancellationTable:
-        """Save *progress* and load the remaining cancellations. This call blocks.
+    def exchange(self, database: Database, now: datetime) -> CancellationTable:
+        """Save the progress; return the current cancellations and the progress that was saved. This call blocks.
 
         Raises:
             StateUnavailable: The database is unreachable.
         """
-        if progress:
+        table = CancellationTable(receipts=self._table.receipts[:], used_legacy_keys=self._table.used_legacy_keys[:])
+        parameters = {"now": format_time(now)}
+        if table.used_legacy_keys:
             with database.versioned_transaction(CANCELLATIONS) as connection:
-                _create_table(connection)
-                if decrement_rows := [
-                    _build_decrement_parameters(key, copies, now) for key, copies in progress.completed.items()
-                ]:
-                    connection.execute(text(_DECREMENT_COPIES), decrement_rows)
-                connection.execute(text(_DELETE_FINISHED), {"now": format_time(now)})
-                for request, drained_at in progress.drained.items():
-                    connection.execute(text(_SET_SEEN_BEFORE), {"request": request, "at": format_time(drained_at)})
-        with database.transaction() as connection:
-            table_exists = inspect(connection).has_table(_TABLE)
-            rows = connection.execute(text(_SELECT), {"now": format_time(now)}).all() if table_exists else []
-        bounces, seen_before, latest_request = {}, {}, 0
-        for message, recipient, bounce, request, cutoff in rows:
-            bounces[message, recipient], latest_request = bool(bounce), max(latest_request, request)
-            if cutoff is not None:
-                seen_before[message, recipient] = cutoff
-        return CancellationTable(bounces, seen_before, latest_request, self._progress)
+                rows = [{"message": message, "recipient": recipient} for message, recipient in table.used_legacy_keys]
+                connection.execute(text(_COUNT_LEGACY), rows)
+        with database.transaction(writes=bool(table.receipts)) as connection:
+            if inspect(connection).has_table("mtaq_cancellations"):
+                for row in connection.execute(text(_SELECT_LEGACY), parameters):
+                    table.legacy[row.message, row.recipient] = bool(row.bounce), row.seen_before
+            if not inspect(connection).has_table("mtaq_cancel_receipts"):
+                return table
+            until = format_time(now + _RECEIPT_LIFETIME)
+            if rows := [
+                {"request": id, "copy_id": receipt.copy_id, "receipt": json.dumps(receipt), "until": until}
+                for id, receipt in table.receipts
+            ]:
+                connection.execute(text(_SAVE_RECEIPT), rows)
+            cancellations = {
+                (id, revision): self._table.cancellations.get((id, revision)) or _load_cancellation(connection, id)
+                for id, revision in connection.execute(text(_SELECT_REVISIONS), parameters).all()
+            }
+        table.cancellations = dict(sorted(cancellations.items(), key=lambda item: -item[1].cutoff_ms))
+        return table
 
-    def install(self, table: CancellationTable, progress: Progress) -> None:
-        """Start using the cancellations that ``exchange`` loaded, and announce any new ones.
-
-        *progress* must be the value that was passed to ``exchange``.
-        """
-        self._progress.completed -= progress.completed
-        for request in progress.drained:
-            del self._progress.drained[request]
-        if table.bounces:
+    def install(self, loaded: CancellationTable) -> None:
+        """Start using the cancellations that ``exchange`` returned, and announce any new ones."""
+        table = self._table
+        is_new = loaded.cancellations.keys() - table.cancellations.keys() or loaded.legacy.keys() - table.legacy.keys()
+        table.cancellations, table.legacy = loaded.cancellations, loaded.legacy
+        del table.receipts[: len(loaded.receipts)], table.used_legacy_keys[: len(loaded.used_legacy_keys)]
+        if table.cancellations or table.legacy:
             self._rules.tables[CANCELLATIONS] = table
         else:
             self._rules.tables.pop(CANCELLATIONS, None)
-        if table.latest_request > self._latest_request:
-            self._latest_request = table.latest_request
+        if is_new:
             self._rules.notify_changed([CANCELLATIONS])
-
-
-def _build_decrement_parameters(key: CancellationKey, copies: int, now: datetime) -> dict[str, object]:
-    is_open_ended = key[1] == ANY_RECIPIENT
-    return {
-        "message": key[0],
-        "recipient": key[1],
-        "copies": 0 if is_open_ended else copies,
-        "expires_at": format_time(now + _COPIES_LIFETIME) if is_open_ended else None,
-    }

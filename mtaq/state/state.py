@@ -242,12 +242,9 @@ class State:
         return versions, {rule_type: build_index(rule_type, rules) for rule_type, rules in rules_by_type.items()}
 
     async def _sync_cancellations(self, *, has_changed: bool = False) -> None:
-        unsaved_progress, now = self._cancellations.unsaved(), self._clock()
-        if unsaved_progress or (has_changed and CANCELLATIONS in self._versions):
-            table = await self._call_in_thread(
-                lambda: self._cancellations.exchange(self._database, unsaved_progress, now)
-            )
-            self._cancellations.install(table, unsaved_progress)
+        if self._cancellations.has_progress or (has_changed and CANCELLATIONS in self._versions):
+            table = await self._call_in_thread(partial(self._cancellations.exchange, self._database, self._clock()))
+            self._cancellations.install(table)
 
     async def _read_suppressions(self, *, is_stale: bool) -> None:
         reader = self._suppressions

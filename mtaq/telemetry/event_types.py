@@ -186,7 +186,7 @@ MESSAGE_CANCELLED = Event(
     "message.cancelled",
     INFO,
     "History only: an operator cancelled a message; `delivery.failed` follows.",
-    f"{_ENVELOPE_FIELDS} user",
+    f"{_ENVELOPE_FIELDS} copy_id user",
     share="mail",
 )
 MESSAGE_PURGED = Event(

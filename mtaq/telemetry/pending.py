@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -22,7 +22,7 @@ _PENDING_EVENTS = frozenset({"message.injected", "delivery.deferred", "delivery.
 _FINAL_EVENTS = frozenset({"delivery.delivered", "delivery.failed", "message.purged", "message.missing"})
 _KEPT_FIELDS = (
     "event", "message_id", "reverse_path", "forward_path", "tags", "subject", "header_id", "site", "mx_host", "peer_ip",
-    "egress_source", "reply_code", "enhanced_code", "reply_text", "reason",
+    "egress_source", "reply_code", "enhanced_code", "reply_text", "reason", "user", "copy_id",
 )  # fmt: skip
 
 
@@ -31,33 +31,34 @@ class PendingMessage(NamedTuple):
 
     Attributes:
         id: Empty or synthetic if the message has none.
-        tags: Separated by commas.
+        copy_id: Empty if it is unknown.
+        first_seen_s: The Unix time of its first event.
         is_awaiting_script: Whether it has yet to pass the consumer script, which may change its recipient.
-        is_consumed: Whether the script has already taken it from its queue.
         is_dead: Whether it is a dead letter.
         is_cancelled: Whether it has been cancelled, and only its result is pending.
     """
 
     id: str
     recipient: str
-    sender: str
-    tags: str
+    copy_id: str
+    first_seen_s: float
     is_awaiting_script: bool = False
-    is_consumed: bool = False
     is_dead: bool = False
     is_cancelled: bool = False
 
     @classmethod
     def from_record(cls, record: Record) -> PendingMessage:
         """Build a pending message from history fields."""
-        id, recipient, sender, tags = (
-            str(record.get(name) or "") for name in ("message_id", "forward_path", "reverse_path", "tags")
-        )
+        id, recipient, copy_id = (str(record.get(name) or "") for name in ("message_id", "forward_path", "copy_id"))
         event = record.get("event")
-        is_consumed = event == "message.consumed"
-        is_awaiting_script = is_consumed or event == "message.accepted"
-        is_dead, is_cancelled = event == "outbox.dead", bool(record.get("is_cancelled"))
-        return cls(id, recipient, sender, tags, is_awaiting_script, is_consumed, is_dead, is_cancelled)
+        flags = event in ("message.accepted", "message.consumed"), event == "outbox.dead", "is_cancelled" in record
+        return cls(id, recipient, copy_id, event_time(record).timestamp(), *flags)
+
+    @property
+    def target(self) -> tuple[str, str]:
+        """The message as a target of ``mtaq.state.cancellations``."""
+        id = "" if self.id.startswith(SYNTHETIC_ID_PREFIX) else self.id
+        return (id, "") if self.is_awaiting_script else (self.copy_id or id, self.recipient.lower())
 
 
 def read_history(directory: Path) -> Iterator[Record]:
@@ -79,7 +80,7 @@ def fold_pending(records: Iterable[Record], now: datetime, inbox: str | None, ou
     Mail in the local or reports queue is left out, because a cancellation cannot stop it from reaching its consumer
     script.
     """
-    pending: dict[tuple[str, str], list[Record]] = {}  # several only if they have no ID
+    pending: dict[tuple[str, str], list[Record]] = {}
     awaiting_script: dict[str, Record] = {}
     local_ids: set[str] = set()
     for record in records:
@@ -99,7 +100,8 @@ def fold_pending(records: Iterable[Record], now: datetime, inbox: str | None, ou
             awaiting_script[id]["is_cancelled"] = True
         elif event == "message.cancelled" and id:
             for copy in pending.get((id, str(record.get("forward_path") or "").lower()), ()):
-                copy["is_cancelled"] = True
+                if _find_copy([copy], record) is not None:
+                    copy["is_cancelled"] = True
         elif event == "message.consumed" and id in awaiting_script:
             if inbox not in str(record.get("queue")).split() or now - event_time(record) > IN_FLIGHT_PERIOD:
                 del awaiting_script[id]
@@ -108,8 +110,8 @@ def fold_pending(records: Iterable[Record], now: datetime, inbox: str | None, ou
         elif event in _PENDING_EVENTS or event in _FINAL_EVENTS or is_recovered_result(record):
             key = "" if id.startswith(SYNTHETIC_ID_PREFIX) else id, str(record.get("forward_path") or "").lower()
             copies = pending.pop(key, [])
-            is_new = not copies or (not id and "shape" in record)
-            earlier_record = awaiting_script.pop(id, {"at": record["at"]}) if is_new else copies.pop(0)
+            index = _find_copy(copies, record)
+            earlier_record = awaiting_script.pop(id, {"at": record["at"]}) if index is None else copies.pop(index)
             if event == "message.injected":  # a new message that reuses the ID
                 earlier_record.pop("is_cancelled", None)
             if event in _PENDING_EVENTS:
@@ -118,6 +120,13 @@ def fold_pending(records: Iterable[Record], now: datetime, inbox: str | None, ou
                 pending[key] = copies
     inbox_records = (record for id, record in awaiting_script.items() if id not in local_ids)
     return [*inbox_records, *(record for copies in pending.values() for record in copies)]
+
+
+def _find_copy(copies: Sequence[Record], record: Record) -> int | None:
+    """Return which of the *copies* with its message ID and recipient an event belongs to; ``None`` if it is new."""
+    if (copy_id := record.get("copy_id")) is None and not record.get("message_id") and "shape" in record:
+        return None
+    return next((i for i, copy in enumerate(copies) if not copy_id or copy.get("copy_id", copy_id) == copy_id), None)
 
 
 def is_recovered_result(record: Mapping[str, Any]) -> bool:

@@ -26,6 +26,7 @@ FILTERS: dict[str, str] = {
     "subject": "part of the subject",
     "site": "site or MX hostname, or part of one",
     "tag": "message tag",
+    "user": "the SMTP AUTH user or API caller that submitted the message",
     "event": "event name: `deferred` or `delivery.deferred`",
     "code": "reply code, enhanced status code or prefix: `451`, `4xx`, `5.7`",
     "since": "start time: `2h`, `7d`, `14:00`, `2026-12-15`",
@@ -189,7 +190,7 @@ def parse_query(text: str, *, now: datetime) -> Query:
             value = value.strip("<>")
         elif kind == "event":
             value = _EVENT_ALIASES.get(value, value)
-        elif "@" in value and quoted_value is None:  # strip punctuation around a pasted address
+        elif "@" in value and quoted_value is None and kind != "user":  # strip punctuation around a pasted address
             value = _normalize_address(value.removeprefix("mailto:").strip("<>,;"))
         if kind is None:
             kind = "text" if quoted_value is not None else _infer_kind(value)
@@ -291,6 +292,11 @@ def _match_tag(record: Record, pattern: str) -> bool:
     return fold_case(pattern) in fold_case(str(record.get("tags") or "")).split(",")
 
 
+def _match_user(record: Record, pattern: str) -> bool:
+    is_operator = record.get("event") in ("message.cancelled", "message.purged")
+    return not is_operator and fold_case(str(record.get("user") or "")) == fold_case(pattern)
+
+
 def _match_event(record: Record, pattern: str) -> bool:
     name = str(record.get("event"))
     return pattern == name or pattern in name.split(".") or (pattern == "waiting" and name in _WAITING_EVENTS)
@@ -326,6 +332,7 @@ _MATCHERS: dict[str, Callable[[Record, str], bool]] = {
     "from": _match_from,
     "site": _match_site,
     "tag": _match_tag,
+    "user": _match_user,
     "event": _match_event,
     "code": _match_code,
     "id": _match_id,

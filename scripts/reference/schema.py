@@ -178,7 +178,9 @@ _DELIVERY_OPTIONS = (
         {"type": "string", "minLength": 1, "maxLength": 1000},
         "Suppresses further messages with the same key and recipient for `idempotency-ttl`.",
     ),
-    Property("idempotency-scope", TEXT, "Namespace of `idempotency-key`. The HTTP API sets one for each token."),
+    Property(
+        "idempotency-scope", TEXT, "Namespace of `idempotency-key`. mtaq sets one for each API token and SMTP user."
+    ),
 )
 
 _MANAGED_BY_MTAQ = (

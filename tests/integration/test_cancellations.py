@@ -1,64 +1,162 @@
-"""Cancellations in the rule database, on SQLite and PostgreSQL."""
+"""Cancellations in the rule database, and ``mtaq cancel`` against a real relay."""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
-from collections import Counter
-from datetime import timedelta
-from pathlib import Path
+import json
+import smtplib
+import subprocess
+import sys
 
+import aiormq
 import pytest
+from sqlalchemy import text
 
-from mtaq.broker.connect import connection
-from mtaq.config import load
-from mtaq.deliver import cancellation
-from mtaq.model.outbox import decode_outbox
-from mtaq.model.queue_message import QueueSpec
-from mtaq.model.times import utc_now
-from mtaq.state.cancellations import ANY_RECIPIENT, CancellationSync, Progress, add_cancellations
+from mtaq.client.sync import connect
+from mtaq.deliver.cancellation import check_cancelled, confirm_cancellation
+from mtaq.deliver.claimed import read_delivery
+from mtaq.model.times import to_unix_ms, utc_now
+from mtaq.state.cancellations import CANCELLATIONS, Cancellation, CancellationSync, read_receipts, save_cancellation
 from mtaq.state.database import Database
 from mtaq.state.rule_set import build_live_rules
+from mtaq.telemetry.query import parse_query
+from tests.support.delivery import FakeConsumed, outbox_json
+from tests.support.instance import ROOT, Relay, Sink, wait_until
+
+MIME = "From: ada@example.org\r\nSubject: Spring\r\n\r\nWrong prices.\r\n"
 
 
-@pytest.mark.parametrize("engine", ["sqlite", pytest.param("postgresql", marks=pytest.mark.peers)])
-def test_a_cancellation_lasts_until_its_messages_have_failed(
-    engine: str, tmp_path: Path, request: pytest.FixtureRequest
-) -> None:
-    """Identical messages are counted, and a script's further copies are still cancelled."""
+@pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.peers)])
+def database(request, tmp_path):
     address = f"sqlite:///{tmp_path}/state.db"
-    if engine == "postgresql":
+    if request.param == "postgresql":
         address = request.getfixturevalue("postgresql").create_database()
-    once, twice, copied, now = ("a", "ann@example.com"), ("b", "bob@example.com"), ("c", ANY_RECIPIENT), utc_now()
-    sync = CancellationSync(build_live_rules({}, utc_now))
     with contextlib.closing(Database(address)) as database:
         database.open()
-        add_cancellations(database, [once, twice, twice, copied], bounce=True, now=now)
-        assert sync.exchange(database, Progress(Counter([once, twice, copied])), now).bounces == {
-            twice: True,
-            copied: True,
-        }
-        assert sync.exchange(database, Progress(Counter([twice])), now).bounces == {copied: True}
+        yield database
 
 
-async def test_a_stale_cancellation_spares_later_mail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its message was delivered first. A message that was already being retried would still be cancelled."""
-    monkeypatch.setattr(cancellation, "SHORT_DELAY_S", 0)
-    monkeypatch.setattr(cancellation, "DRAIN_POLL_S", 0)
-    message = decode_outbox(b'{"recipient": "ann@example.com", "message-id": "order-1", "mime": "Subject: x"}')
-    settings = load(path=None, environ={}, overrides=[f"--rabbitmq-address=embedded://{tmp_path}/queue"])
-    rules, now = build_live_rules({}, utc_now), utc_now()
-    sync = CancellationSync(rules)
-    with contextlib.closing(Database(f"sqlite:///{tmp_path}/state.db")) as database:
-        database.open()
-        add_cancellations(database, [("order-1", "ann@example.com")], bounce=False, now=now)
-        table = sync.exchange(database, Progress(), now)
-        sync.install(table, Progress())
-        assert cancellation.check_cancelled(rules, message) is not None
-        async with connection(settings) as broker:
-            await broker.declare([QueueSpec(name="outbox")])
-            await cancellation.close_when_drained(table, rules, broker, "outbox")
-        progress = sync.unsaved()
-        sync.install(sync.exchange(database, progress, now), progress)
-    assert not sync.unsaved()
-    assert cancellation.check_cancelled(rules, message) is None
-    assert cancellation.check_cancelled(rules, message, now - timedelta(minutes=1)) is not None
+class Worker:
+    def __init__(self, database):
+        self.database, self.rules = database, build_live_rules({}, utc_now)
+        self._sync = CancellationSync(self.rules)
+
+    def sync(self):
+        self._sync.install(self._sync.exchange(self.database, utc_now()))
+
+    def cancels(self, properties, **headers):
+        body = json.dumps(properties).encode()
+        delivery = FakeConsumed(None, body, publish_id="", redelivered=False, headers=headers)
+        delivery.correlation_id = ""
+        claimed = read_delivery(delivery, "outbox")
+        if is_cancelled := check_cancelled(self.rules, claimed) is not None:
+            confirm_cancellation(self.rules, claimed)
+        return is_cancelled
+
+
+async def test_workers_load_each_revision_and_save_receipts(database):
+    worker, now = Worker(database), utc_now()
+    cutoff_ms = to_unix_ms(now) - 1000
+    cancellation = Cancellation("a", cutoff_ms, query=parse_query("tag:spring since:1h", now=now))
+    save_cancellation(database, cancellation, now=now)
+    worker.sync()
+    spring, order = outbox_json(tags=["spring"]), outbox_json("eve@example.com") | {"message-id": "order\0"}
+    assert worker.cancels(spring, arrived=cutoff_ms)
+    assert not worker.cancels(spring, arrived=cutoff_ms + 1)
+    assert not worker.cancels(spring, arrived=cutoff_ms - 7_200_000)
+    assert not worker.cancels(spring), "it was consumed after the cutoff"
+    assert not worker.cancels(order, arrived=cutoff_ms)
+    save_cancellation(database, cancellation._replace(targets=frozenset({("order\0", "eve@example.com")})), now=now)
+    worker.sync()
+    assert worker.cancels(order, arrived=cutoff_ms)
+    worker.sync()
+    assert sorted(receipt.recipient for receipt in read_receipts(database, "a")) == [
+        "bob@example.com",
+        "eve@example.com",
+    ]
+
+
+async def test_cancellations_of_the_previous_release_apply_once(database):
+    with database.versioned_transaction(CANCELLATIONS) as connection:
+        for statement in (
+            "CREATE TABLE mtaq_cancellations (message TEXT NOT NULL, recipient TEXT NOT NULL, bounce BOOLEAN NOT NULL,"
+            " copies INTEGER NOT NULL, request BIGINT NOT NULL, expires_at VARCHAR(19) NOT NULL,"
+            " seen_before VARCHAR(19), PRIMARY KEY (message, recipient))",
+            "INSERT INTO mtaq_cancellations VALUES ('order', 'bob@example.com', false, 1, 1, '9000', NULL),"
+            " ('<ada@example.org> news', 'bob@example.com', false, 1, 1, '9000', NULL),"
+            " ('inbox.1', '', false, 1, 1, '9000', NULL),"
+            " ('drained', 'bob@example.com', false, 1, 1, '9000', '2020-01-02 00:00:00')",
+        ):
+            connection.execute(text(statement))
+    worker = Worker(database)
+    worker.sync()
+    anonymous = {"envelope": "ada@example.org", "recipient": "bob@example.com", "mime": MIME, "tags": ["news"]}
+    messages = [anonymous, *(anonymous | {"message-id": id} for id in ("order", "inbox.1", "drained", "other"))]
+    assert [worker.cancels(message) for message in messages] == [True, True, True, False, False]
+    assert worker.cancels(messages[3] | {"seen": "2020-01-01 00:00:00"})
+    worker.sync()
+    assert [worker.cancels(message) for message in messages] == [False, False, True, False, False]
+
+
+async def publish_without_ids(address, recipients):
+    async with aiormq.Connection(address) as connection:
+        channel = await connection.channel(publisher_confirms=True)
+        for recipient in recipients:
+            body = {"envelope": "ada@example.org", "recipient": recipient, "mime": MIME, "tags": ["spring"]}
+            await channel.basic_publish(json.dumps(body).encode(), routing_key="outbox")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "setup", ["embedded", pytest.param("cluster", marks=[pytest.mark.rabbitmq, pytest.mark.peers])]
+)
+def test_a_running_campaign_stops_as_reported(setup, tmp_path, request):
+    """Its mail is being transmitted, prefetched, in the outbox, delayed and in the inbox. There is no history."""
+    address, options = f"embedded://{tmp_path}/queue", {}
+    if setup == "cluster":
+        address = request.getfixturevalue("rabbitmq").address
+        options = {"database_address": request.getfixturevalue("postgresql").create_database()}
+    sink = Sink(tmp_path, "--rule", "message: wait 3, ok")
+    relay = Relay(
+        tmp_path, address, smarthost=f"[127.0.0.1]:{sink.port}", rabbitmq_inbox="inbox",
+        rabbitmq_qos=6, delivery_connections_per_site=1, history_size=0, smtp_tags="spring", **options,
+    )  # fmt: skip
+    with contextlib.ExitStack() as stack:
+        for program in (sink, relay):
+            stack.callback(program.cleanup)
+            program.start()
+        relay.wait_ready()
+        queues = stack.enter_context(connect(address))
+        recipients = [f"p{number}@example.com" for number in range(30)]
+        plain_count = 15 if setup == "cluster" else 0
+        for recipient in recipients[plain_count:][:3]:
+            queues.send(MIME.replace("Spring", recipient), [recipient], tags=["spring"])
+        if plain_count:
+            asyncio.run(publish_without_ids(address, recipients[:plain_count]))
+        for recipient in recipients[plain_count:][3:]:
+            queues.send(MIME.replace("Spring", recipient), [recipient], tags=["spring"])
+        queues.send(MIME, ["delayed@example.com"], tags=["spring"], delay=3600)
+        with smtplib.SMTP("127.0.0.1", relay.port) as smtp:
+            smtp.sendmail("ada@example.org", ["inbox@example.com"], MIME)
+
+        command = [sys.executable, "-m", "mtaq", "cancel", "tag:spring", "--yes", "--json"]
+        output = subprocess.check_output([*command, "--config", relay.configuration], cwd=ROOT)
+        reported = {message["recipient"]: message for message in json.loads(output)["messages"]}
+        for message in queues.consume("inbox"):
+            with message:
+                message["tags"] = []
+                message.forward("outbox")
+            break
+        queues.send(MIME, ["late@example.com"], tags=["spring"])
+
+        def list_events(name):
+            return {event["forward_path"]: event["copy_id"] for event in relay.events(name)}
+
+        wait_until(lambda: len(list_events("delivery.failed") | list_events("delivery.delivered")) == 33, "results")
+        failed, delivered = list_events("delivery.failed"), {note["forward-paths"][0] for note in sink.notes()}
+        assert {"delayed@example.com", "inbox@example.com", recipients[-1]} <= reported.keys() <= failed.keys()
+        assert "late@example.com" in delivered
+        assert delivered.isdisjoint(failed)
+        del reported["inbox@example.com"]  # the script's copy has its own ID
+        assert {name: message["copy-id"] for name, message in reported.items()}.items() <= failed.items()

@@ -258,6 +258,13 @@ def test_purge(verbs: Verbs) -> None:
     assert verbs.waiting(verbs.outbox) == []
 
 
+def test_match_follows_a_dotted_path(verbs: Verbs) -> None:
+    bodies = [b'{"connection": "ann"}', b'{"connection": {"user": "ann"}}', b'{"connection": {"user": "joann"}}']
+    verbs.publish(*(QueueMessage(body=body, type=OUTBOX_TYPE) for body in bodies))
+    verbs.run("purge", verbs.outbox, "--match", "connection.user=ann", "--yes")
+    assert [each.body for each in verbs.waiting(verbs.outbox)] == bodies[::2]
+
+
 def _answered(verbs: Verbs, answer: str, *arguments: str) -> int:
     """Run a verb on a terminal, where somebody types *answer*."""
     keyboard, terminal = pty.openpty()

@@ -30,7 +30,7 @@ from mtaq.telemetry.pending import PendingMessage, fold_pending, read_history
 from mtaq.telemetry.query import split_recipients
 
 if TYPE_CHECKING:
-    from mtaq.admin.cancel import CancelReport, CancelRequest
+    from mtaq.admin.cancel import CancelMode, CancelReport, CancelRequest
     from mtaq.state.audit_log import Author
 
 _MAX_ID_SEARCH_EVENTS = 100_000
@@ -69,15 +69,18 @@ def _cancel(args: argparse.Namespace) -> int:
         exit_with_usage_error("cancel", "cannot ask for confirmation without a terminal; use --yes or --dry-run")
     author = get_current_author()
     try:
-        report = _run_cancellation(args, request, author, dry_run=args.dry_run or needs_confirmation)
-        if needs_confirmation and report.messages:
-            for caution in report.cautions:
+        if needs_confirmation:
+            preview = _run_cancellation(args, request, author, "preview")
+            if not (preview.messages or preview.may_match_more):
+                return _print_report(preview, as_json=args.json, dry_run=False)
+            for caution in preview.cautions:
                 print(caution, file=sys.stderr)
-            print(f"Cancel {len(report.messages)} messages permanently? [y/N] ", end="", file=sys.stderr, flush=True)
+            print(f"Cancel {len(preview.messages)} messages permanently? [y/N] ", end="", file=sys.stderr, flush=True)
             if sys.stdin.readline().strip().lower() not in ("y", "yes"):
                 print("nothing was cancelled", file=sys.stderr)
                 return exits.FAILURE
-            report = _run_cancellation(args, request, author, dry_run=False)
+            request = request._replace(cutoff=preview.cutoff)
+        report = _run_cancellation(args, request, author, "count" if args.dry_run else "cancel")
     except StateUnavailable as error:
         print(f"mtaq cancel: the database is unavailable; try again: {error}", file=sys.stderr)
         return exits.UNAVAILABLE
@@ -85,7 +88,7 @@ def _cancel(args: argparse.Namespace) -> int:
 
 
 def _run_cancellation(
-    args: argparse.Namespace, request: CancelRequest, author: Author, *, dry_run: bool
+    args: argparse.Namespace, request: CancelRequest, author: Author, mode: CancelMode
 ) -> CancelReport:
     from mtaq.admin.cancel import cancel_messages
 
@@ -93,7 +96,7 @@ def _run_cancellation(
         async def find_pending() -> list[PendingMessage]:
             return await asyncio.to_thread(_find_pending, settings, request)
 
-        return await cancel_messages(broker, settings, request, find_pending, author=author, dry_run=dry_run)
+        return await cancel_messages(broker, settings, request, find_pending, author=author, mode=mode)
 
     return run_with_broker(args, operation)
 
@@ -127,7 +130,10 @@ def _print_report(report: CancelReport, *, as_json: bool, dry_run: bool) -> int:
         report.count("consumed"),
     )
     if as_json:
-        messages = [message._asdict() for message in report.messages]
+        messages = [
+            {"id": id, "recipient": recipient, "result": result, "copy-id": copy_id}
+            for id, recipient, result, copy_id in report.messages
+        ]
         print(
             json.dumps(
                 {"cancelled": cancelled_count, "deleted": deleted_count, "dry-run": dry_run, "messages": messages}
@@ -141,7 +147,9 @@ def _print_report(report: CancelReport, *, as_json: bool, dry_run: bool) -> int:
         if deleted_count:
             print(f"{'would delete' if dry_run else 'deleted'} {deleted_count} dead letters")
         if consumed_count:
-            print(f"a script has consumed {consumed_count} more; they are cancelled if they reach the outbox")
+            print(f"a script has consumed {consumed_count} more; they are cancelled unless an attempt has begun")
+        if unconfirmed_count := report.count("unconfirmed"):
+            print(f"{unconfirmed_count} more are in no queue; they are cancelled unless an attempt has begun")
     problems = [
         f"{queued_message.id} is not queued"
         for queued_message in report.messages
@@ -151,4 +159,4 @@ def _print_report(report: CancelReport, *, as_json: bool, dry_run: bool) -> int:
         print(sanitize_text(f"mtaq cancel: {problem}"), file=sys.stderr)
     if report.warnings:
         return exits.TEMPORARY
-    return exits.FAILURE if problems or not report.messages else exits.OK
+    return exits.FAILURE if problems or not report.messages or report.count("unconfirmed") else exits.OK

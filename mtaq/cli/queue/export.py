@@ -25,10 +25,11 @@ from mtaq.admin.queue_export import (
     read_stored_content,
     restore_stored_content,
 )
+from mtaq.admin.scan import scan_all
 from mtaq.broker.port import Broker
 from mtaq.cli.helpers import add_command
 from mtaq.cli.parser import Subparsers
-from mtaq.cli.queue.helpers import ProgressBar, count_messages, run_with_broker, scan_all
+from mtaq.cli.queue.helpers import ProgressBar, count_messages, run_with_broker
 from mtaq.config import Settings
 from mtaq.model.errors import BadMessage, StoreError
 from mtaq.model.queue_message import ScannedMessage

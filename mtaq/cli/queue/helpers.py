@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
 import os
 import sys
 import time
@@ -12,22 +11,17 @@ from typing import TypeVar
 
 from mtaq.admin.history import has_recorded_events
 from mtaq.broker.connect import connection
-from mtaq.broker.port import Broker, ScanSelector
+from mtaq.broker.port import Broker
 from mtaq.cli.helpers import audit_operation, get_current_author
 from mtaq.cli.run import become_user, create_directories, try_create_directories
 from mtaq.cli.settings import load_or_exit
 from mtaq.cli.shared_history import SharedHistory
 from mtaq.config import Settings
-from mtaq.deliver.delays.requeue import REPUBLISH_HEADERS
 from mtaq.model.errors import BrokerError, BrokerUnavailable, ConfigError, UnconfirmedPublish
-from mtaq.model.queue_message import ScanCounts
 from mtaq.runtime import exits
 from mtaq.runtime.loop import run_in_loop
 
 T = TypeVar("T")
-
-#: Scans skip the two shortest delay queues, whose messages reach the main queue within this time.
-_SHORT_DELAY_S, _SHORT_DELAY_LEVELS = 4.0, 2
 
 
 def run_with_broker(
@@ -93,22 +87,6 @@ async def count_messages(broker: Broker, queue: str) -> int:
     if depth is None:
         raise UnconfirmedPublish(f"there is no queue {queue}")
     return depth.ready + sum(depth.delayed.values())
-
-
-async def scan_all(broker: Broker, queue: str, select: ScanSelector, *, target_queue: str | None = None) -> ScanCounts:
-    """Scan a queue's delayed messages, then its ready ones.
-
-    In this order, a message that becomes due during the scan is not missed.
-    """
-    total = ScanCounts()
-    depth = (await broker.depths([queue]))[queue]
-    if depth is not None and depth.delayed:
-        total = await broker.scan(
-            queue, select, destination=target_queue, delayed=True, republish_headers=REPUBLISH_HEADERS
-        )
-        if min(depth.delayed) < _SHORT_DELAY_LEVELS:
-            await asyncio.sleep(_SHORT_DELAY_S)
-    return total + await broker.scan(queue, select, destination=target_queue, republish_headers=REPUBLISH_HEADERS)
 
 
 class ProgressBar:

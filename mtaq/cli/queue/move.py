@@ -8,12 +8,13 @@ import shlex
 import sys
 
 from mtaq.admin.dead_letters import NON_MAIL_TYPES
-from mtaq.admin.history import describe_envelope, record_events
+from mtaq.admin.history import record_events
+from mtaq.admin.scan import scan_all
 from mtaq.broker.port import REMOVE, Broker, Removal
 from mtaq.broker.setup import get_script_queue_names
 from mtaq.cli.helpers import add_command, exit_with_usage_error, get_current_author
 from mtaq.cli.parser import Subparsers
-from mtaq.cli.queue.helpers import ProgressBar, count_messages, run_with_broker, scan_all
+from mtaq.cli.queue.helpers import ProgressBar, count_messages, run_with_broker
 from mtaq.cli.queue.requeue import Selection, add_selection_arguments
 from mtaq.config import Settings
 from mtaq.deliver.delays.requeue import QueuedMail
@@ -30,6 +31,7 @@ from mtaq.model.times import utc_now
 from mtaq.runtime import exits
 from mtaq.telemetry.event_types import MESSAGE_PURGED
 from mtaq.telemetry.events import Record
+from mtaq.telemetry.history_fields import describe_envelope
 
 
 def add_parsers(commands: Subparsers[argparse.ArgumentParser]) -> None:

@@ -29,6 +29,10 @@ class MatchCondition(NamedTuple):
     def __call__(self, mail: QueuedMail) -> bool:
         """Return whether the named header or property, or one of its list elements, matches the value."""
         actual_value = mail.headers.get(self.name, mail.properties.get(self.name))
+        if actual_value is None:
+            actual_value = mail.properties
+            for name in self.name.split("."):
+                actual_value = actual_value.get(name) if isinstance(actual_value, dict) else None
         candidates = [actual_value, *actual_value] if isinstance(actual_value, list) else [actual_value]
         texts = [candidate if isinstance(candidate, str) else json.dumps(candidate) for candidate in candidates]
         is_substring = len(self.value) > 1 and self.value.startswith("*") and self.value.endswith("*")
@@ -63,7 +67,7 @@ def add_selection_arguments(parser: argparse.ArgumentParser) -> None:
         "--match", dest="matches", metavar="NAME=VALUE", action="append", default=[],
         type=make_argument_type(parse_match),
         help="only messages in which the JSON property or AMQP header NAME has this value (or, for a list, contains "
-             "it), e.g. tags=spring; NAME=*TEXT* matches a substring; may be repeated",
+             "it), e.g. tags=spring or connection.user=ann; NAME=*TEXT* matches a substring; may be repeated",
     )  # fmt: skip
 
 

@@ -11,7 +11,6 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from mtaq.admin.history import describe_content, describe_envelope
 from mtaq.broker.port import Broker
 from mtaq.cli.helpers import read_database
 from mtaq.cli.parser import Subparsers
@@ -35,6 +34,7 @@ from mtaq.state.suppression_store import SuppressionStore
 from mtaq.state.values import normalize_address
 from mtaq.telemetry.events import Record
 from mtaq.telemetry.history import WRITE_INTERVAL_S
+from mtaq.telemetry.history_fields import describe_content, describe_envelope
 from mtaq.telemetry.lookup import find_traces, list_prefilter_strings, select_newest_ids
 from mtaq.telemetry.message_trace import MessageTrace, build_traces
 from mtaq.telemetry.query import Query

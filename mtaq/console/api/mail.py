@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 
 from fastapi import APIRouter, HTTPException, Query
 from fastapi.responses import StreamingResponse
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import AwareDatetime, BaseModel, ConfigDict, Field
 
 from mtaq.console.api.actions import DryRun
 from mtaq.console.api.idempotency import IdempotencyKey, IdempotentRoute
@@ -84,6 +84,7 @@ class CancelMessages(ChosenMessages):
     """A selection of messages to cancel."""
 
     bounce: bool = Field(False, description="Send a bounce for each message.")
+    cutoff: AwareDatetime | None = Field(None, description="From a dry run. Mail that arrived later is not cancelled.")
 
 
 @router.post("/messages/cancel")
@@ -91,7 +92,8 @@ async def cancel(
     console: ConsoleDep, chosen: CancelMessages, key: IdempotencyKey = "", dry_run: DryRun = False
 ) -> CancelEffect:
     """Cancel queued messages and delete dead letters. Use `dry_run` to get the count first."""
-    return await console.cancel(chosen.to_selection(), bounce=chosen.bounce, dry_run=dry_run)
+    selection = chosen.to_selection()._replace(cutoff=chosen.cutoff)
+    return await console.cancel(selection, bounce=chosen.bounce, dry_run=dry_run)
 
 
 @router.post("/messages/again")

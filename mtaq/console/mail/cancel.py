@@ -5,8 +5,7 @@ from __future__ import annotations
 import time
 from operator import itemgetter
 
-from mtaq.admin.cancel import CancelReport, CancelRequest, cancel_messages
-from mtaq.console.auth.domain_filter import filter_event
+from mtaq.admin.cancel import CancelMode, CancelReport, CancelRequest, cancel_messages
 from mtaq.console.auth.viewer import get_current_author, viewer
 from mtaq.console.formatting import pluralize
 from mtaq.console.mail.index import MailIndex
@@ -21,7 +20,7 @@ from mtaq.console.snapshot import ConsoleState
 from mtaq.model.times import utc_now
 from mtaq.telemetry.pending import IN_FLIGHT_PERIOD, PendingMessage
 
-_COLUMNS = ("id", "recipient", "sender", "tags", "cause", "noted", "queue", "is_cancelled")
+_COLUMNS = ("id", "recipient", "at", "cause", "noted", "queue", "is_cancelled")
 #: The wait for the index after the first messages have been cancelled, when there is no hurry.
 _FINAL_CATCH_UP_TIMEOUT_S = 30.0
 
@@ -45,7 +44,8 @@ async def cancel_selected(
         query=query,
         bounce=bounce,
         outcome=selection.outcome,
-        is_allowed=lambda record: filter_event(record, domains) is not None,
+        domains=domains,
+        cutoff=selection.cutoff,
     )
     catch_up_results: list[bool] = []
 
@@ -54,8 +54,9 @@ async def cancel_selected(
         catch_up_results.append(await state.history.catch_up(timeout_s))
         return await queries.run(lambda index: _find_pending(index, selection, state), SELECTION_TIMEOUT_S)
 
+    mode: CancelMode = "preview" if dry_run else "cancel"
     report = await cancel_messages(
-        state.queues.broker, state.settings, request, find_pending, author=get_current_author(), dry_run=dry_run
+        state.queues.broker, state.settings, request, find_pending, author=get_current_author(), mode=mode
     )
     if not catch_up_results[-1]:
         report.warnings.append("The search index is still catching up, so more messages may match.")
@@ -66,7 +67,9 @@ async def cancel_selected(
         done=not dry_run,
         ids=[message.id for message in affected_messages],
         count=len(affected_messages),
-        results=[CancelResult(id=id, recipient=recipient, result=result) for id, recipient, result in report.messages],
+        results=[CancelResult(**message._asdict()) for message in report.messages],
+        cutoff=report.cutoff,
+        may_match_more=report.may_match_more,
     )
 
 
@@ -77,13 +80,13 @@ def _find_pending(index: MailIndex, selection: MessageSelection, state: ConsoleS
         if selection.outcome not in ("all", STATES[row_state]):
             continue
         rows = select_rows(index, selection, row_state, ", ".join(_COLUMNS))
-        for id, recipient, sender, tags, cause, noted_at, queue, is_cancelled in map(itemgetter(*_COLUMNS), rows):
+        for id, recipient, at, cause, noted_at, queue, is_cancelled in map(itemgetter(*_COLUMNS), rows):
             if cause == "script" and not is_in_inbox(queue, inbox):
                 continue
             is_in_flight = row_state == CONSUMED and noted_at > in_flight_since
             if row_state == WAITING or is_in_flight or cause == "dead":
-                flags = cause == "script", is_in_flight, cause == "dead", bool(is_cancelled)
-                pending_messages.append(PendingMessage(id, recipient, sender, tags or "", *flags))
+                flags = cause == "script", cause == "dead", bool(is_cancelled)
+                pending_messages.append(PendingMessage(id, recipient, "", at, *flags))
     return pending_messages
 
 
@@ -110,10 +113,13 @@ def _describe_report(report: CancelReport, *, bounce: bool, dry_run: bool) -> li
     if consumed_count:
         text = f"{pluralize(consumed_count, 'message')} already consumed by your script will be cancelled if forwarded."
         sentences.append(Chip(text=text))
+    if unconfirmed_count := report.count("unconfirmed"):
+        text = f"{pluralize(unconfirmed_count, 'message')} could not be found in a queue, and may be in transmission."
+        sentences.append(Chip(text=text, tone="later"))
     if cancelled_count and bounce:
         text = "Senders get a bounce, unless they opted out of bounces or the sender address may be forged."
         sentences.append(Chip(text=text))
     sentences += [Chip(text=caution, tone="later") for caution in report.cautions]
-    if dry_run and (cancelled_count or deleted_count):
+    if dry_run and (cancelled_count or deleted_count or report.may_match_more):
         sentences.append(Chip(text="This cannot be undone. A message that is being transmitted may still arrive."))
     return sentences + [Chip(text=warning, tone="lost") for warning in report.warnings]

@@ -13,7 +13,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from mtaq.admin.history import describe_envelope, record_events
+from mtaq.admin.history import record_events
 from mtaq.broker.setup import get_script_queue_names
 from mtaq.console.mail.queries import MessageQueries
 from mtaq.console.queues.monitor import total_depth
@@ -24,6 +24,7 @@ from mtaq.model.queue_message import RESULT_TYPE, QueueDepth, ScannedMessage
 from mtaq.model.times import utc_now
 from mtaq.telemetry.event_types import MESSAGE_CONSUMED, MESSAGE_MISSING, OUTBOX_DEAD, Event
 from mtaq.telemetry.events import Record
+from mtaq.telemetry.history_fields import describe_envelope
 from mtaq.telemetry.pending import IN_FLIGHT_PERIOD
 from mtaq.telemetry.tasks import BackgroundTasks
 

@@ -19,6 +19,7 @@ class MessageSelection(NamedTuple):
     ids: Sequence[str] = ()
     query: str = ""
     outcome: str = "all"
+    cutoff: datetime | None = None  #: from the preview of a cancellation
 
     def parse(self, now: datetime) -> Query | None:
         """Return the parsed query, or ``None`` if messages are selected by ID.

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from datetime import datetime
 from functools import partial
 from typing import Annotated
 
 from fastapi import APIRouter, Query, Request
 from fastapi.responses import Response
+from pydantic import AwareDatetime
 
 from mtaq.console.mail.selection import MessageSelection
 from mtaq.console.pages.mail import headline_from_error
@@ -30,7 +32,7 @@ def _build_return_url(request: Request, selection: MessageSelection) -> str:
 
 async def _render_confirmation(
     request: Request, selection: MessageSelection, effect: Effect | None, error: FieldError | None, button: str,
-    texts: Mapping[str, str] | None = None, *, offers_bounce: bool = False,
+    texts: Mapping[str, str] | None = None, *, cancel_cutoff: datetime | None = None,
 ) -> Response:  # fmt: skip
     """Show a preview of the action, or the error that prevents it."""
     headline, other_sentences = Headline(text=""), []
@@ -39,12 +41,13 @@ async def _render_confirmation(
     elif error is not None:
         headline = headline_from_error(error)
     field_error = error if texts is not None and error is not None and error.field in texts else None
+    url = request.url if cancel_cutoff is None else request.url.include_query_params(cutoff=cancel_cutoff.isoformat())
     return render_page(
         request, "confirm.html", await request.app.state.console.frame(), "messages",
         200 if error is None else error.status, headline=headline, sentences=other_sentences, effect=effect,
-        button=button, back=_build_return_url(request, selection), action=f"?{request.url.query}",
+        button=button, back=_build_return_url(request, selection), action=f"?{url.query}",
         texts=texts, errors={} if field_error is None else {field_error.field: str(field_error)},
-        offers_bounce=offers_bounce,
+        offers_bounce=cancel_cutoff is not None,
     )  # fmt: skip
 
 
@@ -56,15 +59,18 @@ async def preview_cancel(request: Request, id: Id = "", query: str = "", outcome
         effect = await request.app.state.console.cancel(selection, bounce=False, dry_run=True)
     except FieldError as error:
         return await _render_confirmation(request, selection, None, error, "")
-    has_effect = any(cancel_result.result != "not_queued" for cancel_result in effect.results)
+    has_effect = effect.may_match_more or any(cancel_result.result != "not_queued" for cancel_result in effect.results)
     button = ("Cancel message" if id else "Cancel messages") if has_effect else ""
-    return await _render_confirmation(request, selection, effect, None, button, offers_bounce=True)
+    return await _render_confirmation(request, selection, effect, None, button, cancel_cutoff=effect.cutoff)
 
 
 @router.post("/messages/act/cancel", name="page:confirm_cancel")
-async def cancel(request: Request, id: Id = "", query: str = "", outcome: str = "all") -> Response:
-    """Cancel the selected messages."""
-    selection, should_bounce = MessageSelection((id,) if id else (), query, outcome), "bounce" in await request.form()
+async def cancel(
+    request: Request, id: Id = "", query: str = "", outcome: str = "all", cutoff: AwareDatetime | None = None
+) -> Response:
+    """Cancel the selected messages that had arrived by the time of the preview."""
+    selection = MessageSelection((id,) if id else (), query, outcome, cutoff)
+    should_bounce = "bounce" in await request.form()
     effect = await request.app.state.console.cancel(selection, bounce=should_bounce, dry_run=False)
     return redirect_with_flash(request, join_sentences(effect), None, _build_return_url(request, selection))
 

@@ -161,8 +161,10 @@ class CancelResult(ResponseModel):
 
     id: str
     recipient: str
-    result: Literal["cancelled", "deleted", "consumed", "not_queued"]
-    """`deleted`: a dead letter. `consumed`: a script has it, and it is cancelled if it reaches the outbox."""
+    result: Literal["cancelled", "deleted", "consumed", "unconfirmed", "not_queued"]
+    """`deleted`: a dead letter. `consumed`: a script took it. `unconfirmed`: it is in no queue. These two are cancelled
+    unless an attempt has begun."""
+    copy_id: str
 
 
 class CancelEffect(Effect):
@@ -171,3 +173,7 @@ class CancelEffect(Effect):
     count: int
     """The number of messages cancelled or deleted."""
     results: list[CancelResult]
+    cutoff: datetime
+    """Mail that arrived later is not affected. Pass on the cutoff of a dry run to cancel only what it counted."""
+    may_match_more: bool
+    """Whether workers may be holding further messages, which a dry run cannot count."""

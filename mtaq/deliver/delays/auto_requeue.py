@@ -1,4 +1,4 @@
-"""Sweep the delay queues automatically when a rule change releases parked mail or mail is cancelled.
+"""Sweep the delay queues automatically when a rule change releases parked mail.
 
 Each process waits for the change to reach the others, which would otherwise park the mail again. The first to get the
 lock then runs the sweep and records its start time in the lock file, so that the others can skip theirs. A cooldown
@@ -17,14 +17,12 @@ from datetime import datetime
 from pathlib import Path
 
 from mtaq.broker.port import Broker
-from mtaq.deliver.cancellation import close_when_drained
 from mtaq.deliver.delays.release import RELEASING_RULE_TYPES, ReleasePolicy
 from mtaq.deliver.delays.requeue import REPUBLISH_HEADERS
 from mtaq.localdb.file_locks import open_private
 from mtaq.model.errors import BrokerError
 from mtaq.model.queue_message import ScanCounts
 from mtaq.net.counters import uptime_s
-from mtaq.state.cancellations import CANCELLATIONS, CancellationTable
 from mtaq.telemetry.event_types import DELIVERY_NOT_SWEPT, DELIVERY_SWEPT
 from mtaq.telemetry.events import EventLog
 
@@ -115,7 +113,6 @@ class AutoRequeuer:
         self._change_detected_at = 0.0
         self._sweep_needed = True
         self._task: asyncio.Task[None] | None = None
-        self._close_tasks: dict[int, asyncio.Task[None]] = {}  # by cancel request
 
     def start(self) -> None:
         """Start watching for rule changes, and sweep once for mail that was released while mtaq was stopped."""
@@ -124,9 +121,8 @@ class AutoRequeuer:
 
     def on_rules_changed(self, rule_types: frozenset[str]) -> None:
         """Handle a change to the given rule types; registered with ``on_change``."""
-        if CANCELLATIONS in rule_types or rule_types & RELEASING_RULE_TYPES:
+        if rule_types & RELEASING_RULE_TYPES:
             self._change_detected_at = uptime_s()
-            self._sweep_needed |= CANCELLATIONS in rule_types
             self._sweep_needed |= self._release_policy.poll_changes()  # check now, before the rule can change again
             self._rules_changed.set()
 
@@ -139,9 +135,7 @@ class AutoRequeuer:
         """Cancel any running sweep, leaving the remaining messages in place."""
         if self._task is not None:
             self._task.cancel()
-            for task in self._close_tasks.values():
-                task.cancel()
-            await asyncio.wait([self._task, *self._close_tasks.values()])
+            await asyncio.wait([self._task])
 
     async def _run(self) -> None:
         while True:
@@ -181,23 +175,14 @@ class AutoRequeuer:
             started_at = uptime_s()
             if record.read_start_time() >= change_detected_at:
                 return MIN_COOLDOWN_S
-            cancellations = self._release_policy.rules.tables.get(CANCELLATIONS)
             result = await self._broker.scan(
                 self._outbox, self._release_policy.select, delayed=True, republish_headers=REPUBLISH_HEADERS
             )
             record.write_start_time(started_at)
-        if cancellations is not None and not result.rejected:
-            self._close_cancellations(cancellations)
         duration_s = uptime_s() - started_at
         if result.moved or result.rejected:
             self._log_sweep(result, duration_s)
         return max(COOLDOWN_FACTOR * duration_s, MIN_COOLDOWN_S)
-
-    def _close_cancellations(self, table: CancellationTable) -> None:
-        self._close_tasks = {request: task for request, task in self._close_tasks.items() if not task.done()}
-        if table.latest_request not in self._close_tasks:
-            close_coroutine = close_when_drained(table, self._release_policy.rules, self._broker, self._outbox)
-            self._close_tasks[table.latest_request] = asyncio.create_task(close_coroutine)
 
     def _log_sweep(self, result: ScanCounts, duration_s: float) -> None:
         self._events.write(

@@ -27,6 +27,7 @@ ROUTE_HEADER = "parked-route"
 RESERVATION_HEADER = "parked-line"
 PARK_COUNT_HEADER = "parked-times"
 SEEN_HEADER = "parked-seen"
+GRACE_HEADER = "parked-grace"
 
 #: All parking headers; optional ones are omitted when empty.
 PARKING_HEADERS = (
@@ -38,7 +39,10 @@ PARKING_HEADERS = (
     RESERVATION_HEADER,
     PARK_COUNT_HEADER,
     SEEN_HEADER,
+    GRACE_HEADER,
 )
+#: For mail that an operator's pause holds. Its grace period starts when the pause ends.
+HELD_HEADERS = {GRACE_HEADER: "9999-01-01 00:00:00"}
 
 #: Set only on a message that is passed to another host; see ``mtaq.deliver.routing.reroute``.
 VISITED_HEADER = "rerouted-hosts"
@@ -97,6 +101,7 @@ class ParkingState:
         reservation_key: See ``Postponed``.
         park_count: Consecutive times the message was parked because the site was slow.
         seen_at: When a delivery worker first consumed the message.
+        grace_until: See ``Schedule``.
         visited_hosts: The cluster hosts that the message was rerouted to, or that tried to send it from their IPs,
             since it was last delayed.
         was_blocked: Whether the site rejected an IP of those hosts.
@@ -107,6 +112,7 @@ class ParkingState:
     reservation_key: bytes
     park_count: int
     seen_at: datetime
+    grace_until: datetime | None = None
     visited_hosts: frozenset[int] = frozenset()
     was_blocked: bool = False
 
@@ -123,6 +129,7 @@ def parse_parking_headers(headers: Headers) -> ParkingState | None:
             reservation_key=bytes.fromhex(str(headers.get(RESERVATION_HEADER, ""))),
             park_count=min(max(park_count, 0), _MAX_PARK_COUNT) if isinstance(park_count, int) else 0,
             seen_at=parse_time(str(headers[SEEN_HEADER])),
+            grace_until=parse_time(str(headers[GRACE_HEADER])) if GRACE_HEADER in headers else None,
             visited_hosts=frozenset(map(int, filter(None, str(headers.get(VISITED_HEADER, "")).split(",")))),
             was_blocked=bool(headers.get(BLOCKED_HEADER)),
         )
@@ -153,6 +160,11 @@ def build_parking_headers(
     if postponement.reason == "full":
         headers[PARK_COUNT_HEADER] = 1 + (previous_state.park_count if previous_state is not None else 0)
     return headers
+
+
+def build_grace_headers(grace_until: datetime | None) -> dict[str, str | int | bool]:
+    """Return the header that keeps a message's grace period, if it has one, while it is parked again."""
+    return {} if grace_until is None else {GRACE_HEADER: format_time(grace_until)}
 
 
 def site_headers(site: str) -> dict[str, str | int | bool]:

@@ -12,8 +12,8 @@ from typing import Any
 
 from mtaq.config import DeliverOptions
 from mtaq.deliver.attempt_result import HostFailure
-from mtaq.deliver.cancellation import check_cancelled
-from mtaq.deliver.delays.parking import RESERVATION_HEADER, ROUTE_HEADER, parse_parking_headers
+from mtaq.deliver.cancellation import Candidate, find_cancellation
+from mtaq.deliver.delays.parking import RESERVATION_HEADER, ROUTE_HEADER
 from mtaq.deliver.delays.requeue import QueuedMail, mark_for_requeue
 from mtaq.deliver.intake import parse_envelope
 from mtaq.deliver.routing.limits import possible_limits
@@ -103,10 +103,10 @@ class ReleasePolicy:
 
     def _can_release(self, mail: QueuedMail) -> bool:
         if CANCELLATIONS in self.rules.tables:
-            parking_state = parse_parking_headers(mail.headers)
-            if check_cancelled(
-                self.rules, decode_outbox(mail.raw.body), None if parking_state is None else parking_state.seen_at
-            ):
+            candidate = Candidate(mail.raw)
+            cancellation = find_cancellation(self.rules, candidate)
+            # Without an arrival time, only a row of mtaq 0.2 is sure to apply once the message is released.
+            if cancellation is not None and (candidate.arrived_ms is not None or not cancellation.id):
                 return True  # delivery publishes its result
         if mail.cause == "throttle":
             return str(mail.headers.get(RESERVATION_HEADER, "")) not in self._list_reservation_keys(mail)

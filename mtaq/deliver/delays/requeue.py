@@ -31,6 +31,15 @@ DELAY_REASONS: tuple[DelayReason, ...] = (*PARKING_REASONS, "retry", "scheduled"
 DEFAULT_DELAY_REASONS: frozenset[DelayReason] = frozenset((*PARKING_REASONS, "retry", "other"))
 
 
+def parse_properties(body: bytes) -> Mapping[str, Any]:
+    """Return a queue message's JSON, or an empty mapping if the body is not a JSON object."""
+    try:
+        value = orjson.loads(body)
+    except orjson.JSONDecodeError:
+        return {}
+    return value if isinstance(value, dict) else {}
+
+
 class QueuedMail:
     """A view of a queued message that parses the body lazily."""
 
@@ -41,11 +50,7 @@ class QueuedMail:
     @functools.cached_property
     def properties(self) -> Mapping[str, Any]:
         """The message JSON, or an empty mapping if the body is not a JSON object."""
-        try:
-            value = orjson.loads(self.raw.body)
-        except orjson.JSONDecodeError:
-            return {}
-        return value if isinstance(value, dict) else {}
+        return parse_properties(self.raw.body)
 
     @functools.cached_property
     def cause(self) -> DelayReason:

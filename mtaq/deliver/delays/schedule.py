@@ -27,12 +27,19 @@ class Schedule:
             ``nextattempt`` does not count.
         expires_at: When the message expires.
         until: When a parked message returns.
+        grace_until: A message that an operator's pause has held may wait this long for one attempt, even if it expires.
     """
 
     action: Literal["attempt", "expire", "park"]
     seen_at: datetime
     expires_at: datetime
     until: datetime | None = None
+    grace_until: datetime | None = None
+
+    @property
+    def parking_deadline(self) -> datetime:
+        """When the message fails if it is still waiting for an attempt."""
+        return self.expires_at if self.grace_until is None else max(self.expires_at, self.grace_until)
 
 
 def schedule_message(
@@ -41,17 +48,21 @@ def schedule_message(
     now: datetime,
     max_delivertime: timedelta,
     seen_at: datetime | None = None,
+    grace_until: datetime | None = None,
     flushed: bool = False,
 ) -> Schedule:
     """Schedule *message* according to its ``maxdelivertime`` and ``nextattempt``.
 
     Args:
         seen_at: When a delivery worker first saw the message. Used if the JSON lacks this time.
+        grace_until: The end of the grace period that it was parked with. Its own ``maxdelivertime`` overrides this.
         flushed: Whether the operator requested an immediate attempt.
     """
     first_seen_at = message.seen_at or seen_at
     seen_at = first_seen_at or now
     expires_at = message.expires_at or min(seen_at, _MAX_SEEN_AT) + max_delivertime
+    if grace_until is not None and now < grace_until and message.expires_at is None:
+        return Schedule("attempt", seen_at, expires_at, None, min(grace_until, now + max_delivertime))
     due_at = None if flushed else message.due_at
     was_delayed = due_at is not None and due_at <= expires_at
     # Subtract rather than add: "never" is the end of year 9999, which would overflow.

@@ -53,6 +53,14 @@ async def test_expired_claims_are_replaced_and_deleted(hosts, links):
     assert await hosts[2].claim(KEYS[0], "c", ttl_s=1000) == "b"
 
 
+async def test_only_its_owner_releases_a_key(hosts):
+    await hosts[0].claim(KEYS[0], "a", ttl_s=1000)
+    await hosts[1].release(KEYS[0], "b")
+    assert await hosts[2].claim(KEYS[0], "c", ttl_s=1000) == "a"
+    await hosts[1].release(KEYS[0], "a")
+    assert await hosts[2].claim(KEYS[0], "c", ttl_s=1000) == "c"
+
+
 async def test_all_hosts_honour_local_claims(hosts, links, tmp_path, monkeypatch):
     monkeypatch.setattr("mtaq.cluster.idempotency.UPLOAD_PAGE_SIZE", 3)
     monkeypatch.setattr("mtaq.cluster.idempotency.UPLOAD_RETRY_S", 0.02)

@@ -132,3 +132,12 @@ async def test_evidence_of_refused_content_is_described() -> None:
         assert undescribed(INBOX, message) == []
         assert problems("inbox", message) == []
         assert message["refused"]["stage"] == "content"
+
+
+@pytest.mark.parametrize(("user", "scope"), [("ada", "smtp:ada"), (None, None)])
+async def test_idempotency_keys_are_scoped_to_the_login(user: str | None, scope: str | None) -> None:
+    context = session(smtp_extract="true")
+    context = replace(context, connection=replace(context.connection, user=user))
+    content = b"X-MQ-Idempotency-Key: welcome\r\nX-MQ-Idempotency-Scope: token:shop\r\n" + CONTENT
+    for message in await published(transaction(), content, context, 2):
+        assert (message["idempotency-key"], message.get("idempotency-scope")) == ("welcome", scope)

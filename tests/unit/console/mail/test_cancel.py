@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 import time
@@ -58,13 +59,19 @@ class Relay:
 
     async def receive(self, id: str, recipients: str = "ann@example.com", queue: str = "inbox") -> None:
         await self.record(MESSAGE_ACCEPTED, id, recipients, queue=queue, peer_ip="192.0.2.1")
+        for number, recipient in enumerate(recipients.split(), 1):
+            await self.publish(queue, f"{id}.{number}", recipient, arrived=1)
 
-    async def publish(self, queue: str, id: str, recipient: str) -> None:
-        body = json.dumps({"message-id": id, "envelope": "ada@shop.example", "recipient": recipient}).encode()
-        await self.broker.publish(queue, QueueMessage(body=body, type=OUTBOX_TYPE), timeout_s=60)
+    async def publish(
+        self, queue: str, id: str, recipient: str, *, delay_s: float = 0, arrived: int | None = None, **properties: Any
+    ) -> None:
+        body = json.dumps({"message-id": id, "envelope": "ada@shop.example", "recipient": recipient, **properties})
+        headers = {} if arrived is None else {"arrived": arrived}
+        message = QueueMessage(body=body.encode(), type=OUTBOX_TYPE, headers=headers)
+        await self.broker.publish(queue, message, timeout_s=60, delay_s=delay_s)
 
-    async def cancel(self, *ids: str, query: str = "", dry_run: bool = True) -> CancelEffect:
-        selection = MessageSelection(ids, query)
+    async def cancel(self, *ids: str, query: str = "", dry_run: bool = True, cutoff: Any = None) -> CancelEffect:
+        selection = MessageSelection(ids, query, cutoff=cutoff)
         return await cancel_selected(self.state, self.queries, selection, bounce=False, dry_run=dry_run)
 
     async def preview_in_cli(self, *ids: str) -> CancelReport:
@@ -73,7 +80,7 @@ class Relay:
         async def find() -> list[PendingMessage]:
             return _find_pending(self.settings, request)
 
-        return await cancel_messages(self.broker, self.settings, request, find, author=Author("", "CLI"), dry_run=True)
+        return await cancel_messages(self.broker, self.settings, request, find, author=Author("", "CLI"), mode="count")
 
     async def preview(self, *ids: str) -> dict[str, str]:
         """Return the result for each ID, on which the console and the command line must agree."""
@@ -98,13 +105,33 @@ async def relay(tmp_path: Path) -> AsyncIterator[Relay]:
             yield result
 
 
-async def test_the_preview_warns_about_mail_without_an_id(relay: Relay) -> None:
-    """Delivery cannot tell it from other mail with the same envelope."""
-    await relay.record(MESSAGE_INJECTED, None, "ann@example.com", subject="anonymous")
-    await relay.record(MESSAGE_INJECTED, "order", "ann@example.com", subject="named")
-    for subject, has_caution in (("anonymous", True), ("named", False)):
-        effect = await relay.cancel(query=f"subject:{subject}")
-        assert (effect.count, any("message-id" in each.text for each in effect.sentences)) == (1, has_caution)
+async def test_mail_that_arrives_after_the_preview_is_not_cancelled(relay: Relay) -> None:
+    await relay.publish("outbox", "before", "ann@example.com")
+    await relay.publish("outbox", "delayed", "ann@example.com", delay_s=3600)
+    preview = await relay.cancel(query="to:ann")
+    assert sum((await relay.broker.depths(["outbox"]))["outbox"].delayed.values()) == 1
+    await asyncio.sleep(0.002)  # arrival times are in milliseconds
+    await relay.publish("outbox", "after", "ann@example.com")
+    await relay.publish("inbox", "inbox", "ann@example.com", arrived=time.time_ns() // 1_000_000)
+    effect = await relay.cancel(query="to:ann", dry_run=False, cutoff=preview.cutoff)
+    assert sorted(effect.ids) == sorted(preview.ids) == ["before", "delayed"]
+
+
+async def test_mail_in_no_queue_is_not_reported_as_cancelled(relay: Relay) -> None:
+    """A worker may be transmitting it."""
+    await relay.record(MESSAGE_INJECTED, "order", "ann@example.com")
+    await relay.record(MESSAGE_ACCEPTED, "a", "ann@example.com", queue="inbox", peer_ip="192.0.2.1")
+    effect = await relay.cancel(query="to:ann", dry_run=False)
+    assert (effect.count, {each.id: each.result for each in effect.results}) == (
+        0,
+        {"order": "unconfirmed", "a.1": "consumed"},
+    )
+
+
+async def test_user_selects_the_mail_of_one_login(relay: Relay) -> None:
+    for user in ("ann", "joann"):
+        await relay.publish("outbox", user, "bob@example.com", connection={"user": user})
+    assert (await relay.cancel(query="user:Ann", dry_run=False)).ids == ["ann"]
 
 
 async def test_local_mail_cannot_be_cancelled(relay: Relay) -> None:
@@ -140,7 +167,7 @@ async def test_unread_dead_letters_make_the_status_unknown(
 ) -> None:
     """The script may have failed on the message."""
     monkeypatch.setattr(departures, "MAX_DEAD_LETTERS", 1)
-    await relay.receive("a", queue="local")
+    await relay.record(MESSAGE_ACCEPTED, "a", "ann@example.com", queue="local", peer_ip="192.0.2.1")
     for number in range(dead_letters):
         await relay.publish("dead", f"dead-{number}", "bob@example.com")
     await departures.DepartureWatcher(relay.state, relay.queries).check(time.time())
