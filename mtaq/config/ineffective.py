@@ -65,6 +65,16 @@ def _list_conditions(settings: Settings) -> list[_Condition]:
             "without smarthost or smarthost-provider",
             deliver.smarthost is None,
         ),
+        (
+            "smarthost-oauth2-tenant",
+            "while smarthost-oauth2-token-url is set",
+            deliver.smarthost_oauth2_token_url is not None,
+        ),
+        (
+            "dsn-notify dsn-ret dsn-from dsn-delay-after",
+            "while DSNs are disabled, except on messages that name a DSN queue; see rabbitmq-dsn",
+            settings.dsn_queue is None,
+        ),
         ("tls-report-from", "without rabbitmq-tls-reports", queues.rabbitmq_tls_reports is None),
         ("www-certificate www-private-key www-ciphers", "without www-secure-port", console.www_secure_port is None),
         ("www-roles", "without www-auth, so every console user has full access", not console.requires_auth),

@@ -160,17 +160,17 @@ def test_each_port_announces_and_enforces_its_limits(instance: Instance) -> None
     """SIZE and the number of recipients differ, in what EHLO says and in what is refused."""
     with Wire(instance.mx) as exchanger, Wire(instance.hooked) as other:
         said = exchanger.say("EHLO client.test")
-        assert "SIZE 20971520" in said
+        assert "SIZE 5242880" in said
         assert "RCPTMAX=50" in said
-        assert "SIZE 52428800" in (said := other.say("EHLO client.test"))
+        assert "SIZE 10485760" in (said := other.say("EHLO client.test"))
         assert "RCPTMAX=1000" in said
-        assert exchanger.say("MAIL FROM:<eve@example.net> SIZE=30000000").startswith("552 5.3.4")
+        assert exchanger.say("MAIL FROM:<eve@example.net> SIZE=8000000").startswith("552 5.3.4")
         exchanger.say("MAIL FROM:<eve@example.net>")
         replies = [exchanger.say(f"RCPT TO:<{LOCAL}>") for _ in range(51)]
         assert {reply[:9] for reply in replies[:50]} == {"250 2.1.5"}
         assert replies[50].startswith("452 4.5.3")
     with session(instance, instance.submission, USER, PASSWORD) as submission:
-        assert submission.mail("eve@example.net", ["SIZE=30000000"])[0] == 250
+        assert submission.mail("eve@example.net", ["SIZE=8000000"])[0] == 250
         assert {submission.rcpt(LOCAL)[0] for _ in range(51)} == {250}
 
 

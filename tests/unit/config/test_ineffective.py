@@ -34,6 +34,7 @@ def warned_keys(*overrides: str) -> list[str]:
         ("smtp-sink-port=2526", "", "smtp-sink-address=127.0.0.1"),
         ("smarthost-port=587", "", "smarthost=relay.test"),
         ("tls-report-from=tls@example.org", "", "rabbitmq-tls-reports=outbox"),
+        ("dsn-notify=FAILURE,DELAY", "rabbitmq-results=results", "rabbitmq-dsn=outbox"),
         ("www-roles=ann=admin", "", "www-auth=hardcoded://ann:secret"),
         ("history-subjects=no", "history-size=0", "history-size=1GB"),
         ("rspamd-address=http://rspamd.test", "smtp-port=25,26", "smtp-check@26=spam"),
