@@ -46,6 +46,7 @@ Consumers should ignore unknown properties: later versions may add properties, b
 | header `outcome` | on results: `delivered`, `deferred` or `failed` |
 | header `reason` | in `rabbitmq-dead`: why the message was dead-lettered |
 | header `imported` | set by `mtaq queue import` |
+| header `crashes` | set by `mtaq.client` on a message that may have killed the script: how often it has |
 | header `redelivered` | set if an earlier copy of the message may already have been processed |
 
 A script that republishes a message must remove the `x-death`, `x-first-death-*` and `x-delivery-count` headers.

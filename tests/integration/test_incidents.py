@@ -443,7 +443,7 @@ def test_script_hung_slow_and_crashing(request: pytest.FixtureRequest, tmp_path:
             return site.script.poll() is None
 
         assert not run_script()
-        assert poison_id in poll(find_alert, "the crashed script")["text"]
+        poll(lambda: poison_id in (find_alert() or {}).get("text", ""), "the crashed script")
         assert any(run_script() for _ in range(10))
         poll(lambda: [each["rule"] for each in site.status()["problems"]] == ["dead"], "only the dead letter")
         assert site.run("queue", "purge", "dead", "--yes").returncode == 0

@@ -10,17 +10,17 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from mtaq.admin.history import record_events
-from mtaq.broker.setup import get_script_queue_names
+from mtaq.broker.setup import get_script_queue_names, inspect_script_queues
 from mtaq.console.mail.queries import MessageQueries
 from mtaq.console.queues.monitor import total_depth
 from mtaq.console.snapshot import ConsoleState
 from mtaq.deliver.delays.requeue import QueuedMail
 from mtaq.model.errors import BrokerError
-from mtaq.model.queue_message import RESULT_TYPE, QueueDepth, ScannedMessage
+from mtaq.model.queue_message import RESULT_TYPE, ScannedMessage
 from mtaq.model.times import utc_now
 from mtaq.telemetry.event_types import MESSAGE_CONSUMED, MESSAGE_MISSING, OUTBOX_DEAD, Event
 from mtaq.telemetry.events import Record
@@ -29,8 +29,9 @@ from mtaq.telemetry.pending import IN_FLIGHT_PERIOD
 from mtaq.telemetry.tasks import BackgroundTasks
 
 CHECK_INTERVAL_S = 3.0
-#: Time for a script to pass a message on, and for delivery to log it.
-SETTLE_S = 6.0
+#: Time for delivery to log a message that a script has passed on, and for RabbitMQ's counts, which lag by 5 s.
+SETTLE_S = 10.0
+_SAMPLE_INTERVAL_S = 0.5
 #: How many messages are recorded, and how many dead letters are read, in one check.
 BATCH_SIZE, MAX_DEAD_LETTERS = 10_000, 1000
 
@@ -68,7 +69,6 @@ class DepartureWatcher:
         self._state = state
         self._queries = queries
         self._drained: dict[str, _Drained] = {}
-        self._last_sample: tuple[float, Mapping[str, QueueDepth | None]] = 0.0, {}
         self._outbox_empty_since: float | None = None
         self._dead_letter_count = 0
         self._needs_rescan = False
@@ -89,7 +89,9 @@ class DepartureWatcher:
             return
         lag_s = self._state.traffic.max_clock_lag_s()  # a slow clock makes a new message look old
         outbox, dead_letter_queue = settings.queues.rabbitmq_outbox, settings.queues.rabbitmq_dead
-        self._compare_samples()  # first, so that the depths below include whatever the scripts have published
+        script_queues = [queue for (queue,) in await self._query(_LIST_SCRIPT_QUEUES_SQL, now - SETTLE_S)]
+        if script_queues:  # first, so that the depths below include whatever the scripts have published
+            await self._find_drained_queues(now)
         depths = await monitor.broker.depths([outbox, dead_letter_queue])
         has_dead_letter_count_changed = total_depth(depths[dead_letter_queue]) != self._dead_letter_count
         if has_dead_letter_count_changed or self._needs_rescan:
@@ -99,7 +101,8 @@ class DepartureWatcher:
             )  # their history may not have arrived yet
             self._dead_letter_count = total_depth(depths[dead_letter_queue])
         outbox_depth = depths[outbox]
-        await self._record_consumed(now, lag_s, is_outbox_drained=outbox_depth is not None and not outbox_depth.ready)
+        is_outbox_drained = outbox_depth is not None and not outbox_depth.ready
+        await self._record_consumed(script_queues, lag_s, is_outbox_drained=is_outbox_drained)
         is_outbox_empty = outbox_depth is not None and not total_depth(outbox_depth)
         self._outbox_empty_since = (self._outbox_empty_since or now) if is_outbox_empty else None
         if self._outbox_empty_since is not None:
@@ -110,25 +113,24 @@ class DepartureWatcher:
                     MESSAGE_MISSING, await self._query(_LIST_IN_OUTBOX_SQL, cutoff - lag_s, BATCH_SIZE), {}
                 )
 
-    def _compare_samples(self) -> None:
-        """Find the drained queues. It takes two samples, because one can miss a message that is being requeued."""
-        monitor, (earlier_at, earlier_depths) = self._state.queues, self._last_sample
-        if monitor.sampled_at == earlier_at:
-            return
-        self._last_sample = monitor.sampled_at, monitor.depths
-        for name in get_script_queue_names(self._state.settings):
-            earlier, later = earlier_depths.get(name), monitor.depths.get(name)
+    async def _find_drained_queues(self, now: float) -> None:
+        """Update ``_drained``. It takes two samples, because one can miss a message that is being requeued."""
+        settings, broker = self._state.settings, self._state.queues.broker
+        earlier_depths = await inspect_script_queues(settings, broker)
+        await asyncio.sleep(_SAMPLE_INTERVAL_S)
+        for name, later in (await inspect_script_queues(settings, broker)).items():
+            earlier = earlier_depths[name]
             if earlier is None or later is None or earlier.ready or later.ready:
                 continue
             if earlier.unacked_ids is not None and later.unacked_ids is not None:
-                self._drained[name] = _Drained(earlier_at, earlier.unacked_ids | later.unacked_ids)
+                self._drained[name] = _Drained(now, earlier.unacked_ids | later.unacked_ids)
             elif earlier.unacked is None and later.unacked is None:
-                self._drained[name] = _Drained(earlier_at, None)
+                self._drained[name] = _Drained(now, None)
 
-    async def _record_consumed(self, now: float, lag_s: float, *, is_outbox_drained: bool) -> None:
+    async def _record_consumed(self, queues: Sequence[str], lag_s: float, *, is_outbox_drained: bool) -> None:
         """Record the messages that scripts have acknowledged, and give up on those of which mtaq cannot tell."""
         settings = self._state.settings
-        for (queue,) in await self._query(_LIST_SCRIPT_QUEUES_SQL, now - SETTLE_S):
+        for queue in queues:
             names = get_script_queue_names(settings).intersection(queue.split())
             if not names or not names <= self._drained.keys():
                 continue

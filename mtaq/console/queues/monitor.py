@@ -26,7 +26,6 @@ class QueueMonitor:
         broker: The console's broker connection, also used for queue operations.
         names: The queue names.
         depths: The depth of each queue; empty before the first poll.
-        sampled_at: The Unix time at which the poll for *depths* started.
         unavailable_since: When the broker became unreachable, or ``None`` if it is up.
         last_error: The reason for the latest outage.
     """
@@ -34,7 +33,6 @@ class QueueMonitor:
     def __init__(self, settings: Settings) -> None:
         self.broker: Broker = create_broker(settings, "console")
         self.depths: Mapping[str, QueueDepth | None] = {}
-        self.sampled_at = 0.0
         self.unavailable_since: float | None = None
         self.last_error = ""
         self._settings = settings
@@ -49,10 +47,8 @@ class QueueMonitor:
                 try:
                     if self.broker.state is BrokerState.DOWN:
                         raise BrokerUnavailable(self.broker.failure_reason)
-                    started_at = time.time()
                     depths = await self.broker.depths(self.names)
                     self.depths = {**depths, **await inspect_script_queues(self._settings, self.broker)}
-                    self.sampled_at = started_at
                     self.unavailable_since = None
                     self._samples.append(
                         (time.time(), {name: total_depth(depth) for name, depth in self.depths.items()})

@@ -1,0 +1,40 @@
+"""A message is ``consumed`` only once its script is known to have acknowledged it."""
+
+import time
+from datetime import timedelta
+
+from mtaq.console.mail import departures
+from mtaq.model.queue_message import INBOX_TYPE, QueueDepth, QueueMessage
+from mtaq.telemetry.event_types import MESSAGE_ACCEPTED
+from tests.support.patience import PATIENCE_S
+from tests.support.queues import Inbox
+from tests.unit.console.mail.test_cancel import relay  # noqa: F401
+
+# ruff: noqa: F811 - the imported fixture is used as an argument
+
+
+async def read_statuses(relay):
+    await departures.DepartureWatcher(relay.state, relay.queries).check(time.time())
+    assert await relay.history.catch_up(PATIENCE_S)
+    return {row.id: row.status for row in (await relay.queries.search("")).rows}
+
+
+async def test_held_message_is_not_consumed_and_does_not_hold_back_the_others(relay):
+    for id in ("held", "stored"):
+        await relay.record(MESSAGE_ACCEPTED, id, "ann@example.com", queue="inbox", peer_ip="192.0.2.1")
+        message = QueueMessage(body=b"{}", type=INBOX_TYPE, correlation_id=f"{id}.1")
+        await relay.broker.publish("inbox", message, timeout_s=PATIENCE_S)
+    relay.broker.consume("inbox", prefetch=2, on_message=(script := Inbox()))
+    (await script.wait(2))[1].ack()
+    assert await read_statuses(relay) == {"held.1": "awaiting_script", "stored.1": "consumed"}
+
+
+async def test_status_becomes_unknown_if_mtaq_cannot_tell(relay, monkeypatch):
+    async def inspect(queue):
+        return QueueDepth(ready=0, consumers=1)
+
+    monkeypatch.setattr(relay.broker, "inspect", inspect)
+    await relay.record(MESSAGE_ACCEPTED, "a", "ann@example.com", queue="inbox", peer_ip="192.0.2.1")
+    assert await read_statuses(relay) == {"a.1": "awaiting_script"}
+    monkeypatch.setattr(departures, "IN_FLIGHT_PERIOD", timedelta(seconds=1))
+    assert await read_statuses(relay) == {"a.1": "unknown"}
