@@ -7,17 +7,17 @@ from __future__ import annotations
 
 import asyncio
 import email
-import email.policy
 import time
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, MutableMapping, Sequence
 from datetime import timedelta
 from email.message import EmailMessage
 from types import TracebackType
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from mtaq.client.encoding import correlation_id, encode_json, resolve_priority, to_seconds
 from mtaq.client.forwarding import Publication
+from mtaq.mime.policy import SMTP_POLICY
 from mtaq.model.codec import (
     CONTENT_PROPERTIES,
     STORED_PROPERTIES,
@@ -41,6 +41,10 @@ from mtaq.model.queue_message import (
 )
 from mtaq.model.stored_key import StoredKey, parse_key
 from mtaq.store.content import MessageStore
+
+if TYPE_CHECKING:
+    from mtaq.mime.body import Body
+    from mtaq.mime.describe import Attachment
 
 #: Headers set on a message that is republished after a failure.
 TRIES_HEADER = "tries"  #: how many times its consumer has failed
@@ -67,7 +71,12 @@ class Message(MutableMapping[str, Any]):
     ``async with message:`` acknowledges it when the block ends. If the block raises, the message is retried, and
     dead-lettered after the last try (see ``Queues.consume``). Use ``ack`` and ``requeue`` for manual control; only the
     first such call has an effect.
+
+    ``text``, ``html``, ``attachments`` and ``reply_text`` raise the same exceptions as ``content``.
     """
+
+    #: The decoded content, and the values of the properties that it came from.
+    _decoded: tuple[list[Any], Body] | None = None
 
     def __init__(self, consumed: QueueDelivery, properties: dict[str, Any], failed: FailureHandler) -> None:
         self.consumed = consumed
@@ -187,7 +196,35 @@ class Message(MutableMapping[str, Any]):
         Raises:
             BadMessage: The content is missing or cannot be decoded.
         """
-        return email.message_from_bytes(self.content, policy=email.policy.SMTP)
+        return email.message_from_bytes(self.content, policy=SMTP_POLICY)
+
+    @property
+    def text(self) -> str:
+        """The plain text, converted from the HTML if necessary; empty if there is none."""
+        return self._decode().text
+
+    @property
+    def html(self) -> str:
+        """The HTML, which is not sanitized; empty if there is none."""
+        return self._decode().html
+
+    @property
+    def attachments(self) -> list[Attachment]:
+        """The attached and inline files, each with ``filename``, ``content_type`` and ``content``."""
+        return list(self._decode().attachments)
+
+    @property
+    def reply_text(self) -> str:
+        """The text without the quoted original."""
+        return self._decode().reply_text
+
+    def _decode(self) -> Body:
+        from mtaq.mime.body import Body  # slow to import, and many scripts never read the body
+
+        source = [self._properties.get(name) for name in (*CONTENT_PROPERTIES, *STORED_PROPERTIES)]
+        if self._decoded is None or self._decoded[0] != source:
+            self._decoded = source, Body(self.content)
+        return self._decoded[1]
 
     @property
     def queue(self) -> str:

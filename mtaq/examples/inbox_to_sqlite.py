@@ -11,7 +11,6 @@ import sys
 
 from mtaq.client.sync import Message, address_from_environment, connect
 from mtaq.mime.extract import extracted
-from mtaq.mime.markup import text_of_html
 
 TABLES = """CREATE TABLE IF NOT EXISTS mtaq_seen (id PRIMARY KEY);
 CREATE TABLE IF NOT EXISTS mtaq_mail (id, received, envelope, recipient, subject, text, content, done DEFAULT 0);
@@ -25,11 +24,11 @@ def values(message: Message) -> dict[str, object]:
     """Return the SQL parameters, such as ``:subject``; missing values are NULL."""
     content = message.content
     identity = message.get("message-id") or hashlib.sha256(message.consumed.body).hexdigest()
-    mail = extracted(content, message.envelope, message.recipient, full=True)
-    mail.setdefault("text", text_of_html(mail.get("html", "")) or None)
+    mail = extracted(content, message.envelope, message.recipient)
     # A sender can set JSON properties with X-MQ- headers, so the mail's fields are read from the mail itself.
     return (
-        {name: mail.get(name) for name in ("from", "subject", "text", "html")}
+        {name: mail.get(name) for name in ("from", "subject")}
+        | {"text": message.text or None, "html": message.html or None}
         | {name: message.get(name) for name in ("received", "envelope", "recipient")}
         | {"id": identity, "size": message.get("size", len(content)), "content": content}
     )

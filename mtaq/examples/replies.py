@@ -21,13 +21,18 @@ from typing import NamedTuple
 
 from mtaq.client.sync import ConfigError, Message, address_from_environment, connect
 from mtaq.hooks import Decision, Recipient, accept, reject
-from mtaq.mime.describe import Attachment, iter_attachments
+from mtaq.mime.describe import Attachment
 from mtaq.mime.extract import extracted
-from mtaq.mime.markup import text_of_html
+from mtaq.mime.headers import iter_fields
 
 #: Lowercase, because some mail systems change the case of addresses; short, to fit a local part of 64 characters.
 TICKET = r"[a-z0-9_-]{1,36}"
 MIN_KEY_BYTES = 24
+#: Headers that mark bounces and auto-replies. X-Auto-Response-Suppress does not: Exchange adds it to people's mail too.
+AUTOMATIC = re.compile(
+    rb"(auto-submitted|x-auto-?(reply|respond(er)?|generated)): (?!(no|false)\s*($|[;(]))"
+    rb"|(x-)?precedence: (auto|bulk|junk)|content-type: multipart/report"
+)
 
 TABLES = """
 CREATE TABLE IF NOT EXISTS replies (id PRIMARY KEY, ticket, received, sender, subject, text, automatic);
@@ -104,19 +109,20 @@ class TicketReply(NamedTuple):
     attachments: list[Attachment]
 
 
-def parse_reply(message: Message, ticket: str) -> TicketReply:
-    """Decode *message*. The text includes any quoted original, and comes from the HTML if there is no text part."""
+def parse_reply(message: Message, ticket: str, *, strip_quotes: bool = False) -> TicketReply:
+    """Decode *message*. The text includes any quoted original unless *strip_quotes* is set."""
     content = message.content
-    mail = extracted(content, message.envelope, message.recipient, full=True)
+    mail = extracted(content, message.envelope, message.recipient)
+    header_lines = (b"%b: %b" % header for header in iter_fields(content))
     return TicketReply(
         id=message.get("message-id") or hashlib.sha256(message.consumed.body).hexdigest(),
         ticket=ticket,
         received=message.get("received"),
         sender=mail.get("from", message.envelope),
         subject=mail.get("subject", ""),
-        text=mail.get("text") or text_of_html(mail.get("html", "")),
-        automatic=not message.envelope or not str(mail["headers"].get("auto-submitted", "no")).lower().startswith("no"),
-        attachments=list(iter_attachments(content)),
+        text=message.reply_text if strip_quotes else message.text,
+        automatic=not message.envelope or any(AUTOMATIC.match(line.lower()) for line in header_lines),
+        attachments=message.attachments,
     )
 
 
@@ -135,6 +141,7 @@ def main() -> None:
     parser.add_argument("--address", help="amqp://… or embedded:///…; default: MTAQ_RABBITMQ_ADDRESS (or …_FILE)")
     parser.add_argument("--queue", default="replies", help="the rabbitmq-local queue (default: %(default)s)")
     parser.add_argument("--other", default="local", help="queue for other local mail (default: %(default)s)")
+    parser.add_argument("--strip-quotes", action="store_true", help="store the text without the quoted original")
     args = parser.parse_args()
     if args.other == args.queue:
         parser.error("--other must differ from --queue")
@@ -152,7 +159,7 @@ def main() -> None:
                     message.forward(args.other)
                     continue
                 try:
-                    store(database, parse_reply(message, ticket))
+                    store(database, parse_reply(message, ticket, strip_quotes=args.strip_quotes))
                 except sqlite3.OperationalError as error:  # locked or full
                     sys.exit(f"{error}; the reply stays queued")
 

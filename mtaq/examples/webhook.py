@@ -11,6 +11,7 @@ from urllib.error import HTTPError
 from urllib.request import HTTPRedirectHandler, Request, build_opener
 
 from mtaq.client import ConfigError, Message
+from mtaq.mime.extract import extracted
 
 
 class _NoRedirects(HTTPRedirectHandler):
@@ -43,6 +44,26 @@ def as_posted(message: Message) -> dict[str, Any]:
         except UnicodeDecodeError:
             payload["mime-base64"] = base64.b64encode(content).decode()
     return payload
+
+
+def as_parsed(message: Message) -> dict[str, Any]:
+    """Return *message* as flat JSON, with its content decoded."""
+    mail = extracted(message.content, message.envelope, message.recipient)
+    client = message.get("connection") or message.get("http")
+    return {
+        "message-id": message.get("message-id") or message.copy_id,
+        "envelope": message.envelope,
+        "from": mail.get("from", message.envelope),
+        "to": message.recipient,
+        "subject": mail.get("subject", ""),
+        "body": message.text,
+        "html": message.html,
+        "headers": mail["headers"],
+        "remoteAddr": client.get("remote-ip", "") if isinstance(client, dict) else "",
+        "attachments": [
+            file._asdict() | {"content": base64.b64encode(file.content).decode()} for file in message.attachments
+        ],
+    }
 
 
 def post(url: str, key: bytes, body: bytes) -> int:

@@ -93,6 +93,7 @@ class WebService:
 
     def __init__(self, secret: bytes) -> None:
         self.taken: list[str] = []
+        self.bodies: list[Any] = []
         self.refused = 0
         self.status: Callable[[list[dict[str, Any]]], int] = lambda _messages: 200
         service = self
@@ -102,7 +103,8 @@ class WebService:
                 body = self.rfile.read(int(self.headers["Content-Length"]))
                 signed = f"{self.headers['webhook-id']}.{self.headers['webhook-timestamp']}.".encode() + body
                 digest = base64.b64encode(hmac.new(secret, signed, hashlib.sha256).digest()).decode()
-                messages = json.loads(body)
+                service.bodies.append(messages := json.loads(body))
+                messages = messages if isinstance(messages, list) else [messages]
                 status = service.status(messages) if self.headers["webhook-signature"] == f"v1,{digest}" else 401
                 if status == 200:
                     service.taken += [message["message-id"] for message in messages]
@@ -157,6 +159,33 @@ async def test_webhook(relay: ScriptQueues, service: WebService, tmp_path: Path,
     assert sorted(service.taken) == sorted(f"srv.{n}" for n in range(300))
     assert 1 < max(requests) <= 20
     assert await relay.is_empty(queue)
+
+
+@pytest.mark.parametrize("relay", ["embedded"], indirect=True)
+async def test_parsed_webhook_posts_one_flat_object_per_message(relay, service, tmp_path):
+    content = (
+        "From: Ann <ann@example.org>\r\nSubject: =?utf-8?q?Gr=C3=BC=C3=9Fe?=\r\n"
+        "Content-Type: multipart/mixed; boundary=b\r\n\r\n--b\r\nContent-Type: text/html\r\n\r\n12<div>34\r\n"
+        "--b\r\nContent-Type: image/png; name=a.png\r\nContent-Transfer-Encoding: base64\r\n\r\nAP8=\r\n--b--\r\n"
+    )
+    await relay.put("inbox", [mail(1, mime=content, connection={"remote-ip": "192.0.2.7"}), mail(2), mail(3)])
+    arguments = (service.url, f"--key={tmp_path}/key", f"--queue={relay.names['inbox']}", "--format=parsed")
+    async with relay.script("inbox_to_webhook", *arguments):
+        await until(lambda: len(service.taken) == 3)
+    assert [body["message-id"] for body in service.bodies] == ["srv.1", "srv.2", "srv.3"]
+    assert service.bodies[0].pop("headers")["from"] == "Ann <ann@example.org>"
+    assert service.bodies[0] == {
+        "message-id": "srv.1",
+        "envelope": mail(1)["envelope"],
+        "from": "ann@example.org",
+        "to": "bob@example.net",
+        "subject": "Grüße",
+        "body": "12\n34",
+        "html": "12<div>34",
+        "remoteAddr": "192.0.2.7",
+        "attachments": [{"filename": "a.png", "content_type": "image/png", "content": "AP8="}],
+    }
+    assert await relay.is_empty("inbox")
 
 
 @pytest.mark.parametrize("status", [0, 302, 401, 500])

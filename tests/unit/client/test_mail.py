@@ -12,6 +12,7 @@ from email.mime.text import MIMEText
 import pytest
 
 from mtaq.client.mail import build_outbox_messages
+from mtaq.client.testing import make_message
 
 
 def test_messages_of_pythons_older_classes() -> None:
@@ -60,3 +61,13 @@ def test_send_leaves_long_headers_literal(is_parsed):
     [sent] = build_outbox_messages(mail, None, None, {}, now=datetime(2026, 3, 1, tzinfo=UTC), random_bytes=bytes(16))
     check_literal_headers(sent["mime"].encode("ascii"))
     assert email.message_from_string(sent["mime"], policy=email.policy.default)["Subject"] == mail["Subject"]
+
+
+def test_editing_a_message_leaves_long_headers_literal():
+    source = f"To: b@example.net\nReferences: {LONG_HEADERS['References']}\n\nhello".replace("> <", ">\n <")
+    message = make_message(source.encode())
+    mail = message.email()
+    for name in LONG_HEADERS.keys() - {"References"}:
+        mail[name] = LONG_HEADERS[name]
+    check_literal_headers(mail.as_bytes())
+    check_literal_headers(mail.as_string().encode())
