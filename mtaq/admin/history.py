@@ -9,8 +9,6 @@ from datetime import datetime
 from itertools import islice
 from pathlib import Path
 
-import orjson
-
 from mtaq.cluster.history import history_limits
 from mtaq.config import Settings
 from mtaq.model.times import utc_now
@@ -43,12 +41,16 @@ def record_events(settings: Settings, event: Event, records: Iterable[Record], *
             writer.write()
 
 
-def record_injection(settings: Settings, body: bytes, copy_id: str, owner: str, at: datetime) -> None:
-    """Record in the history who injected a message. The body must be valid outbox JSON. This call blocks."""
-    properties = orjson.loads(body)
-    record = describe_envelope(properties) | describe_content(properties)
-    record |= {"copy_id": copy_id, "queue": settings.queues.rabbitmq_outbox, "user": owner or None}
-    record_events(settings, MESSAGE_INJECTED, [record], at=at)
+def record_injections(
+    settings: Settings, copies: Iterable[tuple[Record, str]], queue: str, owner: str, at: datetime
+) -> None:
+    """Record in the history who injected *copies*, each valid outbox JSON with its copy ID. This call blocks."""
+    common_fields = {"queue": queue, "user": owner or None}
+    records = (
+        describe_envelope(properties) | describe_content(properties) | common_fields | {"copy_id": copy_id}
+        for properties, copy_id in copies
+    )
+    record_events(settings, MESSAGE_INJECTED, records, at=at)
 
 
 def has_recorded_events() -> bool:

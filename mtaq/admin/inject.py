@@ -3,24 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
-from typing import NamedTuple
+from collections.abc import AsyncIterator, Mapping
+from typing import Any, NamedTuple
 
 import orjson
 
-from mtaq.admin.history import record_injection
+from mtaq.admin.history import record_injections
 from mtaq.broker.port import Broker
 from mtaq.config import Settings
 from mtaq.deliver.attempt_result import HostFailure
 from mtaq.deliver.claimed import validate_result_queues
 from mtaq.deliver.intake import parse_envelope
-from mtaq.model.copies import compute_checksum, find_parent_id, format_amqp_id
+from mtaq.model.copies import RECEIVED_STEP, compute_checksum, find_parent_id, format_amqp_id
 from mtaq.model.errors import BadMessage, BrokerUnavailable, StoreError
 from mtaq.model.identity import RANDOM_BYTES, recipient_id, transaction_id
 from mtaq.model.outbox import build_outbox_properties, decode_outbox
-from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage
+from mtaq.model.queue_message import INBOX_TYPE, OUTBOX_TYPE, QueueMessage
 from mtaq.model.times import utc_now
-from mtaq.store.content import open_message_store
+from mtaq.store.content import MessageStore, open_message_store
 from mtaq.store.offload import OFFLOAD_THRESHOLD_BYTES, offload_queue_message
 from mtaq.templating.render import check_template
 
@@ -65,14 +67,23 @@ def prepare_injection(body: bytes, settings: Settings) -> Injection:
     copy_id = new_message_id(settings)
     message_id = message.message_id or copy_id
     properties = build_outbox_properties(message, {"message-id": message_id})
-    queue_message = QueueMessage(
-        body=orjson.dumps(properties),
-        type=OUTBOX_TYPE,
-        correlation_id=message_id if len(message_id.encode()) <= _MAX_ID_BYTES else "",
-        publish_id=format_amqp_id(copy_id, compute_checksum(properties), find_parent_id(properties)),
-        priority=min(max(message.priority, 0), _MAX_PRIORITY),
-    )
+    queue_message = encode_copy(properties, copy_id, compute_checksum(properties), message.priority)
     return Injection(message_id, copy_id, message.recipient, queue_message)
+
+
+def encode_copy(
+    properties: Mapping[str, Any], copy_id: str, checksum: str, priority: int, *, is_received: bool = False
+) -> QueueMessage:
+    """Return the queue message for a new copy; *is_received* makes it an inbox message."""
+    message_id = properties["message-id"]
+    parent_id, step = ("", RECEIVED_STEP) if is_received else (find_parent_id(properties), "")
+    return QueueMessage(
+        body=orjson.dumps(properties),
+        type=INBOX_TYPE if is_received else OUTBOX_TYPE,
+        correlation_id=message_id if len(message_id.encode()) <= _MAX_ID_BYTES else "",
+        publish_id=format_amqp_id(copy_id, checksum, parent_id, step),
+        priority=min(max(priority, 0), _MAX_PRIORITY),
+    )
 
 
 async def inject_message(broker: Broker, settings: Settings, injection: Injection, *, owner: str = "") -> None:
@@ -84,20 +95,29 @@ async def inject_message(broker: Broker, settings: Settings, injection: Injectio
     Raises:
         BrokerError: The broker did not confirm the message.
     """
-    queue_message = await _store_large_content(injection.queue_message, settings)
+    queue_message, outbox = injection.queue_message, settings.queues.rabbitmq_outbox
+    if is_large(len(queue_message.body), settings):
+        async with open_store_for_writing(settings) as store:
+            queue_message = queue_message if store is None else await offload_queue_message(queue_message, store)
     injected_at = utc_now()  # before any delivery event
-    await broker.publish(settings.queues.rabbitmq_outbox, queue_message, timeout_s=PUBLISH_TIMEOUT_S)
-    await asyncio.to_thread(record_injection, settings, queue_message.body, injection.copy_id, owner, injected_at)
+    await broker.publish(outbox, queue_message, timeout_s=PUBLISH_TIMEOUT_S)
+    copy = orjson.loads(queue_message.body), injection.copy_id
+    await asyncio.to_thread(record_injections, settings, [copy], outbox, owner, injected_at)
 
 
-async def _store_large_content(queue_message: QueueMessage, settings: Settings) -> QueueMessage:
-    """Move content that may be too large for the broker to the message store, if one is configured."""
-    is_large = len(queue_message.body) > min(OFFLOAD_THRESHOLD_BYTES, settings.queues.rabbitmq_maxsize)
-    if not is_large or (store := open_message_store(settings.storage)) is None:
-        return queue_message
+def is_large(size_bytes: int, settings: Settings) -> bool:
+    """Return whether JSON of this size may be too large for the broker, so that its content belongs in the store."""
+    return size_bytes > min(OFFLOAD_THRESHOLD_BYTES, settings.queues.rabbitmq_maxsize)
+
+
+@contextlib.asynccontextmanager
+async def open_store_for_writing(settings: Settings) -> AsyncIterator[MessageStore | None]:
+    """Open the message store, if one is configured, and turn its errors into ``BrokerUnavailable``."""
+    store = open_message_store(settings.storage)
     try:
-        return await offload_queue_message(queue_message, store)
+        yield store
     except StoreError as error:
         raise BrokerUnavailable(f"cannot write to the message store: {error}") from error
     finally:
-        await store.close()
+        if store is not None:
+            await store.close()

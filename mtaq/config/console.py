@@ -14,7 +14,7 @@ from mtaq.config.logins import AuthBackendConfig, mask_auth_backends, parse_auth
 from mtaq.config.mailboxes import validate_cipher_string
 from mtaq.config.option import option
 from mtaq.config.ranges import IpRanges
-from mtaq.config.values import optional, parse_absolute_path, split_list
+from mtaq.config.values import choice, optional, parse_absolute_path, split_list
 
 Role = Literal["view", "operate", "admin"]
 ROLES: tuple[Role, ...] = get_args(Role)
@@ -110,6 +110,10 @@ class ConsoleOptions:
             "To restrict a user to the mail of certain domains, append them to the `view` role: "
             "`view@a.example+b.example`. The first match wins; "
             "users with no match cannot log in.")
+    www_inject_queue: str = option(
+        choice("outbox", "inbox"), "outbox",
+        doc="Where mail from the HTTP API and the console goes: `outbox`, or `inbox` to pass it through your consumer "
+            "script, with the token name and client IP in the `http` property.")
     www_certificate: str | None = option(
         optional(parse_absolute_path), "", example="/etc/ssl/console.pem", doc="PEM certificate for `www-secure-port`.")
     www_private_key: str | None = option(

@@ -33,7 +33,7 @@ from mtaq.console.mail.selection import MessageSelection
 from mtaq.console.mail.traces import find_transcript
 from mtaq.console.pages.forms import format_command, format_error, get_rule_arguments, parse_arguments
 from mtaq.console.problems import FieldError
-from mtaq.console.queues.actions import flush, inject, requeue
+from mtaq.console.queues.actions import flush, requeue
 from mtaq.console.queues.monitor import QueueMonitor
 from mtaq.console.queues.overview import build_queue_list, group_dead_letters
 from mtaq.console.queues.preview import read_queue
@@ -77,6 +77,7 @@ from mtaq.console.stats.ring_storage import ChartStore
 from mtaq.console.stats.site_order import SiteOrder
 from mtaq.console.stats.sites import build_site_details, list_replies, list_sites
 from mtaq.console.stats.traffic import TrafficStats
+from mtaq.console.submit import submit
 from mtaq.model.errors import BrokerError
 from mtaq.model.times import utc_now
 from mtaq.net.frames import FrameServer
@@ -345,9 +346,11 @@ class Console:
         """Return all configuration keys with their values and origins."""
         return list_settings(await read_settings_in_force(self.settings_now))
 
-    async def inject(self, message: dict[str, object], key: str = "", *, dry_run: bool = False) -> Effect:
-        """Put a message into the outbox; see ``actions.inject``."""
-        return await inject(self._state, message, key, dry_run=dry_run)
+    async def inject(
+        self, message: dict[str, object], key: str = "", *, peer: tuple[str, int] | None = None, dry_run: bool = False
+    ) -> Effect:
+        """Queue a message; see ``submit``."""
+        return await submit(self._state, message, key, peer, dry_run=dry_run)
 
     async def requeue(self, reason: str = "", limit: int | None = None, *, dry_run: bool = False) -> Effect:
         """Return dead letters to their original queue."""

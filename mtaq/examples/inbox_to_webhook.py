@@ -82,8 +82,8 @@ def main(queue: str = "inbox") -> None:
     if queue == "inbox":  # results have no content
         parser.add_argument("--format", choices=("raw", "parsed"), help="arrays of queue JSON (default), or flat JSON")
     args = parser.parse_args()
-    address = args.address or address_from_environment()
-    asyncio.run(run(address, args.queue, args.url, read_key(args.key), max(args.batch, 1), parsed=args.format == "parsed"))
+    address, parsed = args.address or address_from_environment(), args.format == "parsed"
+    asyncio.run(run(address, args.queue, args.url, read_key(args.key), max(args.batch, 1), parsed=parsed))
 
 
 if __name__ == "__main__":

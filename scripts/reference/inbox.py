@@ -78,6 +78,12 @@ _SPOOL = (
     Property("size", COUNT, "The file size in bytes.", True),
 )
 
+_HTTP = (
+    Property("authentication", TEXT, "The name of the API token or console user; empty without authentication.", True),
+    Property("remote-ip", TEXT, "The client's IP address.", True),
+    Property("remote-port", COUNT, "The client's port, unless it connected through a reverse proxy."),
+)
+
 CONTENT = (
     Property("mime", TEXT, "The raw message, if it is valid UTF-8. Encode it as UTF-8 to get the original bytes."),
     Property("mime-base64", BASE64, "The raw message in base64, if it is not valid UTF-8."),
@@ -185,8 +191,9 @@ STAGES = ("mail", "rcpt", "data", "content", "hook", "check")
 _RECEIVED = (
     Property("received", TIME, "When the message was fully received, in UTC.", True),
     Property("hostname", TEXT, "mtaq's hostname in the SMTP session.", True),
-    Property("connection", OBJECT, "The SMTP session, unless the message came from a spool file.", False, _CONNECTION),
+    Property("connection", OBJECT, "The SMTP session, if the message arrived over SMTP.", False, _CONNECTION),
     Property("spool", OBJECT, "The spool file that the message came from, if any.", False, _SPOOL),
+    Property("http", OBJECT, "The API request that the message came from, if any.", False, _HTTP),
     Property("size", COUNT, "The size in bytes as received, without mtaq's `Received:` header.", True),
     Property("body", string_enum(get_args(Body)), "The BODY parameter of MAIL FROM.", True),
     Property("smtputf8", {"const": True}, "Present if the client requested SMTPUTF8."),

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from mtaq.examples.replies import ReplyAddresses
+from mtaq.client.testing import make_message
+from mtaq.examples.replies import ReplyAddresses, parse_reply
 from tests.integration.test_example_scripts import rows
 from tests.support.guide import GUIDES, blocks
 from tests.support.instance import ROOT, Relay, Sink, wait_until
@@ -67,3 +68,24 @@ def test_the_recipe(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         query = "SELECT ticket, sender, text, automatic, filename, content FROM replies JOIN attachments ON reply = id"
         stored = wait_until(lambda: rows(database, query), "the reply")
     assert stored == [("4711", "ann@example.org", "Grüße\r\n", 0, "größe.pdf", b"\0\1")]
+
+
+@pytest.mark.parametrize(
+    ("header", "is_automatic"),
+    [
+        ("Auto-Submitted: auto-replied", True),
+        ("Auto-Submitted: no\nAuto-Submitted: auto-generated", True),
+        ("X-Autoreply: yes", True),
+        ("X-AutoRespond: Your ticket", True),
+        ("Precedence: auto_reply", True),
+        ("Precedence: bulk", True),
+        ("Auto-Submitted: No (a person)", False),
+        ("X-Auto-Response-Suppress: DR, OOF, AutoReply", False),
+        ("Precedence: list", False),
+        ("Subject: X-Autoreply: yes", False),
+    ],
+)
+def test_auto_replies_are_marked(header, is_automatic):
+    message = make_message(f"From: ann@example.org\nTo: a@example.com\n{header}\n\nYes.\n> Done?".encode())
+    reply = parse_reply(message, "1", strip_quotes=True)
+    assert (reply.automatic, reply.text) == (is_automatic, "Yes.")

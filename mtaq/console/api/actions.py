@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping
 from typing import Annotated, Any
 
-from fastapi import APIRouter, HTTPException, Path, Query
+from fastapi import APIRouter, HTTPException, Path, Query, Request
 from pydantic import BaseModel, ConfigDict, Field, create_model
 
 from mtaq.console.api.idempotency import IdempotencyKey, IdempotentRoute, SharedKeyRoute
@@ -27,10 +27,13 @@ _GENERATED_FIELDS = frozenset({"sha256"})
 
 @inject_router.post("/inject", status_code=202)
 async def inject(
-    console: ConsoleDep, message: dict[str, Any], key: IdempotencyKey = "", dry_run: DryRun = False
+    request: Request, console: ConsoleDep, message: dict[str, Any], key: IdempotencyKey = "", dry_run: DryRun = False
 ) -> Effect:
-    """Submit a message in the outbox JSON format. Its ID is in `ids`."""
-    return await console.inject(message, key, dry_run=dry_run)
+    """Submit a message in the outbox JSON format.
+
+    Instead of `recipient`, `recipients` may list up to 1,000 addresses. `ids` has the message ID of each.
+    """
+    return await console.inject(message, key, peer=request.client, dry_run=dry_run)
 
 
 class DeadLetters(BaseModel):

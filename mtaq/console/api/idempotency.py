@@ -14,6 +14,7 @@ from fastapi.routing import APIRoute
 
 from mtaq.console.api.idempotency_store import IDEMPOTENCY_HEADER, RequestStore, StoredResponse
 from mtaq.console.auth.viewer import viewer
+from mtaq.console.submit import MAX_RECIPIENTS
 from mtaq.model.coercion import coerce_address
 
 MAX_KEY_LENGTH = 200
@@ -80,11 +81,12 @@ class SharedKeyRoute(IdempotentRoute):
 
 
 def _normalize_message(body: bytes) -> tuple[str, bytes]:
-    """Return a message's recipient, and a digest that does not depend on the JSON's formatting."""
+    """Return a message's recipients, and a digest that does not depend on the JSON's formatting."""
     try:
         message = json.loads(body)  # the endpoint's parser, which also accepts UTF-16
-        local_part, _, domain = str(coerce_address(message["recipient"])).rpartition("@")
+        addresses = [message["recipient"]] if message.get("recipient") else message["recipients"][: MAX_RECIPIENTS + 1]
+        parts = [str(coerce_address(address)).rpartition("@") for address in addresses]
         digest = hashlib.sha256(orjson.dumps(message, option=orjson.OPT_SORT_KEYS)).digest()
-    except (ValueError, TypeError, KeyError, RecursionError):  # the endpoint reports the error
+    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):  # the endpoint reports the error
         return "", body
-    return f"{local_part}@{domain.lower()}", digest
+    return " ".join(f"{local_part}@{domain.lower()}" for local_part, _, domain in parts), digest

@@ -28,11 +28,11 @@ from mtaq.templating.render import render_message
 
 @contextlib.asynccontextmanager
 async def enforce_sender_permissions(
-    state: ConsoleState, injection: Injection, *, dry_run: bool
+    state: ConsoleState, injection: Injection, *, dry_run: bool, count: int = 1
 ) -> AsyncIterator[Injection]:
     """Check a message against the API token's permissions, charge its quota, and yield the message to publish.
 
-    The charge is refunded if the block raises. A dry run is checked but not charged.
+    The charge, for *count* recipients, is refunded if the block raises. A dry run is checked but not charged.
 
     Raises:
         FieldError: The token may not send this message (403), is over its quota (429), or cannot be charged (503).
@@ -46,7 +46,7 @@ async def enforce_sender_permissions(
     except BadMessage as error:
         raise FieldError("mime", error) from error
     quota = permissions.quota
-    charge = None if quota is None else await _charge_quota(state.quotas, quota, dry_run=dry_run)
+    charge = None if quota is None else await _charge_quota(state.quotas, quota, count, dry_run=dry_run)
     try:
         yield injection
     except Exception:
@@ -105,11 +105,11 @@ def _reject(violation: Violation | None) -> None:
         raise FieldError("mime" if violation.field == "from" else violation.field, f"{text[0].upper()}{text[1:]}.", 403)
 
 
-async def _charge_quota(quotas: QuotaStore, quota: Quota, *, dry_run: bool) -> QuotaCharge | None:
+async def _charge_quota(quotas: QuotaStore, quota: Quota, count: int, *, dry_run: bool) -> QuotaCharge | None:
     try:
         if not dry_run:
-            return await quotas.charge(quota, 1)
-        exceeded_limit = (await quotas.usage(quota)).exceeded_limit(quota, 1)
+            return await quotas.charge(quota, count)
+        exceeded_limit = (await quotas.usage(quota)).exceeded_limit(quota, count)
     except QuotaExceeded as error:
         exceeded_limit = str(error)
     except (BrokerError, ConfigError) as error:

@@ -9,6 +9,7 @@ from typing import Annotated
 from fastapi import APIRouter, Form, Request
 from fastapi.responses import Response
 
+from mtaq.admin.submission import get_submission_queue
 from mtaq.console.pages.forms import format_error
 from mtaq.console.pages.traffic import join_sentences
 from mtaq.console.pages.undo import redirect_with_flash
@@ -51,7 +52,7 @@ async def send(
     subject: Annotated[str, Form(max_length=500)] = "",
     text: Annotated[str, Form(max_length=100_000)] = "",
 ) -> Response:
-    """Put a message into the outbox."""
+    """Queue the message from the form."""
     values = {"sender": sender, "recipient": recipient, "subject": subject, "text": text}
     if not recipient.strip():
         return await _render_compose_form(
@@ -62,7 +63,7 @@ async def send(
         email_message["Subject"], email_message["From"], email_message["To"] = subject, sender, recipient
         email_message.set_content(text)
         message = {"envelope": sender.strip(), "recipient": recipient.strip(), "mime": email_message.as_string()}
-        effect = await request.app.state.console.inject(message)
+        effect = await request.app.state.console.inject(message, peer=request.client)
     except FieldError as error:
         field = {"envelope": "sender", "recipient": "recipient"}.get(error.field, "")
         hint = " Enter an address like ann@example.com." if field else ""
@@ -73,9 +74,10 @@ async def send(
 
 
 async def _render_compose_form(request: Request, values: dict[str, str], errors: dict[str, str]) -> Response:
-    headline = Headline(
-        text="Send a message.", more=("The message goes directly to the outbox, bypassing your script.")
-    )
+    settings = request.app.state.console.settings_now
+    is_direct = get_submission_queue(settings) == settings.queues.rabbitmq_outbox
+    path = "directly to the outbox, bypassing your script" if is_direct else "to the inbox, for your script"
+    headline = Headline(text="Send a message.", more=f"The message goes {path}.")
     frame = await request.app.state.console.frame()
     status = 422 if errors else 200
     return render_page(request, "inject.html", frame, "queues", status, headline=headline, inputs=values, errors=errors)

@@ -1,25 +1,17 @@
-"""Queue operations for the console and API: inject, requeue dead letters and retry deferred mail."""
+"""Queue operations for the console and API: requeue dead letters and retry deferred mail."""
 
 from __future__ import annotations
 
-import asyncio
 import shlex
-
-import orjson
 
 from mtaq.admin.dead_letters import requeue_dead
 from mtaq.admin.flush import flush_deferred
-from mtaq.admin.inject import InvalidEnvelope, inject_message, prepare_injection
-from mtaq.console.auth.send_scope import check_send_scope
-from mtaq.console.auth.sender_permissions import enforce_sender_permissions
-from mtaq.console.auth.viewer import viewer
 from mtaq.console.formatting import spell_count
-from mtaq.console.mail.visibility import get_owner_name
 from mtaq.console.problems import FieldError
 from mtaq.console.schemas import Chip, Effect
 from mtaq.console.snapshot import ConsoleState
 from mtaq.deliver.delays.requeue import RequeueFilter
-from mtaq.model.errors import BadMessage, BrokerUnavailable
+from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.queue_message import BrokerState, ScannedMessage
 
 
@@ -31,42 +23,6 @@ def require_broker(state: ConsoleState) -> None:
     """
     if state.queues.broker.state is not BrokerState.UP:
         raise BrokerUnavailable(f"{state.broker_name()} is unavailable: {state.queues.last_error or 'not connected'}")
-
-
-async def inject(state: ConsoleState, message: dict[str, object], key: str, *, dry_run: bool) -> Effect:
-    """Publish *message* to the outbox.
-
-    *key* is an idempotency key: messages with the same caller, key and recipient are sent only once.
-
-    Raises:
-        FieldError: The message is invalid.
-        BrokerError: The message could not be queued.
-    """
-    caller = viewer.get()
-    is_restricted = "inject" not in caller.scopes
-    if is_restricted:
-        check_send_scope(message)
-    # A trusted caller's key in the JSON stays global, as it is for scripts that publish to the outbox.
-    is_key_scoped_to_caller = is_restricted if "idempotency-key" in message else bool(key)
-    if is_key_scoped_to_caller and caller.name:
-        message = message | {"idempotency-scope": get_owner_name(caller)}
-    if key:
-        message = {"idempotency-key": key} | message
-    outbox = state.settings.queues.rabbitmq_outbox
-    try:
-        injection = await asyncio.to_thread(prepare_injection, orjson.dumps(message), state.settings)
-    except InvalidEnvelope as error:
-        field_name, _, problem = str(error).partition(": ")
-        raise FieldError(field_name, problem) from error
-    except (BadMessage, TypeError) as error:  # an integer beyond 64 bits
-        field_name = str(error).partition(":")[0]
-        raise FieldError(field_name if field_name in message else "message", error) from error
-    async with enforce_sender_permissions(state, injection, dry_run=dry_run) as injection:
-        if not dry_run:
-            require_broker(state)
-            await inject_message(state.queues.broker, state.settings, injection, owner=get_owner_name(caller))
-    text = f"A message to {injection.recipient} {'would be' if dry_run else 'was'} queued in {outbox}."
-    return Effect(sentences=[Chip(text=text)], command="mtaq inject FILE", done=not dry_run, ids=[injection.message_id])
 
 
 async def requeue(state: ConsoleState, reason: str, limit: int | None, *, dry_run: bool) -> Effect:

@@ -1,0 +1,173 @@
+"""``POST /api/v1/inject`` on the embedded queue."""
+
+import contextlib
+import email
+import email.policy
+from types import SimpleNamespace
+
+import httpx
+import orjson
+import pytest
+
+from mtaq.client import connect
+from mtaq.config import load
+from mtaq.console.app import create_app
+from mtaq.console.console import Console
+from mtaq.model.copies import identify_body
+from mtaq.model.queue_message import INBOX_TYPE, QueueSpec
+from tests.support.patience import until
+from tests.unit.receive.fakes import event_log
+
+RAW = {"envelope": "me@example.org", "mime": "From: me@example.org\r\nSubject: hello\r\n\r\nit works\r\n"}
+
+
+@pytest.fixture
+async def start(tmp_path):
+    """Start a console with the given options, and create a token named "shop" with the ``send`` scope."""
+
+    async def start(*options):
+        address = f"embedded://{tmp_path}/queue"
+        directories = [f"--{name}-directory={tmp_path}" for name in ("data", "run")]
+        settings = load(path=None, environ={}, overrides=[*directories, f"--rabbitmq-address={address}", *options])
+        events = event_log()[0]
+        console = Console(settings, events)
+        await console.start()
+        stack.push_async_callback(console.stop)
+        broker = console._state.queues.broker
+        await until(lambda: broker.state.name == "UP")
+        await broker.declare([QueueSpec(name=name) for name in ("inbox", "outbox", "dead")])
+        transport = httpx.ASGITransport(create_app(console, events), client=("192.0.2.7", 4711))
+        http = await stack.enter_async_context(
+            httpx.AsyncClient(transport=transport, base_url="http://localhost/api/v1")
+        )
+        token = (await http.post("tokens", json={"name": "shop", "scopes": ["send"]})).json()["token"]
+
+        async def inject(message, **headers):
+            return await http.post("inject", json=message, headers={"Authorization": f"Bearer {token}", **headers})
+
+        async def scan(queue):
+            messages = []
+            await broker.scan(queue, messages.append)
+            return messages
+
+        return SimpleNamespace(http=http, inject=inject, scan=scan, address=address, console=console)
+
+    async with contextlib.AsyncExitStack() as stack:
+        yield start
+
+
+def parse(queue_message):
+    return email.message_from_string(orjson.loads(queue_message.body)["mime"], policy=email.policy.default)
+
+
+async def test_missing_date_and_message_id_are_added(start):
+    api = await start()
+    await api.inject(RAW | {"recipient": "you@example.com", "envelope": "me@bücher.example"})
+    [mail] = map(parse, await api.scan("outbox"))
+    assert mail["Date"].datetime is not None
+    assert mail["Message-ID"].endswith("@xn--bcher-kva.example>")
+    assert (mail["Subject"], mail.get_content()) == ("hello", "it works\r\n")
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        {"mime": "date: Sun, 01 Mar 2026 12:00:00 +0000\r\nMessage-Id: <1@example.org>\r\n\r\nx"},
+        {"mime": "DKIM-Signature: v=1; h=from:date:message-id; b=x\r\n\r\nx"},
+        {"mime": "Subject: x\r\n\r\nx", "headers": {"prepend": {"date": "x"}, "append": {"Message-ID": "<1@x>"}}},
+        {"mime": {"text": "x"}},
+    ],
+    ids=["present", "signed as absent", "added by edits", "composed at delivery"],
+)
+async def test_content_that_needs_no_headers_is_unchanged(start, message):
+    api = await start()
+    await api.inject(RAW | message | {"recipient": "you@example.com"})
+    assert [orjson.loads(each.body)["mime"] for each in await api.scan("outbox")] == [message["mime"]]
+
+
+async def test_each_of_a_thousand_recipients_gets_one_copy(start):
+    api = await start()
+    recipients = [f"p{number}@example.com" for number in range(1000)]
+    responses = [await api.inject(RAW | {"recipients": recipients}, **{"Idempotency-Key": "k"}) for _ in range(2)]
+    ids = responses[0].json()["ids"]
+    assert responses[1].json()["ids"] == ids
+    queued = await api.scan("outbox")
+    copies = [orjson.loads(each.body) for each in queued]
+    assert sorted((copy["message-id"], copy["recipient"]) for copy in copies) == sorted(
+        zip(ids, recipients, strict=True)
+    )
+    assert sorted(identify_body(each.publish_id, each.body).id for each in queued) == sorted(set(ids))
+    assert not any("recipients" in copy for copy in copies)  # recipients must not learn of each other
+    assert len({copy["mime"] for copy in copies}) == 1
+
+
+async def test_duplicate_recipients_get_one_copy_and_a_key_covers_several_requests(start):
+    api = await start()
+    for recipients in (["Ann <ann@example.com>", "ann@EXAMPLE.com"], ["bob@example.com"]):
+        response = await api.inject(RAW | {"recipients": recipients}, **{"Idempotency-Key": "k"})
+        assert len(response.json()["ids"]) == 1
+    assert len(await api.scan("outbox")) == 2
+
+
+async def test_invalid_recipients_queue_nothing(start):
+    api = await start()
+    for changes in (
+        {"recipients": []},
+        {"recipients": "ann@example.com"},
+        {"recipients": ["ann@example.com", "not an address"]},
+        {"recipients": ["ann@example.com", ""]},
+        {"recipients": ["ann@example.com", None]},
+        {"recipients": [f"p{number}@example.com" for number in range(1001)]},
+        {"recipients": ["ann@example.com"], "recipient": "bob@example.com"},
+        {"recipients": [f"p{number}@example.com" for number in range(1000)], "mime": "\r\n" + "x" * 300_000},
+    ):
+        response = await api.inject(RAW | changes)
+        assert (response.status_code, response.json()["field"]) == (422, "recipients")
+    assert await api.scan("outbox") == []
+
+
+async def test_recipients_stays_a_custom_property_beside_recipient(start):
+    api = await start()
+    await api.inject(RAW | {"recipient": "ann@example.com", "recipients": 250})
+    assert [orjson.loads(each.body)["recipients"] for each in await api.scan("outbox")] == [250]
+
+
+async def test_quota_counts_every_recipient(start):
+    api = await start()
+    assert (await api.http.post("sender-permissions", json={"token": "shop", "per_day": 3})).is_success
+    message = RAW | {"recipients": ["ann@example.com", "bob@example.com"]}
+    assert [(await api.inject(message)).status_code for _ in range(2)] == [202, 429]
+    assert len(await api.scan("outbox")) == 2
+
+
+async def test_inbox_script_reads_the_rendered_mail_and_the_true_client(start):
+    api = await start("--www-inject-queue=inbox")
+    mime = {"from": "me@example.org", "subject": "For {$recipient}", "html": "<p>{$sum}</p>"}
+    message = {"recipients": ["ann@example.com", "bob@example.com"], "mime": mime, "data": {"sum": "{$x}"}}
+    assert (await api.inject(message | {"http": {"authentication": "admin"}})).status_code == 202
+    assert await api.scan("outbox") == []
+    assert [each.type for each in await api.scan("inbox")] == [INBOX_TYPE] * 2
+    async with connect(api.address) as queues:
+        messages = queues.consume("inbox")
+        for _ in range(2):
+            async with await anext(messages) as received:
+                assert received["http"] == {"authentication": "shop", "remote-ip": "192.0.2.7", "remote-port": 4711}
+                assert received["extracted"]["subject"] == received.email()["Subject"] == f"For {received.recipient}"
+                assert (received.text.strip(), "data" in received) == ("{$x}", False)
+
+
+async def test_large_mail_is_stored_once_and_stays_readable(start, tmp_path):
+    (tmp_path / "store").mkdir()
+    (tmp_path / "store" / ".mtaq-store").touch()
+    storage = f"dir://{tmp_path}/store"
+    api = await start("--www-inject-queue=inbox", f"--storage-address={storage}")
+    text = "0123456789\r\n" * 30_000
+    message = {"recipients": [f"p{number}@example.com" for number in range(800)], "mime": f"Subject: x\r\n\r\n{text}"}
+    response = await api.inject(message)
+    assert response.status_code == 202, response.text
+    assert len({orjson.loads(each.body)["key"] for each in await api.scan("inbox")}) == 1
+    async with connect(api.address, storage=storage) as queues, await anext(queues.consume("inbox")) as received:
+        assert received.text == text
+        assert received.email()["Message-ID"]
+        received.content = b"Content-Type: text/html\r\n\r\n<p>new</p><blockquote>old</blockquote>"
+        assert (received.reply_text, received.attachments) == ("new", [])
