@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from mtaq.broker.port import Broker
 from mtaq.localdb.quotas import QuotaCharge
+from mtaq.mime.extract import extract_shared_fields
 from mtaq.mime.headers import body_start, find_special_headers
 from mtaq.mime.tidy import HIDDEN_HEADERS, remove_hidden_headers
 from mtaq.model.codec import STORED_PROPERTIES, stored_properties
@@ -370,7 +371,9 @@ class Intake:
         REJECTED.labels(str(reply.code)).inc()
         fields = message_log_fields(message, context)
         fields |= {"reply_code": reply.code, "enhanced_code": reply.status, "reason": rejection.reason}
-        self._events.write(MESSAGE_REFUSED, **fields)
+        is_parsed = context.policy.options.smtp_parse != "none"
+        headers = extract_shared_fields(message.content, "") if is_parsed else {}
+        self._events.write(MESSAGE_REFUSED, EventDetail(subject=headers.get("subject")), **fields)
         self._rejected_mail_saver.save(message, rejection)
         return reply
 

@@ -19,7 +19,7 @@ from jsonschema import Draft202012Validator
 
 from tests.support.checking import Checking, Client, inbox, running_checks
 from tests.support.dkim_signer import Key, ed25519_key, record, rsa_key, signed
-from tests.support.instance import ROOT, free_port
+from tests.support.instance import ROOT, free_port, wait_until
 from tests.support.patience import PATIENCE_S
 from tests.support.received import example
 from tests.support.spam_servers import GTUBE, RSPAMD, SPAMD, running_rspamd, running_spamd
@@ -220,8 +220,11 @@ def test_the_block_of_the_guide(tmp_path: Path) -> None:
     """The configuration in the guide works as it stands: checked, refused for DMARC, and told."""
     options = example("inbound-checks.md", "smtp-auth-results", {})
     assert options["smtp-check-reject"] == "dmarc"
-    with running(tmp_path, **{key.replace("-", "_"): value for key, value in options.items()}) as relay:
+    wanted = {key.replace("-", "_"): value for key, value in options.items()}
+    with running(tmp_path, smtp_parse="headers", **wanted) as relay:
         assert hand_over(relay, BAD).startswith("550 5.7.1")
+        history = tmp_path / "data" / "history"
+        wait_until(lambda: any(b'"lunch on Friday"' in file.read_bytes() for file in history.glob("*")), "the subject")
         assert hand_over(relay, GOOD).startswith("250")
         assert names(taken(relay, "inbox"))[:2] == ["Authentication-Results", "Received"]
 
