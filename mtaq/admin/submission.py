@@ -41,7 +41,7 @@ def get_submission_queue(settings: Settings) -> str:
     return inbox or settings.queues.rabbitmq_outbox
 
 
-class Submission:
+class ApiSubmission:
     """One copy of a validated message for each recipient.
 
     Args:

@@ -8,7 +8,7 @@ from typing import Any
 import orjson
 
 from mtaq.admin.inject import InvalidEnvelope, prepare_injection
-from mtaq.admin.submission import Submission, get_submission_queue
+from mtaq.admin.submission import ApiSubmission, get_submission_queue
 from mtaq.config import Settings
 from mtaq.console.auth.send_scope import check_send_scope
 from mtaq.console.auth.sender_permissions import enforce_sender_permissions
@@ -59,7 +59,7 @@ async def submit(
         first = await asyncio.to_thread(prepare_injection, _encode(message), settings)
         recipients = recipients or [first.recipient]
         async with enforce_sender_permissions(state, first, dry_run=dry_run, count=len(recipients)) as first:
-            submission = Submission(first, recipients, client, settings)
+            submission = ApiSubmission(first, recipients, client, settings)
             await asyncio.to_thread(submission.prepare)
             if not dry_run:
                 require_broker(state)
