@@ -272,6 +272,10 @@ class ReceiveOptions:
         doc="Checks that reject a message: `spf` (result `fail`: `550 5.7.23`), `dmarc` (failure under a reject "
             "policy: `550 5.7.1`) and `spam` (over the threshold: `550 5.7.1`). Authenticated clients are exempt "
             "from `spf` and `dmarc`.")
+    smtp_check_exempt_range: IpRanges = option(
+        parse_ranges, "", unit="networks, `;`", per_port=True, reload=True, example="127.0.0.0/8;172.16.0.0/12",
+        doc="Clients that are exempt from `spf` and `dmarc` rejections without authentication, such as your own "
+            "applications.")
     smtp_auth_results: tuple[RecipientClass, ...] = option(
         auth_results, "", unit="keywords, `,`", per_port=True, reload=True, rfc="RFC 8601 §2", example="local",
         doc="Add an Authentication-Results header for `local` recipients, `nonlocal` recipients or both. Incoming "

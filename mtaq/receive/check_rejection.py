@@ -1,8 +1,8 @@
 """Reject messages that fail SPF, DMARC or spam checks (``smtp-check-reject``).
 
-Only definite failures are rejected, never ``temperror``. Authenticated users are exempt from SPF and DMARC, but not
-from the spam check, because accounts can be compromised. Rspamd's ``soft reject``, which its greylisting and
-rate limits use, defers the message unless another check rejects it.
+Only definite failures are rejected, never ``temperror``. Authenticated users and ``smtp-check-exempt-range`` are exempt
+from SPF and DMARC, but not from the spam check, because they can be compromised. Rspamd's ``soft reject``, which its
+greylisting and rate limits use, defers the message unless another check rejects it.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 
 from mtaq.config.message_checks import RejectingCheck
+from mtaq.config.ranges import IpRanges
 from mtaq.mailauth.dmarc import DmarcResult
 from mtaq.mailauth.origin import Origin
 from mtaq.mailauth.spam import SpamResult
@@ -20,15 +21,16 @@ from mtaq.smtp import codes
 
 _is_domain_name = re.compile(r"(?=.{1,253}\Z)[a-z0-9_-]{1,63}(?:\.[a-z0-9_-]{1,63})*", re.IGNORECASE).fullmatch
 
-_CHECKS_SKIPPED_IF_AUTHENTICATED = frozenset(("spf", "dmarc"))
+_SENDER_CHECKS = frozenset(("spf", "dmarc"))
 
 
 def find_check_rejection(
-    report: CheckReport, enforced_checks: tuple[RejectingCheck, ...], origin: Origin
+    report: CheckReport, enforced_checks: tuple[RejectingCheck, ...], origin: Origin, exempt: IpRanges | None = None
 ) -> tuple[Reply, str] | None:
     """Return the SMTP reply and the reason to log, or ``None`` if the message passes."""
+    is_exempt = origin.user is not None or bool(exempt and origin.client_ip and exempt.contains(origin.client_ip))
     for check in enforced_checks:
-        if check in _CHECKS_SKIPPED_IF_AUTHENTICATED and origin.user is not None:
+        if check in _SENDER_CHECKS and is_exempt:
             continue
         rejection = _find_rejection(report.results.get(check))
         if rejection is not None:

@@ -47,7 +47,8 @@ async def run_checks(message: ReceivedMessage, context: SessionContext, runner: 
         message.content, origin, options.smtp_check, spam=policy.spam, stored=message.stored
     )
     message.properties["checks"] = report.to_json()
-    if (rejection := find_check_rejection(report, options.smtp_check_reject, origin)) is not None:
+    rejection = find_check_rejection(report, options.smtp_check_reject, origin, options.smtp_check_exempt_range)
+    if rejection is not None:
         reply, reason = rejection
         raise MessageRejected(reply, stage="check", reason=reason)
 

@@ -227,6 +227,8 @@ def test_the_block_of_the_guide(tmp_path: Path) -> None:
         wait_until(lambda: any(b'"lunch on Friday"' in file.read_bytes() for file in history.glob("*")), "the subject")
         assert hand_over(relay, GOOD).startswith("250")
         assert names(taken(relay, "inbox"))[:2] == ["Authentication-Results", "Received"]
+        assert hand_over(relay, "172.18.0.1").startswith("250")  # an application on Docker's network
+        assert taken(relay, "inbox")["checks"][-1]["dmarc"] == "fail"
 
 
 @pytest.mark.peers

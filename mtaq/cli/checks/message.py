@@ -89,7 +89,7 @@ def _check_message(args: argparse.Namespace) -> int:
         received_at=utc_now(),
     )
     report = run_in_loop(_run_checks(content, origin, settings, options))
-    rejection = find_check_rejection(report, options.smtp_check_reject, origin)
+    rejection = find_check_rejection(report, options.smtp_check_reject, origin, options.smtp_check_exempt_range)
     reply = None if rejection is None else str(rejection[0])
     if args.json:
         print(json.dumps({"checks": report.to_json(), "reply": reply}, indent=2, ensure_ascii=False))
