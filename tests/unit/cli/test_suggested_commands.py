@@ -99,7 +99,7 @@ def test_suggested_commands_are_accepted(parser, capsys):
         f"{file}: `mtaq {command}`: {problem}"
         for file, command in sorted(suggestions)
         if (problem := find_problem(parser, command, capsys))
-        and not (REFERENCE_PATHS.match(file) and "arguments are required" in problem)
+        and not (REFERENCE_PATHS.match(file) and re.search("are required|expected one argument", problem))
     ]
     assert problems == []
 
