@@ -66,7 +66,7 @@ async def connect_with_retry(broker: Broker, events: EventLog, outage: OutageLog
 
 
 class BrokerHealth:
-    """Broker health for inbound SMTP: DOWN until the queues are declared, SILENT while nothing is confirmed.
+    """Broker health for a worker: DOWN until the queues are declared, SILENT while nothing is confirmed.
 
     An open connection is not enough, because a quorum queue without a majority accepts publishes but never confirms
     them. Health is therefore based on the last confirm, with a probe when there is no traffic.

@@ -148,6 +148,9 @@ class Broker(Protocol):
     async def inspect(self, queue: str) -> QueueDepth | None:
         """Like ``depths``, but also find out what the consumers of *queue* hold. This can take a few seconds."""
 
+    def describe_consumer_failure(self, queue: str) -> str:
+        """Return why this process gets no messages from *queue* although the broker is up, or an empty string."""
+
     async def members(self, queues: Sequence[str]) -> Mapping[str, frozenset[str]]:
         """Return the cluster nodes that replicate each queue, including nodes that are down.
 

@@ -248,7 +248,7 @@ class Console:
         return list(collect_metrics(self._state, self._health, int(time.time())))
 
     def is_ready(self, now: int) -> bool:
-        """Return whether mail workers are reporting and all of them are connected to the broker."""
+        """Return whether mail workers are reporting and all of them can handle mail."""
         workers = self._state.workers(now)
         return bool(workers) and all(process.broker == "up" for process in workers)
 

@@ -36,6 +36,7 @@ class Cluster:
         self._settings = settings
         self._broker = broker
         self._events = events
+        self._shares = shares
         self.database = SharedDatabase(settings.database_address, events)
         self._lease = Lease(self.database, instance=instance, role="deliver", broker=broker, exchange=exchange)
         self.journal = SharedJournal(
@@ -45,6 +46,11 @@ class Cluster:
         self._share_agent = ShareAgent(
             shares, self.database, self._lease, events, run_directory=run_directory, data_directory=data_directory
         )
+
+    @property
+    def has_share(self) -> bool:
+        """Whether this host has a share of the delivery limits, or can borrow one. It sends nothing otherwise."""
+        return bool(self._shares.table.partitions) or self._shares.is_synced
 
     async def join(self) -> ClusterHosts | None:
         """Join the cluster. Return its hosts, or ``None`` if the embedded queue limits the relay to this one."""

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from mtaq.broker.health import connect_with_retry
+from mtaq.broker.health import BrokerHealth, connect_with_retry
 from mtaq.broker.port import Broker
 from mtaq.broker.setup import POST_DECLARE_DELAY_S, create_broker, is_embedded
 from mtaq.cluster.database import is_clustered
@@ -61,6 +61,7 @@ class DeliveryWorker:
         self._settings = settings
         self._events = events
         self._broker = create_broker(settings, f"deliver {number}", settle_within_s=MAX_ACK_DELAY_S)
+        self._broker_health = BrokerHealth(self._broker)
         self._state = create_state(settings, self._broker, events, for_delivery=True)
         self._hostnames = Hostnames(self._state)
         self._exit_stack = stack = AsyncExitStack()
@@ -109,7 +110,16 @@ class DeliveryWorker:
     @property
     def broker_state(self) -> BrokerState:
         """The state of the broker connection."""
-        return self._broker.state if self._service is not None else BrokerState.DOWN
+        state = self._broker.state if self._service is not None else BrokerState.DOWN
+        return self._broker_health.state if state is BrokerState.UP else state
+
+    def describe_obstacle(self) -> str:
+        """Return why this worker cannot deliver although its broker is up, or an empty string."""
+        if self._journal.state is BrokerState.DOWN and not (self._cluster and self._cluster.journal.is_writable):
+            return "the journal cannot be written"
+        if self._cluster is not None and not self._cluster.has_share:
+            return "this host cannot get its share of the delivery limits from PostgreSQL"
+        return self._broker.describe_consumer_failure(self._settings.queues.rabbitmq_outbox)
 
     async def start(self) -> None:
         """Open the local journal and idempotency key store."""
@@ -193,9 +203,15 @@ class DeliveryWorker:
         stack.push_async_callback(requeuer.stop)
         if hosts is not None:
             hosts.on_available = requeuer.request_sweep
+        tasks = await stack.enter_async_context(BackgroundTasks(self._events))
         if self._store is not None and settings.storage.storage_policy != "none" and self._is_first_worker:
-            tasks = await stack.enter_async_context(BackgroundTasks(self._events))
             tasks.start(sweep_store(self._store, self._broker, settings, self._events))
+        tasks.keep_running(self._watch_broker)
+
+    async def _watch_broker(self) -> None:
+        """Probe for confirms. Delivery does not wait for this, since only delivering can clear a resource alarm."""
+        await self._broker_health.open()
+        await self._broker_health.watch()
 
     def _may_bounce(self, properties: Mapping[str, Any]) -> bool:
         bounces_all_mail = self._settings.deliver.dsn_untrusted and not self._settings.uses_default_dsn_queue

@@ -144,8 +144,10 @@ class QueueDelivery(Protocol):
         """Return the message to its queue for redelivery."""
 
 
-#: What a worker reports instead of a ``BrokerState`` while only the rule database keeps it from starting.
+#: What a worker reports instead of a ``BrokerState`` while only the database keeps it from starting.
 WAITING_FOR_DATABASE = "waiting-for-database"
+#: What a worker reports instead of ``up`` if it cannot deliver. An incident with the same name has the reason.
+STALLED = "stalled"
 
 
 class BrokerState(enum.Enum):

@@ -113,6 +113,10 @@ class ReceiveWorker:
         """The state of the broker connection."""
         return self._broker_health.state
 
+    def describe_obstacle(self) -> str:
+        """Return an empty string, since only the broker can keep the SMTP server from accepting any mail."""
+        return ""
+
     async def start(self) -> None:
         """Load certificates, hooks and authentication backends. The ports open once the queues are ready."""
         settings, queues = self._settings, self._settings.queues

@@ -95,8 +95,8 @@ class Worker:
 
     @property
     def ready(self) -> bool:
-        """Whether the worker is running and its broker is available."""
-        return bool(self.last_report.get("ready"))
+        """Whether the worker has recently reported that it can handle mail."""
+        return bool(self.last_report.get("ready")) and time.monotonic() - self.reported_at <= SILENT_AFTER_S
 
     @property
     def handles_mail(self) -> bool:
@@ -164,7 +164,7 @@ class Supervisor:
 
     @property
     def ready(self) -> bool:
-        """Whether all mail workers are running and connected to the broker."""
+        """Whether all mail workers can handle mail."""
         return not self._stopping.is_set() and all(worker.ready for worker in self.workers if worker.handles_mail)
 
     def report(self) -> dict[str, Any]:

@@ -25,15 +25,16 @@ from typing import TYPE_CHECKING, Any
 
 from mtaq.config import Settings, merge_live
 from mtaq.model.errors import BrokerError, ConfigError
-from mtaq.model.queue_message import WAITING_FOR_DATABASE, BrokerState
+from mtaq.model.queue_message import STALLED, WAITING_FOR_DATABASE, BrokerState
 from mtaq.net.control import ControlChannel
 from mtaq.net.frames import stream_stats
 from mtaq.net.listeners import Listener
 from mtaq.runtime import exits
 from mtaq.runtime.logs import open_log, start_history
 from mtaq.runtime.loop import run_in_loop
-from mtaq.telemetry.event_types import CONFIG_REFUSED, STATE_LOST
+from mtaq.telemetry.event_types import CLUSTER_LOST, CLUSTER_STATEMENT_FAILED, CONFIG_REFUSED, STATE_LOST
 from mtaq.telemetry.events import EventLog
+from mtaq.telemetry.incidents import Incident
 from mtaq.telemetry.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
 POLL_INTERVAL_S = 0.25
 #: The supervisor considers a worker unresponsive after missing several reports.
 REPORT_INTERVAL_S = 1.0
+_DATABASE_EVENTS = (STATE_LOST.name, CLUSTER_LOST.name, CLUSTER_STATEMENT_FAILED.name)
 
 
 def main() -> int:
@@ -126,7 +128,7 @@ async def run_worker(role: str, fd: int) -> None:
         tasks.start(
             stream_stats(
                 events, Path(settings.process.run_directory), f"{role} {startup_message['number']}",
-                lambda: {"broker": service.broker_state.value},
+                lambda: {"broker": build_report(service, events)["broker"]},
                 (lambda line: control_channel.send(frame=line)) if startup_message.get("relays_stats") else None,
             )
         )  # fmt: skip
@@ -218,11 +220,9 @@ async def watch_broker(
 
     last_state: BrokerState | None = None
     outage_log = OutageLog(events)
-    next_report_at = 0.0
     while True:
         state = service.broker_state
         if state is not last_state:
-            next_report_at = 0.0
             if state is BrokerState.UP:
                 outage_log.record_up(service.broker)
             elif last_state is not None and service.broker.failure_reason:
@@ -233,19 +233,24 @@ async def watch_broker(
                     "no publisher confirms: the cluster may have lost its quorum, or the host may be hung",
                 )
             last_state = state
-        if state is BrokerState.UP or time.monotonic() >= next_report_at:
-            incidents = events.incidents.snapshot()
-            # A service's state is down until the service has started, even if its broker is connected.
-            is_starting = state is BrokerState.DOWN and service.broker.state is not BrokerState.DOWN
-            lacks_rules = is_starting and any(incident.event == STATE_LOST.name for incident in incidents)
-            control_channel.send(
-                ready=state is BrokerState.UP,
-                broker=WAITING_FOR_DATABASE if lacks_rules else state.value,
-                incidents=incidents,
-            )
-            next_report_at = time.monotonic() + REPORT_INTERVAL_S
-        interval_s = REPORT_INTERVAL_S if state is BrokerState.UP else POLL_INTERVAL_S
+        report = build_report(service, events)
+        control_channel.send(**report)
+        interval_s = REPORT_INTERVAL_S if report["ready"] else POLL_INTERVAL_S
         await asyncio.sleep(interval_s - time.time() % interval_s)  # in step with the statistics, to save a wakeup
+
+
+def build_report(service: ReceiveWorker | DeliveryWorker, events: EventLog) -> dict[str, Any]:
+    """Return the worker's status for the supervisor. ``broker`` is ``up`` only if the worker can handle mail."""
+    state, incidents = service.broker_state, events.incidents.snapshot()
+    status: str = state.value
+    # A service's state is down until the service has started, even if its broker is connected.
+    is_starting = state is BrokerState.DOWN and service.broker.state is not BrokerState.DOWN
+    if is_starting and any(incident.event in _DATABASE_EVENTS for incident in incidents):
+        status = WAITING_FOR_DATABASE
+    elif state is BrokerState.UP and (obstacle := service.describe_obstacle()):
+        status = STALLED
+        incidents.append(Incident(STALLED, "", time.time(), time.time(), {"reason": obstacle}))
+    return {"ready": status == BrokerState.UP.value, "broker": status, "incidents": incidents}
 
 
 async def watch_peers(service: ReceiveWorker | DeliveryWorker, settings: Settings, events: EventLog, role: str) -> None:

@@ -192,6 +192,10 @@ class EmbeddedBroker:
         depth = await self._committer.execute(CountMessages(queue, include_unacked=True), timeout_s=_TIMEOUT_S)
         return depth if isinstance(depth, QueueDepth) else None
 
+    def describe_consumer_failure(self, queue: str) -> str:
+        """Return an empty string, since consumers fail only together with the embedded queue."""
+        return ""
+
     async def members(self, queues: Sequence[str]) -> Mapping[str, frozenset[str]]:
         """Return an empty result, since the embedded queue has no cluster nodes."""
         return {}

@@ -200,6 +200,10 @@ class RabbitMQBroker:
                 delayed[rung_number] = rung_depth.ready
         return replace(depth, delayed=delayed)
 
+    def describe_consumer_failure(self, queue: str) -> str:
+        """See ``Broker.describe_consumer_failure``."""
+        return next((consumer.describe_failure() for consumer in self._consumers if consumer.queue == queue), "")
+
     async def members(self, queues: Sequence[str]) -> Mapping[str, frozenset[str]]:
         """Return the nodes that replicate each quorum queue, if the management API is available."""
         address = replace(self._address, nodes=self._publish_link.nodes)  # the first configured node may be down

@@ -36,6 +36,8 @@ _MAX_PREFETCH = 2000
 
 _RETRY_DELAYS_S = (0.1, 0.5, 1.0, 2.0, 5.0)
 _CLOSE_TIMEOUT_S = 5.0
+#: A consumer has stalled if its prefetch window stays full for this long without a message being settled.
+STALL_AFTER_S = 300.0
 
 #: Larger bodies are decompressed in a thread, to avoid blocking the event loop.
 _MAX_INLINE_INFLATE_BYTES = 256 * 1024
@@ -119,6 +121,8 @@ class AckBatcher:
         self._pending_count = 0
         self._flush_timer: asyncio.TimerHandle | None = None
         self._unacked_count = 0
+        self._prefetch = prefetch
+        self._full_since: float | None = None
         self._draining = False
         self._closing = False
         self._state_changed = asyncio.Event()
@@ -147,6 +151,12 @@ class AckBatcher:
                 self._state_changed.set()
             elif self._flush_timer is None:
                 self._flush_timer = self._loop.call_later(self._settle_within_s, self._state_changed.set)
+
+    def poll_stalled(self) -> bool:
+        """Return whether nothing was settled since a call found the prefetch window full, ``STALL_AFTER_S`` ago."""
+        if self._full_since is None and self._unacked_count >= self._prefetch:
+            self._full_since = self._loop.time()
+        return self._full_since is not None and self._loop.time() - self._full_since >= STALL_AFTER_S
 
     def drain(self) -> None:
         """Close the channel once all deliveries are settled."""
@@ -178,7 +188,7 @@ class AckBatcher:
         if self._flush_timer is not None:
             self._flush_timer.cancel()
             self._flush_timer = None
-        self._pending_count = 0
+        self._pending_count, self._full_since = 0, None
         channel_number = self.channel.number
         for tag, requeue, multiple in self._ledger.drain():
             self._wire.write(
@@ -201,7 +211,7 @@ class RabbitMQConsumer:
         settle_within_s: float,
     ) -> None:
         self._link = link
-        self._queue = queue
+        self.queue = queue
         self._prefetch = min(prefetch, _MAX_PREFETCH)
         self._on_message = on_message
         self._limit_bytes = limit_bytes
@@ -211,8 +221,17 @@ class RabbitMQConsumer:
         self._inflate_tasks: set[asyncio.Task[None]] = set()
         self._stopping = False
         self._last_logged_error = ""
+        self._is_consuming = False
         self._wakeup = asyncio.Event()  # set on stop, broker cancellation or channel close
         self._task = asyncio.create_task(self._run())
+
+    def describe_failure(self) -> str:
+        """See ``Broker.describe_consumer_failure``."""
+        if not self._is_consuming:
+            return self._last_logged_error or f"not consuming {self.queue} yet"
+        if self._acks is not None and self._acks.poll_stalled():
+            return f"none of the {self._prefetch} messages in progress has finished for {STALL_AFTER_S:g} s"
+        return ""
 
     async def stop(self) -> None:
         """Stop consuming; delivered messages can still be acknowledged."""
@@ -248,8 +267,9 @@ class RabbitMQConsumer:
         while not self._stopping:
             try:
                 await self._start_consuming()
-                failure_count, self._last_logged_error = 0, ""
+                failure_count, self._last_logged_error, self._is_consuming = 0, "", True
                 await self._wait()
+                self._is_consuming = False
                 self._log_cancellation(self._acks)
             except BrokerUnavailable as error:
                 failure_count += 1
@@ -258,7 +278,7 @@ class RabbitMQConsumer:
                     _LOG.warning("%s; retrying", error)
             except Exception as error:  # the consumer must not die silently
                 failure_count += 1
-                report_error(f"error while consuming {self._queue}", error)
+                report_error(f"error while consuming {self.queue}", error)
             if not self._stopping:
                 await self._close_channel()
                 await self._wait(_RETRY_DELAYS_S[min(failure_count, len(_RETRY_DELAYS_S) - 1)])
@@ -274,11 +294,11 @@ class RabbitMQConsumer:
 
         channel.closing.add_done_callback(lambda _: wakeup.set())
         channel.on_consumer_cancel_callbacks.add(lambda _: wakeup.set())
-        with translate_errors(f"cannot consume {self._queue}"):
+        with translate_errors(f"cannot consume {self.queue}"):
             async with acks.rpc_timeout(RPC_TIMEOUT_S):
                 await channel.basic_qos(prefetch_count=self._prefetch)
                 wire.set_handler(channel.number, DeliveryAssembler(functools.partial(self._receive, acks)).handle_frame)
-                await channel.basic_consume(self._queue, _ignore_delivery, consumer_tag=self._consumer_tag)
+                await channel.basic_consume(self.queue, _ignore_delivery, consumer_tag=self._consumer_tag)
 
     def _log_cancellation(self, acks: AckBatcher | None) -> None:
         """Log why the broker cancelled the consumer, unless we stopped or the connection was lost."""
@@ -293,7 +313,7 @@ class RabbitMQConsumer:
             reason = str(error)
         _LOG.warning(
             "consuming %s was cancelled by the broker: %s. Resuming; unacknowledged messages will be redelivered",
-            self._queue,
+            self.queue,
             reason,
         )
 
@@ -315,7 +335,7 @@ class RabbitMQConsumer:
         self, acks: AckBatcher, delivery_tag: int, redelivered: bool, properties: ContentProperties, body: bytes
     ) -> None:
         acks.track_delivery()
-        message = RabbitMQMessage(acks, self._queue, delivery_tag, redelivered, properties, body)
+        message = RabbitMQMessage(acks, self.queue, delivery_tag, redelivered, properties, body)
         if properties.content_encoding != GZIP:
             self._dispatch(message)
         elif len(body) <= _MAX_INLINE_INFLATE_BYTES:
@@ -337,7 +357,7 @@ class RabbitMQConsumer:
         try:
             self._on_message(message)
         except Exception as error:  # a callback bug must not stop the consumer
-            report_error(f"error while handling a message from {self._queue}", error)
+            report_error(f"error while handling a message from {self.queue}", error)
 
 
 async def _ignore_delivery(_message: DeliveredMessage) -> None:

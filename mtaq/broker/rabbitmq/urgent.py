@@ -83,11 +83,16 @@ class UrgentFirstConsumer:
         self._link = link
         self._urgent_queues = urgent_queues
         self._create_consumer = create_consumer
-        self._queue = queue
+        self.queue = queue
         self._prefetch = prefetch
         self._on_message = on_message
         self._consumers: list[RabbitMQConsumer] = []
         self._task = asyncio.create_task(self._run())
+
+    def describe_failure(self) -> str:
+        """See ``Broker.describe_consumer_failure``. Only the normal queue counts."""
+        failures = (consumer.describe_failure() for consumer in self._consumers if consumer.queue == self.queue)
+        return next(failures, f"not consuming {self.queue} yet")
 
     async def stop(self) -> None:
         """Stop consuming; delivered messages can still be acknowledged."""
@@ -109,27 +114,27 @@ class UrgentFirstConsumer:
         has_urgent_queue = await self._check_urgent_queue()
         if has_urgent_queue:
             self._consumers.append(
-                self._create_consumer(urgent_queue(self._queue), urgent_prefetch, self._receive_urgent)
+                self._create_consumer(urgent_queue(self.queue), urgent_prefetch, self._receive_urgent)
             )
         normal_prefetch = max(1, self._prefetch - urgent_prefetch) if has_urgent_queue else self._prefetch
-        self._consumers.append(self._create_consumer(self._queue, normal_prefetch, self._on_message))
+        self._consumers.append(self._create_consumer(self.queue, normal_prefetch, self._on_message))
         while has_urgent_queue is False:
             await asyncio.sleep(RECHECK_INTERVAL_S)
             has_urgent_queue = await self._check_urgent_queue()
             if has_urgent_queue:
                 self._consumers.append(
-                    self._create_consumer(urgent_queue(self._queue), urgent_prefetch, self._receive_urgent)
+                    self._create_consumer(urgent_queue(self.queue), urgent_prefetch, self._receive_urgent)
                 )
 
     async def _check_urgent_queue(self) -> bool | None:
         while True:
             try:
                 await self._link.open()
-                return await self._urgent_queues.exists_for(self._queue)
+                return await self._urgent_queues.exists_for(self.queue)
             except BrokerUnavailable:
                 pass
             except Exception as error:  # the consumer must not die silently
-                report_error(f"error while checking the urgent queue of {self._queue}", error)
+                report_error(f"error while checking the urgent queue of {self.queue}", error)
             await asyncio.sleep(_RETRY_DELAY_S)
 
     def _receive_urgent(self, delivery: QueueDelivery) -> None:

@@ -8,7 +8,7 @@ from mtaq.broker.setup import is_embedded
 from mtaq.diagnostics.finding import ERROR, WARNING
 from mtaq.diagnostics.health.observation import Observation
 from mtaq.diagnostics.health.problem import Problem, as_sentence
-from mtaq.model.queue_message import WAITING_FOR_DATABASE
+from mtaq.model.queue_message import STALLED, WAITING_FOR_DATABASE
 
 _ROLE_NAMES = {"receive": "SMTP server worker", "deliver": "Delivery worker"}
 _BROKER_STATES = {"blocked": "is blocking publishers", "silent": "is not confirming messages"}
@@ -50,13 +50,17 @@ def check_processes(observation: Observation) -> Iterator[Problem]:
         elif worker.state == "stopped":
             fix = "See `worker.died` in the log for the reason. mtaq keeps restarting it."
             yield Problem(rule=rule, severity=ERROR, title=f"{name} has stopped", fix=fix)
+        elif worker.state == "running" and worker.broker == STALLED and processes.latest("journal.lost") is None:
+            text = as_sentence(incident.reason) if (incident := processes.latest(STALLED)) else ""
+            fix = "See the errors and warnings in the log. Delivery resumes by itself once the cause is gone."
+            yield Problem(rule=rule, severity=ERROR, title=f"{name} cannot deliver mail", text=text, fix=fix)
 
 
 def check_broker(observation: Observation) -> Iterator[Problem]:
     """Report a broker outage that the workers or the health probe have noticed."""
     workers, error = observation.processes.workers, observation.queues.error
     states = [worker.broker for worker in workers if worker.state == "running"]
-    failing_states = [state for state in states if state not in ("up", WAITING_FOR_DATABASE)]
+    failing_states = [state for state in states if state not in ("up", WAITING_FOR_DATABASE, STALLED)]
     incident = observation.processes.latest("broker.lost")
     if uses_embedded_queue := is_embedded(observation.settings):
         name, fix = "The embedded queue", "Check the free space and permissions of the directory in rabbitmq-address."

@@ -22,7 +22,7 @@ class WorkerHealth(NamedTuple):
 
     Attributes:
         state: ``silent`` means that it has stopped reporting, ``stopped`` that it is waiting to be restarted.
-        broker: A ``BrokerState`` value, ``WAITING_FOR_DATABASE``, or ``None`` before the first report.
+        broker: A ``BrokerState`` value, ``WAITING_FOR_DATABASE``, ``STALLED``, or ``None`` before the first report.
     """
 
     role: str
