@@ -6,6 +6,7 @@ import functools
 from collections.abc import Callable
 
 from mtaq.broker.port import Broker
+from mtaq.deliver.claimed import RETURNED_RESULT_REASON
 from mtaq.model.errors import BadMessage, UnconfirmedPublish
 from mtaq.model.queue_message import (
     OUTBOX_TYPE,
@@ -47,7 +48,8 @@ async def requeue_dead(
             if origin_queue not in destinations:
                 destinations.append(origin_queue)
             return None
-        if (origin_queue == outbox and message.type in NON_MAIL_TYPES) or not should_requeue(message):
+        is_result = message.type in NON_MAIL_TYPES or is_returned_result(message)
+        if (origin_queue == outbox and is_result) or not should_requeue(message):
             return None
         selected_count += 1
         return None if dry_run else _copy_for_requeue(message)
@@ -69,6 +71,11 @@ async def requeue_dead(
             total_counts.rejected + result.rejected,
         )
     return total_counts
+
+
+def is_returned_result(message: ScannedMessage) -> bool:
+    """Return whether a dead letter is a result that came back to the outbox, and would be dead-lettered again."""
+    return str(message.headers.get("reason")).startswith(RETURNED_RESULT_REASON)
 
 
 def _copy_for_requeue(message: ScannedMessage) -> QueueMessage:

@@ -78,6 +78,7 @@ def _collect_facts(mail: QueuedMail, author: str) -> Iterator[tuple[str, object]
     yield "author", author
     yield "to", mail.recipient
     yield "id", mail.id
+    yield "copy id", mail.copy_id if mail.copy_id != mail.id else None
     connection = properties.get("connection")
     client_ip = connection.get("remote-ip") if isinstance(connection, dict) else None
     yield "received", " from ".join(str(part) for part in (properties.get("received"), client_ip) if part)

@@ -1,162 +1,150 @@
 """Resend messages that were delivered, have failed or were dead-lettered.
 
-A message can only be resent while a queue still has a copy. A dead letter returns to its original queue. A result that
-includes the content (``keepmime``), or a copy in an archive queue, becomes a new message with a new ID, because
-delivery would discard the old ID as a duplicate.
+A message can only be resent while a queue still has its content. A dead letter returns to its original queue. A result
+that includes the content (``keepmime``), or a copy in an archive queue, becomes a new message with a new lifetime and a
+new ID, whose parent is the old copy.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import orjson
 
 from mtaq.admin.dead_letters import requeue_dead
-from mtaq.admin.inject import Injection, inject_message, new_message_id, prepare_injection
+from mtaq.admin.inject import Injection, inject_message, prepare_injection
+from mtaq.admin.resend_search import Copy, CopySearch
 from mtaq.broker.port import Broker
-from mtaq.broker.setup import archive_queues
 from mtaq.config import Settings
 from mtaq.deliver.delays.requeue import QueuedMail
 from mtaq.model.codec import is_stored
-from mtaq.model.errors import BadMessage, ContentLost, StoreUnavailable, UnconfirmedPublish
+from mtaq.model.errors import BadMessage, ContentLost, StoreUnavailable
 from mtaq.model.queue_message import INBOX_TYPE, ScannedMessage
 from mtaq.model.stored_key import parse_key
 from mtaq.store.content import open_message_store
 
-#: How many messages of each queue are searched, oldest first.
-MAX_SCANNED_MESSAGES = 20_000
-#: Total size of the messages held in memory at once.
-MAX_BATCH_BYTES = 32_000_000
-
 _STILL_QUEUED_REASON = "the message is still queued. To retry a deferred message now, use `mtaq flush --id ID`"
-_CONTENT_GONE_REASON = (
-    "the content is gone. Content is kept only in archive queues and in results with `keepmime`, "
-    "until they are consumed"
-)
 #: Properties that describe the original delivery and must not carry over.
-_STALE_PROPERTIES = ("results", "nextattempt", "delayed", "maxdelivertime", "idempotency-key", "extracted", "refused")
+_STALE_PROPERTIES = (
+    "message-id", "parent-copy-id", "results", "seen", "nextattempt", "delayed", "maxdelivertime", "idempotency-key",
+    "extracted", "refused",
+)  # fmt: skip
 
 
 class ResendResult(NamedTuple):
-    """The outcome of resending one message.
+    """The outcome of resending one copy.
 
     Attributes:
-        id: The original message ID.
+        id: The ID that was asked for.
         new_id: The ID it was resent under (a dead letter keeps its ID); empty if it was not resent.
         note: Why it was not resent, or how it differs from the original; may be empty.
+        copy_id: The original's copy ID; empty, like *recipient*, if nothing is known about *id*.
+        is_skipped: Whether it was left out on purpose, so that its recipient does not get it twice.
     """
 
     id: str
     new_id: str = ""
     note: str = ""
+    copy_id: str = ""
+    recipient: str = ""
+    is_skipped: bool = False
 
 
 async def resend_messages(
-    broker: Broker, settings: Settings, ids: Iterable[str], *, unfinished: Collection[str] = (), dry_run: bool = False
+    broker: Broker,
+    settings: Settings,
+    ids: Iterable[str],
+    known_copies: Iterable[Copy] = (),
+    *,
+    only_known: bool = False,
+    dry_run: bool = False,
 ) -> list[ResendResult]:
-    """Resend the messages with the given IDs where possible.
+    """Resend the copies with the given copy IDs or message IDs where possible; see ``choose_copies``.
 
     Args:
-        unfinished: IDs without a final delivery status. These are resent only if they are dead letters.
+        known_copies: The copies that the history has for these IDs, oldest first.
+        only_known: Ignore any other copies in the queues.
         dry_run: Only report what would happen.
 
     Raises:
         BrokerUnavailable: The connection was lost. Messages published before that will be sent.
     """
-    queues = settings.queues
-    reasons_by_pending_id = dict.fromkeys(ids, "")  # ID -> why it could not be resent so far
-    results = await _requeue_dead_letters(broker, settings, reasons_by_pending_id, dry_run=dry_run)
-    results += [
-        ResendResult(id, note=_STILL_QUEUED_REASON)
-        for id in unfinished
-        if reasons_by_pending_id.pop(id, None) is not None
-    ]
-    result_queues = (queues.rabbitmq_results, queues.rabbitmq_failure, queues.rabbitmq_success)
-    truncated_queues = []
-    for queue in dict.fromkeys(filter(None, (*result_queues, *archive_queues(settings)))):
-        if not reasons_by_pending_id:
-            break
-        try:
-            copies, scanned_count = await _find_copies(broker, queue, reasons_by_pending_id)
-        except UnconfirmedPublish:  # the queue does not exist
+    search = CopySearch(ids, known_copies, only_known=only_known)
+    await search.scan(broker, settings)
+    chosen = {copy: id for id, copies in search.copies_by_id.items() for copy in choose_copies(copies)}
+    dead_letters = {copy: id for copy, id in chosen.items() if copy.is_dead_letter}
+    results = await _requeue_dead_letters(broker, settings, dead_letters, dry_run=dry_run) if dead_letters else []
+    for copy, id in chosen.items():
+        if copy in dead_letters:
             continue
-        if scanned_count >= MAX_SCANNED_MESSAGES:
-            truncated_queues.append(queue)
-        for id, copy in copies.items():
-            try:
-                injection = await _prepare_resend(copy.properties, settings)
-            except BadMessage as error:
-                reasons_by_pending_id[id] = str(error)
-                continue
-            if not dry_run:
-                await inject_message(broker, settings, injection)
-            del reasons_by_pending_id[id]
-            note = "as originally received, without your script's changes" if copy.raw.type == INBOX_TYPE else ""
-            results.append(ResendResult(id, injection.message_id, note))
-    not_found_reason = _CONTENT_GONE_REASON
-    if truncated_queues:
-        not_found_reason = (
-            f"the message is not among the first {MAX_SCANNED_MESSAGES:,} messages of {' or '.join(truncated_queues)}"
-        )
-    return [
-        *results,
-        *(ResendResult(id, note=reason or not_found_reason) for id, reason in reasons_by_pending_id.items()),
-    ]
+        try:
+            if copy.state == "pending":
+                raise BadMessage(_STILL_QUEUED_REASON)
+            if copy.mail is None:
+                raise BadMessage(copy.problem or search.not_found_reason)
+            injection = await _prepare_resend(copy, copy.mail.properties, settings)
+        except BadMessage as error:
+            results.append(ResendResult(id, "", str(error), copy.id, copy.recipient))
+            continue
+        if not dry_run:
+            await inject_message(broker, settings, injection)
+        note = "as originally received, without your script's changes" if copy.mail.raw.type == INBOX_TYPE else ""
+        results.append(ResendResult(id, injection.message_id, note, copy.id, copy.recipient))
+    for id, copies in search.copies_by_id.items():
+        results += [_describe_skipped(id, copy) for copy in copies if copy not in chosen]
+        if not copies:
+            results.append(ResendResult(id, note=search.not_found_reason))
+    return results
 
 
-async def _find_copies(
-    broker: Broker, queue: str, reasons_by_pending_id: dict[str, str]
-) -> tuple[dict[str, QueuedMail], int]:
-    """Scan a queue for the messages still to be resent; return the first copy of each, and the number scanned."""
-    copies: dict[str, QueuedMail] = {}
-    total_bytes = 0
+def choose_copies(copies: Sequence[Copy]) -> list[Copy]:
+    """Decide which of the copies that share an ID to resend.
 
-    def collect(message: ScannedMessage) -> None:
-        nonlocal total_bytes
-        mail = QueuedMail(message)
-        id = message.correlation_id or mail.id
-        if id not in reasons_by_pending_id or id in copies:
-            return
-        total_bytes += len(message.body)
-        if total_bytes > MAX_BATCH_BYTES:
-            reasons_by_pending_id[id] = "the batch is too large; resend the remaining messages separately"
-        else:
-            copies[id] = mail
+    A single copy is always chosen. Of several, only the failed ones are, unless all were delivered: then each recipient
+    gets the latest copy again.
+    """
+    if len(copies) == 1:
+        return list(copies)
+    if all(copy.state == "delivered" for copy in copies):
+        with_content_last = sorted(copies, key=lambda copy: copy.mail is not None)
+        return list({copy.recipient.lower(): copy for copy in with_content_last}.values())
+    return [copy for copy in copies if copy.state == "failed" and not copy.is_replaced]
 
-    result = await broker.scan(queue, collect, limit=MAX_SCANNED_MESSAGES)
-    return copies, result.seen
+
+def _describe_skipped(id: str, copy: Copy) -> ResendResult:
+    reasons = {"pending": "it is still queued", "delivered": "it was delivered", "failed": "it was already resent"}
+    return ResendResult(id, "", reasons[copy.state], copy.id, copy.recipient, is_skipped=True)
 
 
 async def _requeue_dead_letters(
-    broker: Broker, settings: Settings, reasons_by_pending_id: dict[str, str], *, dry_run: bool
+    broker: Broker, settings: Settings, ids: Mapping[Copy, str], *, dry_run: bool
 ) -> list[ResendResult]:
-    """Requeue the pending messages that are dead letters, and remove them from *reasons_by_pending_id*."""
-    queues, selected_ids = settings.queues, []
+    """Requeue the dead letters of some copies. *ids* has the ID under which each was asked for."""
+    queues, remaining = settings.queues, list(ids)
 
     def should_requeue(message: ScannedMessage) -> bool:
-        id = QueuedMail(message).id
-        if id not in reasons_by_pending_id:
-            return False
-        selected_ids.append(id)
-        return True
+        mail = QueuedMail(message)
+        copy = next((copy for copy in remaining if copy.is_in(mail)), None)
+        if copy is not None:
+            remaining.remove(copy)
+        return copy is not None
 
-    result = await requeue_dead(broker, queues.rabbitmq_dead, queues.rabbitmq_outbox, should_requeue, dry_run=dry_run)
-    for id in selected_ids:
-        reasons_by_pending_id.pop(id, None)
-    if result.rejected:
-        return [ResendResult(id, note="it could not be moved out of the dead-letter queue") for id in selected_ids]
-    return [ResendResult(id, id, "it was a dead letter and returns to its original queue") for id in selected_ids]
+    counts = await requeue_dead(broker, queues.rabbitmq_dead, queues.rabbitmq_outbox, should_requeue, dry_run=dry_run)
+    return [
+        ResendResult(id, "", "it could not be moved out of the dead-letter queue", copy.id, copy.recipient)
+        if counts.rejected or copy in remaining
+        else ResendResult(id, id, "it was a dead letter and returns to its original queue", copy.id, copy.recipient)
+        for copy, id in ids.items()
+    ]
 
 
-async def _prepare_resend(properties: Mapping[str, Any], settings: Settings) -> Injection:
-    """Build a new outbox message from a result or an archived copy.
+async def _prepare_resend(copy: Copy, properties: Mapping[str, Any], settings: Settings) -> Injection:
+    """Build a new outbox message from the result or the archived original of *copy*.
 
     Raises:
         BadMessage: The message cannot be resent. The text is a lower-case clause that gives the reason.
     """
-    if not any(properties.get(name) is not None for name in ("mime", "mime-base64", "key")):
-        raise BadMessage(_CONTENT_GONE_REASON)
     smarthost = properties.get("smarthost")
     if isinstance(smarthost, dict) and smarthost.get("password") is not None:
         raise BadMessage("the message had its own smarthost password, which is not saved in delivery results")
@@ -165,7 +153,9 @@ async def _prepare_resend(properties: Mapping[str, Any], settings: Settings) -> 
     if is_stored(properties):
         await _check_stored_content(properties["key"], settings)
     message = {name: value for name, value in properties.items() if name not in _STALE_PROPERTIES}
-    return prepare_injection(orjson.dumps(message | {"message-id": new_message_id(settings)}), settings)
+    if str(message.get("recipient")).lower() != copy.recipient.lower():  # the script changed it
+        message["recipient"] = copy.recipient
+    return prepare_injection(orjson.dumps(message | {"copy-id": copy.id}), settings)
 
 
 async def _check_stored_content(key: Any, settings: Settings) -> None:

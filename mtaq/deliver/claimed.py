@@ -19,6 +19,8 @@ from mtaq.model.queue_message import REDELIVERED_HEADER, QueueDelivery, is_outbo
 
 #: A result that was sent back to the outbox after this many rejections is going round in a loop.
 MAX_RETURNED_FAILURES: Final = 10
+#: Starts the reason of a result that is dead-lettered because it came back to the outbox.
+RETURNED_RESULT_REASON: Final = "this is the result of"
 
 
 @dataclass(slots=True)
@@ -124,12 +126,12 @@ def _reject_result_loop(message: OutboxMessage, is_returned_result: bool) -> Non
             recipient = result.get("recipient") or _get_extracted_recipient(message) or message.recipient
             if str(recipient).lower() == message.recipient.lower():
                 raise BadMessage(
-                    "this is the result of a successful delivery to the same recipient; to send it again, use "
+                    f"{RETURNED_RESULT_REASON} a successful delivery to the same recipient; to send it again, use "
                     "`mtaq resend ID`, or have your script remove the `results` property"
                 )
     if is_returned_result and sum([str(result.get("code"))[:1] == "5" for result in results]) >= MAX_RETURNED_FAILURES:
         raise BadMessage(
-            f"this is the result of a delivery that was rejected {MAX_RETURNED_FAILURES} times; check whether your "
+            f"{RETURNED_RESULT_REASON} a delivery that was rejected {MAX_RETURNED_FAILURES} times; check whether your "
             "script forwards results to the outbox"
         )
 

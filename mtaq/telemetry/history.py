@@ -250,5 +250,5 @@ def build_entry(record: Record, detail: EventDetail | None) -> tuple[Record, Rec
     is_delivered = record.get("outcome") == "delivered"
     if not is_delivered:
         return entry | {"dialogue": transcript_lines(detail.transcript, include_connection_setup=True)}, None
-    names = ("at", "message_id", "attempt")
+    names = ("at", "message_id", "copy_id", "attempt")
     return entry, {name: record.get(name) for name in names} | {"pieces": pack_transcript(detail.transcript)}

@@ -6,17 +6,19 @@ proportional to the size of the history, so run this in a thread or a CLI comman
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from mtaq.telemetry.copy_events import get_copy_id
 from mtaq.telemetry.events import Record
-from mtaq.telemetry.history_files import HistorySearch
+from mtaq.telemetry.history_files import MAX_RESULTS, HistorySearch
 from mtaq.telemetry.message_trace import MessageTrace, build_traces, get_transaction_id
 from mtaq.telemetry.query import Query
 
 #: Maximum message traces per search.
 MAX_MESSAGES = 100
+_EVENTS_PER_COPY = 20
 #: Filters to search by, most selective first. The remaining filters only narrow the results.
 _FILTERS_BY_SELECTIVITY = ("id", "message-id", "address", "to", "from", "subject", "text", "ip", "tag", "site", "event")
 
@@ -43,19 +45,26 @@ def find_traces(directory: Path, query: Query, *, limit: int = MAX_MESSAGES) -> 
     """Search the history files and return the traces of the newest messages that match the query."""
     search = HistorySearch(directory)
     hits = search.find(
-        list_prefilter_strings(query), matches=lambda record: "event" in record and query.matches(record)
+        list_prefilter_strings(query),
+        matches=lambda record: "event" in record and query.matches(record),
     )
-    message_ids, ids = select_newest_ids(hits, limit)
-    newest_records = [record for record in hits if record.get("message_id") in message_ids]
+    copy_ids, ids = select_newest_ids(hits, limit)
+    newest_records = [record for record in hits if get_copy_id(record) in copy_ids]
     trace_ids = {str(record["traceparent"])[3:35] for record in newest_records if record.get("traceparent")}
-    rejection_records = [record for record in hits if not record.get("message_id")][-limit:]
-    records = [*rejection_records, *search.find([*ids, *trace_ids])]
+    rejection_records = [record for record in hits if not get_copy_id(record)][-limit:]
+    records = [*rejection_records, *search.find([*ids, *trace_ids], limit=max(MAX_RESULTS, _EVENTS_PER_COPY * limit))]
     recipient_query = Query(tuple(term for term in query.terms if term.kind in _RECIPIENT_FILTERS))
-    header_ids = {record["message_id"]: record["header_id"] for record in records if "header_id" in record}
+    header_ids = {get_copy_id(record): record["header_id"] for record in records if "header_id" in record}
+    # An event without a copy ID stands for every copy of its message.
+    message_ids = {get_copy_id(record) for record in newest_records if not record.get("copy_id")}
     message_traces = [
         trace
         for trace in build_traces(records)
-        if not trace.message_id or _is_match(trace, message_ids, recipient_query, header_ids)
+        if not trace.copy_id
+        or (
+            (trace.copy_id in copy_ids or not message_ids.isdisjoint(_list_message_ids(trace)))
+            and _is_match(trace, recipient_query, header_ids)
+        )
     ]
     is_truncated = (
         search.is_truncated or len(message_traces) > limit or len(newest_records) + len(rejection_records) < len(hits)
@@ -79,20 +88,27 @@ def list_prefilter_strings(query: Query) -> list[str]:
 
 
 def select_newest_ids(hits: Sequence[Record], limit: int) -> tuple[set[str], list[str]]:
-    """Return the message IDs and transaction IDs of the newest messages in *hits*."""
-    message_ids = list(
-        dict.fromkeys(str(record["message_id"]) for record in reversed(hits) if record.get("message_id"))
+    """Return the IDs of the newest copies in *hits*, and the IDs under which all their events can be found."""
+    copy_ids = set(list(dict.fromkeys(filter(None, map(get_copy_id, reversed(hits)))))[:limit])
+    ids = (
+        record.get(name)
+        for record in hits
+        if get_copy_id(record) in copy_ids
+        for name in ("message_id" if record.get("message_id") else "copy_id", "parent_copy_id")
     )
-    return set(message_ids[:limit]), list(dict.fromkeys(map(get_transaction_id, message_ids[:limit])))
+    return copy_ids, list(dict.fromkeys(get_transaction_id(str(id)) for id in ids if id))
 
 
-def _is_match(trace: MessageTrace, ids: Container[str], recipient_query: Query, header_ids: Mapping[str, str]) -> bool:
-    """Return whether a trace has one of the given message or transaction IDs and matches the recipient query."""
-    if trace.message_id not in ids and get_transaction_id(trace.message_id) not in ids:
-        return False
+def _list_message_ids(trace: MessageTrace) -> tuple[str, str]:
+    return trace.message_id, get_transaction_id(trace.message_id)
+
+
+def _is_match(trace: MessageTrace, recipient_query: Query, header_ids: Mapping[str, str]) -> bool:
+    """Return whether a trace matches the recipient query."""
     previous_recipients = [
         change.before or "" for step in trace.steps for change in step.changed if change.name == "recipient"
     ]
     envelope = {"forward_path": " ".join([trace.recipient, *previous_recipients]), "reverse_path": trace.sender}
-    header_id = header_ids.get(trace.message_id) or header_ids.get(get_transaction_id(trace.message_id))
-    return recipient_query.matches({**envelope, "message_id": trace.message_id, "header_id": header_id})
+    header_id = next((header_ids[id] for id in (trace.copy_id, *_list_message_ids(trace)) if id in header_ids), None)
+    ids = {"message_id": trace.message_id, "copy_id": trace.copy_id, "header_id": header_id}
+    return recipient_query.matches(envelope | ids)

@@ -11,6 +11,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, NamedTuple
 
 from mtaq.model.times import humanize_duration
+from mtaq.telemetry.copy_events import get_copy_id, group_by_copy
 from mtaq.telemetry.event_order import order_message_events
 from mtaq.telemetry.event_types import EVENTS
 from mtaq.telemetry.events import Record
@@ -34,6 +35,7 @@ Tone = Literal["", "gone", "later", "held", "lost"]
 
 _TONES: Mapping[object, Tone] = {"delivered": "gone", "deferred": "later", "failed": "lost"}
 _FINAL_OUTCOMES = ("delivered", "failed")
+_TRANSACTION_EVENTS = ("hook.failed", "message.changed", "report.recognised")
 _EVENT_DESCRIPTIONS = {event.name: event.description for event in EVENTS}
 _CHECKS = ("spf", "dkim", "dmarc", "arc", "iprev", "spam")
 _STAGE_PHRASES = {
@@ -76,15 +78,18 @@ class TraceStep(NamedTuple):
 
 
 class MessageTrace(NamedTuple):
-    """The history of a message to one recipient.
+    """The history of one copy of a message.
 
     Attributes:
-        message_id: Empty for a rejected message.
+        message_id: Empty for a rejected message, and for one that was published without an ID.
         outcome: ``delivered``, ``deferred``, ``failed``, ``refused``, ``dropped``, ``purged``, ``consumed``,
             ``unknown`` or ``waiting``.
         headline: The delivery status in one sentence.
         answer: A non-technical explanation of the status, for the sender or recipient.
         steps: The steps in chronological order.
+        copy_id: The message ID if no copy ID was recorded.
+        parent_copy_id: The copy that a script or a resend made this one from; empty if there is none.
+        status: A more precise *outcome*; see ``MessageStatus``.
     """
 
     message_id: str
@@ -95,23 +100,26 @@ class MessageTrace(NamedTuple):
     headline: str
     answer: str
     steps: Sequence[TraceStep]
+    copy_id: str = ""
+    parent_copy_id: str = ""
+    status: str = "refused"
 
 
 def build_traces(records: Iterable[Record]) -> list[MessageTrace]:
-    """Return a trace for each message in *records*, oldest first.
+    """Return a trace for each copy of a message in *records*, oldest first.
 
     Args:
         records: All history events of these messages.
     """
     inbound_records: dict[str, Record] = {}  # by transaction ID and by trace ID
-    events_by_message_id: dict[str, list[Record]] = {}
+    copy_records: list[Record] = []
+    events_by_transaction_id: dict[str, list[Record]] = {}
     rejection_records: list[Record] = []
-    records_without_id: list[Record] = []  # without a message ID, each attempt gets its own trace
     transcripts: dict[tuple[Any, Any], Sequence[Line]] = {}
     for record in records:
         name, message_id = record.get("event"), str(record.get("message_id") or "")
         if name is None:
-            transcripts[message_id, record.get("attempt")] = transcript_lines(
+            transcripts[get_copy_id(record), record.get("attempt")] = transcript_lines(
                 unpack_transcript(record.get("pieces", ())), include_connection_setup=False
             )
         elif name in ("message.accepted", "message.dropped"):
@@ -120,39 +128,45 @@ def build_traces(records: Iterable[Record]) -> list[MessageTrace]:
                 inbound_records.setdefault(trace, record)
         elif name in ("message.refused", "session.refused"):
             rejection_records.append(record)
-        elif message_id:
-            events_by_message_id.setdefault(message_id, []).append(record)
-        elif record.get("forward_path"):
-            records_without_id.append(record)
+        elif name in _TRANSACTION_EVENTS:
+            events_by_transaction_id.setdefault(message_id, []).append(record)
+        else:
+            copy_records.append(record)
     traces = [_build_rejection_trace(record) for record in rejection_records]
-    traces += [_build_trace("", None, [record], {}) for record in records_without_id]
     untraced_recipients = {
         id(record): dict(enumerate(_list_recipients(record), 1)) for record in inbound_records.values()
     }
-    for message_id, events in events_by_message_id.items():
-        if not any(event.get("forward_path") for event in events):
-            continue  # transaction-level events, such as those of hooks
-        inbound_record = inbound_records.get(get_transaction_id(message_id)) or inbound_records.get(
-            _get_trace_id(events[0])
-        )
+    for events in group_by_copy(sorted(copy_records, key=event_time)):
+        if not any(event.get("forward_path") or event.get("copy_id") for event in events):
+            continue
+        message_id = _find_first_value(events, "message_id")
+        inbound_record = _find_inbound_record(inbound_records, events)
         if inbound_record is not None:
             _mark_traced(untraced_recipients[id(inbound_record)], message_id, str(events[-1].get("forward_path")))
-        transaction_events = (
-            events_by_message_id.get(get_transaction_id(message_id), [])
-            if message_id != get_transaction_id(message_id)
-            else []
-        )
+        transaction_events = events_by_transaction_id.get(get_transaction_id(message_id), []) if message_id else []
         traces.append(_build_trace(message_id, inbound_record, [*transaction_events, *events], transcripts))
     for message_id, inbound_record in inbound_records.items():
         if message_id == inbound_record.get("message_id"):
             for recipient_number, address in untraced_recipients[id(inbound_record)].items():
-                transaction_events = events_by_message_id.get(message_id, [])
+                transaction_events = events_by_transaction_id.get(message_id, [])
                 traces.append(
                     _build_trace(
                         f"{message_id}.{recipient_number}", inbound_record, transaction_events, {}, recipient=address
                     )
                 )
     return sorted(traces, key=lambda message_trace: message_trace.steps[0].at)
+
+
+def _find_inbound_record(inbound_records: Mapping[str, Record], events: Sequence[Record]) -> Record | None:
+    """Return the event of the SMTP transaction that a copy comes from, even if a script changed its message ID."""
+    ids = [get_transaction_id(_find_first_value(events, "message_id")), _get_trace_id(events[0])]
+    if not _is_injected(events):  # the parent of a resent message is the original
+        ids.append(get_transaction_id(_find_first_value(events, "parent_copy_id")))
+    return next((inbound_records[id] for id in ids if id in inbound_records), None)
+
+
+def _is_injected(events: Iterable[Record]) -> bool:
+    return any(event.get("event") == "message.injected" for event in events)
 
 
 def _mark_traced(untraced_recipients: dict[int, str], message_id: str, address: str) -> None:
@@ -204,8 +218,13 @@ def _build_trace(
     steps.sort(key=lambda step: step.at)
     source_records = [*reversed(events), inbound_record or {}]
     last_event = _find_deciding_event(events)
+    copy_id = _find_first_value(source_records, "copy_id") or message_id
+    # Events leave the parent out if it is the received message.
+    is_script_copy = inbound_record is not None and copy_id != message_id
     trace = MessageTrace(
         message_id=message_id,
+        copy_id=copy_id,
+        parent_copy_id=_find_first_value(events, "parent_copy_id") or (message_id if is_script_copy else ""),
         subject=_find_first_value(source_records, "subject"),
         sender=_find_first_value(source_records, "reverse_path"),
         recipient=recipient
@@ -217,8 +236,9 @@ def _build_trace(
     )
     if inbound_record is not None and inbound_record.get("event") == "message.dropped":
         trace = trace._replace(outcome="dropped")
+    status = get_message_status(trace, last_event)
     return trace._replace(
-        headline=build_headline(trace, last_event), answer=build_customer_reply(get_message_status(trace, last_event))
+        headline=build_headline(trace, last_event), answer=build_customer_reply(status), status=status.outcome
     )
 
 
@@ -326,7 +346,7 @@ def _build_event_step(event: Record, transcripts: Mapping[tuple[Any, Any], Seque
     at, name = event_time(event), str(event.get("event"))
     if event.get("outcome") in _TONES and "state" in event:
         attempt_number = event.get("attempt")
-        transcript = event.get("dialogue") or transcripts.get((str(event.get("message_id")), attempt_number), ())
+        transcript = event.get("dialogue") or transcripts.get((get_copy_id(event), attempt_number), ())
         title = f"Attempt {attempt_number}: {event['outcome']}"
         return TraceStep(
             at, name, title, _describe_attempt(event), _TONES[event["outcome"]], attempt_number, transcript

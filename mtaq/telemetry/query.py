@@ -31,7 +31,7 @@ FILTERS: dict[str, str] = {
     "code": "reply code, enhanced status code or prefix: `451`, `4xx`, `5.7`",
     "since": "start time: `2h`, `7d`, `14:00`, `2026-12-15`",
     "until": "end time, as for `since`; a date includes that whole day",
-    "id": "message, transaction or session ID",
+    "id": "message, copy, transaction or session ID",
     "message-id": "the `Message-ID` header",
 }
 """Each filter name with its help text."""
@@ -313,7 +313,7 @@ def _match_id(record: Record, pattern: str) -> bool:
     value = str(record.get("message_id") or "").lower()
     if value and (value == pattern or value.startswith(f"{pattern}.") or pattern.startswith(f"{value}.")):
         return True
-    return str(record.get("session_id") or "").lower() == pattern or _match_header_id(record, pattern)
+    return any(str(record.get(name) or "").lower() == pattern for name in ("copy_id", "session_id", "header_id"))
 
 
 def _match_header_id(record: Record, pattern: str) -> bool:

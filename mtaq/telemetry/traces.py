@@ -19,6 +19,7 @@ from opentelemetry.sdk.trace import ReadableSpan
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.trace import SpanContext, SpanKind, Status, StatusCode, TraceFlags
 
+from mtaq.telemetry.copy_events import get_copy_id
 from mtaq.telemetry.events import Record
 from mtaq.version import __version__
 
@@ -32,6 +33,7 @@ _SPAN_ATTRIBUTE_NAMES = {
     "peer_ip": "client.address",
     "mx_host": "server.address",
     "egress_source": "network.local.address",
+    "copy_id": "mtaq.copy_id",
     "attempt": "mtaq.attempt",
     "forward_path": "mtaq.recipient",
     "outcome": "mtaq.outcome",
@@ -106,7 +108,7 @@ def _make_span_context(trace_id: str, span_id: int) -> SpanContext:
 
 def _derive_span_id(record: Record, label: str) -> int:
     """Return a deterministic span ID, so that a duplicate event does not create a second span."""
-    digest = sha256(f"{record['traceparent']} {record.get('message_id')} {label}".encode()).digest()
+    digest = sha256(f"{record['traceparent']} {get_copy_id(record)} {label}".encode()).digest()
     return int.from_bytes(digest[:8]) or 1
 
 

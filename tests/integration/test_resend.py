@@ -67,6 +67,6 @@ async def test_what_a_result_lacks_is_said(tmp_path: Path, lost: dict[str, objec
 
 async def test_a_long_queue_is_not_searched_to_its_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Then nobody says that the content is gone."""
-    monkeypatch.setattr("mtaq.admin.resend.MAX_SCANNED_MESSAGES", 1)
+    monkeypatch.setattr("mtaq.admin.resend_search.MAX_SCANNED_MESSAGES", 1)
     _, note, _ = await again(tmp_path, "results", WHOLE | {"message-id": "b.1"}, RESULT_TYPE)
     assert "among the first 1 messages of results" in note

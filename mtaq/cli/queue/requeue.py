@@ -33,6 +33,8 @@ class MatchCondition(NamedTuple):
             actual_value = mail.properties
             for name in self.name.split("."):
                 actual_value = actual_value.get(name) if isinstance(actual_value, dict) else None
+        if self.name == "copy-id":  # the property may be missing, or name the parent
+            actual_value = mail.copy_id
         candidates = [actual_value, *actual_value] if isinstance(actual_value, list) else [actual_value]
         texts = [candidate if isinstance(candidate, str) else json.dumps(candidate) for candidate in candidates]
         is_substring = len(self.value) > 1 and self.value.startswith("*") and self.value.endswith("*")
@@ -144,6 +146,8 @@ def _requeue(args: argparse.Namespace) -> int:
         )
     else:
         print(f"{'would requeue' if args.dry_run else 'requeued'} {count} of {result.seen} messages")
+    if result.seen > count + result.rejected and not args.matches and args.limit is None:
+        print("mtaq: delivery results and reports are not requeued; to send one, use mtaq resend", file=sys.stderr)
     if result.rejected:
         print(f"mtaq: the destination queue rejected {result.rejected} messages; they were not moved", file=sys.stderr)
     return exits.TEMPORARY if result.rejected else exits.OK

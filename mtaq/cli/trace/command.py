@@ -32,6 +32,7 @@ from mtaq.runtime.logs import history_directory
 from mtaq.smtp.grammar import parse_mailbox
 from mtaq.state.suppression_store import SuppressionStore
 from mtaq.state.values import normalize_address
+from mtaq.telemetry.copy_events import get_copy_id
 from mtaq.telemetry.events import Record
 from mtaq.telemetry.history import WRITE_INTERVAL_S
 from mtaq.telemetry.history_fields import describe_content, describe_envelope
@@ -47,7 +48,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     parser = add_search_command(
         subparsers, "trace", _run_trace, "show the full history of a message; exits with 1 if it is not found"
     )
-    parser.add_argument("words", metavar="ADDRESS|ID", nargs="*", help="an address, a message ID or other search terms")
+    parser.add_argument("words", metavar="ADDRESS|ID", nargs="*", help="an address, an ID or other search terms")
     parser.add_argument("--queues", action="store_true", help="also scan the outbox, delay and dead-letter queues")
     parser.add_argument(
         "--log", dest="logs", metavar="FILE", action="append", default=[], help=("also search this log file")
@@ -87,7 +88,7 @@ def _run_trace(args: argparse.Namespace) -> int:
         print(json.dumps(report, indent=2, ensure_ascii=False, default=datetime.isoformat))
     else:
         notes = [
-            f"{queued_message['message-id']} for {queued_message['recipient']} "
+            f"{queued_message['message-id'] or queued_message['copy-id']} for {queued_message['recipient']} "
             f"is waiting in {_format_location(queued_message)}"
             for queued_message in queued_rows
         ]
@@ -120,7 +121,7 @@ def _search_logs(paths: Sequence[Path], query: Query) -> list[Record]:
     related_hits = search(paths, ids) if ids else hits
     for problem in dict.fromkeys([*hits.problems, *related_hits.problems]):
         print(f"mtaq: {problem}", file=sys.stderr)
-    rejection_lines = [line for line in hits.lines if not line.record.get("message_id")]
+    rejection_lines = [line for line in hits.lines if not get_copy_id(line.record)]
     return [{"file": line.file, **line.record} for line in [*rejection_lines, *(related_hits.lines if ids else ())]]
 
 
@@ -131,12 +132,12 @@ async def _search_queues(settings: Settings, broker: Broker, query: Query) -> li
     search_strings = [text.encode() for text in list_prefilter_strings(query)]
 
     def visit(message: ScannedMessage) -> None:
-        searchable_bytes = message.body.lower() + message.correlation_id.lower().encode()
+        mail = QueuedMail(message)
+        searchable_bytes = message.body.lower() + f"{message.correlation_id} {mail.copy_id}".lower().encode()
         if searchable_bytes.isascii() and not any(text in searchable_bytes for text in search_strings):
             return
-        mail = QueuedMail(message)
-        known_fields = describe_envelope(mail.properties) | describe_content(mail.properties) | {"message_id": mail.id}
-        if query.matches({"at": utc_now(), **known_fields}):
+        known_fields = describe_envelope(mail.properties) | describe_content(mail.properties)
+        if query.matches({"at": utc_now(), **known_fields, "message_id": mail.id, "copy_id": mail.copy_id}):
             rows.append(_build_queued_row(mail))
 
     await broker.scan(outbox, visit, delayed=True)
@@ -153,6 +154,7 @@ def _build_queued_row(mail: QueuedMail) -> dict[str, Any]:
     return {
         "queue": mail.raw.queue,
         "message-id": mail.id,
+        "copy-id": mail.copy_id,
         "recipient": mail.recipient,
         "cause": mail.cause,
         "until": next_attempt_at,

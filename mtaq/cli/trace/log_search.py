@@ -80,7 +80,7 @@ def search(
 
 def belongs_to(record: dict[str, Any], ids: Sequence[str]) -> bool:
     """Return whether a log record is about one of the given messages. Inbound events have only a transaction ID."""
-    message_id = record.get("message_id")
+    message_id = record.get("message_id") or record.get("copy_id")
     if not isinstance(message_id, str) or not message_id:
         return False
     return any(

@@ -44,14 +44,15 @@ def _format_summary(trace: MessageTrace) -> str:
     timestamp = f"{trace.steps[0].at:%Y-%m-%d %H:%M:%S}"
     subject = f"“{shorten_subject(trace.subject)}” " if trace.subject else ""
     addresses = f"{trace.sender or '<>'} to {trace.recipient or '?'}"
-    return (
-        f"{_SYMBOLS.get(trace.outcome, ' ')} {timestamp}  {trace.outcome:<9}  {subject}{addresses}  {trace.message_id}"
-    ).rstrip()
+    ids = "  ".join(filter(None, dict.fromkeys((trace.message_id, trace.copy_id))))
+    return f"{_SYMBOLS.get(trace.outcome, ' ')} {timestamp}  {trace.outcome:<9}  {subject}{addresses}  {ids}".rstrip()
 
 
 def _format_full_trace(trace: MessageTrace) -> Iterator[str]:
     yield trace.subject or "(subject unknown)"
     yield f"from {trace.sender or '<>'} to {trace.recipient or '?'}  {trace.message_id}".rstrip()
+    if trace.parent_copy_id or trace.copy_id != trace.message_id:
+        yield f"copy ID {trace.copy_id}" + (f", made from {trace.parent_copy_id}" if trace.parent_copy_id else "")
     yield trace.headline
     yield ""
     for step in trace.steps:

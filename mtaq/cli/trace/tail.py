@@ -95,7 +95,6 @@ def format_event(record: Record) -> str:
     reply = " ".join(str(part) for part in parts if part not in (None, ""))
     subject = f"“{record['subject']}”" if record.get("subject") else ""
     duration = f"{record['duration_ms']:.0f} ms" if isinstance(record.get("duration_ms"), int | float) else ""
-    details = "  ".join(
-        str(part) for part in (addresses, subject, host, reply, duration, record.get("message_id")) if part
-    )
+    ids = dict.fromkeys((record.get("message_id"), record.get("copy_id")))
+    details = "  ".join(str(part) for part in (addresses, subject, host, reply, duration, *ids) if part)
     return f"{timestamp}  {event:<10} {details}"[:_MAX_LINE_LENGTH]

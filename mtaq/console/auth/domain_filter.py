@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from mtaq.telemetry.copy_events import get_copy_id
 from mtaq.telemetry.query import split_recipients
 
 Record = Mapping[str, Any]
@@ -54,7 +55,7 @@ def filter_trace(records: Iterable[Record], domains: Sequence[str], sender: str)
 
 
 def _make_attempt_key(record: Record) -> tuple[Any, Any]:
-    return record.get("message_id"), record.get("attempt")
+    return get_copy_id(record), record.get("attempt")
 
 
 def _list_recipients(record: Record) -> list[str]:

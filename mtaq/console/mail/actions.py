@@ -12,8 +12,11 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from mtaq.admin.resend import ResendResult, resend_messages
+from mtaq.admin.resend_search import Copy, classify_status
 from mtaq.console.auth.viewer import get_current_author
 from mtaq.console.formatting import spell_count
+from mtaq.console.mail.index import MailIndex
+from mtaq.console.mail.indexing import FAILED
 from mtaq.console.mail.queries import MessageQueries
 from mtaq.console.mail.selection import MAX_SELECTED_MESSAGES, MessageSelection
 from mtaq.console.pages.forms import parse_arguments
@@ -30,6 +33,13 @@ from mtaq.state.suppressions import Suppression
 from mtaq.state.values import normalize_address, parse_address
 
 QUERY_TIMEOUT_S = 10.0
+
+#: Finds a resend of a copy, or of one of its resends, that has not failed.
+_FIND_REPLACEMENT_SQL = (
+    "WITH RECURSIVE resends(copy_id, state) AS (VALUES (?1, ?2) UNION SELECT messages.copy_id, messages.state"
+    " FROM resends JOIN messages ON parent_id = +resends.copy_id WHERE +recipient = ?3)"
+    " SELECT 1 FROM resends WHERE state <> ?2"
+)
 
 _SUPPRESSION_ARGUMENTS = {name: declared_arguments(Suppression)[name] for name in ("reason", "expires_at")}
 
@@ -73,7 +83,7 @@ class MailActions:
             FieldError: The message does not exist or is not visible to the user.
         """
         [row, *_] = await self._select_rows(MessageSelection([id]))
-        return await self._record_audit(await flush(self._state, site="", ids=[row.id], dry_run=False))
+        return await self._record_audit(await flush(self._state, site="", ids=[row.copy_id], dry_run=False))
 
     async def resend(self, selection: MessageSelection, *, dry_run: bool) -> Effect:
         """Resend the selected messages whose content was retained.
@@ -82,15 +92,21 @@ class MailActions:
             FieldError: None of them can be resent.
             BrokerError: The queues cannot be read.
         """
-        rows = {row.id: row for row in await self._select_rows(selection)}
+        rows = {(row.copy_id, row.recipient): row for row in reversed(await self._select_rows(selection))}
         require_broker(self._state)
-        waiting_ids = [id for id, row in rows.items() if row.outcome == "waiting"]
+        copies = [Copy(row.copy_id, row.id, row.recipient, classify_status(row.status)) for row in rows.values()]
+        await self._queries.run(lambda index: _mark_replaced(index, copies))
+        # A copy that was not selected by its own ID is subject to the rule for shared IDs.
+        ids = [copy.id if not selection.ids or copy.id in selection.ids else copy.message_id for copy in copies]
         results = await resend_messages(
-            self._state.queues.broker, self._state.settings, rows, unfinished=waiting_ids, dry_run=dry_run
+            self._state.queues.broker, self._state.settings, reversed(ids), copies, only_known=True, dry_run=dry_run
         )
         resends = [resend for resend in results if resend.new_id]
+        resent_rows = [rows[resend.copy_id, resend.recipient] for resend in resends]
         skip_reasons = Counter(
-            _describe_skip_reason(resend, rows[resend.id]) for resend in results if not resend.new_id
+            _describe_skip_reason(resend, rows[resend.copy_id, resend.recipient])
+            for resend in results
+            if not resend.new_id
         )
         if not resends:
             raise FieldError(
@@ -98,8 +114,8 @@ class MailActions:
                 " ".join(_describe_skipped(count, cause, len(results)) for cause, count in skip_reasons.items()),
                 409,
             )
-        sentences = [Chip(text=_describe_resent(resends, rows, dry_run=dry_run), tone="plain")]
-        already_delivered_count = sum(rows[resend.id].outcome == "delivered" for resend in resends)
+        sentences = [Chip(text=_describe_resent(resent_rows, dry_run=dry_run), tone="plain")]
+        already_delivered_count = sum(row.outcome == "delivered" for row in resent_rows)
         if already_delivered_count:
             text = spell_count(already_delivered_count, "of them was", "of them were") if len(resends) > 1 else "It was"
             sentences.append(Chip(text=f"{text} already delivered and will arrive twice.", tone="later"))
@@ -114,7 +130,7 @@ class MailActions:
         ]
         if dry_run:
             sentences.append(Chip(text="Sending cannot be undone."))
-        command = f"mtaq resend {shlex.join(resend.id for resend in resends)}"
+        command = f"mtaq resend {shlex.join(resend.copy_id for resend in resends)}"
         return await self._record_audit(
             Effect(sentences=sentences, command=command, done=not dry_run, ids=[resend.new_id for resend in resends])
         )
@@ -197,13 +213,17 @@ class MailActions:
         await run_in_thread(apply_change, timeout_s=QUERY_TIMEOUT_S)
 
 
-def _describe_resent(resends: Sequence[ResendResult], rows: dict[str, MessageRow], *, dry_run: bool) -> str:
+def _mark_replaced(index: MailIndex, copies: Sequence[Copy]) -> None:
+    for copy in copies:
+        copy.is_replaced = bool(index.query(_FIND_REPLACEMENT_SQL, (copy.id, FAILED, copy.recipient)))
+
+
+def _describe_resent(rows: Sequence[MessageRow], *, dry_run: bool) -> str:
     verb = "will be sent" if dry_run else "was sent"
-    if len(resends) > 1:
-        return (
-            f"{spell_count(len(resends), 'message')} {'will be' if dry_run else 'were'} sent to their recipients again."
-        )
-    row = rows[resends[0].id]
+    if len(rows) > 1:
+        recipients = ", ".join(dict.fromkeys(row.recipient for row in rows))
+        return f"{spell_count(len(rows), 'message')} {'will be' if dry_run else 'were'} sent again, to {recipients}."
+    row = rows[0]
     subject = f"“{row.subject}”" if row.subject else "The message"
     return f"{subject} {verb} to {row.recipient} again."
 

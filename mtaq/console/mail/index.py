@@ -1,4 +1,4 @@
-"""A searchable SQLite index of the message history, with one row per recipient.
+"""A searchable SQLite index of the message history, with one row per copy.
 
 The index is disposable and is rebuilt from the history. It is limited by size and age, evicting the oldest messages
 first. ``indexing`` turns events into rows.
@@ -19,7 +19,7 @@ from mtaq.localdb.temp_files import choose_temp_store
 from mtaq.telemetry.query import fold_case
 
 #: The schema version. An index with a different version is rebuilt.
-SCHEMA_VERSION = 8
+SCHEMA_VERSION = 9
 
 #: Evict at least this much at once, so that eviction is rare.
 _MIN_EVICTION_FRACTION = 0.05

@@ -30,6 +30,7 @@ ROWS_PER_SECOND = 1 << 20
 
 # ``last`` is the time of a worker's latest event, and ``noted`` that of an operator's or the console's. ``node`` is the
 # host whose clock gave that time, or NULL if it was corrected. ``owner`` is NULL unless the message was injected.
+# ``copy_id`` is empty until a delivery event names the copy, and in the history of mtaq 0.2.
 SCHEMA = """
 CREATE TABLE sites (id INTEGER PRIMARY KEY, name TEXT UNIQUE NOT NULL);
 CREATE TABLE nodes (id INTEGER PRIMARY KEY, name TEXT UNIQUE NOT NULL);
@@ -39,9 +40,11 @@ CREATE TABLE messages (
   last REAL NOT NULL, state INTEGER NOT NULL, cause TEXT, sender TEXT, size INTEGER, subject TEXT, folded_subject TEXT,
   tags TEXT, client TEXT, header_id TEXT, queue TEXT, owner TEXT, keeps_content INTEGER, next_at REAL, site INTEGER,
   host TEXT, source TEXT, attempts INTEGER, code INTEGER, enhanced TEXT, answer TEXT, noted REAL, is_cancelled INTEGER,
-  node INTEGER
+  node INTEGER, copy_id TEXT NOT NULL COLLATE NOCASE, parent_id TEXT, user TEXT
 );
-CREATE UNIQUE INDEX by_id ON messages (id, recipient);
+CREATE UNIQUE INDEX by_id ON messages (id, recipient, copy_id);
+CREATE INDEX by_copy_id ON messages (copy_id);
+CREATE INDEX by_parent_id ON messages (parent_id) WHERE parent_id IS NOT NULL;
 CREATE INDEX by_recipient ON messages (recipient);
 CREATE INDEX by_sender ON messages (sender);
 CREATE INDEX by_header_id ON messages (header_id) WHERE header_id IS NOT NULL;
@@ -54,12 +57,14 @@ Record = Mapping[str, Any]
 Row = dict[str, Any]
 
 #: The columns that describe the message itself, and those that each delivery event replaces.
-_DETAIL_COLUMNS = ("size", "subject", "folded_subject", "client", "header_id", "queue", "owner", "keeps_content")
+_DETAIL_COLUMNS = (
+    "size", "subject", "folded_subject", "client", "header_id", "queue", "owner", "keeps_content", "parent_id", "user",
+)  # fmt: skip
 _ATTEMPT_COLUMNS = ("last", "state", "cause", "next_at", "site", "host", "source", "code", "enhanced", "answer", "node")
-_COLUMNS = ("id", "recipient", "at", "sender", "tags", "attempts", *_DETAIL_COLUMNS, *_ATTEMPT_COLUMNS)
+_COLUMNS = ("id", "recipient", "copy_id", "at", "sender", "tags", "attempts", *_DETAIL_COLUMNS, *_ATTEMPT_COLUMNS)
 _EMPTY_ROW = dict.fromkeys(_COLUMNS)
 
-_KEY_CONDITION = "id = :id AND recipient = :recipient"
+_KEY_CONDITION = "id = :id AND recipient = :recipient AND +copy_id = :copy_id"
 _NEXT_NUMBER = (
     f"(SELECT coalesce(max(number) + 1, CAST({{at}} AS INTEGER) * {ROWS_PER_SECOND}) FROM messages"
     f" WHERE number >= CAST({{at}} AS INTEGER) * {ROWS_PER_SECOND}"
@@ -84,7 +89,7 @@ _FILL_DETAILS_SQL = "UPDATE messages SET at = min(at, :at), tags = coalesce(tags
     f"{name} = coalesce({name}, :{name})" for name in _DETAIL_COLUMNS
 )
 _LACKS_DETAILS_SQL = " OR ".join(
-    f"({name} IS NULL AND :{name} IS NOT NULL)" for name in ("subject", "header_id", "size")
+    f"({name} IS NULL AND :{name} IS NOT NULL)" for name in ("subject", "header_id", "size", "parent_id")
 )
 _UPDATE_ATTEMPT_SQL = (
     f"UPDATE messages SET {', '.join(f'{name} = :{name}' for name in _ATTEMPT_COLUMNS)}, tags = coalesce(:tags, tags),"
@@ -105,21 +110,37 @@ _CHANGE_RECIPIENT = (
     "UPDATE OR IGNORE messages SET recipient = :recipient WHERE id = :id AND recipient <> :recipient"
     " AND cause = 'script'"
 )
+_FIND_COPY = "SELECT number, id, recipient, copy_id FROM messages WHERE copy_id = :copy_id ORDER BY number DESC LIMIT 1"
+#: The first copy takes over the row of the received message, or of mail that mtaq 0.2 started on.
+_FIND_WITHOUT_COPY_ID = (
+    "SELECT number, id, recipient, copy_id FROM messages WHERE id = :id AND (cause = 'script' OR (+copy_id = ''"
+    f" AND recipient = :recipient AND ({_IS_OPEN} OR cause = 'dead' OR last > :last)))"
+    " ORDER BY recipient <> :recipient LIMIT 1"
+)
+#: Guesses the copy for an event that names none. A message's first event cannot belong to a finished copy.
+_FIND_BY_ENVELOPE = (
+    "SELECT number, copy_id, state FROM messages WHERE id = :id AND recipient = :recipient"
+    f" AND ({_IS_OPEN} OR :keeps_content IS NULL OR last > :last)"
+    f" ORDER BY state <> {WAITING}, copy_id <> '', number DESC LIMIT 1"
+)
+#: What a script's further copies have in common with the received message.
+_FIND_ORIGIN = "SELECT at, client, queue, user FROM messages WHERE id = :id AND client IS NOT NULL LIMIT 1"
 _FIND_WITHOUT_ID = (
     f"SELECT id FROM messages WHERE recipient = :recipient AND +sender = :sender AND +state = {WAITING}"
     f" AND id LIKE '{SYNTHETIC_ID_PREFIX}%' AND (:attempts IS NULL OR coalesce(attempts, 0) < :attempts)"
-    " ORDER BY last LIMIT 1"
+    " AND (:copy_id = '' OR +copy_id = '') ORDER BY last LIMIT 1"
 )
 _MAX_SKEW_S, _SKEW_CORRECTION_S = MAX_CLOCK_SKEW.total_seconds(), 0.001
 #: Finds a message without an ID of which a later attempt was read first. Only a first event has ``keeps_content``.
 _FIND_RETRIED_WITHOUT_ID = (
     f"SELECT id FROM messages WHERE recipient = :recipient AND +sender = :sender AND id LIKE '{SYNTHETIC_ID_PREFIX}%'"
     f" AND last > :last - {_MAX_SKEW_S} AND coalesce(attempts, 1) > coalesce(:attempts, 0)"
-    " AND (:keeps_content IS NULL OR keeps_content IS NULL) ORDER BY last LIMIT 1"
+    " AND (:keeps_content IS NULL OR keeps_content IS NULL) AND (:copy_id = '' OR +copy_id = '')"
+    " ORDER BY last LIMIT 1"
 )
 _FIND_PROGRESS = (
     "SELECT iif(cause = 'purged', noted, last), node, state, cause, attempts, coalesce(owner, client) FROM messages"
-    " WHERE id = :id AND (recipient = :recipient OR cause = 'script') ORDER BY recipient <> :recipient LIMIT 1"
+    f" WHERE id = :id AND ({_KEY_CONDITION} OR cause = 'script') ORDER BY recipient <> :recipient LIMIT 1"
 )
 _IS_LATER_MESSAGE = (
     f"SELECT 1 FROM messages WHERE {_KEY_CONDITION} AND state IN ({DELIVERED}, {FAILED}) AND attempts = 1"
@@ -190,7 +211,10 @@ class Indexer:
                     attempts.append(site_hours.CountedAttempt(row["last"], event[9:], *failure_key))
                 new_row = received_rows.get((row["id"], row["recipient"]))
                 # With several clocks, the order of two delivery events has to be checked first.
-                if new_row is not None and (not self._has_several_nodes or new_row["cause"] in _QUEUED_CAUSES):
+                if new_row is not None and (
+                    new_row["cause"] in _QUEUED_CAUSES
+                    or (not self._has_several_nodes and new_row["copy_id"] == row["copy_id"])
+                ):
                     _merge_event(new_row, row)
                     merged_events.append((record, row))
                 else:
@@ -220,13 +244,15 @@ class Indexer:
 
     def _apply_change(self, record: Record, row: Row) -> None:
         event = record["event"]
-        if not row["id"]:
-            row["id"] = self._find_synthetic_id(record, row)
+        if row["copy_id"]:
+            self._link_copy(record, row)
+        else:
+            self._guess_copy(record, row)
         if self._has_several_nodes and event != "message.cancelled" and event in EVENT_STAGES:
             self._correct_clock_skew(EVENT_STAGES[event], row)
         if event == "message.injected":
             self._db.execute(_ARCHIVE_SQL, row)
-            self._insert_or_fill(row | {"owner": record.get("user", "")})
+            self._insert_or_fill(row | {"owner": record.get("user", ""), "user": record.get("user")})
         elif event in _NOTE_UPDATES:
             self._apply_note(event, row)
         elif event == "outbox.dead":  # for a finished message, the dead letter is only its result
@@ -240,6 +266,36 @@ class Indexer:
                 self._db.execute(_ARCHIVE_SQL, row)
             if not self._db.execute(f"{_UPDATE_ATTEMPT_SQL} AND {_IS_NOT_CLOSED_SINCE}", row).rowcount:
                 self._add_new_or_late_attempt(row)
+
+    def _link_copy(self, record: Record, row: Row) -> None:
+        """Make the key of an event that has a copy ID agree with the copy's row, if it has one or can take one over."""
+        db = self._db
+        stored_row = db.execute(_FIND_COPY, row).fetchone()
+        if stored_row is None:
+            row["id"] = row["id"] or self._find_synthetic_id(record, row)
+            if record["event"] == "message.injected":
+                return
+            stored_row = db.execute(_FIND_WITHOUT_COPY_ID, row).fetchone()
+        if stored_row is not None:
+            number, row["id"], *key = stored_row
+            if key != (new_key := [row["recipient"], row["copy_id"]]):
+                db.execute(
+                    "UPDATE OR IGNORE messages SET recipient = ?, copy_id = ? WHERE number = ?", (*new_key, number)
+                )
+        elif (origin := db.execute(_FIND_ORIGIN, row).fetchone()) is not None:
+            row["at"], row["client"], row["queue"], row["user"] = origin
+
+    def _guess_copy(self, record: Record, row: Row) -> None:
+        """Complete the key of an event that has no copy ID."""
+        row["id"] = row["id"] or self._find_synthetic_id(record, row)
+        stored_row = self._db.execute(_FIND_BY_ENVELOPE, row).fetchone()
+        if stored_row is None or not stored_row[1] or record["event"] == "message.injected":
+            return
+        number, copy_id, state = stored_row
+        if record["event"] == "delivery.deferred" and state == WAITING:  # a retry by mtaq 0.2 gets a new copy ID
+            self._db.execute("UPDATE OR IGNORE messages SET copy_id = '' WHERE number = ?", (number,))
+        else:
+            row["copy_id"] = copy_id
 
     def _correct_clock_skew(self, stage: Stage, row: Row) -> None:
         """Correct an event's time if clock skew between hosts puts it out of order with the message's latest event."""
@@ -316,7 +372,7 @@ class Indexer:
         state, cause = _INBOUND_EVENTS[record["event"]]
         if cause == "script" and str(record.get("queue")).split()[:1] == [self._outbox]:
             cause = "queued"
-        row = self._parse_event(record, state, cause)
+        row = self._parse_event(record, state, cause) | {"user": record.get("user")}
         recipients = [address.lower() for address in split_recipients(record)] or [""]
         if state == REFUSED:
             row |= {"id": record.get("session_id"), "answer": _truncate(record.get("reason")) or row["answer"]}
@@ -331,6 +387,8 @@ class Indexer:
         subject, next_at, site, shape = _truncate(get("subject")), get("next_attempt_at"), get("site"), get("shape")
         return _EMPTY_ROW | {
             "id": str(get("message_id") or ""),
+            "copy_id": str(get("copy_id") or ""),
+            "parent_id": get("parent_copy_id"),
             "recipient": str(get("forward_path") or "").lower(),
             "sender": str(get("reverse_path") or "").lower(),
             "at": at,
@@ -377,7 +435,7 @@ def _merge_event(row: Row, event: Row) -> None:
     """Merge *event* into a row that has not been inserted yet, as ``_UPDATE_ATTEMPT_SQL`` does for stored rows."""
     for name in _ATTEMPT_COLUMNS:
         row[name] = event[name]
-    for name in ("attempts", "tags", "keeps_content"):
+    for name in ("attempts", "tags", "keeps_content", "copy_id", "parent_id"):
         if event[name] is not None:
             row[name] = event[name]
 

@@ -37,7 +37,7 @@ CATCH_UP_TIMEOUT_S = 1.0
 
 _CSV_COLUMNS = (
     "id", "at", "updated_at", "sender", "recipient", "subject", "tags", "outcome", "status", "attempts", "site",
-    "mx_host", "reply_code", "enhanced_code", "reply_text", "next_attempt_at", "header_message_id",
+    "mx_host", "reply_code", "enhanced_code", "reply_text", "next_attempt_at", "header_message_id", "copy_id",
 )  # fmt: skip
 
 

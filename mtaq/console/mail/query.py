@@ -145,9 +145,10 @@ def _build_condition(term: Term) -> Condition:
         case "code":
             return _build_like_condition("code", f"{value.rstrip('x')}%")
         case "id":
-            return _any_of(
-                (_build_id_condition(value), _build_equals_condition("header_id", value)._replace(is_selective=True))
-            )
+            others = (_build_equals_condition(column, value) for column in ("copy_id", "header_id"))
+            return _any_of((_build_id_condition(value), *others))._replace(is_selective=value.isascii())
+        case "user":
+            return Condition("fold_case(user) = ?", (fold_case(value),))
         case "ip":
             return Condition("(client = ? OR source = ?)", (value, value))
         case _:

@@ -170,5 +170,5 @@ _TERM_PHRASES = {
     "to": "to {}", "address": "to or from {}", "from": "from {}", "site": "through {}", "tag": "with the tag {}",
     "event": "that was {}", "code": "with the reply {}", "id": "with the ID {}", "text": "with “{}”",
     "ip": "involving {}", "subject": "with “{}” in its subject", "message-id": "with the Message-ID {}",
-    "until": "until {}",
+    "until": "until {}", "user": "submitted by {}",
 }  # fmt: skip

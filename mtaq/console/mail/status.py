@@ -110,6 +110,7 @@ def build_message_row(
     )  # fmt: skip
     return MessageRow(
         id=row["id"], recipient=row["recipient"], at=datetime.fromtimestamp(row["at"], UTC), subject=row["subject"],
+        copy_id=row["copy_id"] or row["id"], parent_copy_id=_get_parent_id(row),
         sender=row["sender"] or "", site=row["site_name"] or "", outcome=_OUTCOMES[state], status=status,
         hold_reason=cause if status == "held" else None, updated_at=updated_at, next_attempt_at=next_at,
         reply_code=row["code"], enhanced_code=row["enhanced"], reply_text=row["answer"], mx_host=row["host"],
@@ -120,6 +121,13 @@ def build_message_row(
         tags=[tag for tag in (row["tags"] or "").split(",") if tag], size_bytes=row["size"],
         client_ip=row["client"] or "", customer_reply=customer_reply, for_whoever_asks=customer_reply,
     )  # fmt: skip
+
+
+def _get_parent_id(row: IndexRow) -> str | None:
+    """Return the parent's copy ID. Events leave it out if it is the received message."""
+    is_script_copy = row["client"] and row["copy_id"] not in ("", row["id"])
+    parent_id: str | None = row["parent_id"] or (row["id"] if is_script_copy else None)
+    return parent_id
 
 
 def _describe_status(row: IndexRow, status: Status, next_at: datetime | None, now: datetime) -> str:
@@ -141,7 +149,7 @@ def _describe_status(row: IndexRow, status: Status, next_at: datetime | None, no
 
 
 def _list_actions(row: IndexRow, status: Status, has_archive: bool, inbox: str | None) -> list[MessageAction]:
-    has_id = not row["id"].startswith(SYNTHETIC_ID_PREFIX)
+    has_id = row["copy_id"] or not row["id"].startswith(SYNTHETIC_ID_PREFIX)
     has_result = status in ("delivered", "failed", "suppressed", "cancelled")
     is_archived = has_archive and row["client"] and (has_result or status == "purged")
     is_local = status == "awaiting_script" and not is_in_inbox(row["queue"], inbox)

@@ -50,19 +50,24 @@ def find_trace(
         return None
     started_at, ended_at = (datetime.fromtimestamp(at, UTC) for at in (row["at"], get_last_change_time(row)))
     history = HistorySearch(directory, timeout_s=SEARCH_TIMEOUT_S, time_range=(started_at, ended_at + LOG_DELAY_MARGIN))
-    records = history.find([get_transaction_id(row["id"])])
+    records = history.find([get_transaction_id(id) for id in (row["id"], row["copy_id"], row["parent_id"]) if id])
     if is_limited_to_own_mail(caller):  # other mail may have the same ID, or one that contains it
         records = [record for record in records if str(record.get("forward_path")).lower() == row["recipient"]]
     traces = build_traces(records if domains is None else filter_trace(records, domains, row["sender"]))
     ids = (row["id"], _ARCHIVE_SUFFIX.sub("", row["id"]))
-    matching_trace = next((trace for id in ids for trace in traces if trace.message_id == id), None)
+    if row["copy_id"]:
+        candidates = [trace for trace in traces if trace.copy_id == row["copy_id"]]
+    else:
+        candidates = [trace for id in ids for trace in traces if trace.message_id == id]
+        candidates.sort(key=lambda trace: trace.recipient.lower() != row["recipient"])
+    matching_trace = next(iter(candidates), None)
     if matching_trace is None and row["state"] == REFUSED and traces:
         matching_trace = traces[-1]
     message = build_message_row(row, now, has_archive=has_archive, inbox=inbox)
     if matching_trace is None:
         note = Headline(
             text=f"{message.answer}.",
-            more=_NO_TRACE_REASONS[row["id"].startswith(SYNTHETIC_ID_PREFIX)],
+            more=_NO_TRACE_REASONS[message.copy_id.startswith(SYNTHETIC_ID_PREFIX)],
             tone=message.tone,
         )
         return MessageStory(headline=note, message=message, spans=[], steps=[]), []

@@ -23,12 +23,12 @@ def is_limited_to_own_mail(caller: Viewer) -> bool:
 
 
 def find_visible_message(index: MailIndex, id: str, caller: Viewer) -> sqlite3.Row | None:
-    """Find the newest message that *caller* may see, by message ID or else by transaction ID."""
+    """Find the newest message that *caller* may see, by copy ID, message ID or else transaction ID."""
     return next(iter(find_by_id(index, id, caller) or _find(index, id, caller, is_exact=False, limit=1)), None)
 
 
 def find_by_id(index: MailIndex, id: str, caller: Viewer) -> list[sqlite3.Row]:
-    """Return the messages with exactly this ID that *caller* may see, newest first."""
+    """Return the copy with this ID and then those with this message ID, newest first, if *caller* may see them."""
     return _find(index, id, caller, is_exact=True)
 
 
@@ -48,9 +48,10 @@ def _find(index: MailIndex, id: str, caller: Viewer, *, is_exact: bool, limit: i
     conditions = build_conditions(Query(() if is_exact else (Term("id", id.lower()),)), caller.domains)
     clauses = [(condition.sql, condition.values) for condition in conditions]
     if is_exact:
-        clauses.append(("id = ? AND id = ? COLLATE BINARY", (id, id)))
+        clauses.append(("(id = ? OR copy_id = ?) AND ? COLLATE BINARY IN (id, nullif(copy_id, ''))", (id, id, id)))
     if is_limited_to_own_mail(caller):
         clauses.append(("owner = ?", (get_owner_name(caller),)))
     where_clause = " AND ".join(sql for sql, _ in clauses)
-    statement = f"SELECT {ROW_COLUMNS} FROM messages WHERE {where_clause} ORDER BY +number DESC"  # noqa: S608 - values are bound
-    return index.query(f"{statement} LIMIT {limit}", [value for _, values in clauses for value in values])
+    statement = f"SELECT {ROW_COLUMNS} FROM messages WHERE {where_clause}"  # noqa: S608 - values are bound
+    parameters = [*(value for _, values in clauses for value in values), id]
+    return index.query(f"{statement} ORDER BY +copy_id <> ?, +number DESC LIMIT {limit}", parameters)

@@ -53,7 +53,7 @@ async def messages(
         for day, rows in groupby(message_list.rows, lambda row: formatting.format_day(row.at, now=now))
     ]
     selected_row = next(
-        (row for row in message_list.rows if row.id == chosen), message_list.rows[0] if message_list.rows else None
+        (row for row in message_list.rows if chosen in (row.copy_id, row.id)), next(iter(message_list.rows), None)
     )
 
     def link_to(**changes: str) -> str:

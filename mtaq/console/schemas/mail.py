@@ -20,16 +20,22 @@ MessageAction = Literal["retry", "cancel", "resend", "suppress"]
 class Token(ResponseModel):
     """A parsed search term."""
 
-    word: Literal["to", "from", "site", "tag", "event", "code", "since", "until", "id", "message-id", "subject", "text"]
+    word: Literal[
+        "to", "from", "site", "tag", "event", "code", "since", "until", "id", "message-id", "subject", "user", "text"
+    ]
     value: str
     hides: bool = False
 
 
 class MessageRow(ResponseModel):
-    """A message to one recipient, with its delivery status."""
+    """One copy of a message, with its delivery status."""
 
     id: str
-    """The message ID, based on the ID in the 250 reply."""
+    """The message ID, based on the ID in the 250 reply. A script's copies share it."""
+    copy_id: str
+    """The ID of this copy, which works wherever a message ID does."""
+    parent_copy_id: str | None
+    """The copy that a script or a resend made this one from."""
     recipient: str
     at: datetime
     """When the message was received or first attempted."""

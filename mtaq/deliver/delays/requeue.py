@@ -15,7 +15,15 @@ from typing import Any, Literal
 import orjson
 
 from mtaq.deliver.delays.parking import PARKING_REASONS, REASON_HEADER, SITE_HEADER, SOURCE_HEADER, ParkingReason
-from mtaq.model.queue_message import OUTBOX_TYPE, REDELIVERED_HEADER, QueueMessage, ScannedMessage, copy_for_republish
+from mtaq.model.copies import AMQP_ID_PREFIX, CopyIdentity, identify
+from mtaq.model.queue_message import (
+    OUTBOX_TYPE,
+    REDELIVERED_HEADER,
+    RESULT_TYPE,
+    QueueMessage,
+    ScannedMessage,
+    copy_for_republish,
+)
 from mtaq.smtp.grammar import parse_mailbox
 
 #: AMQP header that requests an immediate attempt regardless of ``nextattempt``.
@@ -90,6 +98,18 @@ class QueuedMail:
         value = self.properties.get("message-id")
         return value if isinstance(value, str) else self.raw.correlation_id
 
+    @functools.cached_property
+    def identity(self) -> CopyIdentity:
+        """The identity that a delivery worker would see."""
+        return identify(self.raw.publish_id, self.raw.body, self.properties)
+
+    @property
+    def copy_id(self) -> str:
+        """The copy ID or, for a result, that of the copy that it reports on; empty if there is none yet."""
+        if self.raw.type == RESULT_TYPE and not self.raw.publish_id.startswith(AMQP_ID_PREFIX):
+            return str(self.properties.get("copy-id") or "")
+        return self.identity.id
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RequeueFilter:
@@ -100,7 +120,7 @@ class RequeueFilter:
         domain: A recipient domain in A-labels, or a wildcard.
         source: A source IP.
         causes: Reasons for waiting.
-        ids: mtaq message IDs.
+        ids: Message IDs or copy IDs.
     """
 
     site: str | None = None
@@ -119,7 +139,7 @@ class RequeueFilter:
             return False
         if self.domain is not None and not matches_domain(self.domain, mail.domain):
             return False
-        return not self.ids or mail.id in self.ids
+        return not self.ids or mail.id in self.ids or mail.copy_id in self.ids
 
     def select(self, scanned_message: ScannedMessage) -> QueueMessage | None:
         """``Broker.scan`` callback: return the message to republish, or ``None`` if it does not match."""

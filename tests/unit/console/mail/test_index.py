@@ -19,6 +19,7 @@ from mtaq.console.problems import FieldError
 from mtaq.console.schemas import MessageList
 from mtaq.telemetry.events import format_json_line
 from mtaq.telemetry.lookup import find_traces
+from mtaq.telemetry.message_trace import build_traces
 from mtaq.telemetry.query import MAX_TERMS, QueryError, parse_query
 
 AT = datetime(2026, 5, 1, 12, tzinfo=UTC)
@@ -393,3 +394,39 @@ def test_cause_of_delay_ignores_replies_to_mail_that_is_no_longer_waiting(index:
         index.add([DEFERRED | other | {"reply_text": "DNS timeout"}, DELIVERED | other])
     index.add([DEFERRED])
     assert build_digest(index, AT.timestamp()).sites[DEFERRED["site"]].reply == "Greylisted"
+
+
+def summarize_copies(index, events, order):
+    """Return what the index and the traces say about each copy, after reading *events* one by one in *order*."""
+    for position in order:
+        index.add([events[position]])
+    rows = sorted((row.recipient, row.outcome, row.attempts) for row in find(index, f"id:{ID}").rows)
+    traces = [trace for trace in build_traces(events) if trace.message_id == ID]
+    assert sorted((trace.recipient, trace.outcome, trace.steps[-1].attempt) for trace in traces) == rows
+    return rows
+
+
+@pytest.mark.parametrize("order", list(itertools.permutations(range(4))))
+def test_copies_to_one_recipient_are_kept_apart(index, order):
+    events = [
+        ACCEPTED,
+        DEFERRED | {"copy_id": "copy.a.1"},
+        attempt("failed", 2, copy_id="copy.b.1"),
+        DELIVERED | {"copy_id": "copy.a.1"},
+    ]
+    events = [event | {"outcome": event["event"].partition(".")[2], "state": "message"} for event in events]
+    assert summarize_copies(index, events, order) == [
+        ("ann@example.com", "delivered", 2),
+        ("ann@example.com", "failed", 1),
+    ]
+    assert {row.client_ip for row in find(index, f"id:{ID}").rows} == {ACCEPTED["peer_ip"]}
+
+
+@pytest.mark.parametrize("copy_ids", [(None, "b", "b"), ("a", None, "b"), ("a", "a", None), (None, None, None)])
+def test_attempts_by_both_versions_form_one_copy(index, copy_ids):
+    events = [DEFERRED, DEFERRED | attempt("deferred", 100, 2), DELIVERED | {"attempt": 3}]
+    events = [
+        event | {"outcome": event["event"].partition(".")[2], "state": "message"} | ({"copy_id": id} if id else {})
+        for event, id in zip(events, copy_ids, strict=True)
+    ]
+    assert summarize_copies(index, [ACCEPTED, *events], range(4)) == [("ann@example.com", "delivered", 3)]

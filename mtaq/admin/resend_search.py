@@ -1,0 +1,168 @@
+"""Find the copies that an ID stands for, and their content, in the dead-letter, result and archive queues."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Literal
+
+from mtaq.admin.dead_letters import NON_MAIL_TYPES, is_returned_result
+from mtaq.broker.port import Broker
+from mtaq.broker.setup import archive_queues
+from mtaq.config import Settings
+from mtaq.deliver.delays.requeue import QueuedMail
+from mtaq.model.errors import UnconfirmedPublish
+from mtaq.model.queue_message import OUTCOME_HEADER, RESULT_TYPE, ScannedMessage
+from mtaq.telemetry.event_types import REPEATED
+
+#: How many messages of each result or archive queue are searched, oldest first.
+MAX_SCANNED_MESSAGES = 20_000
+#: Total size of the messages held in memory at once.
+MAX_BATCH_BYTES = 32_000_000
+
+CONTENT_GONE_REASON = (
+    "the content is gone. Content is kept only in archive queues and in results with `keepmime`, "
+    "until they are consumed"
+)
+_PENDING_STATUSES = ("waiting", "awaiting_script", "queued", "scheduled", "held", "paused", "deferred", "cancelling")
+
+CopyState = Literal["delivered", "failed", "pending"]
+
+
+@dataclass(eq=False)
+class Copy:
+    """A copy of a message that might be resent.
+
+    Attributes:
+        id: The copy ID, or the message ID if it has none.
+        is_replaced: Whether it was resent before, and that mail was delivered or is still queued.
+        mail: The result or archived copy that has its content.
+        is_dead_letter: Whether it can be requeued instead.
+        problem: Why *mail* is missing, although the content was found.
+    """
+
+    id: str
+    message_id: str
+    recipient: str
+    state: CopyState
+    is_replaced: bool = False
+    mail: QueuedMail | None = None
+    is_dead_letter: bool = False
+    problem: str = ""
+
+    def is_in(self, mail: QueuedMail) -> bool:
+        """Return whether *mail* is this copy or its result.
+
+        The history has no copy ID for mail that mtaq 0.2 handled or a script rejected, so that is matched by envelope.
+        """
+        if self.id == mail.copy_id:
+            return True
+        has_recorded_id = "copy-id" in mail.properties or (
+            mail.identity.is_issued_by_mtaq and "queue" not in mail.headers
+        )
+        may_match = not mail.copy_id or (self.id == self.message_id and not has_recorded_id)
+        return may_match and (self.message_id, self.recipient.lower()) == (mail.id, mail.recipient.lower())
+
+
+def classify_status(status: str) -> CopyState:
+    """Return the state of a copy, given its status in a trace or in the console."""
+    if status in ("delivered", "duplicate", REPEATED):
+        return "delivered"
+    return "pending" if status in _PENDING_STATUSES else "failed"
+
+
+class CopySearch:
+    """Completes what the history knows about some IDs with what the queues have.
+
+    Args:
+        only_known: Add no copies to *known_copies*.
+
+    Attributes:
+        copies_by_id: The copies that have each ID as their copy ID or message ID.
+        not_found_reason: Why content may be missing.
+    """
+
+    def __init__(self, ids: Iterable[str], known_copies: Iterable[Copy], *, only_known: bool) -> None:
+        self.copies_by_id: dict[str, list[Copy]] = {id: [] for id in ids}
+        self.not_found_reason = CONTENT_GONE_REASON
+        self._only_known = only_known
+        self._by_message_id: dict[str, list[Copy]] = {}
+        self._total_bytes = 0
+        for copy in known_copies:
+            self._add(copy)
+
+    async def scan(self, broker: Broker, settings: Settings) -> None:
+        """Read the queues, without changing them."""
+        queues = settings.queues
+        await broker.scan(queues.rabbitmq_dead, self._visit_dead_letter)
+        for queue in dict.fromkeys(
+            filter(None, (queues.rabbitmq_results, queues.rabbitmq_failure, queues.rabbitmq_success))
+        ):
+            await self._scan_queue(broker, queue, self._visit_result)
+        for queue in archive_queues(settings):
+            await self._scan_queue(broker, queue, self._visit_archived)
+
+    async def _scan_queue(self, broker: Broker, queue: str, visit: Callable[[ScannedMessage], None]) -> None:
+        try:
+            counts = await broker.scan(queue, visit, limit=MAX_SCANNED_MESSAGES)
+        except UnconfirmedPublish:  # the queue does not exist
+            return
+        if counts.seen >= MAX_SCANNED_MESSAGES:
+            self.not_found_reason = f"the message is not among the first {MAX_SCANNED_MESSAGES:,} messages of {queue}"
+
+    def _visit_dead_letter(self, message: ScannedMessage) -> None:
+        if message.type == RESULT_TYPE or is_returned_result(message):
+            self._visit_result(message)
+            return
+        can_requeue = message.type not in NON_MAIL_TYPES or "queue" in message.headers
+        if can_requeue and (copy := self._find(QueuedMail(message), "failed")) is not None:
+            copy.is_dead_letter = True
+            copy.state = "failed" if copy.state == "pending" else copy.state
+
+    def _visit_result(self, message: ScannedMessage) -> None:
+        mail = QueuedMail(message)
+        results = mail.properties.get("results")
+        if message.headers.get(OUTCOME_HEADER) == "deferred":
+            return
+        last_result = results[-1] if isinstance(results, list) and results else None
+        is_delivered = isinstance(last_result, dict) and last_result.get("result") == "accepted"
+        state: CopyState = "delivered" if is_delivered else "failed"
+        if (copy := self._find(mail, state)) is None:
+            return
+        if copy.id == mail.copy_id and (is_delivered or copy.state == "pending"):  # the history lags behind
+            copy.state = state
+        if any(mail.properties.get(name) is not None for name in ("mime", "mime-base64", "key")):
+            self._keep(copy, mail)
+
+    def _visit_archived(self, message: ScannedMessage) -> None:
+        """Use a received message as the content of all copies that were made from it."""
+        message_id = message.correlation_id
+        if message_id not in self._by_message_id and message_id not in self.copies_by_id:
+            return
+        mail = QueuedMail(message)
+        if message_id not in self._by_message_id and not self._only_known:
+            self._add(Copy(message_id, message_id, mail.recipient, "failed"))
+        for copy in self._by_message_id.get(message_id, ()):
+            self._keep(copy, mail)
+
+    def _find(self, mail: QueuedMail, state: CopyState) -> Copy | None:
+        """Return the requested copy that *mail* belongs to, adding it with *state* if it is new."""
+        candidates = (*self.copies_by_id.get(mail.copy_id, ()), *self._by_message_id.get(mail.id, ()))
+        copy = next((copy for copy in reversed(candidates) if copy.is_in(mail)), None)
+        if copy is None and not self._only_known and self.copies_by_id.keys() & {mail.id, mail.copy_id}:
+            self._add(copy := Copy(mail.copy_id or mail.id, mail.id, mail.recipient, state))
+        return copy
+
+    def _add(self, copy: Copy) -> None:
+        self._by_message_id.setdefault(copy.message_id, []).append(copy)
+        for id in self.copies_by_id.keys() & {copy.id, copy.message_id}:
+            self.copies_by_id[id].append(copy)
+
+    def _keep(self, copy: Copy, mail: QueuedMail) -> None:
+        if copy.mail is not None:
+            return
+        self._total_bytes += len(mail.raw.body)
+        if self._total_bytes > MAX_BATCH_BYTES:
+            copy.problem = "the batch is too large; resend the remaining messages separately"
+        else:
+            copy.mail = mail

@@ -1,0 +1,76 @@
+"""Sort history events by the copy of a message that they belong to.
+
+Events of mtaq 0.2 have no ``copy_id``, and a retry that it published gets a new one. Such events are matched by message
+ID and recipient.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from mtaq.telemetry.events import Record
+
+_FINAL_EVENTS = ("delivery.delivered", "delivery.failed", "message.purged")
+
+
+def get_copy_id(record: Mapping[str, Any]) -> str:
+    """Return an event's copy ID, or its message ID if it has none."""
+    return str(record.get("copy_id") or record.get("message_id") or "")
+
+
+def group_by_copy(records: Iterable[Record]) -> list[list[Record]]:
+    """Return the events of each copy, given events in chronological order."""
+    groups: list[list[Record]] = []
+    by_copy_id: dict[str, list[Record]] = {}
+    by_envelope: dict[tuple[Any, str], list[list[Record]]] = {}
+    for record in records:
+        copy_id, message_id = record.get("copy_id"), record.get("message_id")
+        candidates = by_envelope.setdefault((message_id, str(record.get("forward_path")).lower()), [])
+        group = by_copy_id.get(copy_id) if copy_id else None
+        if group is None and message_id:
+            group = _find_group(candidates, record)
+        if group is None:
+            groups.append(group := [])
+            candidates.append(group)
+        group.append(record)
+        if copy_id:
+            by_copy_id[copy_id] = group
+    return _share_inbox_events(groups)
+
+
+def _find_group(candidates: list[list[Record]], record: Record) -> list[Record] | None:
+    """Return the group that an event without a known copy ID continues, among those with its envelope."""
+    unfinished = [group for group in candidates if not any(event.get("event") in _FINAL_EVENTS for event in group)]
+    if not record.get("copy_id"):
+        return next(reversed(unfinished or candidates), None)
+    if record.get("event") == "message.injected":
+        return None
+    return next((group for group in unfinished if not group[-1].get("copy_id") and not _is_inbox_group(group)), None)
+
+
+def _is_inbox_group(group: list[Record]) -> bool:
+    """Return whether the events concern a received message before a script made its copies."""
+    return all(
+        event.get("event") in ("message.cancelled", "message.consumed") and event["copy_id"] == event.get("message_id")
+        if event.get("copy_id")
+        else "attempt" not in event and event.get("event") not in ("delivery.parked", "message.injected")
+        for event in group
+    )
+
+
+def _share_inbox_events(groups: list[list[Record]]) -> list[list[Record]]:
+    """Add the events from before the script to each of the script's copies."""
+    copies = [group for group in groups if not _is_inbox_group(group)]
+    by_message_id: dict[Any, list[list[Record]]] = {}
+    for group in copies:
+        by_message_id.setdefault(group[0].get("message_id"), []).append(group)
+    for group in list(filter(_is_inbox_group, groups)):
+        message_id = group[0].get("message_id")
+        if message_id and message_id in by_message_id:
+            for copy in by_message_id[message_id]:
+                copy[:0] = group
+        else:
+            copies.append(group)
+            by_message_id[message_id] = [group]
+    return copies
