@@ -37,6 +37,7 @@ from mtaq.console.queues.actions import flush, requeue
 from mtaq.console.queues.monitor import QueueMonitor
 from mtaq.console.queues.overview import build_queue_list, group_dead_letters
 from mtaq.console.queues.preview import read_queue
+from mtaq.console.queues.purge import purge
 from mtaq.console.rules.audit_log import AuditLog
 from mtaq.console.rules.editing import SECRET_FIELDS, RuleService, build_rule
 from mtaq.console.rules.effects import describe_affected_mail, describe_effects
@@ -54,6 +55,7 @@ from mtaq.console.schemas import (
     MessageList,
     MessageStory,
     Now,
+    PurgeEffect,
     QueueList,
     QueueMessages,
     ReplyGroup,
@@ -355,6 +357,13 @@ class Console:
     async def requeue(self, reason: str = "", limit: int | None = None, *, dry_run: bool = False) -> Effect:
         """Return dead letters to their original queue."""
         effect = await requeue(self._state, reason, limit, dry_run=dry_run)
+        if not dry_run:
+            self._dead_letter_cache = -DEAD_LETTER_CACHE_S, []
+        return await self.changes.record(effect)
+
+    async def purge(self, queue: str, older_than: str, *, dry_run: bool = False) -> PurgeEffect:
+        """Delete a queue's old messages."""
+        effect = await purge(self._state, queue, older_than, dry_run=dry_run)
         if not dry_run:
             self._dead_letter_cache = -DEAD_LETTER_CACHE_S, []
         return await self.changes.record(effect)

@@ -217,6 +217,10 @@ class ScannedMessage(Protocol):
     def delay_s(self) -> float:
         """Seconds until the message is due; 0 if it is ready."""
 
+    @property
+    def queued_at(self) -> float | None:
+        """The Unix time at which it was last published, if that is known."""
+
 
 def copy_for_republish(
     scanned_message: ScannedMessage, headers: Mapping[str, str | int | bool], *, type: str = ""

@@ -193,7 +193,7 @@ MESSAGE_PURGED = Event(
     "message.purged",
     INFO,
     "History only: an operator deleted a message from a queue.",
-    f"{_ENVELOPE_FIELDS} tags queue user",
+    f"{_ENVELOPE_FIELDS} copy_id tags queue user",
     share="mail",
 )
 MESSAGE_CONSUMED = Event(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import csv
+import html
 import io
 import json
 import re
@@ -21,7 +22,7 @@ import pytest
 
 from mtaq.broker.connect import connection
 from mtaq.config import load
-from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage
+from mtaq.model.queue_message import OUTBOX_TYPE, RESULT_TYPE, QueueMessage
 from tests.support.console import Town, town
 from tests.support.instance import ROOT, wait_until
 
@@ -192,7 +193,11 @@ def test_cancel_from_the_command_line_and_the_page(operator: Operator) -> None:
     operator.run("cancel", "offer", "winter", status=64)
     assert json.loads(operator.run("cancel", "offer", "winter", "--dry-run", "--json"))["cancelled"] == 2
     assert json.loads(operator.run("cancel", "offer", "winter", "--yes", "--json"))["cancelled"] == 2
-    assert operator.http.post("/messages/act/cancel?query=to:page@example.com").status_code == 303
+    page = operator.http.get("/messages/act/cancel?query=to:page").raise_for_status().text
+    [action] = re.findall(r'action="(\?query=[^"]+)"', page)
+    operator.inject("page-late@example.com", delayed=TOMORROW)
+    assert operator.http.post(f"/messages/act/cancel{html.unescape(action)}").status_code == 303
+    assert operator.statuses("to:page-late") == {"page-late@example.com": "scheduled"}
     cancelled = {f"{name}@example.com": "cancelled" for name in ("winter1", "winter2", "page")}
     operator.wait_for(cancelled | {"kept@example.com": "scheduled"}, "offer")
     assert operator.http.post("/api/v1/messages/cancel", json={"query": " "}).status_code == 422
@@ -216,11 +221,32 @@ def test_cancel_keeps_the_dead_letter_of_another_recipient(operator: Operator) -
     assert results("messages/cancel", ids=["shared"]) == {"gil@example.com": "cancelled", "hal@example.com": "deleted"}
 
 
+def test_purge_old_dead_letters_from_the_api_and_the_page(operator: Operator) -> None:
+    async def publish() -> None:
+        async with connection(load(path=operator.town.relay.configuration, environ={}, overrides=[])) as broker:
+            for year in (2001, 2002, 2003):
+                body = json.dumps({"received": f"{year}-06-01 00:00:00"}).encode()
+                await broker.publish("dead", QueueMessage(body=body, type=RESULT_TYPE), timeout_s=60)
+
+    asyncio.run(publish())
+    assert operator.post("queues/dead/purge?dry_run=true", older_than="30d")["count"] == 3
+    assert operator.post("queues/dead/purge", older_than="2002-01-01")["count"] == 1
+    for queue, age in (("outbox", "30d"), ("inbox", "30d"), ("other", "30d"), ("dead", "soon")):
+        assert operator.http.post(f"/api/v1/queues/{queue}/purge", json={"older_than": age}).status_code == 422
+        assert operator.http.get("/purge", params={"queue": queue, "older_than": age}).status_code == 422
+    assert 'name="older_than"' in operator.http.get("/queues/dead").text
+    page = operator.http.get("/purge?queue=dead&older_than=30d").raise_for_status().text
+    [action] = re.findall(r'action="(/purge[^"]+)"', page)
+    assert operator.http.post(html.unescape(action)).status_code == 303
+    assert operator.post("queues/dead/purge?dry_run=true", older_than="30d")["count"] == 0
+
+
 def test_the_view_scope_cannot_preview_a_cancellation(operator: Operator) -> None:
     """The preview is a GET request, but it scans whole queues."""
     headers = {"Authorization": f"Bearer {operator.post('tokens', name='reader', scopes=['view'])['token']}"}
     wait_until(lambda: operator.http.get("/messages", headers=headers).status_code == 200, "the token")
     assert operator.http.get("/messages/act/cancel?query=to:nobody", headers=headers).status_code == 403
+    assert operator.http.get("/purge?queue=dead&older_than=1d", headers=headers).status_code == 403
 
 
 def test_a_send_token_reads_only_its_own_messages(operator: Operator) -> None:

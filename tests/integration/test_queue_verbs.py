@@ -23,6 +23,7 @@ from mtaq.broker import Broker, BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
 from mtaq.model.errors import BadMessage
 from mtaq.model.queue_message import OUTBOX_TYPE, RESULT_TYPE, QueueMessage, QueueSpec, ScannedMessage
+from mtaq.model.times import format_time, utc_now
 from tests.support.instance import ROOT
 from tests.support.patience import PATIENCE_S
 from tests.support.queues import fresh_name
@@ -255,6 +256,27 @@ def test_purge(verbs: Verbs) -> None:
     assert _answered(verbs, "y\n", "purge", verbs.outbox, "--match", "tag=1") == 0
     assert [each.body for each in verbs.waiting(verbs.outbox)] == [b'{"tag": "0"}', b'{"tag": "2"}']
     assert json.loads(verbs.run("purge", verbs.outbox, "--yes", "--json"))["deleted"] == 2
+    assert verbs.waiting(verbs.outbox) == []
+
+
+def test_purge_by_age(verbs: Verbs) -> None:
+    old, recent = "2001-01-01 00:00:00", format_time(utc_now())
+    messages = [
+        {"received": old},
+        {"results": [{"time": old}], "nextattempt": {"time": "9000-01-01 00:00:00"}},
+        {"received": old, "results": [{"time": old}, {"time": recent}]},
+        {"received": 5, "results": "none"},
+    ]
+    bodies = [json.dumps(message).encode() for message in messages] + [b"not JSON"]
+    verbs.publish(*(QueueMessage(body=body, type=RESULT_TYPE) for body in bodies))
+    command = ("purge", verbs.outbox, "--older-than", "30d", "--json")
+    assert json.loads(verbs.run(*command, "--dry-run"))["deleted"] == 2
+    assert len(verbs.waiting(verbs.outbox)) == 5
+    assert json.loads(verbs.run(*command, "--yes"))["deleted"] == 2
+    assert [each.body for each in verbs.waiting(verbs.outbox)] == sorted(bodies[2:])
+    for age in ("", "-1d", "0", "soon", "9000-01-01"):
+        verbs.run("purge", verbs.outbox, f"--older-than={age}", "--yes", status=64)
+    verbs.run("purge", verbs.outbox, "--older-than", "0.000001", "--yes")  # the broker dates the last two
     assert verbs.waiting(verbs.outbox) == []
 
 

@@ -94,6 +94,7 @@ class ScannedRow(NamedTuple):
     id: int
     priority: int
     delay_s: float
+    queued_at: float | None
     properties: bytes
     body: bytes
 

@@ -42,6 +42,7 @@ class EmbeddedScannedMessage(NamedTuple):
     headers: Mapping[str, str | int | bool]
     delay_s: float
     extra_properties: bytes = b""
+    queued_at: float | None = None
 
 
 async def scan(
@@ -98,6 +99,7 @@ def _apply_selector(row: ScannedRow, queue: str, select: ScanSelector) -> Messag
             headers,
             row.delay_s,
             extra_properties,
+            row.queued_at,
         )
     )
     if replacement is None or replacement is REMOVE:

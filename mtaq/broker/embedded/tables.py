@@ -72,7 +72,7 @@ _FIND_FIRST_READY = """
 _DELAYED_AND_READY_CONDITIONS = "owner IS NULL AND due_at IS NOT NULL", "owner IS NULL AND due_at IS NULL"
 # Scan in rowid order; using the queue index would sort the whole queue for every page.
 _LIST_DELAYED, _LIST_READY_BY_ID = (
-    f"""SELECT id, priority, size_bytes, due_at FROM messages NOT INDEXED
+    f"""SELECT id, priority, size_bytes, due_at, queued_at FROM messages NOT INDEXED
     WHERE queue = ? AND {condition} AND id > ? ORDER BY id LIMIT ?"""  # noqa: S608 - constants only
     for condition in _DELAYED_AND_READY_CONDITIONS
 )
@@ -203,12 +203,13 @@ def list_unconsumed(
     """List unconsumed messages in ID order, up to a count limit and an approximate size limit."""
     statement = _LIST_DELAYED if delayed else _LIST_READY_BY_ID
     rows: list[ScannedRow] = []
-    for id_, priority, size, due_at in connection.execute(statement, (queue_id, after, limit)).fetchall():
+    for id_, priority, size, due_at, queued_at in connection.execute(statement, (queue_id, after, limit)).fetchall():
         if rows and size > max_bytes:
             break
         max_bytes -= size
         delay_s = 0.0 if due_at is None else max(0.0, due_at - now)
-        rows.append(ScannedRow(id_, priority, delay_s, *_read_content(connection, id_, size)))
+        unix_time = None if queued_at is None else time.time() - (now - queued_at)
+        rows.append(ScannedRow(id_, priority, delay_s, unix_time, *_read_content(connection, id_, size)))
     return rows
 
 

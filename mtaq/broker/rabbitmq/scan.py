@@ -115,6 +115,11 @@ class RabbitMQScannedMessage(NamedTuple):
         return application_headers(self.properties.headers)
 
     @property
+    def queued_at(self) -> float | None:
+        """AMQP ``timestamp``."""
+        return self.properties.timestamp or None
+
+    @property
     def extra_properties(self) -> bytes:
         """Properties and headers that mtaq does not model."""
         return extract_extra_properties(self.properties)

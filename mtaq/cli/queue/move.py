@@ -8,10 +8,9 @@ import shlex
 import sys
 
 from mtaq.admin.dead_letters import NON_MAIL_TYPES
-from mtaq.admin.history import record_events
+from mtaq.admin.purge import OlderThan, purge_queue
 from mtaq.admin.scan import scan_all
-from mtaq.broker.port import REMOVE, Broker, Removal
-from mtaq.broker.setup import get_script_queue_names
+from mtaq.broker.port import Broker
 from mtaq.cli.helpers import add_command, exit_with_usage_error, get_current_author
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue.helpers import ProgressBar, count_messages, run_with_broker
@@ -20,7 +19,6 @@ from mtaq.config import Settings
 from mtaq.deliver.delays.requeue import QueuedMail
 from mtaq.model.queue_message import (
     REDELIVERED_HEADER,
-    RESULT_TYPE,
     QueueMessage,
     ScanCounts,
     ScannedMessage,
@@ -29,9 +27,6 @@ from mtaq.model.queue_message import (
 )
 from mtaq.model.times import utc_now
 from mtaq.runtime import exits
-from mtaq.telemetry.event_types import MESSAGE_PURGED
-from mtaq.telemetry.events import Record
-from mtaq.telemetry.history_fields import describe_envelope
 
 
 def add_parsers(commands: Subparsers[argparse.ArgumentParser]) -> None:
@@ -48,6 +43,12 @@ def add_parsers(commands: Subparsers[argparse.ArgumentParser]) -> None:
     )
     purge_parser.add_argument("queue", metavar="QUEUE")
     add_selection_arguments(purge_parser)
+    purge_parser.add_argument(
+        "--older-than",
+        metavar="AGE",
+        help="only messages with no activity for this long, such as 30d, or since this UTC time",
+    )
+    purge_parser.add_argument("--dry-run", action="store_true", help="count the messages without deleting them")
     purge_parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 
 
@@ -92,60 +93,54 @@ def _copy_as_redelivered(message: ScannedMessage) -> QueueMessage:
 
 
 def _run_purge(args: argparse.Namespace) -> int:
-    if not args.yes:
-        if not sys.stdin.isatty():
-            exit_with_usage_error("queue purge", "cannot ask for confirmation without a terminal; use --yes")
-        count = run_with_broker(args, lambda _, broker: _count_selected(args, broker))
+    needs_confirmation, started_at, user = not (args.yes or args.dry_run), utc_now(), get_current_author().name
+    if needs_confirmation and not sys.stdin.isatty():
+        exit_with_usage_error("queue purge", "cannot ask for confirmation without a terminal; use --yes or --dry-run")
+
+    def purge(*, dry_run: bool) -> dict[str, int]:
+        selection = Selection(args)
+        try:
+            is_old = None if args.older_than is None else OlderThan(args.older_than, started_at)
+        except ValueError as error:
+            exit_with_usage_error("queue purge", f"--older-than: {error}")
+
+        async def operation(settings: Settings, broker: Broker) -> dict[str, int]:
+            progress = ProgressBar("scanned", await count_messages(broker, args.queue))
+
+            def select(message: ScannedMessage) -> bool:
+                progress.add(1)
+                return (is_old is None or is_old(QueuedMail(message))) and selection.select(message)
+
+            try:
+                result = await purge_queue(broker, settings, args.queue, select, user=user, dry_run=dry_run)
+            finally:
+                progress.finish()
+            return {"looked-at": result.seen, "deleted": selection.count if dry_run else result.moved}
+
+        age = "" if is_old is None else f" --older-than {shlex.quote(args.older_than)}"
+        command = f"mtaq queue purge {shlex.quote(args.queue)}{selection}{age}"
+        counts = run_with_broker(
+            args, operation, audit_command="" if dry_run else lambda counts: f"{counts['deleted']:,} deleted: {command}"
+        )
+        if is_old is not None and is_old.undated_count:
+            print(f"mtaq: {is_old.undated_count} messages have no known age and will stay", file=sys.stderr)
+        return counts
+
+    if needs_confirmation:
+        is_selective = args.matches or args.older_than is not None or args.limit is not None
+        if is_selective:
+            count = purge(dry_run=True)["deleted"]
+        else:
+            count = run_with_broker(args, lambda _, broker: count_messages(broker, args.queue))
         print(f"Delete {count} messages from {args.queue} permanently? [y/N] ", end="", file=sys.stderr, flush=True)
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
             print("nothing was deleted", file=sys.stderr)
             return exits.FAILURE
-    selection = Selection(args)
-
-    user = get_current_author().name
-
-    async def operation(settings: Settings, broker: Broker) -> ScanCounts:
-        progress = ProgressBar("scanned", await count_messages(broker, args.queue))
-        queues = settings.queues
-        # Deleting a result or an archived copy does not affect the message itself.
-        is_mail_queue = args.queue in (queues.rabbitmq_outbox, queues.rabbitmq_dead, *get_script_queue_names(settings))
-        purged_records: list[Record] = []
-
-        def remove_if_selected(message: ScannedMessage) -> Removal | None:
-            progress.add(1)
-            if not selection.select(message):
-                return None
-            if is_mail_queue and message.type != RESULT_TYPE:
-                mail = QueuedMail(message)
-                log_fields = {"message_id": mail.id or None, "queue": args.queue, "user": user}
-                purged_records.append(describe_envelope(mail.properties) | log_fields)
-            return REMOVE
-
-        try:
-            result = await scan_all(broker, args.queue, remove_if_selected)
-        finally:
-            progress.finish()
-        record_events(settings, MESSAGE_PURGED, purged_records, at=utc_now())
-        return result
-
-    command = f"mtaq queue purge {shlex.quote(args.queue)}{selection}"
-    result = run_with_broker(args, operation, audit_command=lambda counts: f"{counts.moved:,} deleted: {command}")
+        args.limit = count  # more may have arrived since
+    counts = purge(dry_run=args.dry_run)
     if args.json:
-        print(json.dumps({"looked-at": result.seen, "deleted": result.moved}))
+        print(json.dumps(counts | ({"dry-run": True} if args.dry_run else {})))
     else:
-        print(f"deleted {result.moved} of {result.seen} messages from {args.queue}")
+        action = "would delete" if args.dry_run else "deleted"
+        print(f"{action} {counts['deleted']} of {counts['looked-at']} messages from {args.queue}")
     return exits.OK
-
-
-async def _count_selected(args: argparse.Namespace, broker: Broker) -> int:
-    """Return how many messages would be deleted."""
-    total = await count_messages(broker, args.queue)
-    if not args.matches:
-        return total if args.limit is None else min(total, args.limit)
-    selection = Selection(args)
-
-    def visit(message: ScannedMessage) -> None:
-        selection.select(message)
-
-    await scan_all(broker, args.queue, visit)
-    return selection.count

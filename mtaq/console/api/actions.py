@@ -12,7 +12,7 @@ from pydantic import BaseModel, ConfigDict, Field, create_model
 from mtaq.console.api.idempotency import IdempotencyKey, IdempotentRoute, SharedKeyRoute
 from mtaq.console.api.queries import ConsoleDep
 from mtaq.console.pages.forms import get_rule_arguments
-from mtaq.console.schemas import Effect
+from mtaq.console.schemas import Effect, PurgeEffect
 from mtaq.state.rule import Argument, RuleType
 from mtaq.state.rules import RULE_TYPES
 
@@ -49,6 +49,22 @@ class DeadLetters(BaseModel):
 async def requeue(console: ConsoleDep, which: DeadLetters, key: IdempotencyKey = "", dry_run: DryRun = False) -> Effect:
     """Return dead letters to their original queue."""
     return await console.requeue(which.reason, which.limit, dry_run=dry_run)
+
+
+class OldMessages(BaseModel):
+    """A selection of messages by age."""
+
+    model_config = ConfigDict(extra="forbid")
+
+    older_than: str = Field(max_length=100, description="An age, such as `30d`, or a UTC time.")
+
+
+@router.post("/queues/{name:path}/purge")
+async def purge(
+    console: ConsoleDep, name: str, which: OldMessages, key: IdempotencyKey = "", dry_run: DryRun = False
+) -> PurgeEffect:
+    """Delete old dead letters, refused mail, reports or results. Use `dry_run` to get the count first."""
+    return await console.purge(name, which.older_than, dry_run=dry_run)
 
 
 class WaitingMessages(BaseModel):

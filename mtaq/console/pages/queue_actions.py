@@ -11,10 +11,12 @@ from fastapi.responses import Response
 
 from mtaq.admin.submission import get_submission_queue
 from mtaq.console.pages.forms import format_error
+from mtaq.console.pages.mail import headline_from_error
 from mtaq.console.pages.traffic import join_sentences
 from mtaq.console.pages.undo import redirect_with_flash
 from mtaq.console.pages.view import link, render_page
 from mtaq.console.problems import FieldError
+from mtaq.console.queues.purge import is_purgeable
 from mtaq.console.schemas import Headline
 
 router = APIRouter()
@@ -27,6 +29,32 @@ async def requeue(request: Request, reason: Annotated[str, Form()] = "") -> Resp
     return redirect_with_flash(request, join_sentences(effect), None, link(request, "queues"))
 
 
+@router.get("/purge", name="page:preview_purge")
+async def preview_purge(request: Request, queue: str, older_than: str = "") -> Response:
+    """Show how many messages would be deleted."""
+    console, back = request.app.state.console, link(request, "queue", name=queue)
+    try:
+        effect = await console.purge(queue, older_than, dry_run=True)
+    except FieldError as error:
+        frame, headline = await console.frame(), headline_from_error(error)
+        return render_page(
+            request, "confirm.html", frame, "queues", error.status, headline=headline, back=back, button=""
+        )
+    return render_page(
+        request, "confirm.html", await console.frame(), "queues", headline=Headline(text=effect.sentences[0].text),
+        sentences=effect.sentences[1:], effect=effect, button="Delete messages" if effect.count else "", back=back,
+        action=link(request, "purge", {"queue": queue, "older_than": effect.cutoff.isoformat()}), texts=None,
+        offers_bounce=False,
+    )  # fmt: skip
+
+
+@router.post("/purge", name="page:purge")
+async def purge(request: Request, queue: str, older_than: str) -> Response:
+    """Delete the messages that the preview counted."""
+    effect = await request.app.state.console.purge(queue, older_than)
+    return redirect_with_flash(request, join_sentences(effect), None, link(request, "queues"))
+
+
 @router.get("/queues/{name:path}", name="page:queue")
 async def show_queue(request: Request, name: str, delayed: bool = False) -> Response:
     """Show the first messages of a queue."""
@@ -35,7 +63,10 @@ async def show_queue(request: Request, name: str, delayed: bool = False) -> Resp
     if queue_messages is None:
         error_text = f"Queue {name} is not configured."
         return render_page(request, "not_found.html", await console.frame(), "queues", 404, what=error_text)
-    return render_page(request, "queue.html", await console.frame(), "queues", answer=queue_messages)
+    can_purge = is_purgeable(console.settings_now, name) and bool(queue_messages.messages)
+    return render_page(
+        request, "queue.html", await console.frame(), "queues", answer=queue_messages, can_purge=can_purge
+    )
 
 
 @router.get("/inject", name="page:inject")

@@ -16,6 +16,7 @@ from mtaq.state.blocking import run_in_thread
 from mtaq.state.database import Database, StateUnavailable
 
 T = TypeVar("T")
+E = TypeVar("E", bound=Effect)
 
 PAGE_SIZE = 50
 QUERY_TIMEOUT_S = 10.0
@@ -44,7 +45,7 @@ class AuditLog:
         next_cursor = records[PAGE_SIZE - 1].id if len(records) > PAGE_SIZE else None
         return ChangeList(headline=Headline(text=text), rows=rows, next=next_cursor)
 
-    async def record(self, effect: Effect) -> Effect:
+    async def record(self, effect: E) -> E:
         """Record a completed operation and return *effect*, with a warning added if recording failed."""
         if not effect.done:
             return effect

@@ -126,3 +126,11 @@ class ChangeList(ResponseModel):
     headline: Headline
     rows: list[ChangeRow]
     next: str | None
+
+
+class PurgeEffect(Effect):
+    """The result of purging a queue, or its preview in a dry run."""
+
+    count: int
+    cutoff: datetime
+    """Pass this as `older_than` to delete only the messages that a dry run counted."""
