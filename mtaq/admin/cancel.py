@@ -145,23 +145,20 @@ async def cancel_messages(
 
     Raises:
         StateUnavailable: The database is unreachable. The request may have been partly applied, so retry it.
-        BrokerError: The queues cannot be read, and nothing was cancelled.
     """
     canceller = _Canceller(broker, settings, request, find_pending, author)
     await canceller.read_history()
-    if mode != "cancel":
-        await canceller.count(should_stamp=mode == "preview")
-        await canceller.scan_dead_letters(should_delete=False)
-        return canceller.build_preview()
-    await canceller.save()  # before the scans, which are slow
+    if mode == "cancel":
+        await canceller.save()  # before the scans, which are slow
     try:
-        await canceller.count(should_stamp=True)
-        await canceller.save()
-        await canceller.stop_queued_mail()
-        await canceller.scan_dead_letters(should_delete=True)
+        await canceller.count(should_stamp=mode != "count")
+        if mode == "cancel":
+            await canceller.save()
+            await canceller.stop_queued_mail()
+        await canceller.scan_dead_letters(should_delete=mode == "cancel")
     except BrokerError as error:
-        canceller.report.warnings.append(f"Some queues were not searched, so run the command again: {error}")
-    return await canceller.finish()
+        canceller.report.warnings.append(f"Some queues were not searched, so try again later: {error}")
+    return await canceller.finish() if mode == "cancel" else canceller.build_preview()
 
 
 class _Canceller:
@@ -253,7 +250,8 @@ class _Canceller:
                 self._confirmed[candidate.identity.id] = candidate.receipt
             if CANCELLED_HEADER in message.headers or not candidate.matches(cancellation):
                 return None
-            if candidate.arrived_ms is None and not self._is_delayed(message):  # it arrived after the count
+            # The count gave an arrival time to all ready mail that it saw.
+            if candidate.arrived_ms is None and (not self._is_delayed(message) or self._was_queued_later(message)):
                 return None
             receipt, copy = _copy_with_header(message, candidate, CANCELLED_HEADER, mark)
             marked.append(receipt)
@@ -265,6 +263,9 @@ class _Canceller:
                 self._confirmed |= {receipt.copy_id: receipt for receipt in marked}
                 return
             marked.clear()
+
+    def _was_queued_later(self, message: ScannedMessage) -> bool:
+        return (message.queued_at or 0) > self.report.cutoff.timestamp()
 
     def _is_delayed(self, message: ScannedMessage) -> bool:
         return message.delay_s > 0 or message.queue.startswith(f"{self._queues.rabbitmq_outbox}.delay.")
@@ -285,7 +286,8 @@ class _Canceller:
                 if receipt.id not in cancelled_ids:
                     receipts[receipt.copy_id] = receipt
 
-        if (inbox := self._queues.rabbitmq_inbox) and inbox != self._queues.rabbitmq_outbox:
+        inbox = self._queues.rabbitmq_inbox
+        if inbox and inbox != self._queues.rabbitmq_outbox and (await self._broker.depths([inbox]))[inbox] is not None:
             await scan_all(self._broker, inbox, visit)
         return receipts
 
@@ -296,6 +298,8 @@ class _Canceller:
         def visit(message: ScannedMessage) -> Removal | None:
             candidate = Candidate(message)
             if message.type in NON_MAIL_TYPES or not candidate.matches(cancellation):
+                return None
+            if candidate.arrived_ms is None and self._was_queued_later(message):
                 return None
             self._dead_letters.append(candidate.receipt)
             return REMOVE if should_delete else None

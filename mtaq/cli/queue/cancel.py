@@ -159,4 +159,4 @@ def _print_report(report: CancelReport, *, as_json: bool, dry_run: bool) -> int:
         print(sanitize_text(f"mtaq cancel: {problem}"), file=sys.stderr)
     if report.warnings:
         return exits.TEMPORARY
-    return exits.FAILURE if problems or not report.messages or report.count("unconfirmed") else exits.OK
+    return exits.FAILURE if problems or len(report.messages) == report.count("unconfirmed") else exits.OK

@@ -34,7 +34,6 @@ async def cancel_selected(
         FieldError: The viewer may not cancel mail, or the selection has both IDs and search terms, or neither.
         QueryError: The query is invalid.
         StateUnavailable: The database is unreachable.
-        BrokerError: The queues cannot be read, and nothing was cancelled.
     """
     if "operate" not in viewer.get().scopes:  # the page's preview is a GET request, but scans whole queues
         raise FieldError("", "Cancelling requires the operate role or scope.", 403)

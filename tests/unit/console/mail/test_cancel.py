@@ -16,6 +16,7 @@ import pytest
 from mtaq.admin.cancel import CancelReport, CancelRequest, cancel_messages
 from mtaq.admin.history import record_events
 from mtaq.broker.connect import connection
+from mtaq.broker.embedded.operations import MoveMessages
 from mtaq.broker.port import Broker
 from mtaq.broker.setup import required_queues
 from mtaq.cli.queue.cancel import _find_pending
@@ -112,6 +113,8 @@ async def test_mail_that_arrives_after_the_preview_is_not_cancelled(relay: Relay
     assert sum((await relay.broker.depths(["outbox"]))["outbox"].delayed.values()) == 1
     await asyncio.sleep(0.002)  # arrival times are in milliseconds
     await relay.publish("outbox", "after", "ann@example.com")
+    await relay.publish("outbox", "delayed after", "ann@example.com", delay_s=3600)
+    await relay.publish("dead", "dead after", "ann@example.com")
     await relay.publish("inbox", "inbox", "ann@example.com", arrived=time.time_ns() // 1_000_000)
     effect = await relay.cancel(query="to:ann", dry_run=False, cutoff=preview.cutoff)
     assert sorted(effect.ids) == sorted(preview.ids) == ["before", "delayed"]
@@ -126,6 +129,25 @@ async def test_mail_in_no_queue_is_not_reported_as_cancelled(relay: Relay) -> No
         0,
         {"order": "unconfirmed", "a.1": "consumed"},
     )
+
+
+async def test_a_marked_message_that_a_worker_takes_first_is_not_reported(
+    relay: Relay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The embedded queue cannot replace a message that was consumed after the scan had listed it."""
+    for id in ("taken", "marked"):
+        await relay.publish("outbox", id, "ann@example.com", arrived=1)
+    committer, consumed = relay.broker._committer, asyncio.Event()
+    execute = committer.execute
+
+    async def consume_before_move(operation: Any, **options: Any) -> Any:
+        if isinstance(operation, MoveMessages) and not consumed.is_set():
+            relay.broker.consume("outbox", prefetch=1, on_message=lambda _: consumed.set())
+            await consumed.wait()
+        return await execute(operation, **options)
+
+    monkeypatch.setattr(committer, "execute", consume_before_move)
+    assert (await relay.cancel(query="to:ann", dry_run=False)).ids == ["marked"]
 
 
 async def test_user_selects_the_mail_of_one_login(relay: Relay) -> None:
