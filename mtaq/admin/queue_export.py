@@ -20,9 +20,11 @@ from typing import Any, NamedTuple
 
 from mtaq.admin.dead_letters import NON_MAIL_TYPES
 from mtaq.broker.port import Broker
+from mtaq.deliver.delays.requeue import parse_properties
 from mtaq.model.codec import CONTENT_PROPERTIES, is_stored
 from mtaq.model.copies import AMQP_ID_PREFIX, LEGACY_ID_PREFIX
 from mtaq.model.errors import BadMessage, ContentLost, UnconfirmedPublish
+from mtaq.model.identity import parse_id_time
 from mtaq.model.queue_message import ARRIVED_HEADER, CANCELLED_HEADER, IMPORT_HEADER, QueueMessage, ScannedMessage
 from mtaq.model.stored_key import StoredKey, parse_key
 from mtaq.model.times import format_time, parse_time, to_unix_ms, utc_now
@@ -208,7 +210,10 @@ async def publish_exported(broker: Broker, queue: str, messages: Sequence[Export
         headers = {name: value for name, value in queue_message.headers.items() if name != CANCELLED_HEADER}
         if (queue_message.publish_id or "").startswith((AMQP_ID_PREFIX, LEGACY_ID_PREFIX)):
             headers |= import_header
-        queue_message = replace(queue_message, headers=headers | {ARRIVED_HEADER: to_unix_ms(now)})
+        id_time = parse_id_time(str(parse_properties(queue_message.body).get("message-id")))
+        if IMPORT_HEADER in headers or ARRIVED_HEADER in headers or id_time is not None:  # it has an older arrival time
+            headers[ARRIVED_HEADER] = to_unix_ms(now)
+        queue_message = replace(queue_message, headers=headers)
         try:
             await broker.publish(queue, queue_message, timeout_s=_PUBLISH_TIMEOUT_S, delay_s=delay_s)
         except UnconfirmedPublish:

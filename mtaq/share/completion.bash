@@ -27,7 +27,7 @@ _mtaq_words() {
         'queue list') found='--help --json --config' ;;
         'queue peek') found='--help --json --config --limit --delayed --content' ;;
         'queue move') found='--help --json --config --limit --match --dry-run' ;;
-        'queue purge') found='--help --json --config --limit --match --yes' ;;
+        'queue purge') found='--help --json --config --limit --match --older-than --dry-run --yes' ;;
         'queue export') found='--help --json --config --no-store' ;;
         'queue import') found='--help --json --config --no-store' ;;
         'inject') found='--help --json --config' ;;

@@ -53,7 +53,7 @@ function __mtaq_words
         case 'queue move'
             printf '%s\n' '--help' '--json' '--config' '--limit' '--match' '--dry-run'
         case 'queue purge'
-            printf '%s\n' '--help' '--json' '--config' '--limit' '--match' '--yes'
+            printf '%s\n' '--help' '--json' '--config' '--limit' '--match' '--older-than' '--dry-run' '--yes'
         case 'queue export'
             printf '%s\n' '--help' '--json' '--config' '--no-store'
         case 'queue import'

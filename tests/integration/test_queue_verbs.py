@@ -259,6 +259,18 @@ def test_purge(verbs: Verbs) -> None:
     assert verbs.waiting(verbs.outbox) == []
 
 
+def test_imported_mail_arrives_anew(verbs: Verbs) -> None:
+    """Otherwise an earlier cancellation would stop a corrected export."""
+    verbs.publish(QueueMessage(body=b"{}", type=OUTBOX_TYPE, headers={"arrived": 1, "cancelled-by": "request"}))
+    exported = verbs.run("export", verbs.outbox).encode()
+    assert (
+        run_verb("queue", "import", verbs.other, "--config", str(verbs.configuration), given=exported).returncode == 0
+    )
+    [imported] = verbs.waiting(verbs.other)
+    assert "cancelled-by" not in imported.headers
+    assert int(imported.headers["arrived"]) > 1
+
+
 def test_purge_by_age(verbs: Verbs) -> None:
     old, recent = "2001-01-01 00:00:00", format_time(utc_now())
     messages = [
