@@ -10,7 +10,7 @@ from starlette.types import ASGIApp
 
 from mtaq.cluster.logins import SharedLoginFailures
 from mtaq.console import api, pages
-from mtaq.console.api.idempotency_store import IdempotencyStore, LocalRequests, RequestStore
+from mtaq.console.api.idempotency_store import IdempotencyStore, RequestStore
 from mtaq.console.api.openapi import install_openapi
 from mtaq.console.api.shared_idempotency_store import SharedRequests
 from mtaq.console.auth.access import AccessMiddleware
@@ -67,9 +67,9 @@ def _open_request_store(console: Console, data_directory: Path) -> RequestStore:
     """Return the store for requests with an ``Idempotency-Key``, and register its housekeeping with *console*."""
     ttl_s = console.settings_now.deliver.idempotency_ttl
     local_store = IdempotencyStore(data_directory / "requests.db", ttl_s=ttl_s)
-    console.cleanups.append(local_store.delete_expired)
+    console.jobs.append(local_store.run)
     if console.database is None:
-        return LocalRequests(local_store)
+        return local_store
     shared_store = SharedRequests(console.database, local_store, ttl_s=ttl_s)
     console.jobs.append(shared_store.run)
     return shared_store

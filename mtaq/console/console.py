@@ -126,7 +126,6 @@ class Console:
         message_queries: Search and export of the message index.
         mail: Retry, resend and suppress actions for messages.
         suppressed: The suppression list.
-        cleanups: Blocking functions that are called every few seconds.
         jobs: Coroutine functions that run from ``start`` until ``stop``.
         uploads: Uploaded suppression files awaiting confirmation.
     """
@@ -166,7 +165,6 @@ class Console:
         self.mail = MailActions(self._state, self.message_queries, self.changes.record)
         self.suppressed = SuppressionService(settings.database_address)
         self.uploads = Uploads()
-        self.cleanups: list[Callable[[], None]] = []
         self.jobs: list[Callable[[], Coroutine[Any, Any, None]]] = []
         self.identity = IdentityStatus(self._state, settings, self.keys)
         self._health = HealthMonitor(self._state, events)
@@ -210,8 +208,6 @@ class Console:
     async def _refresh(self) -> None:
         """Refresh the rules and evaluate alerts."""
         await self.refresh_rules()
-        for cleanup in self.cleanups:
-            await asyncio.to_thread(cleanup)
         await asyncio.to_thread(self._state.resources.sample, time.time())
         self._health.reassess(time.time())
 

@@ -34,6 +34,7 @@ class StoreSpec(NamedTuple):
         name: Used in error messages.
         prune: Deletes expired rows and returns their number; called every *prune_interval_s* inside a transaction.
         timeout_s: The longest wait for an operation.
+        erases: Whether pruned rows are personal data, of which the files must keep no trace.
     """
 
     name: str
@@ -44,6 +45,7 @@ class StoreSpec(NamedTuple):
     prune_interval_s: float
     timeout_s: float
     first_prune_delay_s: float = 0.0
+    erases: bool = False
 
 
 class _Operation(NamedTuple):
@@ -120,6 +122,8 @@ class PrunedStore(ABC, Generic[Op, T]):
             self._locks = RangeLocks(spec.path.with_name("locks"))
             self._file = SqliteFile(spec.path, self._locks, schema=spec.schema, format_version=spec.format_version)
         self._file.open()
+        if spec.erases:
+            self._file.connection.execute("PRAGMA secure_delete = ON").fetchall()
         self.idle()
 
     def execute_batch(self, operations: Sequence[Op]) -> Sequence[T]:
@@ -128,19 +132,24 @@ class PrunedStore(ABC, Generic[Op, T]):
         if operations and not any(map(self.writes, operations)) and time.monotonic() < self._next_prune_at:
             return self.apply(self._file.connection, operations)
         with self._file.transaction() as connection:
-            self._prune(connection)
-            return self.apply(connection, operations)
+            pruned_count = self._prune(connection)
+            results = self.apply(connection, operations)
+        if pruned_count and self._spec.erases:
+            self._file.checkpoint("TRUNCATE")
+        return results
 
     def idle(self) -> None:
         """Prune if that is due."""
         self.execute_batch(())
 
-    def _prune(self, connection: sqlite3.Connection) -> None:
-        if (now := time.monotonic()) >= self._next_prune_at:
-            has_backlog = self._spec.prune(connection) >= PRUNE_BATCH_SIZE
-            connection.execute("PRAGMA incremental_vacuum(256)").fetchall()
-            self.idle_timeout_s = PRUNE_BACKLOG_INTERVAL_S if has_backlog else self._spec.prune_interval_s
-            self._next_prune_at = now + self.idle_timeout_s
+    def _prune(self, connection: sqlite3.Connection) -> int:
+        if (now := time.monotonic()) < self._next_prune_at:
+            return 0
+        count = self._spec.prune(connection)
+        connection.execute("PRAGMA incremental_vacuum(256)").fetchall()
+        self.idle_timeout_s = PRUNE_BACKLOG_INTERVAL_S if count >= PRUNE_BATCH_SIZE else self._spec.prune_interval_s
+        self._next_prune_at = now + self.idle_timeout_s
+        return count
 
     def close(self) -> None:
         """Close the file; it can be opened again."""

@@ -130,10 +130,10 @@ class SqliteFile:
                     connection.execute("ROLLBACK")
                 raise
 
-    def checkpoint(self) -> None:
+    def checkpoint(self, mode: str = "PASSIVE") -> None:
         """Checkpoint the WAL, which also truncates vacuumed pages from the database."""
         with self._write_lock():
-            self.connection.execute("PRAGMA wal_checkpoint").fetchall()
+            self.connection.execute(f"PRAGMA wal_checkpoint({mode})").fetchall()
 
     @contextlib.contextmanager
     def _write_lock(self) -> Iterator[None]:

@@ -11,7 +11,6 @@ import contextlib
 import hashlib
 import json
 import sqlite3
-import threading
 import time
 from collections import OrderedDict
 from pathlib import Path
@@ -19,7 +18,8 @@ from typing import NamedTuple, Protocol
 
 from mtaq.cluster.api_requests import EarlierRequest, LocalRequest
 from mtaq.console.problems import FieldError
-from mtaq.localdb.temp_files import choose_temp_store
+from mtaq.localdb.group_commit import DiskError
+from mtaq.localdb.local_store import LocalStore, StoreSpec
 
 #: The oldest requests are evicted beyond this number.
 MAX_REQUESTS = 100_000
@@ -27,10 +27,10 @@ MAX_REQUESTS = 100_000
 MAX_SECRET_RESPONSES = 100
 IDEMPOTENCY_HEADER = "Idempotency-Key"
 
+_PRUNE_INTERVAL_S = 2.0
+
+#: Earlier releases created the same tables without a format version.
 _SCHEMA = """
-PRAGMA journal_mode = WAL;
-PRAGMA synchronous = NORMAL;
-PRAGMA secure_delete = ON;
 CREATE TABLE IF NOT EXISTS requests (
   number INTEGER PRIMARY KEY, name BLOB UNIQUE NOT NULL, content BLOB NOT NULL, ends_at INTEGER NOT NULL,
   status INTEGER, answer BLOB
@@ -113,18 +113,30 @@ def make_storage_error(error: Exception) -> FieldError:
 
 
 class IdempotencyStore:
-    """A thread-safe store of this host's started and completed requests. Calls block briefly."""
+    """The ``RequestStore`` of a single host. Its file is created on first use."""
 
     def __init__(self, path: Path, *, ttl_s: int) -> None:
-        """Set up the store. Its file is created on first use, and idempotency keys expire after *ttl_s* seconds."""
-        self._path = path
         self._ttl_s = ttl_s
-        self._db: sqlite3.Connection | None = None
         self._running_request_ids: set[bytes] = set()
         self._secret_responses = SecretResponses()
-        self._lock = threading.Lock()
+        self._store = LocalStore(
+            StoreSpec(
+                name="API requests", path=path, schema=_SCHEMA, format_version=1, timeout_s=15.0,
+                prune=self._prune, prune_interval_s=_PRUNE_INTERVAL_S, erases=True,
+            )
+        )  # fmt: skip
 
-    def begin(self, request_id: bytes, content: bytes, legacy_id: bytes | None = None) -> StoredResponse | None:
+    async def run(self) -> None:
+        """Keep an existing file open until cancelled, so that expired responses are erased."""
+        try:
+            if self._store.exists():
+                with contextlib.suppress(DiskError):  # the next request tries again, and reports it
+                    await self._store.open()
+            await asyncio.Event().wait()
+        finally:
+            await self._store.close()
+
+    async def begin(self, request_id: bytes, content: bytes, legacy_id: bytes | None = None) -> StoredResponse | None:
         """Mark a request as started, or return its stored response.
 
         Args:
@@ -135,99 +147,62 @@ class IdempotencyStore:
         Raises:
             FieldError: The key was used with another body, the earlier outcome is unknown, or storage failed.
         """
-        digest = hashlib.sha256(content).digest()
-        try:
-            with self._lock:
-                if legacy_id is not None:
-                    rename_sql = "UPDATE OR IGNORE requests SET name = ?, content = ? WHERE name = ?"
-                    self._connection().execute(rename_sql, (request_id, digest, legacy_id))
-                return self._begin(request_id, digest, int(time.time()))
-        except sqlite3.Error as error:
-            raise make_storage_error(error) from error
+        digest, now = hashlib.sha256(content).digest(), int(time.time())
 
-    def _begin(self, request_id: bytes, digest: bytes, now: int) -> StoredResponse | None:
-        db = self._connection()
-        self._delete_expired(now)
-        insert_cursor = db.execute(
-            "INSERT OR IGNORE INTO requests (name, content, ends_at) VALUES (?, ?, ?)",
-            (request_id, digest, now + self._ttl_s),
-        )
-        if insert_cursor.rowcount:
-            db.execute("DELETE FROM requests WHERE number <= ?", ((insert_cursor.lastrowid or 0) - MAX_REQUESTS,))
+        def find_or_insert(db: sqlite3.Connection) -> tuple[bytes, int | None, bytes | None] | None:
+            db.execute("DELETE FROM requests WHERE name = ? AND ends_at <= ?", (request_id, now))
+            rename_sql = "UPDATE OR IGNORE requests SET name = ?, content = ? WHERE name = ? AND ends_at > ?"
+            db.execute(rename_sql, (request_id, digest, legacy_id, now))
+            if row := db.execute(
+                "SELECT content, status, answer FROM requests WHERE name = ?", [request_id]
+            ).fetchone():
+                return row[0], row[1], row[2]
+            insert_sql = "INSERT INTO requests (name, content, ends_at) VALUES (?, ?, ?)"
+            number = db.execute(insert_sql, (request_id, digest, now + self._ttl_s)).lastrowid or 0
+            db.execute("DELETE FROM requests WHERE number <= ?", (number - MAX_REQUESTS,))
+            return None
+
+        try:
+            row = await self._store.write(find_or_insert)
+        except DiskError as error:
+            raise make_storage_error(error) from error
+        if row is None:
             self._running_request_ids.add(request_id)
             return None
-        stored_digest, status, response = db.execute(
-            "SELECT content, status, answer FROM requests WHERE name = ?", (request_id,)
-        ).fetchone()
-        earlier_request = EarlierRequest(
-            stored_digest, status, response, is_running=request_id in self._running_request_ids
-        )
+        earlier_request = EarlierRequest(*row, is_running=request_id in self._running_request_ids)
         return self._secret_responses.restore(request_id, replay_response(earlier_request, digest))
 
-    def finish(self, request_id: bytes, response: StoredResponse) -> None:
+    async def finish(self, request_id: bytes, response: StoredResponse) -> None:
         """Store the response to a request."""
-        with self._lock, contextlib.suppress(sqlite3.Error):  # the request succeeded, so respond anyway
-            self._running_request_ids.discard(request_id)
-            statement = "UPDATE requests SET status = ?, answer = ? WHERE name = ?"
-            self._connection().execute(statement, (*self._secret_responses.redact(request_id, response), request_id))
+        statement = "UPDATE requests SET status = ?, answer = ? WHERE name = ?"
+        await self._end_request(request_id, statement, *self._secret_responses.redact(request_id, response))
 
-    def discard(self, request_id: bytes) -> None:
+    async def discard(self, request_id: bytes) -> None:
         """Discard a failed request so that it can be retried."""
-        with self._lock, contextlib.suppress(sqlite3.Error):
-            self._running_request_ids.discard(request_id)
-            self._connection().execute("DELETE FROM requests WHERE name = ?", (request_id,))
+        await self._end_request(request_id, "DELETE FROM requests WHERE name = ?")
 
-    def list_requests(self, after_id: bytes, limit: int) -> list[LocalRequest]:
+    async def list_requests(self, after_id: bytes, limit: int) -> list[LocalRequest]:
         """Return a page of the unexpired requests, ordered by ID.
 
         Raises:
-            sqlite3.Error: The file cannot be read.
+            DiskError: The file cannot be read.
         """
+        if not self._store.exists():
+            return []
         query = (
             "SELECT name, content, ends_at - :now, status, answer FROM requests"
             " WHERE name > :id AND ends_at > :now ORDER BY name LIMIT :limit"
         )
-        with self._lock:
-            if not self._path.exists():
-                return []
-            rows = self._connection().execute(query, {"id": after_id, "now": int(time.time()), "limit": limit})
-            return [LocalRequest(*row) for row in rows]
+        parameters = {"id": after_id, "now": int(time.time()), "limit": limit}
+        return await self._store.read(lambda db: [LocalRequest(*row) for row in db.execute(query, parameters)])
 
-    def delete_expired(self) -> None:
-        """Delete the requests older than the TTL, whose responses may contain addresses. Never raises."""
-        with self._lock, contextlib.suppress(sqlite3.Error):
-            if self._path.exists() and self._delete_expired(int(time.time())):
-                self._connection().execute("PRAGMA wal_checkpoint(TRUNCATE)")
+    async def _end_request(self, request_id: bytes, statement: str, *values: object) -> None:
+        with contextlib.suppress(DiskError):  # the request has run, so respond anyway
+            await self._store.write(lambda db: db.execute(statement, (*values, request_id)).rowcount)
+        self._running_request_ids.discard(request_id)
 
-    def _delete_expired(self, now: int) -> int:
-        expired_rows = (
-            self._connection().execute("DELETE FROM requests WHERE ends_at <= ? RETURNING name", (now,)).fetchall()
-        )
-        for (request_id,) in expired_rows:
+    def _prune(self, db: sqlite3.Connection) -> int:
+        rows = db.execute("DELETE FROM requests WHERE ends_at <= ? RETURNING name", (int(time.time()),)).fetchall()
+        for (request_id,) in rows:
             self._secret_responses.forget(request_id)
-        return len(expired_rows)
-
-    def _connection(self) -> sqlite3.Connection:
-        if self._db is None:
-            self._db = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False)
-            self._db.executescript(f"PRAGMA {choose_temp_store()}; {_SCHEMA}")
-        return self._db
-
-
-class LocalRequests:
-    """The ``RequestStore`` of a single host, which calls an ``IdempotencyStore`` in a thread."""
-
-    def __init__(self, store: IdempotencyStore) -> None:
-        self._store = store
-
-    async def begin(self, request_id: bytes, content: bytes, legacy_id: bytes | None = None) -> StoredResponse | None:
-        """See ``IdempotencyStore.begin``."""
-        return await asyncio.to_thread(self._store.begin, request_id, content, legacy_id)
-
-    async def finish(self, request_id: bytes, response: StoredResponse) -> None:
-        """Store the response to a request."""
-        await asyncio.to_thread(self._store.finish, request_id, response)
-
-    async def discard(self, request_id: bytes) -> None:
-        """Discard a failed request so that it can be retried."""
-        await asyncio.to_thread(self._store.discard, request_id)
+        return len(rows)

@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import hashlib
 import secrets
-import sqlite3
 
 from mtaq.cluster.api_requests import ApiRequestTable
 from mtaq.cluster.database import DatabaseUnavailable, SharedDatabase
@@ -21,6 +20,7 @@ from mtaq.console.api.idempotency_store import (
     make_storage_error,
     replay_response,
 )
+from mtaq.localdb.group_commit import DiskError
 
 SYNC_INTERVAL_S = 2.0
 UPLOAD_PAGE_SIZE = 500
@@ -50,7 +50,7 @@ class SharedRequests:
         try:
             await self._upload_local_requests()
             await self._save_outcomes()
-        except (DatabaseUnavailable, sqlite3.Error) as error:
+        except (DatabaseUnavailable, DiskError) as error:
             raise make_storage_error(error) from error
         was_available = self._database.is_available
         try:
@@ -97,14 +97,14 @@ class SharedRequests:
     async def _upload_local_requests(self) -> None:
         async with self._upload_lock:
             while self._upload_after_id is not None:
-                page = await asyncio.to_thread(self._local_store.list_requests, self._upload_after_id, UPLOAD_PAGE_SIZE)
+                page = await self._local_store.list_requests(self._upload_after_id, UPLOAD_PAGE_SIZE)
                 if page:
                     await self._table.upload(page)
                 self._upload_after_id = page[-1].id if page else None
 
     async def _keep_syncing(self) -> None:
         while True:
-            with contextlib.suppress(DatabaseUnavailable, sqlite3.Error):
+            with contextlib.suppress(DatabaseUnavailable, DiskError):
                 await self._upload_local_requests()
                 await self._save_outcomes()
                 if self._running_attempts:

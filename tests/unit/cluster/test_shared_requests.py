@@ -66,9 +66,9 @@ async def test_local_requests_are_honoured_and_later_deleted(consoles, links, tm
     monkeypatch.setattr("mtaq.console.api.shared_idempotency_store.UPLOAD_PAGE_SIZE", 1)
     local = IdempotencyStore(tmp_path / "0.db", ttl_s=1000)
     for request_id in (b"done", b"legacy", b"interrupted"):
-        local.begin(request_id, b"body")
+        await local.begin(request_id, b"body")
     for request_id in (b"done", b"legacy"):
-        local.finish(request_id, RESPONSE)
+        await local.finish(request_id, RESPONSE)
     assert await begin(consoles[0], b"done") == RESPONSE
     assert await begin(consoles[1], b"renamed", b"normalised body", b"legacy") == RESPONSE
     assert await begin(consoles[1], b"interrupted") == 409

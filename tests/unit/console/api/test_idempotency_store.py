@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import hashlib
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -12,13 +16,15 @@ from mtaq.console.api.idempotency_store import IdempotencyStore, StoredResponse
 from mtaq.console.app import create_app
 from mtaq.console.console import Console
 from mtaq.console.problems import FieldError
+from mtaq.telemetry.tasks import BackgroundTasks
+from tests.support.patience import until
 from tests.unit.receive.fakes import event_log
 
 KEY = {"Idempotency-Key": "a"}
 
 
 @pytest.fixture
-def client(tmp_path: Path) -> TestClient:
+def client(tmp_path: Path) -> Iterator[TestClient]:
     """Make a program that asks."""
     options = {
         "data-directory": tmp_path,
@@ -27,7 +33,8 @@ def client(tmp_path: Path) -> TestClient:
     }
     settings = load(path=None, environ={}, overrides=[f"--{key}={value}" for key, value in options.items()])
     events, _ = event_log()
-    return TestClient(create_app(Console(settings, events), events), base_url="http://localhost")
+    with TestClient(create_app(Console(settings, events), events), base_url="http://localhost") as client:
+        yield client
 
 
 def test_a_token_is_made_once(client: TestClient, tmp_path: Path) -> None:
@@ -53,22 +60,22 @@ def test_what_was_refused_may_be_sent_again(client: TestClient) -> None:
     assert client.post("/api/v1/throttles", json={"connections": 5}, headers=KEY).status_code == 200
 
 
-def test_the_answer_outlives_the_console(tmp_path: Path) -> None:
+async def test_the_answer_outlives_the_console(tmp_path: Path) -> None:
     """What was answered is known after a restart; what was only begun may be done, and is not done again."""
     once = IdempotencyStore(tmp_path / "requests.db", ttl_s=60)
     for name in (b"done", b"begun"):
-        assert once.begin(name, b"x") is None
-    once.finish(b"done", StoredResponse(200, b'{"ids": ["a"]}'))
+        assert await once.begin(name, b"x") is None
+    await once.finish(b"done", StoredResponse(200, b'{"ids": ["a"]}'))
     with pytest.raises(FieldError, match="in progress"):
-        once.begin(b"begun", b"x")
+        await once.begin(b"begun", b"x")
     after = IdempotencyStore(tmp_path / "requests.db", ttl_s=60)
-    assert after.begin(b"done", b"x") == StoredResponse(200, b'{"ids": ["a"]}')
+    assert await after.begin(b"done", b"x") == StoredResponse(200, b'{"ids": ["a"]}')
     with pytest.raises(FieldError, match="may have completed"):
-        after.begin(b"begun", b"x")
+        await after.begin(b"begun", b"x")
 
 
 def test_every_request_that_makes_something_takes_a_key(client: TestClient) -> None:
-    """A test of entries makes nothing, and an import may be sent again as it is."""
+    """Tests and content requests change nothing, and an import can be repeated."""
     paths = client.get("/api/v1/openapi.json").json()["paths"]
     without = [
         path
@@ -76,21 +83,37 @@ def test_every_request_that_makes_something_takes_a_key(client: TestClient) -> N
         if "post" in methods
         and not any(each["name"] == "Idempotency-Key" for each in methods["post"].get("parameters", ()))
     ]
-    assert [path for path in without if not path.endswith(("/test", "/import"))] == []
+    assert [path for path in without if not path.endswith(("/test", "/import", "/content"))] == []
 
 
-def test_a_request_stored_by_an_older_version_is_recognised(tmp_path: Path) -> None:
+async def test_a_request_stored_by_an_older_version_is_recognised(tmp_path: Path) -> None:
     """A retry across an upgrade must not send the mail twice."""
     once, answer = IdempotencyStore(tmp_path / "requests.db", ttl_s=3600), StoredResponse(202, b"{}")
-    once.begin(b"old name", b"body")
-    once.finish(b"old name", answer)
-    assert once.begin(b"new name", b"normalised body", b"old name") == answer
+    await once.begin(b"old name", b"body")
+    await once.finish(b"old name", answer)
+    assert await once.begin(b"new name", b"normalised body", b"old name") == answer
 
 
-def test_expired_responses_are_deleted(tmp_path: Path) -> None:
-    """They may contain addresses, so they must not wait for their key to be used again."""
-    store = IdempotencyStore(tmp_path / "requests.db", ttl_s=0)
-    store.begin(b"a", b"{}")
-    store.finish(b"a", StoredResponse(200, b'{"to": "ann@example.com"}'))
-    store.delete_expired()
-    assert not any(b"ann@example.com" in path.read_bytes() for path in tmp_path.iterdir())
+async def test_file_of_an_earlier_release_is_replayed_and_erased(tmp_path):
+    path = tmp_path / "requests.db"
+    with closing(sqlite3.connect(path, isolation_level=None)) as db:
+        db.executescript("""PRAGMA journal_mode = WAL;
+            CREATE TABLE requests (number INTEGER PRIMARY KEY, name BLOB UNIQUE NOT NULL, content BLOB NOT NULL,
+                ends_at INTEGER NOT NULL, status INTEGER, answer BLOB);
+            CREATE INDEX by_expiry ON requests (ends_at)""")
+        rows = [(b"kept", 2**40, b"{}"), (b"expired", 0, b'{"to": "ann@example.com"}')]
+        for name, ends_at, answer in rows:
+            values = name, hashlib.sha256(b"x").digest(), ends_at, answer
+            db.execute("INSERT INTO requests VALUES (NULL, ?, ?, ?, 200, ?)", values)
+    store = IdempotencyStore(path, ttl_s=0)
+
+    def is_erased(address):
+        return not any(address in file.read_bytes() for file in tmp_path.glob("requests.db*"))
+
+    async with BackgroundTasks() as tasks:
+        tasks.start(store.run())
+        await until(lambda: is_erased(b"ann@example.com"))
+        assert await store.begin(b"kept", b"x") == StoredResponse(200, b"{}")
+        assert await store.begin(b"expired", b"x") is None
+        await store.finish(b"expired", StoredResponse(200, b'{"to": "bob@example.com"}'))
+        await until(lambda: is_erased(b"bob@example.com"))
