@@ -262,7 +262,7 @@ def test_purge(verbs: Verbs) -> None:
 def test_imported_mail_arrives_anew(verbs: Verbs) -> None:
     """Otherwise an earlier cancellation would stop a corrected export."""
     verbs.publish(QueueMessage(body=b"{}", type=OUTBOX_TYPE, headers={"arrived": 1, "cancelled-by": "request"}))
-    exported = verbs.run("export", verbs.outbox).encode()
+    exported = verbs.run("export", verbs.outbox)
     assert (
         run_verb("queue", "import", verbs.other, "--config", str(verbs.configuration), given=exported).returncode == 0
     )

@@ -32,12 +32,14 @@ from mtaq.console.queues.monitor import QueueMonitor
 from mtaq.console.schemas.mail import CancelEffect
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats.traffic import TrafficStats
+from mtaq.model.copies import compute_checksum, format_amqp_id
 from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage
 from mtaq.model.times import utc_now
 from mtaq.runtime.logs import history_directory
 from mtaq.state.audit_log import Author
-from mtaq.telemetry.event_types import MESSAGE_ACCEPTED, MESSAGE_INJECTED, Event
+from mtaq.telemetry.event_types import DELIVERY_DEFERRED, MESSAGE_ACCEPTED, MESSAGE_INJECTED, Event
 from mtaq.telemetry.pending import PendingMessage
+from mtaq.telemetry.query import parse_query
 
 
 class Relay:
@@ -148,6 +150,22 @@ async def test_a_marked_message_that_a_worker_takes_first_is_not_reported(
 
     monkeypatch.setattr(committer, "execute", consume_before_move)
     assert (await relay.cancel(query="to:ann", dry_run=False)).ids == ["marked"]
+
+
+async def test_a_history_search_selects_one_copy_without_a_message_id(relay: Relay) -> None:
+    for name, code in (("full", 452), ("busy", 451)):
+        properties = {"envelope": "ada@shop.example", "recipient": "ann@example.com", "mime": name}
+        amqp_id = format_amqp_id(name, compute_checksum(properties))
+        message = QueueMessage(body=json.dumps(properties).encode(), type=OUTBOX_TYPE, publish_id=amqp_id)
+        await relay.broker.publish("outbox", message, timeout_s=60, delay_s=3600)
+        fields = {"copy_id": name, "reply_code": code, "outcome": "deferred", "attempt": 1, "shape": {}}
+        await relay.record(DELIVERY_DEFERRED, None, "ann@example.com", **fields)
+    assert [
+        each.copy_id
+        for each in _find_pending(relay.settings, CancelRequest(query=parse_query("code:452", now=utc_now())))
+    ] == ["full"]
+    effect = await relay.cancel(query="code:452", dry_run=False)
+    assert [(each.copy_id, each.result) for each in effect.results] == [("full", "cancelled")]
 
 
 async def test_user_selects_the_mail_of_one_login(relay: Relay) -> None:
