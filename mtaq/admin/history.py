@@ -45,9 +45,11 @@ def record_injections(
     settings: Settings, copies: Iterable[tuple[Record, str]], queue: str, owner: str, at: datetime
 ) -> None:
     """Record in the history who injected *copies*, each valid outbox JSON with its copy ID. This call blocks."""
-    common_fields = {"queue": queue, "user": owner or None}
+    is_final = queue == settings.queues.rabbitmq_outbox  # otherwise, as for SMTP mail, a script makes the copies
     records = (
-        describe_envelope(properties) | describe_content(properties) | common_fields | {"copy_id": copy_id}
+        describe_envelope(properties)
+        | describe_content(properties)
+        | {"copy_id": copy_id if is_final else None, "queue": queue, "user": owner or None}
         for properties, copy_id in copies
     )
     record_events(settings, MESSAGE_INJECTED, records, at=at)

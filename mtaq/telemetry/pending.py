@@ -96,6 +96,8 @@ def fold_pending(records: Iterable[Record], now: datetime, inbox: str | None, ou
                 awaiting_script[recipient_fields["message_id"]] = _select_kept_fields(record) | recipient_fields
                 if is_local:
                     local_ids.add(recipient_fields["message_id"])
+        elif is_injected_for_script(record, outbox):
+            awaiting_script[id] = _select_kept_fields(record) | {"at": record["at"], "event": "message.accepted"}
         elif event == "message.cancelled" and id in awaiting_script:
             awaiting_script[id]["is_cancelled"] = True
         elif event == "message.cancelled" and id:
@@ -127,6 +129,12 @@ def _find_copy(copies: Sequence[Record], record: Record) -> int | None:
     if (copy_id := record.get("copy_id")) is None and not record.get("message_id") and "shape" in record:
         return None
     return next((i for i, copy in enumerate(copies) if not copy_id or copy.get("copy_id", copy_id) == copy_id), None)
+
+
+def is_injected_for_script(record: Mapping[str, Any], outbox: str) -> bool:
+    """Return whether an event reports API mail that went to the inbox (``www-inject-queue``)."""
+    is_injected = record.get("event") == "message.injected"
+    return is_injected and "copy_id" not in record and record.get("queue", outbox) != outbox
 
 
 def is_recovered_result(record: Mapping[str, Any]) -> bool:

@@ -17,7 +17,7 @@ from typing import Any
 
 from mtaq.console.stats import report_counts, site_hours
 from mtaq.telemetry.event_order import EVENT_STAGES, MAX_CLOCK_SKEW, MessageProgress, Stage
-from mtaq.telemetry.pending import SYNTHETIC_ID_PREFIX, is_recovered_result
+from mtaq.telemetry.pending import SYNTHETIC_ID_PREFIX, is_injected_for_script, is_recovered_result
 from mtaq.telemetry.query import fold_case, split_recipients
 from mtaq.telemetry.status_text import failure_cause
 
@@ -204,6 +204,10 @@ class Indexer:
             event = record.get("event", "")
             if event in _INBOUND_EVENTS:
                 received_rows |= {(row["id"], row["recipient"]): row for row in self._parse_inbound(record)}
+            elif is_injected_for_script(record, self._outbox):
+                user = record.get("user")
+                row = self._parse_event(record, WAITING, "script") | {"owner": user or "", "user": user}
+                received_rows[row["id"], row["recipient"]] = row
             elif event in _DELIVERY_EVENTS:
                 row = self._parse_event(record, *_DELIVERY_EVENTS[event])
                 if event != "delivery.parked":

@@ -13,8 +13,11 @@ from mtaq.client import connect
 from mtaq.config import load
 from mtaq.console.app import create_app
 from mtaq.console.console import Console
+from mtaq.console.mail.index import MailIndex
 from mtaq.model.copies import identify_body
 from mtaq.model.queue_message import INBOX_TYPE, QueueSpec
+from mtaq.model.times import utc_now
+from mtaq.telemetry.pending import PendingMessage, fold_pending, read_history
 from tests.support.patience import until
 from tests.unit.receive.fakes import event_log
 
@@ -171,3 +174,14 @@ async def test_large_mail_is_stored_once_and_stays_readable(start, tmp_path):
         assert received.email()["Message-ID"]
         received.content = b"Content-Type: text/html\r\n\r\n<p>new</p><blockquote>old</blockquote>"
         assert (received.reply_text, received.attachments) == ("new", [])
+
+
+async def test_mail_in_the_inbox_is_waiting_for_the_script_and_can_be_cancelled(start, tmp_path):
+    api = await start("--www-inject-queue=inbox")
+    [id] = (await api.inject(RAW | {"recipient": "ann@example.com"})).json()["ids"]
+    records = list(read_history(tmp_path / "history"))
+    [pending] = map(PendingMessage.from_record, fold_pending(records, utc_now(), "inbox", "outbox"))
+    assert (pending.is_awaiting_script, pending.target) == (True, (id, ""))
+    with contextlib.closing(MailIndex(tmp_path / "other.db")) as index:
+        index.add(records)
+        assert [tuple(row) for row in index.query("SELECT cause, owner FROM messages")] == [("script", "token:shop")]
