@@ -93,6 +93,9 @@ services:
   deliver:
     <<: *mtaq
     command: ["deliver"]
+    # Starting a check costs more CPU time than an idle worker uses, and nothing waits for this one.
+    healthcheck:
+      interval: 30s
 
   consumer:
     <<: *mtaq

@@ -60,7 +60,7 @@ def create_app(console: Console, events: EventLog) -> ASGIApp:
     app.mount("/static", StaticFiles(directory=STATIC_DIRECTORY))
     app_with_body_limit = BodyLimit(app, console.settings_now.reception.smtp_maxsize)
     guarded_app = AccessMiddleware(app_with_body_limit, options, sessions, console.tokens, console.refresh_rules)
-    return ProxyMiddleware(guarded_app, options)
+    return ProxyMiddleware(console.pace.wrap_app(guarded_app), options)
 
 
 def _open_request_store(console: Console, data_directory: Path) -> RequestStore:

@@ -31,6 +31,7 @@ from mtaq.console.mail.history_reader import HistoryReader
 from mtaq.console.mail.queries import MessageQueries
 from mtaq.console.mail.selection import MessageSelection
 from mtaq.console.mail.traces import find_transcript
+from mtaq.console.pace import Pace
 from mtaq.console.pages.forms import format_command, format_error, get_rule_arguments, parse_arguments
 from mtaq.console.problems import FieldError
 from mtaq.console.queues.actions import flush, requeue
@@ -127,6 +128,7 @@ class Console:
         mail: Retry, resend and suppress actions for messages.
         suppressed: The suppression list.
         jobs: Coroutine functions that run from ``start`` until ``stop``.
+        pace: Runs the polls that slow down while the console is idle.
         uploads: Uploaded suppression files awaiting confirmation.
     """
 
@@ -135,6 +137,7 @@ class Console:
         self.settings_now = settings
         self.database = SharedDatabase(settings.database_address, events) if is_clustered(settings) else None
         self._events = events
+        self.pace = Pace(events)
         self._index_path = data_directory / "console.db"
         self._live_streams = LiveStreams(events)
         history = HistoryReader(
@@ -146,9 +149,8 @@ class Console:
             outbox=settings.queues.rabbitmq_outbox,
             sharing=HistorySharing(settings, events, is_console=True) if shares_history(settings) else None,
         )
-        self._state = ConsoleState(
-            settings, TrafficStats(), QueueMonitor(settings), history, ResourceMonitor(settings), self.database
-        )
+        queues = QueueMonitor(settings, self.pace)
+        self._state = ConsoleState(settings, TrafficStats(), queues, history, ResourceMonitor(settings), self.database)
         self._chart_store = ChartStore(self._state.traffic, data_directory / "console.rings")
         self._cluster_stats = ClusterStats(self._state.queues.broker, settings, self._on_frame)
         self._frame_server = FrameServer(Path(settings.process.run_directory), self._cluster_stats.add_local_frame)
@@ -182,11 +184,12 @@ class Console:
         await self._frame_server.start()
         self._state.history.start()
         self._state.quotas.start()
-        self._tasks.every(REFRESH_INTERVAL_S, self._refresh)
-        self._tasks.every(DNS_POLL_INTERVAL_S, self.identity.refresh)
-        DepartureWatcher(self._state, self.message_queries).start(self._tasks)
-        for job in self._state.queues.run, self._live_streams.run, self._chart_store.run, self._health.run, *self.jobs:
+        self.pace.every(REFRESH_INTERVAL_S, self._refresh)
+        self.pace.every(DNS_POLL_INTERVAL_S, self.identity.refresh)
+        DepartureWatcher(self._state, self.message_queries).start(self.pace)
+        for job in self._state.queues.run, self._live_streams.run, self._chart_store.run, *self.jobs:
             self._tasks.keep_running(job)
+        self._tasks.keep_running(lambda: self._health.run(self.pace))
         self._tasks.start(self._backfill.run())  # a restart would count the replies again
         if self.settings_now.state.cluster_exchange is not None:
             self._tasks.start(self._cluster_stats.run())
@@ -194,10 +197,13 @@ class Console:
     def _on_frame(self, frame: dict[str, Any]) -> None:
         self._state.traffic.add_frame(frame)
         self._backfill.add_frame(frame)
+        if frame.get("counts"):
+            self.pace.wake()
 
     async def stop(self) -> None:
         """Stop the background tasks and save the statistics."""
         self._frame_server.close()
+        await self.pace.stop()
         await self._tasks.stop()
         await self._state.quotas.close()
         if self.database is not None:

@@ -82,10 +82,10 @@ class WebConsole:
         plain_listeners = [listener for listener in listeners if not listener.implicit_tls]
         servers = []
         if tls_listeners:
-            servers.append((self._create_server(app, self._load_tls()), tls_listeners))
+            servers.append((self._create_server(app, stop, self._load_tls()), tls_listeners))
         if plain_listeners:
             plain_app = _redirect_to_https(app, tls_listeners[0].port, self._settings.console) if tls_listeners else app
-            servers.append((self._create_server(plain_app), plain_listeners))
+            servers.append((self._create_server(plain_app, stop), plain_listeners))
         await console.start()
         server_tasks = [
             asyncio.create_task(server.serve([listener.sock for listener in server_listeners]))
@@ -98,8 +98,9 @@ class WebConsole:
         await tasks.stop()
         await console.stop()
 
-    def _create_server(self, app: ASGIApp, tls: ServerTls | None = None) -> uvicorn.Server:
+    def _create_server(self, app: ASGIApp, stop: asyncio.Event, tls: ServerTls | None = None) -> uvicorn.Server:
         return _Server(
+            stop,
             uvicorn.Config(
                 app, http="h11", ws="none", lifespan="off", log_config=None, access_log=False, server_header=False,
                 proxy_headers=False, timeout_graceful_shutdown=SHUTDOWN_GRACE_S,
@@ -142,6 +143,16 @@ def _redirect_to_https(app: ASGIApp, port: int, options: ConsoleOptions) -> ASGI
 
 
 class _Server(uvicorn.Server):
+    def __init__(self, stop: asyncio.Event, config: uvicorn.Config) -> None:
+        super().__init__(config)
+        self._stop = stop
+
+    async def main_loop(self) -> None:
+        """Update the Date header once a second until stopped, without uvicorn's ten wakeups a second."""
+        while not self._stop.is_set() and not await self.on_tick(0):
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._stop.wait(), 1.0)
+
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
         """Disable uvicorn's signal handlers; the process installs its own."""

@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from urllib.parse import quote
 
 from mtaq.console.health.trends import check_trends
+from mtaq.console.pace import Pace
 from mtaq.console.schemas import Button, Concern, Tone
 from mtaq.console.settings import read_settings_in_force
 from mtaq.console.snapshot import ConsoleState
@@ -49,11 +50,12 @@ class HealthMonitor:
         self._observation: Observation | None = None
         self._first_seen_at: dict[str, float] = {}
 
-    async def run(self) -> None:
+    async def run(self, pace: Pace) -> None:
         """Check the relay's health periodically, until cancelled."""
         while True:
             try:
-                await self.refresh()
+                async with pace.poll():
+                    await self.refresh()
             except Exception as error:  # keep the task alive, and show the health as unknown meanwhile
                 self.problems = self._observation = None
                 self._events.bug(error)

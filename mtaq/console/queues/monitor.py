@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from mtaq.broker.port import Broker
 from mtaq.broker.setup import create_broker, inspect_script_queues, required_queues
 from mtaq.config import Settings
+from mtaq.console.pace import Pace
 from mtaq.model.errors import BrokerError, BrokerUnavailable
 from mtaq.model.queue_message import BrokerState, QueueDepth
 
@@ -30,7 +31,8 @@ class QueueMonitor:
         last_error: The reason for the latest outage.
     """
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, pace: Pace | None = None) -> None:
+        self._pace = pace if pace is not None else Pace()
         self.broker: Broker = create_broker(settings, "console")
         self.depths: Mapping[str, QueueDepth | None] = {}
         self.unavailable_since: float | None = None
@@ -44,21 +46,23 @@ class QueueMonitor:
         try:
             await self._connect()
             while True:
-                try:
-                    if self.broker.state is BrokerState.DOWN:
-                        raise BrokerUnavailable(self.broker.failure_reason)
-                    depths = await self.broker.depths(self.names)
-                    self.depths = {**depths, **await inspect_script_queues(self._settings, self.broker)}
-                    self.unavailable_since = None
-                    self._samples.append(
-                        (time.time(), {name: total_depth(depth) for name, depth in self.depths.items()})
-                    )
-                except BrokerError as error:
-                    self._mark_unavailable(str(error))
+                async with self._pace.poll():
+                    await self._poll()
                 await asyncio.sleep(POLL_INTERVAL_S)
         finally:
             with contextlib.suppress(BrokerError):
                 await self.broker.close()
+
+    async def _poll(self) -> None:
+        try:
+            if self.broker.state is BrokerState.DOWN:
+                raise BrokerUnavailable(self.broker.failure_reason)
+            depths = await self.broker.depths(self.names)
+            self.depths = {**depths, **await inspect_script_queues(self._settings, self.broker)}
+            self.unavailable_since = None
+            self._samples.append((time.time(), {name: total_depth(depth) for name, depth in self.depths.items()}))
+        except BrokerError as error:
+            self._mark_unavailable(str(error))
 
     async def _connect(self) -> None:
         while True:

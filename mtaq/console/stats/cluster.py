@@ -19,6 +19,9 @@ from mtaq.config import Settings
 from mtaq.model.queue_message import BrokerState
 from mtaq.net.frames import Frame
 
+#: Frames without events only show that a process is alive, so they are sent less often, within ``SILENT_AFTER_S``.
+IDLE_BROADCAST_INTERVAL_S = 2.5
+
 
 class ClusterStats:
     """Exchanges counter frames with the other hosts, and passes each frame to *on_frame* once.
@@ -48,10 +51,13 @@ class ClusterStats:
             await asyncio.sleep(BROADCAST_INTERVAL_S)
             self._is_running = self._broker.state is BrokerState.UP
         self._broker.subscribe(self._exchange, self._on_broadcast)
+        sent_at = 0.0
         while True:
             await asyncio.sleep(BROADCAST_INTERVAL_S)
-            frames, self._frames = self._frames, []
-            await broadcast_frames(self._broker, self._exchange, frames)
+            has_events = any(frame.get("seen") for frame in self._frames)
+            if has_events or time.monotonic() - sent_at >= IDLE_BROADCAST_INTERVAL_S:
+                frames, self._frames, sent_at = self._frames, [], time.monotonic()
+                await broadcast_frames(self._broker, self._exchange, frames)
 
     def _on_broadcast(self, body: bytes) -> None:
         now = time.time()
