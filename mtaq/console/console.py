@@ -25,6 +25,7 @@ from mtaq.console.health.status_bar import build_page_frame
 from mtaq.console.live import LiveStreams, format_sse
 from mtaq.console.mail.actions import MailActions
 from mtaq.console.mail.cancel import cancel_selected
+from mtaq.console.mail.content import read_content
 from mtaq.console.mail.departures import DepartureWatcher
 from mtaq.console.mail.headers import find_headers
 from mtaq.console.mail.history_reader import HistoryReader
@@ -81,6 +82,7 @@ from mtaq.console.stats.site_order import SiteOrder
 from mtaq.console.stats.sites import build_site_details, list_replies, list_sites
 from mtaq.console.stats.traffic import TrafficStats
 from mtaq.console.submit import submit
+from mtaq.deliver.contents import ContentLoader
 from mtaq.model.errors import BrokerError
 from mtaq.model.times import utc_now
 from mtaq.net.frames import FrameServer
@@ -336,6 +338,10 @@ class Console:
     async def message_headers(self, id: str) -> MessageHeaders:
         """Return the headers of a queued message; see ``find_headers``."""
         return await find_headers(self._state, self.message_queries, id)
+
+    async def message_content(self, loader: ContentLoader, id: str) -> bytes:
+        """Return the content of a queued or trial message; see ``read_content``."""
+        return await read_content(self._state, self.message_queries, loader, id)
 
     async def cancel(self, selection: MessageSelection, *, bounce: bool, dry_run: bool) -> CancelEffect:
         """Cancel queued messages; see ``cancel_selected``."""

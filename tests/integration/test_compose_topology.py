@@ -252,6 +252,22 @@ def test_local_mail_is_not_relayed(project):
     wait_until(lambda: "support@app.example" in project.exec("console", "queue peek local").stdout, "the local queue")
 
 
+@pytest.mark.parametrize(("domain", "status"), [("example.com", "delivered"), ("paused.example", "held")])
+def test_console_shows_trial_mail_and_stored_queued_mail(project, domain, status):
+    project.send(f"reader@{domain}", b"https://example.org/reset\r\n" + (b"x" * 76 + b"\r\n") * 20_000)
+    request = project.log_in()
+
+    def find_messages():
+        rows = json.loads(request(f"/api/v1/messages?query=to:reader@{domain}"))["rows"]
+        return [row["id"] for row in rows if row["status"] == status]
+
+    [id] = wait_until(find_messages, f"the message to be {status}")
+    assert f"/messages/{id}/content" in request(f"/messages/{id}")
+    page = request(f"/messages/{id}/content")
+    assert "https://example.org/reset" in page
+    assert "Trial mode" in page
+
+
 def test_upgrade_merges_the_old_receive_volume(tmp_path: Path) -> None:
     """Nothing is lost, the rule that was in effect wins a conflict, and the import happens only once."""
     project = Project(tmp_path)

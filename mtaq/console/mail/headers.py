@@ -1,4 +1,4 @@
-"""Read the headers of a message that is still in a queue."""
+"""Find a message that is still in a queue, and read its headers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from mtaq.console.mail.queries import MessageQueries
 from mtaq.console.mail.selection import MessageSelection
 from mtaq.console.problems import FieldError
 from mtaq.console.queues.actions import require_broker
-from mtaq.console.schemas.mail import MessageHeader, MessageHeaders
+from mtaq.console.schemas.mail import MessageHeader, MessageHeaders, MessageRow
 from mtaq.console.snapshot import ConsoleState
 from mtaq.deliver.delays.requeue import REPUBLISH_HEADERS, QueuedMail
 from mtaq.mime.words import decode_words
@@ -39,12 +39,27 @@ async def find_headers(state: ConsoleState, queries: MessageQueries, id: str) ->
     if "operate" not in viewer.get().scopes:
         raise FieldError("", "Reading headers requires the operate role or scope.", 403)
     rows = await queries.select(MessageSelection([id]), limit=1)
-    rows = [row for row in rows if "cancel" in row.actions or row.status == "awaiting_script"]
-    if not rows:
+    if not rows or not is_queued(rows[0]):
         raise FieldError("id", f"Message {id} is not queued.", 404)
+    queue, mail = await find_queued_message(state, rows[0])
+    # The row has the full ID; a transaction ID lacks the recipient number.
+    return MessageHeaders(id=rows[0].id, queue=queue, headers=_list_headers(mail.properties))
+
+
+def is_queued(row: MessageRow) -> bool:
+    """Return whether the history says that a message is in a queue, which may be the dead-letter queue."""
+    return "cancel" in row.actions or row.status == "awaiting_script"
+
+
+async def find_queued_message(state: ConsoleState, row: MessageRow) -> tuple[str, QueuedMail]:
+    """Return the name of the queue that holds a message, and the message.
+
+    Raises:
+        FieldError: The message was not found.
+        BrokerError: The queues cannot be read.
+    """
     require_broker(state)
-    id = rows[0].id  # a transaction ID lacks the recipient number
-    queues, status, recipient = state.settings.queues, rows[0].status, rows[0].recipient
+    id, queues, status, recipient = row.id, state.settings.queues, row.status, row.recipient
     queues_to_search = [(queues.rabbitmq_outbox, True), (queues.rabbitmq_outbox, False)]
     if status == "dead_letter":
         queues_to_search = [(queues.rabbitmq_dead, False)]
@@ -53,7 +68,7 @@ async def find_headers(state: ConsoleState, queries: MessageQueries, id: str) ->
             *((name, False) for name in sorted(get_script_queue_names(state.settings))),
             queues_to_search[1],
         ]
-    queued_messages: list[Mapping[str, Any]] = []
+    queued_messages: list[QueuedMail] = []
 
     def collect(scanned_message: ScannedMessage) -> None:
         mail = QueuedMail(scanned_message)
@@ -61,8 +76,9 @@ async def find_headers(state: ConsoleState, queries: MessageQueries, id: str) ->
             not queued_messages
             and scanned_message.correlation_id in (id, "")
             and (mail.id, mail.recipient.lower()) == (id, recipient)
+            and (row.copy_id == id or mail.copy_id in (row.copy_id, ""))  # a script's copies may share both
         ):
-            queued_messages.append(mail.properties)
+            queued_messages.append(mail)
 
     async with asyncio.timeout(SCAN_TIMEOUT_S):
         for queue, delayed in queues_to_search:
@@ -70,22 +86,26 @@ async def find_headers(state: ConsoleState, queries: MessageQueries, id: str) ->
                 queue, collect, delayed=delayed, limit=MAX_SCANNED_MESSAGES, republish_headers=REPUBLISH_HEADERS
             )
             if queued_messages:
-                return MessageHeaders(id=id, queue=queue, headers=_parse_headers(queued_messages[0]))
+                return queue, queued_messages[0]
     raise FieldError(
         "id", f"The message is being processed or is not among the first {MAX_SCANNED_MESSAGES:,} in its queue.", 404
     )
 
 
-def _parse_headers(properties: Mapping[str, Any]) -> list[MessageHeader]:
+def parse_headers(header_section: bytes) -> list[MessageHeader]:
+    """Decode a header section for display."""
+    fields = HeaderParser().parsestr(header_section.decode(errors="replace")).items()
+    return _format_headers([(name, decode_words(" ".join(value.split()))) for name, value in fields])
+
+
+def _list_headers(properties: Mapping[str, Any]) -> list[MessageHeader]:
     mime = properties.get("mime")
     if isinstance(mime, dict):
-        fields = [(name.title(), str(mime[name])) for name in _MIME_OBJECT_HEADERS if mime.get(name)]
-    else:
-        header_section = read_header_section(properties).decode(errors="replace")
-        fields = [
-            (name, decode_words(" ".join(value.split())))
-            for name, value in HeaderParser().parsestr(header_section).items()
-        ]
+        return _format_headers([(name.title(), str(mime[name])) for name in _MIME_OBJECT_HEADERS if mime.get(name)])
+    return parse_headers(read_header_section(properties))
+
+
+def _format_headers(fields: list[tuple[str, str]]) -> list[MessageHeader]:
     return [
         # x-mq-* headers can set credentials.
         MessageHeader(name=name, value="(hidden)" if name.lower().startswith("x-mq-") else value[:MAX_VALUE_CHARS])

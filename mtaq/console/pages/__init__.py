@@ -5,6 +5,7 @@ from __future__ import annotations
 from fastapi import APIRouter
 
 from mtaq.console.pages import (
+    content,
     mail,
     mail_actions,
     preferences,
@@ -29,6 +30,7 @@ _MODULES = (
     queue_actions,
     mail,
     mail_actions,
+    content,
     trace,
     tail,
     suppressions,

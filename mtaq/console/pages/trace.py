@@ -9,6 +9,8 @@ from urllib.parse import quote
 from fastapi import APIRouter, Request
 from fastapi.responses import HTMLResponse, Response
 
+from mtaq.console.mail.content import find_trial_file
+from mtaq.console.mail.headers import is_queued
 from mtaq.console.pages.traffic import join_sentences
 from mtaq.console.pages.undo import redirect_with_flash
 from mtaq.console.pages.view import link, render_page
@@ -64,6 +66,7 @@ async def message(request: Request, id: str, attempt: int | None = None, headers
         request, "message.html", frame, "messages",
         answer=trace, spans=lay_out_spans(trace.spans), attempt=selected_attempt, last_attempt=last_attempt,
         dialogue=transcript, headers=header_list, header_error=header_error,
+        has_content=is_queued(trace.message) or find_trial_file(console.settings_now, trace.message) is not None,
         json_href=public_path(request, f"/api/v1/messages/{quote(id, safe='')}"),
     )  # fmt: skip
 
