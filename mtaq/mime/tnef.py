@@ -81,7 +81,7 @@ def read_body(data: bytes) -> tuple[str, str] | None:
 
     if len(data) > MAX_BYTES:
         return None
-    codepage, values = "cp1252", dict[int, Any]()
+    codepage, values, is_complete = "cp1252", dict[int, Any](), True
     try:
         for tnef_object in _iter_objects(data):
             if tnef_object.name == TNEF.ATTOEMCODEPAGE:
@@ -90,6 +90,7 @@ def read_body(data: bytes) -> tuple[str, str] | None:
                 values.setdefault(mapi.MAPI_BODY, tnef_object.data)
             elif tnef_object.name == TNEF.ATTMAPIPROPS:
                 properties = _decode_properties(tnef_object, codepage)
+                is_complete = len(properties) >= int.from_bytes(tnef_object.data[:4], "little")  # it stops at an error
                 values |= {each.name: each.data for each in properties if each.name in _BODY_PROPERTIES}
         text = values.get(mapi.MAPI_BODY) or values.get(mapi.MAPI_UNCOMPRESSED_BODY, "")
         text = decode(text, codepage) if isinstance(text, bytes) else text
@@ -102,7 +103,7 @@ def read_body(data: bytes) -> tuple[str, str] | None:
                 return None
             rtf_text, html = extract_rtf(compressed_rtf.decompress(rtf + bytes(16)))  # tnefparse strips trailing NULs
             text = rtf_text or text
-        return text.rstrip("\0"), html.rstrip("\0")
+        return (text.rstrip("\0"), html.rstrip("\0")) if text or html or is_complete else None
     except Exception:  # both libraries raise arbitrary errors on malformed input
         return None
 

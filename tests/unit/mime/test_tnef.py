@@ -211,8 +211,16 @@ def test_text_part_is_preferred_to_its_copy_in_the_container() -> None:
     assert read_mail(SIGNATURE + rtf_body(rb"{\rtf1 hello}"), text=b"Hello").text == "Hello"
 
 
-@pytest.mark.parametrize("rtf", [b"not compressed RTF", b"x" * (MAX_RTF_BYTES + 1)], ids=["corrupt", "too large"])
-def test_container_is_kept_if_its_body_cannot_be_read(rtf: bytes) -> None:
-    container = SIGNATURE + message_properties(data_property(mapi.MAPI_RTF_COMPRESSED, rtf)) + attachment(b"a", b"1")
+@pytest.mark.parametrize(
+    "body",
+    [
+        data_property(mapi.MAPI_RTF_COMPRESSED, b"not compressed RTF"),
+        data_property(mapi.MAPI_RTF_COMPRESSED, compressed_rtf.compress(b"x" * MAX_RTF_BYTES, compressed=False)),
+        number(0x0777, 2) + number(mapi.MAPI_BODY, 2),
+    ],
+    ids=["corrupt", "too large", "unknown type"],
+)
+def test_container_is_kept_if_its_body_cannot_be_read(body: bytes) -> None:
+    container = SIGNATURE + message_properties(body) + attachment(b"a", b"1")
     files = {each.filename: each.content for each in read_mail(container).attachments}
     assert files == {"winmail.dat": container, "a": b"1"}
