@@ -122,6 +122,9 @@ class ConsoleOptions:
     www_ciphers: str | None = option(
         optional(validate_cipher_string), "", default_doc="OpenSSL's default", example="ECDHE+AESGCM:ECDHE+CHACHA20",
         doc="OpenSSL cipher string for TLS 1.2 on `www-secure-port`; see `smtp-ciphers`.")
+    smtp_sink_directory: str | None = option(
+        optional(parse_absolute_path), "", example="/var/lib/mtaq-trial",
+        doc="The directory given to `mtaq sink --trial`, from which the web console shows delivered mail.")
 
     def role_of(self, user: str) -> RoleRule | None:
         """Return the first role assignment that matches *user*, or ``None``."""

@@ -65,9 +65,6 @@ class DeliverOptions:
         doc="Test sink: send all mail to this host without MX lookups. Queues and limits still apply, with each "
             "domain treated as a separate site. Empty or `0.0.0.0` disables it.")
     smtp_sink_port: int = option(parse_port, "25", reload=True, doc="Port of the test sink.")
-    smtp_sink_directory: str | None = option(
-        optional(parse_absolute_path), "", reload=True, example="/var/lib/mtaq-trial",
-        doc="The directory given to `mtaq sink --trial`, from which the web console shows delivered mail.")
     smarthost: str | None = option(
         optional(parse_smarthost_list), "", unit="hosts with optional port, `,`", reload=True,
         example="relay.example.com",

@@ -62,7 +62,7 @@ async def open_content(loader: ContentLoader, body: bytes) -> AsyncIterator[byte
 
 def find_trial_file(settings: Settings, row: MessageRow) -> Path | None:
     """Return the file in which the test server stored a message, or ``None`` if it is not trial mail."""
-    directory = settings.deliver.smtp_sink_directory
+    directory = settings.console.smtp_sink_directory
     match = _TRIAL_REPLY.fullmatch(row.reply_text or "")
     return Path(directory, "new", match[1]) if directory and match and row.status == "delivered" else None
 
