@@ -7,6 +7,7 @@ from pathlib import Path
 
 from mtaq.config.errors import ConfigProblems
 from mtaq.config.reader import PATH_VARIABLE, read_file
+from mtaq.model.secret_file import decode_secret
 
 _BROKER_VARIABLE = "MTAQ_RABBITMQ_ADDRESS"
 _STORAGE_VARIABLE = "MTAQ_STORAGE_ADDRESS"
@@ -44,4 +45,4 @@ def _read_config_key(key: str) -> str:
 
 def _read_variable(variable: str) -> str:
     file = os.environ.get(f"{variable}_FILE")
-    return os.environ.get(variable) or (Path(file).read_text(encoding="utf-8").strip() if file else "")
+    return os.environ.get(variable) or (decode_secret(Path(file).read_bytes()) if file else "")

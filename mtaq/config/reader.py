@@ -14,6 +14,7 @@ from pathlib import Path
 from mtaq.config.errors import MAX_ERRORS_SHOWN, ConfigProblems
 from mtaq.config.table import ALIASES, OPTIONS, REJECTED_KEYS, find_replacement, is_key, suggest_key
 from mtaq.config.values import parse_boolean
+from mtaq.model.secret_file import decode_secret
 from mtaq.model.table import to_utf8
 
 ENVIRONMENT = "environment"
@@ -223,7 +224,7 @@ def _is_known(name: str) -> bool:
 
 def _read_value_file(variable: str, path: str, problems: ConfigProblems) -> str | None:
     try:
-        return to_utf8(Path(path).read_bytes()).decode().strip()
+        return decode_secret(Path(path).read_bytes())
     except OSError as error:
         problems.error(f"the file cannot be read: {error.strerror}", source=ENVIRONMENT, key=variable)
     except ValueError:

@@ -29,6 +29,7 @@ from mtaq.cli.helpers import (
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import load_or_exit
 from mtaq.model.masking import mask_properties
+from mtaq.model.secret_file import decode_secret
 from mtaq.model.times import utc_now
 from mtaq.runtime import exits
 from mtaq.state.rows import to_json
@@ -102,13 +103,11 @@ def _read_secret(path: str) -> str:
     Errors omit *path*, in case the user passed the secret itself instead of a file name.
     """
     try:
-        with contextlib.nullcontext(sys.stdin) if path == "-" else Path(path).open(encoding="utf-8-sig") as file:
-            text = file.read(MAX_SECRET_LENGTH + 3)
+        with contextlib.nullcontext(sys.stdin.buffer) if path == "-" else Path(path).open("rb") as file:
+            content = file.read(8 * MAX_SECRET_LENGTH)  # enough to tell that it is too long, in any encoding
     except OSError as error:
         raise ValueError(f"cannot read the file: {error.strerror}") from None
-    except UnicodeError:
-        raise ValueError("the file is not UTF-8 text") from None
-    return parse_secret(text.rstrip("\r\n"))
+    return parse_secret(decode_secret(content))
 
 
 def add_arguments(parser: argparse.ArgumentParser, arguments: Mapping[str, Argument]) -> None:
