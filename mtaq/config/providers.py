@@ -24,6 +24,7 @@ class SmarthostProvider:
         limits: Throttle limits per account. A message rate counts transactions.
         quota_reply: A regular expression for the reply text that reports an exhausted sending quota.
         quota_status: An enhanced status code with the same meaning.
+        account_reply: A regular expression for replies that report a blocked or misconfigured account.
     """
 
     name: str
@@ -35,6 +36,7 @@ class SmarthostProvider:
     limits: Mapping[str, Any]
     quota_reply: str
     quota_status: str | None = None
+    account_reply: str
     sources: Sequence[str]
 
 

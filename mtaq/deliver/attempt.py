@@ -23,7 +23,7 @@ from mtaq.config import DeliverOptions
 from mtaq.config.smarthost import OAuth2Login
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure, result_from_store_error
 from mtaq.deliver.cancellation import check_cancelled
-from mtaq.deliver.category import is_account_problem, is_ip_blocked, last_greylisted_ip
+from mtaq.deliver.category import is_ip_blocked, last_greylisted_ip
 from mtaq.deliver.claimed import ClaimedMessage
 from mtaq.deliver.classify import is_last_attempt
 from mtaq.deliver.connector import is_proxy_failure, is_source_unusable
@@ -209,7 +209,7 @@ class AttemptRunner:
                 rules = self._router.select(rewritten_message, sender, domain)
                 transaction = build_transaction(rewritten_message, sender, recipient, on_content)
                 for rule in rules[:-1]:
-                    if rule is not None and not self._accounts.should_fail_over(rule.name):
+                    if rule is not None and not self._accounts.should_fail_over(rule.name, rewritten_message):
                         result = await self._try_route(rewritten_message, transaction, rule, context)
                         if not _failed_before_mail_from(result):
                             return result, rewritten_message
@@ -336,15 +336,15 @@ class AttemptRunner:
                 if tls_requirement.is_reportable and result.peer is not None:
                     self._tls.report_sessions(domain, result.peer.sessions)
                 if result.result == "accepted":
+                    if route.name in self._accounts.rejection_trackers:
+                        self._accounts.rejection_trackers[route.name].record_success(message.envelope.lower())
                     return result
                 if proxy is not None and is_proxy_failure(result):
                     self._start_proxy_backoff(proxy, source, result)
                 elif result.state == "bind" and search is not None and search.wait_if_owned(source or ""):
                     continue  # the IP has only just left this host
-                if result.final and route.is_smarthost and is_account_problem(result):
-                    result = replace(result, final=False)
-                if route.name:
-                    result = self._accounts.handle_failure(route, path, result)
+                if route.is_smarthost:
+                    result = self._accounts.handle_failure(route, path, message, transaction, result)
                 if is_ip_blocked(result):
                     self._start_backoff(source, route, result)
             if not result.try_next_source:

@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from functools import cache
 from typing import Any, Literal
 
+from mtaq.config.providers import load_smarthost_providers
 from mtaq.deliver.attempt_result import AttemptResult
 
 FailureScope = Literal["message", "recipient", "host", "site", "here"]
@@ -69,7 +71,7 @@ _SENDING_QUOTA = (
     r"|storedrv\.submission.{0,80}quota"
 )
 _SMARTHOST_ACCESS = re.compile(
-    rf"{_RELAY_DENIED}|{_ACCOUNT_BLOCKED}|auth(?:entication)? (?:is )?(?:required|needed)|credentials"
+    rf"{_RELAY_DENIED}|auth(?:entication)? (?:is )?(?:required|needed)|credentials"
     r"|(?:must|please|need to) (?:be )?(?:authenticate|log ?in)|client (?:was )?not authenticated|smtp auth"
     r"|unauthenticated senders|client host rejected",
     re.IGNORECASE,
@@ -114,7 +116,8 @@ _PRIMARY_RULES: Sequence[tuple[str, str]] = (
     (
         "auth",
         r"\bdmarc\b|\bdkim\b|\bspf\b|unauthenticated|not authenticated|required authentication level"
-        r"|authentication (?:information|required|failed|credentials)|mismatches client ip|purported responsible",
+        r"|authentication (?:information|required|failed|credentials)|mismatches client ip|purported responsible"
+        r"|basic authentication",
     ),
     ("tls", r"starttls|\btls\b.{0,30}(?:required|needed|must)|(?:requires?|must use) (?:a )?(?:\btls\b|encrypt)"),
     ("spam", r"\bspam|spam\b|MCSpam|\bjunk\b|unsolicited|\bbulk\b|\bUBE\b|content (?:filter|reject)|\[CS01\]"),
@@ -251,11 +254,28 @@ def reply_signature(result: AttemptResult) -> str:
     return f"{result.code} {result.status} {' '.join(words)}"
 
 
+def is_account_blocked(result: AttemptResult) -> bool:
+    """Return whether a smarthost's reply is known to mean that the account cannot send until someone intervenes."""
+    text = _ADDRESS.sub("", result.description[:_MAX_MATCH_CHARS])
+    return result.has_remote_reply and _compile_account_pattern().search(text) is not None
+
+
+@cache
+def _compile_account_pattern() -> re.Pattern[str]:
+    """Combine the patterns of all presets, because a provider's smarthost can be configured without its preset."""
+    patterns = [provider.account_reply for provider in load_smarthost_providers().values()]
+    return re.compile("|".join([_ACCOUNT_BLOCKED, *patterns]), re.IGNORECASE)
+
+
 def is_account_problem(result: AttemptResult) -> bool:
     """Return whether a smarthost's reply is about our login, relay permission or quota rather than this message."""
     if not result.has_remote_reply:
         return False
-    if result.code in (530, 534, 535, 538) or result.status in ("5.7.8", "5.7.9", "5.7.57"):
+    if (
+        result.code in (530, 534, 535, 538)
+        or result.status in ("5.7.8", "5.7.9", "5.7.57")
+        or is_account_blocked(result)
+    ):
         return True
     category_name = failure_category(result)
     if category_name == "rate" or (category_name == "quota" and result.state == "mailfrom"):

@@ -103,6 +103,7 @@ class DeliveryRules:
             path,
             tags=message.tags,
             sender_domain=sender_domain,
+            sender=message.envelope.lower(),
         )
         if pause is None:
             return None

@@ -314,7 +314,7 @@ DELIVERY_PROXY_FAILED = Event(
 DELIVERY_ROUTE_PAUSED = Event(
     "delivery.route_paused",
     WARNING,
-    "A route's login was rejected or its sending quota is exhausted; its mail waits until the next probe.",
+    "A smarthost rejected a route's login or account, or its quota is exhausted; the mail waits until the next probe.",
     "route site reason next_attempt_at",
 )
 DELIVERY_TOKEN_FAILED = Event(

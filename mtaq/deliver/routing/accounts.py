@@ -1,9 +1,9 @@
-"""Protect smarthost accounts: supply their credentials, and stop trying after a rejected login or an exhausted quota.
+"""Protect smarthost accounts: supply their credentials, and stop trying when the provider rejects the account.
 
 Providers lock an account after repeated failed logins. A process therefore tries unproven credentials on one connection
 at a time, and remembers a rejection per host until the next probe is due. If no host accepts the login, an automatic
 ``Pause`` holds the route's mail in all processes. The login is tried again when the pause expires; changing the route
-or restarting lifts the pause early.
+or restarting lifts the pause early. An exhausted quota, and the rejections that ``rejections`` detects, pause it too.
 """
 
 from __future__ import annotations
@@ -19,13 +19,18 @@ from functools import partial
 from mtaq.config.providers import load_smarthost_providers
 from mtaq.config.smarthost import OAuth2Login
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
+from mtaq.deliver.category import is_account_blocked, is_account_problem
 from mtaq.deliver.routing.credentials import SmarthostCredentials
 from mtaq.deliver.routing.oauth2 import TokenError, TokenSource
+from mtaq.deliver.routing.rejections import RejectionTracker
 from mtaq.deliver.routing.router import Route, Router, Target, build_smarthost_route
+from mtaq.model.message import OutboxMessage
 from mtaq.net.counters import uptime_s
+from mtaq.smtp.client_commands import Transaction
 from mtaq.state.rule_set import LiveRules
 from mtaq.state.rules.flood import find_flood_pattern
 from mtaq.state.rules.pause import Pause
+from mtaq.state.rules.response import find_response_pattern
 from mtaq.state.rules.route import DEFAULT_ROUTE, RouteRule
 from mtaq.state.scopes import DeliveryPath, Scope
 from mtaq.state.values import expiry_after, parse_reason
@@ -42,6 +47,8 @@ from mtaq.telemetry.events import EventLog
 PROBE_INTERVAL_S, SHORT_PROBE_INTERVAL_S = 600.0, 60.0
 #: Maximum logins remembered. Messages can bring their own, and evicted ones are simply retried.
 MAX_LOGINS = 10_000
+#: With more senders paused than this, further ones are only deferred.
+MAX_PAUSED_SENDERS = 50
 #: The status of a result for credentials that the token endpoint rejected (RFC 4954 §6).
 _INVALID_CREDENTIALS = "4.7.8"
 
@@ -60,7 +67,11 @@ class _LoginState:
 
 
 class SmarthostAccounts:
-    """The state of the smarthost accounts in one process."""
+    """The state of the smarthost accounts in one process.
+
+    Attributes:
+        rejection_trackers: By route name, for the routes that have had a permanent rejection.
+    """
 
     def __init__(self, router: Router, rules: LiveRules, events: EventLog) -> None:
         self._router = router
@@ -70,6 +81,7 @@ class SmarthostAccounts:
         self._token_sources: dict[OAuth2Login, TokenSource] = {}
         self._routes: dict[str, RouteRule] = {}
         self._paused_routes: set[str] = set()
+        self.rejection_trackers: dict[str, RejectionTracker] = {}
         rules.on_change(lambda rule_types: self.refresh())
         self.refresh()
 
@@ -160,36 +172,61 @@ class SmarthostAccounts:
 
     # Pauses.
 
-    def handle_failure(self, route: Route, path: DeliveryPath, result: AttemptResult) -> AttemptResult:
-        """Pause *route* if *result* is a rejected login or the provider's quota reply.
-
-        Returns *result*, with a quota reply changed to a transient failure.
-        """
+    def handle_failure(
+        self, route: Route, path: DeliveryPath, message: OutboxMessage, transaction: Transaction, result: AttemptResult
+    ) -> AttemptResult:
+        """Return a smarthost's *result*, made transient if it concerns the account, and pause the route if needed."""
+        transient_result = replace(result, final=False)
         if is_login_rejected(result):
-            cause = "the login was rejected"
+            self._pause_route(route, "the login was rejected", result)
         elif _is_quota_reply(route, result):
-            cause, result = "the sending quota is exhausted", replace(result, final=False)
-            if find_flood_pattern(self._rules, path, code=result.code, status=result.status, text=result.description):
-                return result  # the operator chose another reaction
-        else:
-            return result
-        rule = self._routes.get(route.name)
-        if rule is not None and not rule.direct and build_smarthost_route(rule) == route:  # it may have changed
-            self._pause_route(route, cause, result)
-        return result
+            code, status, text = result.code, result.status, result.description
+            if not find_flood_pattern(self._rules, path, code=code, status=status, text=text):  # it takes precedence
+                self._pause_route(route, "the sending quota is exhausted", result)
+            return transient_result
+        elif route.name and result.final and self._track_rejection(route, path, message, transaction, result):
+            return transient_result
+        return transient_result if result.final and is_account_problem(result) else result
 
-    def _pause_route(self, route: Route, cause: str, result: AttemptResult) -> None:
+    def _track_rejection(
+        self, route: Route, path: DeliveryPath, message: OutboxMessage, transaction: Transaction, result: AttemptResult
+    ) -> bool:
+        """Record a permanent rejection, pause the route if that is due, and return whether to hold the message."""
+        pattern = find_response_pattern(
+            self._rules, path, code=result.code, status=result.status, text=result.description, state=result.state,
+            tags=message.tags,
+        )  # fmt: skip
+        if not result.has_remote_reply or (pattern is not None and pattern.action in ("fail", "retry")):
+            return False
+        sender = message.envelope.lower()
+        tracker = self.rejection_trackers.setdefault(route.name, RejectionTracker())
+        reaction = tracker.record_rejection(result, transaction, sender, is_paused=self.is_paused(route.name, sender))
+        if reaction in ("pause-sender", "pause-route"):
+            cause = "the account was rejected" if is_account_blocked(result) else "many recipients got the same reply"
+            self._pause_route(route, cause, result, sender if reaction == "pause-sender" else None)
+        return reaction != "none"
+
+    def _pause_route(self, route: Route, cause: str, result: AttemptResult, sender: str | None = None) -> None:
+        rule = self._routes.get(route.name)
+        if rule is None or rule.direct or build_smarthost_route(rule) != route:
+            return  # it has changed since the attempt began
+        if self.is_paused(route.name, sender):
+            return
+        if sender is not None and len(list(self._rules.filter_active(self._list_route_pauses()))) >= MAX_PAUSED_SENDERS:
+            return
         now = self._rules.now()
         reply = (result.code, result.status, result.description) if result.code else (result.description,)
+        label = route.name if sender is None else f"{route.name}, sender {sender or '<>'}"
         pause = Pause(
             scope=Scope(site=route.site),
             route=route.name,
-            reason=parse_reason(f"route {route.name}: {cause}: {' '.join(str(part) for part in reply if part)}"),
+            sender=sender,
+            reason=parse_reason(f"route {label}: {cause}: {' '.join(str(part) for part in reply if part)}"),
             expires_at=expiry_after(now, self._probe_interval_s(route, result)),
             automatic=True,
             created_at=now,
         )
-        if not self.is_paused(route.name) and self._rules.add(pause):
+        if self._rules.add(pause):
             self._paused_routes.add(route.name)
             self._events.write(
                 DELIVERY_ROUTE_PAUSED,
@@ -199,18 +236,19 @@ class SmarthostAccounts:
                 next_attempt_at=pause.expires_at,
             )
 
-    def is_paused(self, name: str) -> bool:
-        """Return whether the named route was paused automatically, rather than by an operator."""
+    def is_paused(self, name: str, sender: str | None = None) -> bool:
+        """Return whether mtaq, rather than an operator, paused the named route for all senders or for *sender*."""
         return name in self._paused_routes and any(
-            pause.route == name for pause in self._rules.filter_active(self._list_route_pauses())
+            pause.route == name and pause.sender in (None, sender)
+            for pause in self._rules.filter_active(self._list_route_pauses())
         )
 
-    def should_fail_over(self, name: str) -> bool:
-        """Return whether mail should skip the named route and use its fallback.
+    def should_fail_over(self, name: str, message: OutboxMessage) -> bool:
+        """Return whether *message* should skip the named route and use its fallback.
 
         Only an automatic pause causes failover. If an operator paused the route, its mail waits instead.
         """
-        return self.is_paused(name) and not any(
+        return self.is_paused(name, message.envelope.lower()) and not any(
             isinstance(pause, Pause) and pause.route == name and not pause.automatic
             for pause in self._rules.filter_active(self._rules.list_rules("pauses"))
         )
@@ -225,6 +263,8 @@ class SmarthostAccounts:
         routes[DEFAULT_ROUTE] = self._router.default_rule
         changed_routes = {name for name in {*routes, *self._routes} if routes.get(name) != self._routes.get(name)}
         self._routes = routes
+        for name in changed_routes:
+            self.rejection_trackers.pop(name, None)
         for name in sorted(changed_routes & routes.keys() - {DEFAULT_ROUTE}):  # the configuration has its own warning
             if routes[name].allow_plaintext_auth:
                 self._events.write(DELIVERY_PLAINTEXT_AUTH, route=name)

@@ -15,6 +15,7 @@ from mtaq.deliver.category import (
     blames_content,
     blames_recipient,
     failure_category,
+    is_account_blocked,
     is_account_problem,
     reply_signature,
 )
@@ -50,6 +51,9 @@ def plan_resend(jobs: Sequence[Job], results: Sequence[AttemptResult], route: Ro
 
     Each resend has fewer recipients than this transaction, so the process always terminates.
     """
+    failures = [result for result in results if result.result != "accepted" and not blames_recipient(result)]
+    if route.is_smarthost and failures and all(map(is_account_blocked, failures)):
+        return Resend()  # submitting more would prolong the block
     indexes, batch_size, is_server_limit = _plan_smaller_transaction(results)
     alone = [
         job

@@ -111,18 +111,21 @@ def _is_route_pause(pause: Pause) -> bool:
 
 
 def _describe_route_pause(pause: Pause, now: float) -> Problem:
-    """Describe a route that mtaq has paused because the smarthost rejected its credentials or is out of quota."""
-    is_quota_exhausted = "quota is exhausted" in pause.reason
-    fix = (
-        "Wait for the provider's quota to reset, or have it raised."
-        if is_quota_exhausted
-        else f"Correct the credentials of the route; see `mtaq route show {pause.route}`."
-        if pause.route != DEFAULT_ROUTE
-        else "Correct smarthost-username and smarthost-password, or the OAuth2 keys, and run `mtaq reload`."
-    )
-    cause = "its quota is exhausted" if is_quota_exhausted else "authentication failed"
+    """Describe a route that mtaq has paused because the smarthost rejected its credentials or its account."""
+    if "quota is exhausted" in pause.reason:
+        cause, fix = "its quota is exhausted", "Wait for the provider's quota to reset, or have it raised."
+    elif "login was rejected" not in pause.reason:
+        cause = "the smarthost rejects its mail"
+        fix = "Resolve the reply with the provider; to bounce the mail instead, use `mtaq response add --action fail`."
+    elif pause.route != DEFAULT_ROUTE:
+        cause = "authentication failed"
+        fix = f"Correct the credentials of the route; see `mtaq route show {pause.route}`."
+    else:
+        cause = "authentication failed"
+        fix = "Correct smarthost-username and smarthost-password, or the OAuth2 keys, and run `mtaq reload`."
+    senders = "" if pause.sender is None else f" for {pause.sender or 'the null sender'}"
     return Problem(
-        rule=f"route {pause.route}", severity=ERROR, title=f"Route {pause.route} is paused: {cause}",
+        rule=f"route {pause.route}{senders}", severity=ERROR, title=f"Route {pause.route} is paused{senders}: {cause}",
         text=f"Mail is held{_describe_expiry_and_reason(pause, now)}",
         fix=f"{fix} mtaq tests the route again when the pause ends. Then retry deferred mail with `mtaq flush --all`.",
         since=pause.created_at.timestamp(), site=pause.scope.site or "", pause_id=pause.id,

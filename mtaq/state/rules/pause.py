@@ -29,7 +29,11 @@ _NEVER = datetime.max.replace(tzinfo=UTC)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pause(Rule):
-    """A rule that suspends delivery of matching messages."""
+    """A rule that suspends delivery of matching messages.
+
+    Attributes:
+        sender: Limits an automatic pause of a route to one envelope sender, in lower case.
+    """
 
     scope: Scope = nested_field(Scope)
     tag: str | None = tag_filter_field()
@@ -41,10 +45,11 @@ class Pause(Rule):
         "only mail that uses this route; use `default` for the smarthost in the configuration file",
         default=None,
     )
+    sender: str | None = None
 
     def _compute_id(self) -> str:
-        route = () if self.route is None else (self.route,)  # stored IDs without a route must not change
-        return hash_rule_id("pause", self.scope, self.tag, self.sender_domain, self.automatic, *route)
+        later_fields = (value for value in (self.route, self.sender) if value is not None)  # stored IDs must not change
+        return hash_rule_id("pause", self.scope, self.tag, self.sender_domain, self.automatic, *later_fields)
 
 
 CONDITIONS = {
@@ -53,12 +58,16 @@ CONDITIONS = {
 """The arguments that select the messages to pause."""
 
 
-def find_pause(rules: LiveRules, path: DeliveryPath, *, tags: Sequence[str], sender_domain: str) -> Pause | None:
-    """Return the matching pause that expires last, or ``None``. *sender_domain* is empty for the null sender."""
+def find_pause(
+    rules: LiveRules, path: DeliveryPath, *, tags: Sequence[str], sender_domain: str, sender: str | None = None
+) -> Pause | None:
+    """Return the matching pause that expires last, or ``None``. The sender arguments are empty for the null sender."""
     if "pauses" not in rules.tables:
         return None
     matching_pauses = rules.find_matching("pauses", path, tags, sender_domain)
-    pauses = [pause for pause in matching_pauses if pause.route in (None, path.route)]
+    pauses = [
+        pause for pause in matching_pauses if pause.route in (None, path.route) and pause.sender in (None, sender)
+    ]
     return max(pauses, key=lambda pause: pause.expires_at or _NEVER, default=None)
 
 
@@ -72,7 +81,7 @@ def _format_row(pause: Pause) -> Row:
     return {
         **pause.scope.row(),
         "tag": pause.tag,
-        "sender": format_sender(pause.sender_domain),
+        "sender": format_sender(pause.sender_domain if pause.sender is None else pause.sender),
         "route": pause.route,
         "automatic": pause.automatic,
     }

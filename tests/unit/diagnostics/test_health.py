@@ -220,6 +220,12 @@ def test_route_problems_replace_the_deferrals_that_they_cause(scene: Scene) -> N
     assert scene.levels() == {"stuck auth": "error", "pauses": "warning"}
 
 
+def test_route_that_is_paused_for_one_sender_is_an_error(scene: Scene):
+    pause = Pause(scope=Scope(), route="ses", sender="ada@example.org", automatic=True, created_at=scene.at)
+    scene.seen.rules = {"pauses": [pause]}
+    assert scene.levels() == {"route ses for ada@example.org": "error"}
+
+
 def test_backoff_is_reported_until_the_limit_has_recovered(scene: Scene) -> None:
     """Each site has its own warning."""
     scene.log.incidents.add("delivery.backoff", {"site": "mx.a.test", "reply_code": 421, "reply_text": "slow down"})
