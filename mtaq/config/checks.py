@@ -244,11 +244,14 @@ def check_queue_type(draft: DraftSettings, problems: ConfigProblems) -> None:
 def check_smarthost(draft: DraftSettings, problems: ConfigProblems) -> None:
     """Check that the smarthost credentials are complete, and that they are not set without a smarthost."""
     deliver = draft.settings.deliver
+    login = LoginSettings.read_from(deliver, "smarthost_")
     try:
-        LoginSettings.read_from(deliver, "smarthost_").resolve("smarthost-")
+        login.resolve("smarthost-")
     except LoginError as error:
         draft.report_error(problems, str(error), f"smarthost-{error.setting}")
         return
+    if login.password_warning is not None:
+        draft.report_warning(problems, login.password_warning, "smarthost-password")
     if deliver.smarthost is None:
         for name in ("smarthost_username", "smarthost_replace_sender", "smarthost_fallback"):
             if getattr(deliver, name) is not None:

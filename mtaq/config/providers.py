@@ -25,6 +25,7 @@ class SmarthostProvider:
         quota_reply: A regular expression for the reply text that reports an exhausted sending quota.
         quota_status: An enhanced status code with the same meaning.
         account_reply: A regular expression for replies that report a blocked or misconfigured account.
+        password_warning: Shown if a password is used instead of OAuth2.
     """
 
     name: str
@@ -37,6 +38,7 @@ class SmarthostProvider:
     quota_reply: str
     quota_status: str | None = None
     account_reply: str
+    password_warning: str | None = None
     sources: Sequence[str]
 
 

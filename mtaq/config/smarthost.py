@@ -130,6 +130,12 @@ class LoginSettings:
         """Copy the login settings from another object's attributes, whose names may have a common prefix."""
         return cls(**{name: getattr(source, prefix + name) for name in cls.__slots__})
 
+    @property
+    def password_warning(self) -> str | None:
+        """Why the provider may reject a password, if one is set and the preset says so."""
+        provider = load_smarthost_providers().get(self.provider or "")
+        return provider.password_warning if provider is not None and self.password is not None else None
+
     def resolve(self, prefix: str = "") -> OAuth2Login | None:
         """Validate the settings and return the OAuth2 login, or ``None`` if a password or no authentication is used.
 

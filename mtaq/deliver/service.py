@@ -67,6 +67,7 @@ from mtaq.model.outbox import apply_outbox_changes
 from mtaq.model.outcome import Outcome
 from mtaq.model.queue_message import IMPORT_HEADER, URGENT_PRIORITY, QueueDelivery
 from mtaq.net.slots import ConnectionSlots
+from mtaq.state.refresh_tokens import RefreshTokenStore
 from mtaq.state.rule_set import LiveRules
 from mtaq.telemetry.event_types import (
     CANCELLED,
@@ -136,6 +137,7 @@ class DeliveryResources:
     new_dns_lookup: Callable[[], DnsLookup] | None = None
     declare: Callable[[str], Awaitable[None]] | None = None
     hosts: ClusterHosts | None = None
+    refresh_tokens: RefreshTokenStore | None = None
     clock: Callable[[], datetime]
     rng: random.Random
     sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
@@ -157,7 +159,7 @@ class DeliveryService:
         self._router = Router(
             options, resolver=resources.resolver, rules=resources.rules, network=resources.network, rng=resources.rng
         )
-        self._accounts = SmarthostAccounts(self._router, resources.rules, events)
+        self._accounts = SmarthostAccounts(self._router, resources.rules, events, resources.refresh_tokens)
         self._offline_addresses = OfflineAddresses(now=self._loop.time, on_offline=self._log_offline)
         self._connector = Connector(
             options,

@@ -7,7 +7,7 @@ import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 
 from mtaq.config import DeliveryTimeouts, Settings
-from mtaq.config.smarthost import OAuth2Login, SmarthostAddress
+from mtaq.config.smarthost import LoginSettings, OAuth2Login, SmarthostAddress
 from mtaq.deliver.attempt_result import HostFailure, PeerInfo
 from mtaq.deliver.connection import OutboundConnection
 from mtaq.deliver.routing.credentials import SmarthostCredentials
@@ -18,6 +18,7 @@ from mtaq.diagnostics.smtp import ProbeFailed, probe_smtp
 from mtaq.model.times import utc_now
 from mtaq.net.connect import connect_by_name, connect_to_socket
 from mtaq.smtp.client_session import ClientSession
+from mtaq.state.refresh_tokens import RefreshTokenStore
 from mtaq.state.rule import Rule
 from mtaq.state.rules.route import DEFAULT_ROUTE, RouteRule, default_route
 
@@ -44,6 +45,8 @@ async def check_routes(settings: Settings, rules: Mapping[str, Sequence[Rule]]) 
             )
         if route.allow_plaintext_auth and route.password is not None:
             yield Finding(WARNING, f"route {route.name}: the password may be sent without TLS")
+        if route.name != DEFAULT_ROUTE and (warning := LoginSettings.read_from(route).password_warning):
+            yield Finding(WARNING, f"route {route.name}: {warning}")  # the configuration has its own warning
     checks = [asyncio.create_task(check_smarthosts(settings, route)) for route in routes if not route.direct]
     try:
         for check in checks:
@@ -61,8 +64,9 @@ async def check_smarthosts(settings: Settings, rule: RouteRule) -> list[Finding]
         return [await _check_lmtp_server(rule, route)]
     credentials = route.credentials
     if isinstance(credentials, OAuth2Login):
+        store = RefreshTokenStore(settings.database_address)  # this request may rotate the token too
         try:
-            token = await TokenSource(credentials, now=time.monotonic, on_change=lambda error: None).get()
+            token = await TokenSource(credentials, now=time.monotonic, on_change=lambda error: None, store=store).get()
         except TokenError as error:
             return [Finding(ERROR, f"route {rule.name}: {error}", _suggest_settings_fix(rule, "smarthost-oauth2-*"))]
         credentials = SmarthostCredentials(credentials.user, token, is_token=True)

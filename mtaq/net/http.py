@@ -1,7 +1,7 @@
 """A minimal HTTP/1.1 client based on h11 (RFC 9112).
 
-It uses one connection per request, with no redirects, cookies, compression or proxies. Responses are limited in size
-and time, and all network failures raise ``OSError``.
+It uses one connection per request, with no redirects, cookies or compression. Responses are limited in size and time,
+and all network failures raise ``OSError``.
 """
 
 from __future__ import annotations
@@ -10,13 +10,13 @@ import asyncio
 import base64
 import contextlib
 import ssl
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 from urllib.parse import SplitResult, unquote, urlsplit
 
 import h11
 
-from mtaq.net.streams import open_stream, system_context
+from mtaq.net.streams import open_stream, resolve_tls_context, system_context
 from mtaq.version import __version__
 
 _DEFAULT_PORTS = {"http": 80, "https": 443}
@@ -53,6 +53,7 @@ async def request(
     max_response_bytes: int,
     verify: bool | ssl.SSLContext = True,
     address: str | None = None,
+    proxy: str | None = None,
 ) -> HttpResponse:
     """Send one request and read its response.
 
@@ -63,6 +64,7 @@ async def request(
         max_response_bytes: The maximum body size.
         verify: Whether to verify the certificate, or a TLS context to use.
         address: An IP address to connect to instead of resolving the host.
+        proxy: The URL of a proxy to tunnel through; see ``find_proxy``.
 
     Raises:
         OSError: The connection or TLS failed, the request timed out, or the response is malformed or too large.
@@ -75,11 +77,52 @@ async def request(
     request_bytes = _encode_request(http, method, parts, headers or {}, body)
     port = parts.port or _DEFAULT_PORTS[parts.scheme]
     tls = _choose_tls_setting(parts, verify)
-    async with open_stream(parts.hostname, port, tls=tls, timeout_s=timeout_s, address=address) as (reader, writer):
+    if proxy is None:
+        stream = open_stream(parts.hostname, port, tls=tls, timeout_s=timeout_s, address=address)
+    else:
+        stream = _open_tunnel(proxy, parts.hostname, port, tls=tls, timeout_s=timeout_s)
+    async with stream as (reader, writer):
         writer.write(request_bytes)
         with contextlib.suppress(ConnectionError):  # a server may answer and close before it has read everything
             await writer.drain()
         return await read_response(reader, http, max_bytes=max_response_bytes)
+
+
+def find_proxy(url: str) -> str | None:
+    """Return the proxy that ``HTTPS_PROXY`` and ``NO_PROXY`` select for *url*; ``None`` also for plain HTTP."""
+    from urllib.request import getproxies, proxy_bypass  # slow to import
+
+    parts = urlsplit(url)
+    return getproxies().get("https") if parts.scheme == "https" and not proxy_bypass(parts.netloc) else None
+
+
+@contextlib.asynccontextmanager
+async def _open_tunnel(
+    proxy: str, host: str, port: int, *, tls: bool | ssl.SSLContext, timeout_s: float
+) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+    """Like ``open_stream``, but with CONNECT (RFC 9110 §9.3.6). Errors omit *proxy*, which may contain a password."""
+    try:
+        parts = urlsplit(proxy if "://" in proxy else f"http://{proxy}")
+        proxy_host, default_port = parts.hostname or "", _DEFAULT_PORTS[parts.scheme]
+        proxy_port = parts.port or default_port
+    except (ValueError, KeyError):
+        raise OSError("the proxy address is not valid; expected a URL like http://host:3128") from None
+    authority = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    headers = [("Host", authority)]
+    if parts.username is not None:
+        headers += [("Proxy-Authorization", basic_auth_header(unquote(parts.username), unquote(parts.password or "")))]
+    http = h11.Connection(h11.CLIENT, max_incomplete_event_size=_MAX_HEADER_BYTES)
+    async with open_stream(proxy_host, proxy_port, tls=parts.scheme == "https", timeout_s=timeout_s) as (
+        reader,
+        writer,
+    ):
+        writer.write(http.send(h11.Request(method="CONNECT", target=authority, headers=headers)) or b"")
+        response = await read_response(reader, http, max_bytes=_MAX_HEADER_BYTES)
+        if response.status >= 300:
+            raise OSError(f"the proxy refused the connection with HTTP {response.status}")
+        if context := await resolve_tls_context(tls):
+            await writer.start_tls(context, server_hostname=host)
+        yield reader, writer
 
 
 def _choose_tls_setting(parts: SplitResult, verify: bool | ssl.SSLContext) -> bool | ssl.SSLContext:
@@ -117,7 +160,7 @@ def basic_auth_header(user: str, password: str) -> str:
 
 
 async def read_response(reader: asyncio.StreamReader, http: h11.Connection, *, max_bytes: int) -> HttpResponse:
-    """Read the final response, skipping interim ones (RFC 9110 §15.2).
+    """Read the final response, skipping interim ones (RFC 9110 §15.2). A successful CONNECT ends with its headers.
 
     Raises:
         BadResponse: The response is malformed, truncated or larger than *max_bytes*.
@@ -140,7 +183,7 @@ async def read_response(reader: asyncio.StreamReader, http: h11.Connection, *, m
             body += event.data
             if len(body) > max_bytes:
                 raise BadResponse(f"the response is larger than {max_bytes} bytes")
-        elif isinstance(event, h11.EndOfMessage) and response_head is not None:
+        elif (isinstance(event, h11.EndOfMessage) or event is h11.PAUSED) and response_head is not None:
             return HttpResponse(response_head.status_code, _merge_headers(response_head), bytes(body))
         elif interim_count == _MAX_INTERIM_RESPONSES or not isinstance(event, h11.InformationalResponse):
             raise BadResponse("the server sent no final HTTP response")

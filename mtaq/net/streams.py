@@ -39,7 +39,7 @@ async def open_stream(
         OSError: The connection or TLS failed, or the timeout expired.
     """
     async with asyncio.timeout(timeout_s):
-        reader, writer = await _open_connection(host, port, await _resolve_tls_context(tls), address or host)
+        reader, writer = await _open_connection(host, port, await resolve_tls_context(tls), address or host)
         try:
             yield reader, writer
         finally:
@@ -66,7 +66,8 @@ def _make_invalid_hostname_error(host: str, error: ValueError) -> OSError:
     return error if isinstance(error, OSError) else OSError(errno.EINVAL, f"{host!r} is not a valid hostname")
 
 
-async def _resolve_tls_context(tls: bool | ssl.SSLContext) -> ssl.SSLContext | None:
+async def resolve_tls_context(tls: bool | ssl.SSLContext) -> ssl.SSLContext | None:
+    """Return the context for a *tls* argument as in ``open_stream``; ``None`` means plaintext."""
     if tls is True:
         return await asyncio.to_thread(system_context, verified=True)
     return tls or None

@@ -323,6 +323,12 @@ DELIVERY_TOKEN_FAILED = Event(
     "A route cannot get an OAuth2 access token; its mail is deferred once the last token has expired.",
     "route reason",
 )
+DELIVERY_TOKEN_UNSAVED = Event(
+    "delivery.token_unsaved",
+    WARNING,
+    "A rotated OAuth2 refresh token could not be saved; until a later try succeeds, a restart would lose it.",
+    "route reason",
+)
 DELIVERY_TOKEN_RESTORED = Event(
     "delivery.token_restored", INFO, "A route can obtain OAuth2 access tokens again.", "route"
 )

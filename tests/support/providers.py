@@ -14,7 +14,7 @@ from base64 import b64decode, b64encode
 from collections import Counter
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, NamedTuple, Self
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, unquote_plus
 
 import trustme
 
@@ -43,6 +43,9 @@ class TokenServer(_Background, ThreadingHTTPServer):
         requests: The forms posted to the token endpoint.
         response: If set, the status and body to answer token requests with.
         rejected: How often an expired or revoked token was presented.
+        rotates: Whether a refresh token is replaced when it is used.
+        requires_basic_auth: Whether the client secret is accepted only with HTTP Basic.
+        tls: If set, the server speaks HTTPS.
     """
 
     def __init__(self) -> None:
@@ -55,6 +58,13 @@ class TokenServer(_Background, ThreadingHTTPServer):
         self.requests: list[dict[str, str]] = []
         self.response: tuple[int, bytes] | None = None
         self.rejected = 0
+        self.rotates = self.requires_basic_auth = False
+        self.tls: ssl.SSLContext | None = None
+
+    def finish_request(self, request: Any, client_address: Any) -> None:
+        """Serve one connection."""
+        with contextlib.suppress(OSError), self.tls.wrap_socket(request, True) if self.tls else request as connection:
+            super().finish_request(connection, client_address)
 
     def issue(self) -> str:
         """Return a new token that, like Microsoft's, exceeds the SMTP command line limit."""
@@ -72,18 +82,22 @@ class TokenServer(_Background, ThreadingHTTPServer):
         self.rejected += not is_valid
         return is_valid
 
-    def answer(self, path: str, form: dict[str, str]) -> tuple[int, Any]:
+    def answer(self, path: str, form: dict[str, str], authorization: str) -> tuple[int, Any]:
         """Return the status and the JSON or raw body for a request."""
         if path != "/token":
             return 200, {"active": True, "email": USER} if self.is_valid(form["token"]) else {"active": False}
         self.requests.append(form)
         if self.response is not None:
             return self.response
-        if form.get("client_secret") != self.client_secret:
+        basic_secret = unquote_plus(b64decode(authorization.removeprefix("Basic ")).decode().partition(":")[2])
+        if (basic_secret if self.requires_basic_auth else form.get("client_secret")) != self.client_secret:
             return 401, {"error": "invalid_client", "error_description": f"bad secret {form.get('client_secret')}"}
         if form["grant_type"] == "refresh_token" and form["refresh_token"] != self.refresh_token:
             return 400, {"error": "invalid_grant"}
-        return 200, {"access_token": self.issue(), "token_type": "Bearer", "expires_in": self.lifetime_s}
+        document = {"access_token": self.issue(), "token_type": "Bearer", "expires_in": self.lifetime_s}
+        if self.rotates:
+            document["refresh_token"] = self.refresh_token = secrets.token_urlsafe()
+        return 200, document
 
 
 class _TokenHandler(BaseHTTPRequestHandler):
@@ -91,7 +105,7 @@ class _TokenHandler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         form = dict(parse_qsl(self.rfile.read(int(self.headers["Content-Length"])).decode()))
-        status, document = self.server.answer(self.path, form)
+        status, document = self.server.answer(self.path, form, self.headers.get("Authorization", ""))
         body = document if isinstance(document, bytes) else json.dumps(document).encode()
         self.send_response(status)
         self.send_header("Content-Type", "application/json")

@@ -27,6 +27,7 @@ from mtaq.deliver.routing.router import Route, Router, Target, build_smarthost_r
 from mtaq.model.message import OutboxMessage
 from mtaq.net.counters import uptime_s
 from mtaq.smtp.client_commands import Transaction
+from mtaq.state.refresh_tokens import RefreshTokenStore
 from mtaq.state.rule_set import LiveRules
 from mtaq.state.rules.flood import find_flood_pattern
 from mtaq.state.rules.pause import Pause
@@ -39,6 +40,7 @@ from mtaq.telemetry.event_types import (
     DELIVERY_ROUTE_PAUSED,
     DELIVERY_TOKEN_FAILED,
     DELIVERY_TOKEN_RESTORED,
+    DELIVERY_TOKEN_UNSAVED,
 )
 from mtaq.telemetry.events import EventLog
 
@@ -73,8 +75,11 @@ class SmarthostAccounts:
         rejection_trackers: By route name, for the routes that have had a permanent rejection.
     """
 
-    def __init__(self, router: Router, rules: LiveRules, events: EventLog) -> None:
+    def __init__(
+        self, router: Router, rules: LiveRules, events: EventLog, token_store: RefreshTokenStore | None
+    ) -> None:
         self._router = router
+        self._token_store = token_store
         self._rules = rules
         self._events = events
         self._login_states: OrderedDict[_LoginKey, _LoginState] = OrderedDict()
@@ -106,7 +111,11 @@ class SmarthostAccounts:
             return credentials
         if credentials not in self._token_sources:
             self._token_sources[credentials] = TokenSource(
-                credentials, now=uptime_s, on_change=partial(self._log_token_status, route.name)
+                credentials,
+                now=uptime_s,
+                on_change=partial(self._log_token_status, route.name),
+                store=self._token_store,
+                on_unsaved=lambda reason: self._events.write(DELIVERY_TOKEN_UNSAVED, route=route.name, reason=reason),
             )
         try:
             token = await self._token_sources[credentials].get(rejected=None if rejected is None else rejected.password)

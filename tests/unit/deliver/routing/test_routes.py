@@ -79,6 +79,11 @@ def test_plaintext_auth_warns() -> None:
     assert "smarthost-allow-plaintext-auth" in warning
 
 
+@pytest.mark.parametrize(("provider", "count"), [("microsoft365", 1), ("ses", 0)])
+def test_password_login_warns_only_for_microsoft_365(provider: str, count: int):
+    assert len(configure(f"provider={provider}", "username=a", "password=b").warnings) == count
+
+
 CONDITIONS: dict[str, dict[str, Any]] = {
     "tag": {"tags": ("news",)},
     "null": {"senders": ("<>",)},
@@ -166,7 +171,7 @@ def test_commands_never_show_secrets(tmp_path: Path) -> None:
         f"--run-directory={tmp_path}",
         f"--rabbitmq-address=embedded://{tmp_path}",
     ]
-    (tmp_path / "token").write_text("hunter2-token\n")
+    (tmp_path / "token").write_text("hunter2-token \r\n", encoding="utf-16")
     login = ["--username=a", "--oauth2-client-id=id", f"--oauth2-refresh-token-file={tmp_path}/token"]
     add = ["add", "shop", "--provider", "gmail", "[a.example]:465", *login, "--oauth2-client-secret-file", "-"]
     for command in ([*add, "--tag=t"], ["list"], ["show", "shop"], ["test", "--domain=x.test", "--tag=t"]):

@@ -1,0 +1,97 @@
+"""The newest OAuth2 refresh token of each smarthost login, shared by all processes and kept across restarts.
+
+Some providers accept a refresh token only once, so a process takes a lease on it for the duration of a request.
+
+The tokens are rows of the shared rules table, with a ``kind`` that is not a rule type. They therefore need no schema
+change, and are neither listed nor exported.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+from collections.abc import Callable, Iterator
+from datetime import datetime, timedelta
+from typing import NamedTuple
+
+from sqlalchemy import Connection, text
+
+from mtaq.config.smarthost import OAuth2Login
+from mtaq.model.times import format_time, parse_time, utc_now
+from mtaq.state.database import Database
+
+#: The lease of a process that died ends after this long. It exceeds the timeouts of a token request.
+LEASE = timedelta(seconds=45)
+#: A token that has not been used for this long is deleted.
+LIFETIME = timedelta(days=400)
+
+_KIND = "refresh_tokens"
+_SELECT = "SELECT entry FROM mtaq_control WHERE kind = :kind AND id = :id"
+_UPSERT = (
+    "INSERT INTO mtaq_control VALUES (:kind, :id, :entry, :expires_at, TRUE)"
+    " ON CONFLICT (kind, id) DO UPDATE SET entry = excluded.entry, expires_at = excluded.expires_at"
+)
+_DELETE_EXPIRED = "DELETE FROM mtaq_control WHERE kind = :kind AND expires_at < :now"
+
+
+class StoredToken(NamedTuple):
+    """A login's row.
+
+    Attributes:
+        token: ``None`` until the configured token has been replaced.
+        leased_at: When a process began to use the token, formatted; ``None`` if none is using it.
+    """
+
+    token: str | None = None
+    leased_at: str | None = None
+
+
+class RefreshTokenStore:
+    """Rotated refresh tokens in the rule database. All methods block, and may raise ``StateUnavailable``."""
+
+    def __init__(self, database_address: str, clock: Callable[[], datetime] = utc_now) -> None:
+        self._address = database_address
+        self._clock = clock
+
+    def try_lease(self, login: OAuth2Login) -> StoredToken | None:
+        """Lease the login's token, or return ``None`` if another process has the lease."""
+        now = self._clock()
+        with self._transaction() as connection:
+            stored = _read(connection, login)
+            if stored.leased_at is not None and abs(now - parse_time(stored.leased_at)) < LEASE:
+                return None
+            _write(connection, login, stored._replace(leased_at=format_time(now)), now)
+            return stored
+
+    def release(self, login: OAuth2Login, new_token: str | None) -> None:
+        """End the lease, and save *new_token* if there is one."""
+        now = self._clock()
+        with self._transaction() as connection:
+            _write(connection, login, StoredToken(new_token or _read(connection, login).token), now)
+            connection.execute(text(_DELETE_EXPIRED), {"kind": _KIND, "now": format_time(now)})
+
+    @contextlib.contextmanager
+    def _transaction(self) -> Iterator[Connection]:
+        """Open a serialized transaction on a new connection; tokens are refreshed too rarely to keep one."""
+        with (
+            contextlib.closing(Database(self._address)) as database,
+            database.versioned_transaction(_KIND) as connection,
+        ):
+            yield connection
+
+
+def _make_id(login: OAuth2Login) -> str:
+    """Identify a login by its configured token, so that configuring a new one takes effect."""
+    return hashlib.sha256(json.dumps([login.token_url, login.client_id, login.refresh_token]).encode()).hexdigest()
+
+
+def _read(connection: Connection, login: OAuth2Login) -> StoredToken:
+    entry = connection.execute(text(_SELECT), {"kind": _KIND, "id": _make_id(login)}).scalar()
+    values = json.loads(entry or "{}")
+    return StoredToken(values.get("token"), values.get("leased_at"))
+
+
+def _write(connection: Connection, login: OAuth2Login, stored: StoredToken, now: datetime) -> None:
+    entry, expires_at = json.dumps(stored._asdict()), format_time(now + LIFETIME)
+    connection.execute(text(_UPSERT), {"kind": _KIND, "id": _make_id(login), "entry": entry, "expires_at": expires_at})
