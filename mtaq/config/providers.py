@@ -26,6 +26,8 @@ class SmarthostProvider:
         quota_status: An enhanced status code with the same meaning.
         account_reply: A regular expression for replies that report a blocked or misconfigured account.
         password_warning: Shown if a password is used instead of OAuth2.
+        allows_one_signature: Whether the provider rejects mail with several DKIM signatures.
+        replaced_headers: The lowercase names of headers that the provider overwrites, and that must not be signed.
     """
 
     name: str
@@ -39,6 +41,8 @@ class SmarthostProvider:
     quota_status: str | None = None
     account_reply: str
     password_warning: str | None = None
+    allows_one_signature: bool = False
+    replaced_headers: Sequence[str] = ()
     sources: Sequence[str]
 
 

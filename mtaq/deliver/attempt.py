@@ -248,7 +248,7 @@ class AttemptRunner:
                 transaction = replace(transaction, requiretls=False)
             if transaction.body != "binarymime" and has_long_line(transaction.content):
                 transaction = await self._fold_long_lines(transaction, message)
-            transaction = await self._signing_planner.plan(message, transaction)
+            transaction = await self._signing_planner.plan(message, transaction, route.provider)
             level = tls_level(rules, DeliveryPath(domain, site)) if rules.tables else None
             find_tls_requirement = partial(
                 self._tls.build_requirement, transaction, route, required_tls_level(message, route, self.options, level)

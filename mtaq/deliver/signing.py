@@ -12,11 +12,13 @@ Keys never appear in errors, logs or ``repr``.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any
 
+from mtaq.config.providers import SmarthostProvider, load_smarthost_providers
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
 from mtaq.deliver.names import DeliveryNames
 from mtaq.deliver.signing_keys import SigningKeyCache
@@ -31,6 +33,7 @@ from mtaq.mailauth.dkim_sign_key import UnusableKey
 from mtaq.mailauth.from_field import find_author_domains
 from mtaq.mailauth.lookup import run_dns_steps
 from mtaq.mime.downconvert import ConversionError, downconvert, normalize_header_line_endings
+from mtaq.mime.headers import header_end
 from mtaq.model.dkim_property import DkimRequest
 from mtaq.model.dns import DnsLookup
 from mtaq.model.message import OutboxMessage, StoredBody
@@ -47,6 +50,7 @@ MAX_INLINE_SIGNATURES = 3
 #: Upper estimate of a signature's size, for byte rate limits.
 SIGNATURE_BYTES = 1_500
 
+_SIGNATURE_HEADER = re.compile(rb"^DKIM-Signature[ \t]*+:.*+(?:\n[ \t].*+)*+\n?", re.IGNORECASE | re.MULTILINE)
 _ARC_VERDICTS: dict[str, ChainVerdict] = {"none": "none", "pass": "pass", "fail": "fail"}
 
 
@@ -182,17 +186,22 @@ class SigningPlanner:
         self._keys = SigningKeyCache()
         self.convert_8bit = True
 
-    async def plan(self, message: OutboxMessage, transaction: Transaction) -> Transaction:
+    async def plan(self, message: OutboxMessage, transaction: Transaction, provider: str | None = None) -> Transaction:
         """Return *transaction* with a signing plan attached, or unchanged if it needs none.
 
         Args:
             message: The outbox message.
             transaction: Its transaction, with header edits applied.
+            provider: The preset of the smarthost, which may restrict signing.
 
         Raises:
             HostFailure: A signing request is invalid, or a configured key is unusable.
         """
         stored_keys = self._find_stored_keys(message, transaction.content)
+        preset = None if provider is None else load_smarthost_providers()[provider]
+        if preset is not None and preset.allows_one_signature:
+            will_sign = bool(stored_keys) or any("dkim" in request.protocols for request in message.dkim)
+            transaction = _remove_signatures(transaction, keep=0 if will_sign else 1)
         if not (message.dkim or stored_keys or transaction.body == "binarymime" or not transaction.content.isascii()):
             return transaction
         signers = [await self._build_signer_from_request(request) for request in message.dkim]
@@ -209,6 +218,8 @@ class SigningPlanner:
             log_unsigned=lambda reason: self._log_unsigned(message, reason),
             convert_8bit=self.convert_8bit,
         )
+        if preset is not None:
+            plan = _restrict_plan(plan, preset)
         return replace(
             transaction,
             prepare_for_peer=plan,
@@ -356,6 +367,28 @@ def _deduplicate_signers(signers: Sequence[Signer]) -> tuple[Signer, ...]:
     return tuple(
         {(signer.domain, signer.selector, signer.key.algorithm): signer for signer in reversed(signers)}.values()
     )[::-1]
+
+
+def _restrict_plan(plan: _SigningPlan, preset: SmarthostProvider) -> _SigningPlan:
+    """Return a plan whose signatures the provider accepts and leaves intact."""
+    signers, seal_request, excluded = plan.signers, plan.seal_request, _encode_header_names(preset.replaced_headers)
+    if preset.allows_one_signature and signers:  # prefer RSA, which all receivers support
+        signers = (next((signer for signer in signers if signer.key.algorithm.startswith("rsa")), signers[0]),)
+    if seal_request is not None:
+        seal_request = replace(seal_request, signer=replace(seal_request.signer, excluded_headers=excluded))
+    signers = tuple(replace(signer, excluded_headers=excluded) for signer in signers)
+    return replace(plan, signers=signers, seal_request=seal_request)
+
+
+def _remove_signatures(transaction: Transaction, *, keep: int) -> Transaction:
+    """Remove all but the topmost *keep* of the existing DKIM signatures."""
+    content = transaction.content
+    signatures = list(_SIGNATURE_HEADER.finditer(content, 0, header_end(content)))[keep:]
+    if not signatures:
+        return transaction
+    starts = [0, *(signature.end() for signature in signatures)]
+    ends = [*(signature.start() for signature in signatures), len(content)]
+    return replace(transaction, content=b"".join(content[start:end] for start, end in zip(starts, ends, strict=True)))
 
 
 def _estimate_extra_bytes(plan: _SigningPlan, transaction: Transaction) -> int:

@@ -104,7 +104,7 @@ def _list_previous_arc_headers(message: SignedMessage, verdict: ChainVerdict) ->
 
 
 def _list_signed_header_names(message: SignedMessage, signer: Signer) -> tuple[bytes, ...]:
-    return select_signed_names(message, (*_SIGNED_HEADERS, *signer.extra_headers), signer.oversigned)
+    return select_signed_names(message, _SIGNED_HEADERS, signer)
 
 
 def _build_message_signature(

@@ -53,6 +53,7 @@ class Signer:
         domain: ``d=``, as lowercase A-labels.
         selector: ``s=``, as lowercase A-labels.
         extra_headers: Lowercase header names to sign in addition to ``SIGNED_HEADERS``.
+        excluded_headers: Lowercase header names never to sign, because a later server changes them.
         oversigned: Lowercase header names to oversign; ``None`` for all signed headers.
         expires_at: ``x=``; ``None`` to use *lifetime*.
         lifetime: The time from signing to ``x=``; ``None`` for no expiry.
@@ -63,6 +64,7 @@ class Signer:
     key: SigningKey
     canonicalization: Canonicalization = RELAXED
     extra_headers: tuple[bytes, ...] = ()
+    excluded_headers: tuple[bytes, ...] = ()
     oversigned: Collection[bytes] | None = OVERSIGNED_HEADERS
     expires_at: datetime | None = None
     lifetime: timedelta | None = None
@@ -106,7 +108,7 @@ def check_signable(message: SignedMessage) -> None:
 
 
 def _build_signature(message: SignedMessage, signer: Signer, now: datetime) -> bytes:
-    names = select_signed_names(message, (*SIGNED_HEADERS, *signer.extra_headers), signer.oversigned)
+    names = select_signed_names(message, SIGNED_HEADERS, signer)
     relaxed_header, relaxed_body = signer.canonicalization
     body_hash = message.body_hash(relaxed=relaxed_body, length=None)
     assert body_hash is not None, "the body can only be too short with l="
@@ -129,16 +131,16 @@ def _build_signature(message: SignedMessage, signer: Signer, now: datetime) -> b
     )
 
 
-def select_signed_names(
-    message: SignedMessage, names: Iterable[bytes], oversigned: Collection[bytes] | None
-) -> tuple[bytes, ...]:
-    """Return the header names for the ``h=`` tag.
+def select_signed_names(message: SignedMessage, default_names: Iterable[bytes], signer: Signer) -> tuple[bytes, ...]:
+    """Return the header names for the ``h=`` tag: *default_names* with the signer's additions and exclusions.
 
-    Each of *names* is listed once per occurrence in *message*, and once more if it is in *oversigned*. If *oversigned*
-    is ``None``, every one of *names* that occurs in the message is oversigned.
+    Each name is listed once per occurrence in *message*, and once more if the signer oversigns it.
     """
     selected_names: list[bytes] = []
-    for name in dict.fromkeys(names):
+    oversigned = signer.oversigned
+    for name in dict.fromkeys((*default_names, *signer.extra_headers)):
+        if name in signer.excluded_headers:
+            continue
         count = min(message.count(name), MAX_FIELDS)
         is_oversigned = name in oversigned if oversigned is not None else count > 0
         selected_names += [name] * (count + is_oversigned)

@@ -498,3 +498,27 @@ async def test_stored_keys_sign_only_trusted_mail(connection: dict[str, Any] | N
     transaction = await world.sent(outbox(connection=connection, checks=[{"spf": "pass"}], dkim=ED))
     assert signers(transaction.content) == ["ed.example.com", *(["rsa.example.com"] if trusted else [])]
     assert bool(world.unsigned) is not trusted
+
+
+FOREIGN_SIGNATURE = "dkim-signature: v=1; d=example.net;\r\n\ts=%s\r\n"
+DATED = f"Date: Sun, 1 Mar 2026 12:00:00 +0000\r\nMessage-ID: <1@example.com>\r\n{CONTENT}DKIM-Signature: body\r\n"
+
+
+async def plan_for(provider: str, world: World, message: OutboxMessage) -> Transaction:
+    return await world.signing.plan(message, build_transaction(message, *parse_envelope(message, options())), provider)
+
+
+@pytest.mark.parametrize("existing", ["", FOREIGN_SIGNATURE % "a"])
+async def test_ses_gets_one_rsa_signature_that_survives_its_header_changes(existing: str):
+    message = outbox(mime=existing + DATED, dkim=ED)
+    transaction = await plan_for("ses", World(state_key(headers=("Date",))), message)
+    content = (await transaction.prepare_for_peer(transaction, PLAIN)).content
+    assert content.endswith(DATED.encode())
+    assert signers(content.replace(b"<1@example.com>", b"<ses>").replace(b"12:00", b"12:01")) == ["rsa.example.com"]
+
+
+@pytest.mark.parametrize(("provider", "kept"), [("ses", "a"), ("gmail", "ab")])
+async def test_surplus_signatures_are_removed_only_for_ses(provider: str, kept: str):
+    message = outbox(mime=FOREIGN_SIGNATURE % "a" + FOREIGN_SIGNATURE % "b" + DATED)
+    transaction = await plan_for(provider, World(), message)
+    assert transaction.content.decode() == "".join(FOREIGN_SIGNATURE % name for name in kept) + DATED
