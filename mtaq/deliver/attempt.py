@@ -207,6 +207,9 @@ class AttemptRunner:
                         raise pause
 
                 rules = self._router.select(rewritten_message, sender, domain)
+                if (best := rules[0]) is not None and best.sites and best.name != rewritten_message.route:
+                    site = await self._lookup_limiter.run(domain, partial(self._router.find_site, domain), parked)
+                    rules = self._router.select(rewritten_message, sender, domain, site)
                 transaction = build_transaction(rewritten_message, sender, recipient, on_content)
                 for rule in rules[:-1]:
                     if rule is not None and not self._accounts.should_fail_over(rule.name, rewritten_message):

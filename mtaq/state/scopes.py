@@ -164,13 +164,12 @@ def _make_destination_key(scope: Scope) -> str:
 
 def _list_candidate_keys(domain: str, site: str | None) -> Iterable[str]:
     keys = [f"@{name}" for name in covering_domains(domain)]
-    if site is not None:
-        site = site.lower()
-        patterns_per_host = [covering_domains(host) for host in site.split(",")]
-        wildcards = {wildcard for names in patterns_per_host for wildcard in names[1:]}
-        keys += [
-            site,
-            *(names[0] for names in patterns_per_host),
-            *sorted(wildcards, key=lambda name: (-len(name), name)),
-        ]
-    return dict.fromkeys((*keys, ""))
+    return dict.fromkeys((*keys, *(() if site is None else covering_sites(site)), ""))
+
+
+def covering_sites(site: str) -> list[str]:
+    """Return the ``--site`` values that match a site, most specific first."""
+    site = site.lower()
+    patterns_per_host = [covering_domains(host) for host in site.split(",")]
+    wildcards = {wildcard for names in patterns_per_host for wildcard in names[1:]}
+    return [site, *(names[0] for names in patterns_per_host), *sorted(wildcards, key=lambda name: (-len(name), name))]

@@ -19,6 +19,7 @@ from mtaq.deliver.service import RECHECK_DEBOUNCE_S
 from mtaq.deliver.tls.contexts import smtp_client_context
 from mtaq.diagnostics.finding import ERROR, WARNING
 from mtaq.diagnostics.routes import check_routes
+from mtaq.model.errors import ResolverTimeout
 from mtaq.state.rules.dns_override import DnsOverride, OverrideHost
 from mtaq.state.rules.pause import Pause
 from mtaq.state.rules.route import RouteRule
@@ -81,6 +82,32 @@ async def test_precedence_of_routes_and_overrides() -> None:
                 assert len(server.mail) == before + 1, message
             await world.deliver(outbox_json(route="typo"))
             assert world.result("retry")["status"] == "4.3.5"
+
+
+async def test_route_matches_the_mx_site_and_looks_it_up_only_when_needed():
+    async with FakeMx() as default, FakeMx() as hosted, FakeMx() as named:
+        world = World(options=options(smarthost=f"127.0.0.1:{default.port}"))
+        world.resolver.add("hosted.test", (10, "a.mx.big.test", "127.0.0.1"), (20, "backup.test", "127.0.0.1"))
+        world.resolver.add("other.test", (10, "mx.other.test", "127.0.0.1"))
+        world.resolver.mx["slow.test"] = ResolverTimeout("no answer")
+        by_site = route("hosted", hosted.port, sites=("*.big.test",), senders=("example.org",))
+        by_domain, by_tag = route("vip", named.port, domains=("vip.test",)), route("news", named.port, tags=("news",))
+        set_entries(world.control, "routes", by_site, by_domain, by_tag)
+        async with world:
+            for message, server, needs_lookup in (
+                (outbox_json("bob@hosted.test", tags=["news"]), hosted, True),
+                (outbox_json("bob@other.test", tags=["news"]), named, True),
+                (outbox_json("bob@not-in-dns.test"), default, True),
+                (outbox_json("bob@hosted.test", envelope="eve@example.net"), default, False),
+                (outbox_json("bob@vip.test"), named, False),
+                (outbox_json("bob@slow.test", route="hosted"), hosted, False),
+            ):
+                before, world.resolver.asked = len(server.mail), []
+                await world.deliver(message)
+                assert len(server.mail) == before + 1, message
+                assert any(name.endswith(".test") for name in world.resolver.asked) == needs_lookup, message
+            await world.deliver(outbox_json("bob@slow.test"))
+            assert world.result("retry")["state"] == "dns"
 
 
 async def test_route_is_a_custom_property_on_a_relay_without_named_routes() -> None:

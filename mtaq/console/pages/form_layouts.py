@@ -84,6 +84,7 @@ FORM_LAYOUTS = {
             FieldLabel("direct", "Deliver directly to MX hosts instead"),
             FieldLabel("username", "Username", "none"), FieldLabel("password", "Password"),
             FieldLabel("domains", "Recipient domains", "one per line"),
+            FieldLabel("sites", "Recipients' MX hosts", "one per line, like *.google.com"),
             FieldLabel("senders", "Senders", "one per line"), FieldLabel("tags", "Tags", "one per line"),
             FieldLabel("security", "TLS level", "default"), _REASON,
         ),

@@ -154,8 +154,13 @@ class Router:
             self._default_options, self._default_rule = self.options, default_route(self.options)
         return self._default_rule
 
-    def select(self, message: OutboxMessage, sender: Address | None, domain: str) -> Sequence[RouteRule | None]:
+    def select(
+        self, message: OutboxMessage, sender: Address | None, domain: str, site: str | None = None
+    ) -> Sequence[RouteRule | None]:
         """Return the route for *message*, followed by its fallbacks. ``None`` stands for the message's own smarthost.
+
+        Args:
+            site: The result of ``find_site``. Without it, a route that matches on sites is only a candidate.
 
         Raises:
             HostFailure: The message names a route that does not exist.
@@ -171,7 +176,7 @@ class Router:
                     AttemptResult(state="rewrite", result="error", code=451, status="4.3.5", description=text)
                 )
         elif "routes" in rules.tables:
-            rule = match_route(rules, domain, "" if sender is None else normalize_address(sender), message.tags)
+            rule = match_route(rules, domain, "" if sender is None else normalize_address(sender), message.tags, site)
         if rule is None:
             rule = _OVERRIDE_RULE if rules.tables and dns_override(rules, domain) is not None else self.default_rule
         fallback_chain = [rule]
@@ -181,6 +186,20 @@ class Router:
                 break
             fallback_chain.append(fallback)
         return fallback_chain
+
+    async def find_site(self, domain: str) -> str:
+        """Return the site that direct delivery to *domain* would use, or an empty string if it has no mail server.
+
+        Raises:
+            HostFailure: DNS timed out.
+            OutOfFiles: No file descriptor is available for the query.
+        """
+        try:
+            return (await self.route(domain, rule=_OVERRIDE_RULE)).site
+        except HostFailure as failure:
+            if not failure.result.final:
+                raise
+            return ""  # a smarthost may still know the domain
 
     def _find_rule(self, name: str) -> RouteRule | None:
         return self.default_rule if name == DEFAULT_ROUTE else find_route(self._rules, name)

@@ -33,6 +33,7 @@ from mtaq.state.rule import (
 )
 from mtaq.state.rule_set import LiveRules
 from mtaq.state.rules.dns_override import dns_override
+from mtaq.state.scopes import covering_sites
 from mtaq.state.values import (
     MAX_ITEMS,
     normalize_address,
@@ -42,6 +43,7 @@ from mtaq.state.values import (
     parse_plain_text,
     parse_recipients,
     parse_scope_domain,
+    parse_site,
     parse_tag,
 )
 
@@ -117,6 +119,11 @@ class RouteRule(Rule):
         "only mail to this domain or wildcard (*.example.com); may be repeated",
         action="append", default=(),
     )  # fmt: skip
+    sites: tuple[str, ...] = cli_field(
+        "--site", "SITE", parse_site,
+        "only mail to domains that use this MX host or wildcard (*.google.com); may be repeated",
+        action="append", default=(),
+    )  # fmt: skip
     senders: tuple[str, ...] = cli_field(
         "--sender", "SENDER", _parse_sender_pattern,
         "only mail with this envelope sender: an address, a domain, *.example.com or <>; may be repeated",
@@ -188,7 +195,10 @@ class RouteRule(Rule):
             parse_provider_name(self.provider)  # a newer version may have stored another one
         if self.direct == bool(self.hosts or self.provider):
             raise ValueError("specify either a smarthost (by hostname or with --provider), --direct or --lmtp")
-        if len(self.hosts) > MAX_HOSTS or max(map(len, (self.domains, self.senders, self.tags))) > MAX_ITEMS:
+        if (
+            len(self.hosts) > MAX_HOSTS
+            or max(map(len, (self.domains, self.sites, self.senders, self.tags))) > MAX_ITEMS
+        ):
             raise ValueError(f"expected at most {MAX_HOSTS} hosts, and {MAX_ITEMS} values per condition")
         if self.direct and self.username is not None:
             raise ValueError("direct delivery does not use authentication; remove --username")
@@ -221,18 +231,21 @@ class RouteRule(Rule):
         """
         return self.security or ("verified" if self.provider else None)
 
-    def rank(self, domain_keys: Sequence[str], sender_keys: Sequence[str], tags: Sequence[str]) -> _Rank | None:
+    def rank(
+        self, domain_keys: Sequence[str], site_keys: Sequence[str], sender_keys: Sequence[str], tags: Sequence[str]
+    ) -> _Rank | None:
         """Return a sort key that puts the most specific route first, or ``None`` if this route does not match."""
-        domain_rank, sender_rank = (
-            _find_first_match(domain_keys, self.domains),
-            _find_first_match(sender_keys, self.senders),
-        )
-        if domain_rank is None or sender_rank is None or _find_first_match(tags, self.tags) is None:
+        domain_rank = _find_first_match(domain_keys, self.domains)
+        site_rank = _find_first_match(site_keys, self.sites)
+        sender_rank = _find_first_match(sender_keys, self.senders)
+        if domain_rank is None or site_rank is None or sender_rank is None:
             return None
-        return domain_rank, sender_rank, not self.tags, self.name
+        if _find_first_match(tags, self.tags) is None:
+            return None
+        return domain_rank, site_rank, sender_rank, not self.tags, self.name
 
 
-_Rank = tuple[int, int, bool, str]
+_Rank = tuple[int, int, int, bool, str]
 
 
 def _find_first_match(keys: Sequence[str], accepted_keys: Sequence[str]) -> int | None:
@@ -260,23 +273,28 @@ class Routes:
     def __init__(self, routes: Iterable[RouteRule]) -> None:
         self.by_name = {route.name: route for route in routes}
         self._by_domain: dict[str, list[RouteRule]] = {}
+        self._by_site: dict[str, list[RouteRule]] = {}
         self._by_sender: dict[str, list[RouteRule]] = {}
         self._by_tag: dict[str, list[RouteRule]] = {}
+        self._indexes = self._by_domain, self._by_site, self._by_sender, self._by_tag
         for route in self.by_name.values():
-            index = self._by_domain if route.domains else self._by_sender if route.senders else self._by_tag
-            for key in route.domains or route.senders or route.tags:
-                index.setdefault(key, []).append(route)
+            conditions = zip(self._indexes, (route.domains, route.sites, route.senders, route.tags), strict=True)
+            for index, keys in [(index, keys) for index, keys in conditions if keys][:1]:
+                for key in keys:
+                    index.setdefault(key, []).append(route)
+        self._all_sites = list({site: None for route in self.by_name.values() for site in route.sites})
 
-    def find(self, domain: str, sender: str, tags: Sequence[str]) -> list[tuple[_Rank, RouteRule]]:
-        """Return the matching routes, including expired ones, most specific first."""
+    def find(self, domain: str, site: str | None, sender: str, tags: Sequence[str]) -> list[tuple[_Rank, RouteRule]]:
+        """Return the matching routes, including expired ones, most specific first. See ``match_route``."""
         domain_keys = covering_domains(domain)
+        site_keys = self._all_sites if site is None else covering_sites(site) if site else []
         sender_keys = (sender, *covering_domains(sender.rpartition("@")[2])) if sender else (_NULL_SENDER,)
         matches = [
             (rank, route)
-            for index, keys in ((self._by_domain, domain_keys), (self._by_sender, sender_keys), (self._by_tag, tags))
+            for index, keys in zip(self._indexes, (domain_keys, site_keys, sender_keys, tags), strict=True)
             for key in keys
             for route in index.get(key, ())
-            if (rank := route.rank(domain_keys, sender_keys, tags)) is not None
+            if (rank := route.rank(domain_keys, site_keys, sender_keys, tags)) is not None
         ]
         return sorted(matches, key=lambda match: match[0])
 
@@ -289,17 +307,21 @@ def find_route(rules: LiveRules, name: str) -> RouteRule | None:
     return next(rules.filter_active([routes.by_name[name]]), None)
 
 
-def match_route(rules: LiveRules, domain: str, sender: str, tags: Sequence[str]) -> RouteRule | None:
+def match_route(
+    rules: LiveRules, domain: str, sender: str, tags: Sequence[str], site: str | None = ""
+) -> RouteRule | None:
     """Return the most specific route for a message, or ``None`` if a DNS override or the default route applies.
 
-    The recipient domain ranks first, then the sender, then tags. A DNS override is ranked like a route that matches on
-    its domain.
+    The recipient domain ranks first, then its site, the sender and tags. A DNS override is ranked like a route that
+    matches on its domain.
 
     Args:
         sender: The normalized envelope sender; empty for the null sender.
+        site: The domain's MX hosts, separated by commas. With ``None``, every site matches, so the result has
+            ``sites`` only if an MX lookup is needed to decide.
     """
     routes: Routes | None = rules.tables.get("routes")
-    for rank, route in routes.find(domain, sender, tags) if routes is not None else ():
+    for rank, route in routes.find(domain, site, sender, tags) if routes is not None else ():
         if route.expires_at is None or not route.is_expired(rules.now()):
             override = dns_override(rules, domain)
             is_overridden = override is not None and covering_domains(domain).index(override.domain) < rank[0]
@@ -308,7 +330,8 @@ def match_route(rules: LiveRules, domain: str, sender: str, tags: Sequence[str])
 
 
 def _run_test(rules: LiveRules, values: Mapping[str, Any]) -> list[RouteRule]:
-    route = match_route(rules, values["domain"], values.get("sender", "unknown@sender.invalid"), values.get("tags", ()))
+    sender = values.get("sender", "unknown@sender.invalid")
+    route = match_route(rules, values["domain"], sender, values.get("tags", ()), values.get("site", ""))
     return [] if route is None else [route]
 
 
@@ -319,7 +342,7 @@ def _convert_arguments(values: dict[str, Any]) -> dict[str, Any]:
 
 
 def _format_row(route: RouteRule) -> Row:
-    conditions = (("to", route.domains), ("from", route.senders), ("tag", route.tags))
+    conditions = (("to", route.domains), ("site", route.sites), ("from", route.senders), ("tag", route.tags))
     uses_oauth2 = route.oauth2_client_id or route.oauth2_token_file
     return {
         "mail": "; ".join(f"{label} {', '.join(values)}" for label, values in conditions if values) or "by name only",
@@ -348,6 +371,7 @@ RuleType(
         "no named route matches; a DNS override or the default route applies",
         {
             "domain": argument("--domain", "DOMAIN", parse_domain_only, "the recipient domain", required=True),
+            "site": argument("--site", "SITE", parse_site, "the domain's MX hosts, separated by commas"),
             "sender": argument("--sender", "ADDRESS", _parse_sender, "the envelope sender; <> for the null sender"),
             "tags": argument("--tag", "TAG", parse_tag, "a tag of the message; may be repeated", action="append"),
         },
