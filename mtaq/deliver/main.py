@@ -41,6 +41,7 @@ from mtaq.model.times import utc_now
 from mtaq.net.addresses import is_local_ip, is_private, list_host_ips, local_networks
 from mtaq.net.slots import open_slots
 from mtaq.state.hostnames import Hostnames
+from mtaq.state.refresh_tokens import RefreshTokenStore
 from mtaq.state.state import ANNOUNCE_TIMEOUT_S, create_state
 from mtaq.store.content import open_message_store
 from mtaq.telemetry.event_types import JOURNAL_LOST, JOURNAL_RESTORED
@@ -171,6 +172,7 @@ class DeliveryWorker:
             declare=self._declare_queue if queues.rabbitmq_declare else None,
             peer_may_have_sent=self._peers.may_have_sent,
             hosts=hosts,
+            refresh_tokens=RefreshTokenStore(settings.database_address),
             clock=utc_now,
             rng=random.SystemRandom(),
         )

@@ -12,6 +12,7 @@ from urllib.request import HTTPRedirectHandler, Request, build_opener
 
 from mtaq.client import ConfigError, Message
 from mtaq.mime.extract import extracted
+from mtaq.model.secret_file import decode_secret
 
 
 class _NoRedirects(HTTPRedirectHandler):
@@ -24,7 +25,7 @@ class _NoRedirects(HTTPRedirectHandler):
 def read_key(file: str | Path) -> bytes:
     """Return the key in *file*. Raises ``ConfigError`` unless it is ``whsec_`` and at least 24 bytes in base64."""
     try:
-        key = base64.b64decode(Path(file).read_text("utf-8-sig").strip().removeprefix("whsec_"), validate=True)
+        key = base64.b64decode(decode_secret(Path(file).read_bytes()).removeprefix("whsec_"), validate=True)
     except ValueError:
         key = b""
     if len(key) < 24:
