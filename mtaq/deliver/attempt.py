@@ -339,8 +339,8 @@ class AttemptRunner:
                 if tls_requirement.is_reportable and result.peer is not None:
                     self._tls.report_sessions(domain, result.peer.sessions)
                 if result.result == "accepted":
-                    if route.name in self._accounts.rejection_trackers:
-                        self._accounts.rejection_trackers[route.name].record_success(message.envelope.lower())
+                    if route.name in self._accounts.rejection_streaks:
+                        self._accounts.rejection_streaks[route.name].record_success(message.envelope.lower())
                     return result
                 if proxy is not None and is_proxy_failure(result):
                     self._start_proxy_backoff(proxy, source, result)

@@ -107,11 +107,11 @@ _mtaq_words() {
         'rewrite show') found='--help --json --config' ;;
         'rewrite test') found='--help --json --config --envelope --tag' ;;
         'route') found='add list remove show test providers' ;;
-        'route add') found='--help --json --config --direct --lmtp --domain --sender --tag --provider --security --username --password-file --oauth2-tenant --oauth2-client-id --oauth2-client-secret-file --oauth2-refresh-token-file --oauth2-token-url --oauth2-scope --oauth2-token-file --allow-plaintext-auth --replace-sender --fallback --reason --expires --for' ;;
+        'route add') found='--help --json --config --direct --lmtp --domain --site --sender --tag --provider --security --username --password-file --oauth2-tenant --oauth2-client-id --oauth2-client-secret-file --oauth2-refresh-token-file --oauth2-token-url --oauth2-scope --oauth2-token-file --allow-plaintext-auth --replace-sender --fallback --reason --expires --for' ;;
         'route list') found='--help --json --config' ;;
         'route remove') found='--help --json --config' ;;
         'route show') found='--help --json --config' ;;
-        'route test') found='--help --json --config --domain --sender --tag' ;;
+        'route test') found='--help --json --config --domain --site --sender --tag' ;;
         'route providers') found='--help --json --config' ;;
         'sender') found='add list remove show test usage' ;;
         'sender add') found='--help --json --config --user --token --allow --per-hour --per-day --allow-property --reason --expires --for' ;;

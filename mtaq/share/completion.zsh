@@ -108,11 +108,11 @@ _mtaq_words() {
         'rewrite show') found=('--help' '--json' '--config') ;;
         'rewrite test') found=('--help' '--json' '--config' '--envelope' '--tag') ;;
         'route') found=('add:add a named route to smarthosts, MX hosts or an LMTP server; replaces a route with that name' 'list:list all active route rules' 'remove:remove one or more rules; exits with 1 if a rule is not found' 'show:show all fields of a rule; exits with 1 if the rule is not found' 'test:show the named route that a message would take; exits with 1 if none matches' 'providers:list the presets for smarthosts and mailbox providers') ;;
-        'route add') found=('--help' '--json' '--config' '--direct' '--lmtp' '--domain' '--sender' '--tag' '--provider' '--security' '--username' '--password-file' '--oauth2-tenant' '--oauth2-client-id' '--oauth2-client-secret-file' '--oauth2-refresh-token-file' '--oauth2-token-url' '--oauth2-scope' '--oauth2-token-file' '--allow-plaintext-auth' '--replace-sender' '--fallback' '--reason' '--expires' '--for') ;;
+        'route add') found=('--help' '--json' '--config' '--direct' '--lmtp' '--domain' '--site' '--sender' '--tag' '--provider' '--security' '--username' '--password-file' '--oauth2-tenant' '--oauth2-client-id' '--oauth2-client-secret-file' '--oauth2-refresh-token-file' '--oauth2-token-url' '--oauth2-scope' '--oauth2-token-file' '--allow-plaintext-auth' '--replace-sender' '--fallback' '--reason' '--expires' '--for') ;;
         'route list') found=('--help' '--json' '--config') ;;
         'route remove') found=('--help' '--json' '--config') ;;
         'route show') found=('--help' '--json' '--config') ;;
-        'route test') found=('--help' '--json' '--config' '--domain' '--sender' '--tag') ;;
+        'route test') found=('--help' '--json' '--config' '--domain' '--site' '--sender' '--tag') ;;
         'route providers') found=('--help' '--json' '--config') ;;
         'sender') found=('add:set the allowed senders and quota of an SMTP AUTH user or API token; replaces any existing rule' 'list:list all active sender rules' 'remove:remove one or more rules; exits with 1 if a rule is not found' 'show:show all fields of a rule; exits with 1 if the rule is not found' 'test:show whether a user or token may send as these addresses; exits with 1 if one is not allowed' 'usage:show quota usage\: the number of recipients that each user and token has sent mail to') ;;
         'sender add') found=('--help' '--json' '--config' '--user' '--token' '--allow' '--per-hour' '--per-day' '--allow-property' '--reason' '--expires' '--for') ;;

@@ -11,10 +11,11 @@ from typing import Any
 
 import pytest
 
+from mtaq.state.rule_set import build_index
 from mtaq.state.rules.throttle import Limits, Throttle
 from mtaq.state.scopes import Scope
 from mtaq.telemetry.transcript import transcript_lines
-from tests.support.delivery import START, World, options, outbox_json, set_entries
+from tests.support.delivery import START, World, options, outbox_json
 from tests.support.fake_mx import OK, FakeMx, Mail, Script
 from tests.support.instance import Relay, Sink, wait_until
 from tests.support.keys import rsa_pem
@@ -284,7 +285,8 @@ async def test_no_result_or_transcript_reveals_another_recipient(extensions: tup
 async def test_a_throttle_counts_every_recipient():
     async with relay() as (world, mx):
         limits = Limits(messages_per_minute=1, messages_burst=3)
-        set_entries(world.control, "throttles", Throttle(scope=Scope(), limits=limits, created_at=START))
+        throttle = Throttle(scope=Scope(), limits=limits, created_at=START)
+        world.control.replace("throttles", build_index("throttles", [throttle]))  # no recheck restarts the attempts
         await asyncio.gather(*map(world.deliver, copies(8)))
         assert sum(sizes(mx)) == 3
         assert len(world.queues.stored["outbox"]) == 5

@@ -22,7 +22,7 @@ from mtaq.deliver.attempt_result import AttemptResult, HostFailure
 from mtaq.deliver.category import is_account_blocked, is_account_problem
 from mtaq.deliver.routing.credentials import SmarthostCredentials
 from mtaq.deliver.routing.oauth2 import TokenError, TokenSource
-from mtaq.deliver.routing.rejections import RejectionTracker
+from mtaq.deliver.routing.rejections import RejectionStreaks
 from mtaq.deliver.routing.router import Route, Router, Target, build_smarthost_route
 from mtaq.model.message import OutboxMessage
 from mtaq.net.counters import uptime_s
@@ -72,7 +72,7 @@ class SmarthostAccounts:
     """The state of the smarthost accounts in one process.
 
     Attributes:
-        rejection_trackers: By route name, for the routes that have had a permanent rejection.
+        rejection_streaks: By route name, for the routes that have had a permanent rejection.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class SmarthostAccounts:
         self._token_sources: dict[OAuth2Login, TokenSource] = {}
         self._routes: dict[str, RouteRule] = {}
         self._paused_routes: set[str] = set()
-        self.rejection_trackers: dict[str, RejectionTracker] = {}
+        self.rejection_streaks: dict[str, RejectionStreaks] = {}
         rules.on_change(lambda rule_types: self.refresh())
         self.refresh()
 
@@ -208,8 +208,8 @@ class SmarthostAccounts:
         if not result.has_remote_reply or (pattern is not None and pattern.action in ("fail", "retry")):
             return False
         sender = message.envelope.lower()
-        tracker = self.rejection_trackers.setdefault(route.name, RejectionTracker())
-        reaction = tracker.record_rejection(result, transaction, sender, is_paused=self.is_paused(route.name, sender))
+        streaks = self.rejection_streaks.setdefault(route.name, RejectionStreaks())
+        reaction = streaks.record_rejection(result, transaction, sender, is_paused=self.is_paused(route.name, sender))
         if reaction in ("pause-sender", "pause-route"):
             cause = "the account was rejected" if is_account_blocked(result) else "many recipients got the same reply"
             self._pause_route(route, cause, result, sender if reaction == "pause-sender" else None)
@@ -273,7 +273,7 @@ class SmarthostAccounts:
         changed_routes = {name for name in {*routes, *self._routes} if routes.get(name) != self._routes.get(name)}
         self._routes = routes
         for name in changed_routes:
-            self.rejection_trackers.pop(name, None)
+            self.rejection_streaks.pop(name, None)
         for name in sorted(changed_routes & routes.keys() - {DEFAULT_ROUTE}):  # the configuration has its own warning
             if routes[name].allow_plaintext_auth:
                 self._events.write(DELIVERY_PLAINTEXT_AUTH, route=name)

@@ -46,7 +46,7 @@ class _Streak:
     is_holding: bool = False
 
 
-class RejectionTracker:
+class RejectionStreaks:
     """The recent permanent rejections of one route, in one process."""
 
     def __init__(self) -> None:
