@@ -25,6 +25,23 @@ SENDERS = 8
 CONFIRM_S = 30.0
 
 
+class _PropertiesWithoutId(Basic.Properties):
+    """Ignores the ``message_id`` that aiormq gives to a message without one."""
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        super().__setattr__(name, None if name == "message_id" else value)
+
+
+async def publish_plainly(address: str, queue: str, body: bytes, message_id: str | None) -> None:
+    """Publish one message with no AMQP properties but *message_id*, and wait for the confirm."""
+    properties = Basic.Properties if message_id else _PropertiesWithoutId
+    async with aiormq.connect(address) as connection:
+        channel = await connection.channel(publisher_confirms=True)
+        await channel.basic_publish(
+            body, routing_key=queue, properties=properties(delivery_mode=2, message_id=message_id)
+        )
+
+
 class OtherProgram:
     """Publishes while the block lasts, whatever becomes of the broker.
 
@@ -74,7 +91,7 @@ class OtherProgram:
         body = orjson.dumps({"recipient": recipient, "mime": "Subject: other\r\n\r\nhello\r\n", **properties})
         async with asyncio.timeout(CONFIRM_S):
             answer = await channel.basic_publish(
-                body, routing_key="outbox", mandatory=True, properties=Basic.Properties(delivery_mode=2)
+                body, routing_key="outbox", mandatory=True, properties=_PropertiesWithoutId(delivery_mode=2)
             )
         if isinstance(answer, Basic.Ack):
             self.confirmed.append(recipient)
