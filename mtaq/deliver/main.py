@@ -22,6 +22,7 @@ from mtaq.deliver.cluster import Cluster
 from mtaq.deliver.contents import ContentLoader
 from mtaq.deliver.delays.auto_requeue import AutoRequeuer
 from mtaq.deliver.delays.release import ReleasePolicy
+from mtaq.deliver.journal import DeliveryJournal
 from mtaq.deliver.names import DeliveryNames
 from mtaq.deliver.other_instances import PeerInstances
 from mtaq.deliver.routing.router import NetworkContext
@@ -78,6 +79,7 @@ class DeliveryWorker:
             stack.push_async_callback(self._store.close)
         self._cluster: Cluster | None = None
         self._peers: PeerInstances
+        self._delivery_journal: DeliveryJournal
         self._idempotency_keys: IdempotencyKeys
         if is_clustered(settings):
             shares = self._counters.shares = LocalShares(run_directory, self._slots, self._counters.daily_counts)
@@ -85,12 +87,13 @@ class DeliveryWorker:
                 settings, self._broker, events, journal=self._journal, claims=self._claims, shares=shares
             )
             stack.push_async_callback(self._cluster.leave)
-            self._peers = self._cluster.journal.peers
+            self._delivery_journal, self._peers = self._cluster.journal, self._cluster.journal.peers
             self._idempotency_keys = SharedIdempotencyKeys(keys_directory, self._cluster.database, is_first=is_first)
         else:
             exchange = settings.state.cluster_exchange
             announce = partial(self._broker.broadcast, exchange, timeout_s=ANNOUNCE_TIMEOUT_S) if exchange else None
             self._peers = PeerInstances(journal_directory, announce)
+            self._delivery_journal = DeliveryJournal(self._journal, self._claims, self._peers.may_have_sent)
             self._idempotency_keys = IdempotencyKeys(keys_directory)
         stack.push_async_callback(self._idempotency_keys.close)
         stack.push_async_callback(self._journal.close)
@@ -152,8 +155,7 @@ class DeliveryWorker:
         )
         resources = DeliveryResources(
             broker=self._broker,
-            journal=self._cluster.journal if self._cluster else self._journal,
-            claims=self._claims,
+            journal=self._delivery_journal,
             content_loader=ContentLoader(self._store, settings.storage, events=self._events, clock=utc_now),
             idempotency_keys=self._idempotency_keys,
             slots=self._slots,
@@ -170,7 +172,6 @@ class DeliveryWorker:
             events=self._events,
             new_dns_lookup=partial(resolver.bounded_lookup, timeout_s=ARC_LOOKUP_TIMEOUT_S),
             declare=self._declare_queue if queues.rabbitmq_declare else None,
-            peer_may_have_sent=self._peers.may_have_sent,
             hosts=hosts,
             refresh_tokens=RefreshTokenStore(settings.database_address),
             clock=utc_now,

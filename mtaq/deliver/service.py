@@ -57,9 +57,7 @@ from mtaq.deliver.scheduler.ready import ReadyQueue
 from mtaq.deliver.signing import SigningPlanner
 from mtaq.deliver.tls.policy import TlsPolicies
 from mtaq.dns.resolver import Resolver
-from mtaq.localdb.claims import Claims
 from mtaq.localdb.idempotency import IdempotencyKeys
-from mtaq.localdb.journal import Journal
 from mtaq.model.dns import DnsLookup
 from mtaq.model.errors import BadMessage, ClaimConflict
 from mtaq.model.message import OutboxMessage
@@ -122,9 +120,7 @@ class DeliveryResources:
     """
 
     broker: Broker
-    journal: DeliveryJournal | Journal
-    claims: Claims
-    peer_may_have_sent: Callable[[], bool] = lambda: False
+    journal: DeliveryJournal
     content_loader: ContentLoader
     idempotency_keys: IdempotencyKeys
     slots: ConnectionSlots
@@ -152,10 +148,7 @@ class DeliveryService:
         self._loop = asyncio.get_running_loop()
         self._clock, self._rng, events = resources.clock, resources.rng, resources.events
         self._events = events
-        journal = resources.journal
-        if not isinstance(journal, DeliveryJournal):
-            journal = DeliveryJournal(journal, resources.claims, resources.peer_may_have_sent)
-        self._journal = journal
+        self._journal = resources.journal
         self._router = Router(
             options, resolver=resources.resolver, rules=resources.rules, network=resources.network, rng=resources.rng
         )

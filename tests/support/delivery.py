@@ -478,7 +478,6 @@ class World:
             broker=self.queues,
             journal=self.shared_journal
             or DeliveryJournal(self.journal, self.claims, lambda: self.peer_may_have_sent()),
-            claims=self.claims,
             content_loader=ContentLoader(self.store, self.storage, events=events, clock=self.clock),
             idempotency_keys=self.keys,
             slots=self.slots,
