@@ -27,11 +27,13 @@ LEASE = timedelta(seconds=45)
 LIFETIME = timedelta(days=400)
 
 _KIND = "refresh_tokens"
-_SELECT = "SELECT entry FROM mtaq_control WHERE kind = :kind AND id = :id"
-_UPSERT = (
-    "INSERT INTO mtaq_control VALUES (:kind, :id, :entry, :expires_at, TRUE)"
-    " ON CONFLICT (kind, id) DO UPDATE SET entry = excluded.entry, expires_at = excluded.expires_at"
+#: The update changes nothing, but locks an existing row. A version counter would make all workers recheck their mail.
+_LOCK = (
+    "INSERT INTO mtaq_control VALUES (:kind, :id, '{}', NULL, TRUE)"
+    " ON CONFLICT (kind, id) DO UPDATE SET entry = mtaq_control.entry"
 )
+_SELECT = "SELECT entry FROM mtaq_control WHERE kind = :kind AND id = :id"
+_UPDATE = "UPDATE mtaq_control SET entry = :entry, expires_at = :expires_at WHERE kind = :kind AND id = :id"
 _DELETE_EXPIRED = "DELETE FROM mtaq_control WHERE kind = :kind AND expires_at < :now"
 
 
@@ -58,7 +60,7 @@ class RefreshTokenStore:
         """Lease the login's token, or return ``None`` if another process has the lease."""
         now = self._clock()
         with self._transaction() as connection:
-            stored = _read(connection, login)
+            stored = _lock_and_read(connection, login)
             if stored.leased_at is not None and abs(now - parse_time(stored.leased_at)) < LEASE:
                 return None
             _write(connection, login, stored._replace(leased_at=format_time(now)), now)
@@ -68,15 +70,16 @@ class RefreshTokenStore:
         """End the lease, and save *new_token* if there is one."""
         now = self._clock()
         with self._transaction() as connection:
-            _write(connection, login, StoredToken(new_token or _read(connection, login).token), now)
+            stored = _lock_and_read(connection, login)
+            _write(connection, login, StoredToken(new_token or stored.token), now)
             connection.execute(text(_DELETE_EXPIRED), {"kind": _KIND, "now": format_time(now)})
 
     @contextlib.contextmanager
     def _transaction(self) -> Iterator[Connection]:
-        """Open a serialized transaction on a new connection; tokens are refreshed too rarely to keep one."""
+        """Open a transaction on a new connection; tokens are refreshed too rarely to keep one."""
         with (
             contextlib.closing(Database(self._address)) as database,
-            database.versioned_transaction(_KIND) as connection,
+            database.transaction(writes=True) as connection,
         ):
             yield connection
 
@@ -86,12 +89,13 @@ def _make_id(login: OAuth2Login) -> str:
     return hashlib.sha256(json.dumps([login.token_url, login.client_id, login.refresh_token]).encode()).hexdigest()
 
 
-def _read(connection: Connection, login: OAuth2Login) -> StoredToken:
-    entry = connection.execute(text(_SELECT), {"kind": _KIND, "id": _make_id(login)}).scalar()
-    values = json.loads(entry or "{}")
+def _lock_and_read(connection: Connection, login: OAuth2Login) -> StoredToken:
+    key = {"kind": _KIND, "id": _make_id(login)}
+    connection.execute(text(_LOCK), key)
+    values = json.loads(connection.execute(text(_SELECT), key).scalar_one())
     return StoredToken(values.get("token"), values.get("leased_at"))
 
 
 def _write(connection: Connection, login: OAuth2Login, stored: StoredToken, now: datetime) -> None:
     entry, expires_at = json.dumps(stored._asdict()), format_time(now + LIFETIME)
-    connection.execute(text(_UPSERT), {"kind": _KIND, "id": _make_id(login), "entry": entry, "expires_at": expires_at})
+    connection.execute(text(_UPDATE), {"kind": _KIND, "id": _make_id(login), "entry": entry, "expires_at": expires_at})

@@ -57,7 +57,8 @@ async def check_workers_share_the_token(tokens, login: OAuth2Login, address: str
 async def test_single_use_token_is_shared_and_survives_a_restart(tokens, login, address):
     await check_workers_share_the_token(tokens, login, address)
     with contextlib.closing(Database(address)) as database:
-        assert not any(database.read()[1].values())
+        versions, rules = database.read()
+    assert not any([*versions.values(), *rules.values()]), "a token must not look like a change of the rules"
 
 
 async def test_token_is_shared_by_a_postgresql_user_who_owns_nothing(tokens, login, postgresql):
