@@ -158,7 +158,7 @@ async def test_a_history_search_selects_one_copy_without_a_message_id(relay: Rel
         amqp_id = format_amqp_id(name, compute_checksum(properties))
         message = QueueMessage(body=json.dumps(properties).encode(), type=OUTBOX_TYPE, publish_id=amqp_id)
         await relay.broker.publish("outbox", message, timeout_s=60, delay_s=3600)
-        fields = {"copy_id": name, "reply_code": code, "outcome": "deferred", "attempt": 1, "shape": {}}
+        fields = {"copy_id": name, "reply_code": code, "outcome": "deferred", "attempt": 1, "shape": {"properties": {}}}
         await relay.record(DELIVERY_DEFERRED, None, "ann@example.com", **fields)
     assert [
         each.copy_id
