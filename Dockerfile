@@ -43,6 +43,7 @@ VOLUME /var/lib/mtaq
 # An unprivileged port, so that no container engine needs an extra capability. Publish it as 25.
 EXPOSE 2525
 STOPSIGNAL SIGTERM
-HEALTHCHECK --interval=10s --timeout=6s --start-period=60s --retries=3 CMD ["mtaq-healthcheck"]
+# Starting a check costs more CPU time than an idle worker uses. Docker 27 and later check every 5 s during startup.
+HEALTHCHECK --interval=30s --timeout=6s --start-period=60s --retries=3 CMD ["mtaq-healthcheck"]
 ENTRYPOINT ["mtaq"]
 CMD ["run"]

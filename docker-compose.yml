@@ -93,9 +93,6 @@ services:
   deliver:
     <<: *mtaq
     command: ["deliver"]
-    # Starting a check costs more CPU time than an idle worker uses, and nothing waits for this one.
-    healthcheck:
-      interval: 30s
 
   consumer:
     <<: *mtaq
@@ -113,7 +110,6 @@ services:
     ports: ["127.0.0.1:8485:8485"]
     healthcheck:
       test: ["CMD", "python", "-Sc", "import socket; socket.socket(socket.AF_UNIX).connect('/run/mtaq/console.sock')"]
-      interval: 30s
 
 volumes:
   rabbitmq:

@@ -102,7 +102,8 @@ class BrokerHealth:
         """Monitor the broker until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
-            await asyncio.sleep(MIN_RECONNECT_DELAY_S)
+            # In step with the worker's other timers, to save a wakeup.
+            await asyncio.sleep(MIN_RECONNECT_DELAY_S - time.time() % MIN_RECONNECT_DELAY_S)
             if self._broker.state is not BrokerState.UP:
                 self._suspect_since = loop.time()  # reconnecting alone does not prove recovery
             elif self._is_unresponsive or loop.time() - self._broker.last_confirm_at >= PROBE_AFTER_S:

@@ -19,7 +19,6 @@ from mtaq.client.consumption import Consumption
 from mtaq.model.errors import BrokerError
 from mtaq.telemetry.tasks import BackgroundTasks
 
-_POLL_INTERVAL_S = 0.1
 _RETRY_DELAY_S = 30.0
 _TIMEOUT_S = 5.0
 #: The script's event loop counts as blocked if it takes longer to run a callback.
@@ -36,6 +35,8 @@ class StatusReporter:
         self._script_loop = asyncio.get_running_loop()
         self._consumptions: dict[str, list[Consumption]] = {}
         self._is_closed = False
+        self._thread_loop: asyncio.AbstractEventLoop | None = None
+        self._changed = asyncio.Event()
         self._thread = threading.Thread(target=lambda: asyncio.run(self._run()), name=self._options.name, daemon=True)
 
     def add(self, queue: str, consumption: Consumption) -> None:
@@ -43,14 +44,22 @@ class StatusReporter:
         self._consumptions.setdefault(queue, []).append(consumption)
         if self._thread.ident is None:
             self._thread.start()
+        self._wake_thread()
 
     async def close(self) -> None:
         """Disconnect."""
         self._is_closed = True
+        self._wake_thread()
         if self._thread.is_alive():
             await asyncio.to_thread(self._thread.join, _TIMEOUT_S)
 
+    def _wake_thread(self) -> None:
+        if self._thread_loop is not None:  # otherwise it has yet to look for changes
+            with contextlib.suppress(RuntimeError):  # it has already stopped
+                self._thread_loop.call_soon_threadsafe(self._changed.set)
+
     async def _run(self) -> None:
+        self._thread_loop = asyncio.get_running_loop()
         broker, queues = open_broker(self._options), set[str]()
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(broker.close)
@@ -59,7 +68,8 @@ class StatusReporter:
                 for queue in self._consumptions.copy().keys() - queues:
                     queues.add(queue)
                     tasks.start(self._listen(broker, queue, tasks))
-                await asyncio.sleep(_POLL_INTERVAL_S)
+                await self._changed.wait()
+                self._changed.clear()
 
     async def _listen(self, broker: Broker, queue: str, tasks: BackgroundTasks) -> None:
         """Subscribe to the queries about *queue*, as soon as the broker user is allowed to answer them."""
