@@ -25,7 +25,7 @@ async def cluster(postgresql, rabbitmq, tmp_path, monkeypatch):
     monkeypatch.setattr("mtaq.cluster.quota_heartbeats.INTERVAL_S", 0.5)
     monkeypatch.setattr("mtaq.cluster.quotas.SILENT_AFTER_S", 500.0)
     monkeypatch.setattr("mtaq.cluster.quotas.TIMEOUT_S", 60.0)
-    monkeypatch.setattr(SharedQuotaStore, "_keep_syncing", lambda self: asyncio.Event().wait())
+    monkeypatch.setattr(SharedQuotaStore, "_sync_if_needed", lambda self: asyncio.Event().wait())
     async with database_links(postgresql.create_database()) as links, contextlib.AsyncExitStack() as exits:
         hosts = []
         for number, link in enumerate(links[:2]):
