@@ -218,6 +218,7 @@ def test_events_and_fields_named_exist(page: Path) -> None:
 NOT_NAMES = {"mtaq.conf", "mtaq.conf.example", "mtaq.cluster", "mtaq.trial"}
 #: Queues and parts of programs that look like events.
 NOT_EVENTS = {"outbox.urgent", "message.envelope", "message.recipient", "message.content", "message.queue",
+              "message.text", "message.html", "message.attachments",
               "message.redelivered", "message.tries", "report.type", "report.original", "report.verp"}  # fmt: skip
 
 

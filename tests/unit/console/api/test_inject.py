@@ -37,7 +37,7 @@ async def start(tmp_path):
         await console.start()
         stack.push_async_callback(console.stop)
         broker = console._state.queues.broker
-        await until(lambda: broker.state.name == "UP")
+        await until(lambda: console._state.queues.depths)  # the first poll follows the connection
         await broker.declare([QueueSpec(name=name) for name in ("inbox", "outbox", "dead")])
         transport = httpx.ASGITransport(create_app(console, events), client=("192.0.2.7", 4711))
         http = await stack.enter_async_context(
