@@ -118,7 +118,7 @@ services:
         condition: service_completed_successfully
     healthcheck:
       # Unlike pg_isready, this fails if postgresql-user.sql has not run. The image trusts connections on loopback.
-      test: psql --host 127.0.0.1 --username mtaq --no-password --command ''
+      test: psql --host 127.0.0.1 --username mtaq --no-password --command 'SELECT 1'
       interval: 5s
       start_period: 60s
 
