@@ -1,4 +1,4 @@
-"""ARC sets of ours, judged by our verifier and by dkimpy."""
+"""ARC sealing, verified by mtaq and by dkimpy."""
 
 from __future__ import annotations
 
@@ -39,25 +39,22 @@ def chain(length: int, signer: Signer = ED25519) -> bytes:
     return content
 
 
-def judged(content: bytes) -> tuple[str, int]:
+def verify_chain(content: bytes) -> tuple[str, int]:
     result = driven(check_arc(find_chain(SignedMessage(content)), now=NOW), ZONES)
     return result.result, result.instances
 
 
-def said(content: bytes, name: bytes) -> dict[str, str]:
+def header_tags(content: bytes, name: bytes) -> dict[str, str]:
     return parse_tags(SignedMessage(content).get_all(name)[0].value)
 
 
 @pytest.mark.parametrize("signer", [RSA, ED25519], ids=["rsa", "ed25519"])
 @pytest.mark.parametrize("length", [1, 2, 3])
-def test_a_chain_of_ours_passes(signer: Signer, length: int) -> None:
-    """Each set prolongs the chain, with both kinds of keys."""
-    assert judged(chain(length, signer)) == ("pass", length)
+def test_sealed_chain_passes_verification(signer: Signer, length: int) -> None:
+    assert verify_chain(chain(length, signer)) == ("pass", length)
 
 
-def test_another_implementation_accepts_it() -> None:
-    """dkimpy says what we say."""
-
+def test_dkimpy_verifies_sealed_chain() -> None:
     def lookup(name: bytes, timeout: int = 5) -> bytes:
         return str(ZONES[name.decode().rstrip(".")]["TXT"][0]).encode()
 
@@ -65,13 +62,12 @@ def test_another_implementation_accepts_it() -> None:
     assert (verdict, len(results)) == (b"pass", 3), reason
 
 
-def test_what_a_set_says() -> None:
-    """The results under the instance, what is signed, DKIM signatures included, and no more folds than blanks."""
+def test_arc_set_has_expected_tags_and_results() -> None:
     content = b"".join([*build_signatures(SignedMessage(MESSAGE), [RSA], now=NOW), MESSAGE])
     content = sealed(
         content, signer=Signer(domain="example.com", selector="s1", key=RSA.key, extra_headers=(b"x-other",))
     )
-    seal_, signature = said(content, b"arc-seal"), said(content, b"arc-message-signature")
+    seal_, signature = header_tags(content, b"arc-seal"), header_tags(content, b"arc-message-signature")
     assert [*seal_] == ["a", "b", "cv", "d", "i", "s", "t"]
     assert (seal_["cv"], seal_["i"], seal_["d"]) == ("none", "1", "example.com")
     assert "".join(signature["h"].split()) == "from:from:subject:to:dkim-signature"
@@ -80,63 +76,59 @@ def test_what_a_set_says() -> None:
     assert all(len(line) <= 998 for line in content.split(b"\r\n"))
 
 
-def test_expiry_is_of_the_signature_only() -> None:
-    """``x=`` stands in the signature of the message; a seal has none (RFC 8617 §4.1.3)."""
+def test_expiry_tag_is_in_message_signature_but_not_in_seal() -> None:
+    """See RFC 8617 §4.1.3."""
     signer = Signer(domain="example.com", selector="s1", key=RSA.key, lifetime=timedelta(days=1))
     content = sealed(MESSAGE, signer=signer)
-    assert "x" in said(content, b"arc-message-signature")
-    assert "x" not in said(content, b"arc-seal")
-    assert judged(content) == ("pass", 1)
+    assert "x" in header_tags(content, b"arc-message-signature")
+    assert "x" not in header_tags(content, b"arc-seal")
+    assert verify_chain(content) == ("pass", 1)
 
 
-def test_a_broken_chain_is_sealed_as_broken() -> None:
-    """The seal says so, and covers its own set alone (RFC 8617 §5.1.2)."""
+def test_broken_chain_is_sealed_with_cv_fail() -> None:
+    """Such a seal covers only its own ARC set (RFC 8617 §5.1.2)."""
     broken = chain(2).replace(b"cv=pass", b"cv=none")
     content = sealed(broken, "fail")
-    assert (said(content, b"arc-seal")["cv"], said(content, b"arc-seal")["i"]) == ("fail", "3")
+    assert (header_tags(content, b"arc-seal")["cv"], header_tags(content, b"arc-seal")["i"]) == ("fail", "3")
     alone = build_arc_set(broken, ED25519, verdict="fail", results=RESULTS, now=NOW)
     without = b"".join(field.raw + b"\r\n" for field in SignedMessage(alone).fields)
     other = broken.replace(b"spf=pass", b"spf=fail", 1)
     assert without == build_arc_set(other, ED25519, verdict="fail", results=RESULTS, now=NOW)
 
 
-def test_nobody_adds_to_a_chain_that_was_given_up() -> None:
-    """Behind ``cv=fail`` no set follows (RFC 8617 §5.1 step 2)."""
+def test_chain_ending_in_cv_fail_is_not_sealed_again() -> None:
+    """See RFC 8617 §5.1 step 2."""
     given_up = sealed(chain(1), "fail")
     assert is_chain_terminated(SignedMessage(given_up))
     with pytest.raises(NotSealed, match="cv=fail"):
         sealed(given_up, "fail")
 
 
-def test_fields_that_are_no_chain() -> None:
-    """They are not passed over: what follows them is broken from the beginning."""
+def test_malformed_arc_headers_are_sealed_with_cv_fail() -> None:
     content = b"ARC-Seal: nonsense\r\n" + MESSAGE
     assert find_highest_instance(SignedMessage(content)) == 0
-    assert said(sealed(content, "fail"), b"arc-seal")["cv"] == "fail"
-    assert said(sealed(content, "none"), b"arc-seal")["cv"] == "fail"
+    assert header_tags(sealed(content, "fail"), b"arc-seal")["cv"] == "fail"
+    assert header_tags(sealed(content, "none"), b"arc-seal")["cv"] == "fail"
 
 
-def test_a_chain_that_was_taken_out() -> None:
-    """Whatever was found of it, the next set is the first one of none."""
-    assert said(sealed(MESSAGE, "pass"), b"arc-seal")["cv"] == "none"
+def test_message_with_chain_removed_is_sealed_with_cv_none() -> None:
+    assert header_tags(sealed(MESSAGE, "pass"), b"arc-seal")["cv"] == "none"
 
 
-def test_a_chain_that_was_changed_here() -> None:
-    """What passed and is no chain any more gets no seal that says it passed."""
+def test_chain_modified_after_verification_is_not_sealed() -> None:
     content = chain(2)
     (newest, _) = SignedMessage(content).get_all(b"arc-seal")
     with pytest.raises(NotSealed, match="modified"):
         sealed(content.replace(newest.raw + b"\r\n", b""), "pass")
 
 
-def test_a_chain_has_an_end() -> None:
-    """After fifty sets nothing is added (RFC 8617 §4.2.1)."""
+def test_chain_of_fifty_sets_is_not_sealed_again() -> None:
+    """See RFC 8617 §4.2.1."""
     content = b"ARC-Seal: i=%d; cv=pass\r\n" % MAX_INSTANCES + MESSAGE
     with pytest.raises(NotSealed, match="50"):
         sealed(content, "pass")
 
 
-def test_what_cannot_be_signed() -> None:
-    """A message without From has no valid signature, here neither."""
+def test_message_without_from_cannot_be_sealed() -> None:
     with pytest.raises(CannotSign):
         sealed(b"Subject: x\r\n\r\n")

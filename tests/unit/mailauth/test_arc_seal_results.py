@@ -1,4 +1,4 @@
-"""What an ARC set tells of our checks."""
+"""The contents of the ARC-Authentication-Results header."""
 
 from __future__ import annotations
 
@@ -20,23 +20,22 @@ from mtaq.mailauth.verdict import Verdict
 NOW = datetime(2025, 12, 1, tzinfo=UTC)
 
 
-def told(checks: list[Any], **changes: Any) -> list[Verdict]:
+def verdicts_from_checks(checks: list[Any], **changes: Any) -> list[Verdict]:
     read = parse_authres(format_results_from_checks("mx.example.com", checks, **changes))
     assert read.authserv_id == "mx.example.com"
     return list(read.verdicts)
 
 
-def test_checks_say_what_their_field_says() -> None:
-    """An item of ``checks[]`` comes to what the check itself would have written."""
+def test_json_checks_yield_same_verdicts_as_original_results() -> None:
     named = SignatureId("example.com", "s1", "@example.com", "b" * 40, "rsa-sha256")
     results = DkimResult((SignatureResult("pass", named, "bbbbbbbb"), SignatureResult("fail", named, "cc", "why not")))
     iprev = IprevResult("pass", "192.0.2.1", "mx.example.net")
-    assert told([*results.to_json()]) == [*results.verdicts()]
-    assert told([*iprev.to_json()])[0].properties == iprev.verdicts()[0].properties
+    assert verdicts_from_checks([*results.to_json()]) == [*results.verdicts()]
+    assert verdicts_from_checks([*iprev.to_json()])[0].properties == iprev.verdicts()[0].properties
 
 
-def test_every_check() -> None:
-    """Words and properties of RFC 8601, in the order of the checks; what is no check is left out."""
+def test_all_check_types_are_formatted_in_order() -> None:
+    """See RFC 8601."""
     checks = [
         {"spf": "pass", "smtp.mailfrom": "a@example.net", "smtp.helo": "h.example", "explanation": "x"},
         {"dmarc": "fail", "header.from": "example.org", "policy": "reject", "disposition": "reject", "aligned": {}},
@@ -44,7 +43,7 @@ def test_every_check() -> None:
         {"spam": "ham", "score": 1.5, "threshold": 5, "engine": "rspamd"},
         {"other": "pass"}, {"spf": 5}, {"spf": "no word; x=y"}, "x", None,
     ]  # fmt: skip
-    assert told(checks) == [
+    assert verdicts_from_checks(checks) == [
         Verdict("spf", "pass", None, (("smtp.mailfrom", "a@example.net"), ("smtp.helo", "h.example"))),
         Verdict("dmarc", "fail", None, (("header.from", "example.org"), ("policy.dmarc", "reject"))),
         Verdict("arc", "pass", None, (("header.oldest-pass", "0"),)),
@@ -52,16 +51,14 @@ def test_every_check() -> None:
     ]
 
 
-def test_the_chain_that_was_verified_here() -> None:
-    """What was found at sealing stands for what was not found before."""
-    assert told([{"spf": "pass"}], arc="fail") == [Verdict("arc", "fail"), Verdict("spf", "pass")]
-    assert told([{"arc": "none"}], arc="fail") == [Verdict("arc", "fail")]
+def test_arc_result_at_sealing_time_replaces_earlier_one() -> None:
+    assert verdicts_from_checks([{"spf": "pass"}], arc="fail") == [Verdict("arc", "fail"), Verdict("spf", "pass")]
+    assert verdicts_from_checks([{"arc": "none"}], arc="fail") == [Verdict("arc", "fail")]
     assert format_results_from_checks("mx.example.com", []) == b"mx.example.com;\r\n none"
 
 
 @given(st.dictionaries(st.sampled_from(["spf", "smtp.helo", "dkim", "domain", "header.i"]), st.text()))
-def test_nothing_gets_out_of_its_place(item: dict[str, str]) -> None:
-    """Whatever stands in a check, the field can be read and has one line end for each fold."""
+def test_check_values_cannot_inject_results_or_line_breaks(item: dict[str, str]) -> None:
     results = format_results_from_checks("mx.example.com", [item | {"spf": "pass"}])
     assert len(parse_authres(results).verdicts) == 1
     assert b"\n" not in results.replace(b"\r\n ", b"")
@@ -72,8 +69,8 @@ def fields(*values: str) -> SignedMessage:
     return SignedMessage(f"{section}From: a@b.test\r\n\r\n".encode())
 
 
-def test_fields_of_ours_are_taken_together() -> None:
-    """With their comments; those of others, and what cannot be read, are left out (RFC 8617 §4.1.1)."""
+def test_only_own_authentication_results_headers_are_merged() -> None:
+    """See RFC 8617 §4.1.1."""
     message = fields(
         "(we) MX.example.com 1 (say); spf=pass (a; \"b\") smtp.mfrom=x@y.test \r\n\t",
         "mx.example.net; spf=fail", "garbage here", "mx.example.com; none",
@@ -93,6 +90,5 @@ def test_fields_of_ours_are_taken_together() -> None:
         (["mx.example.com; arc=pass"], "fail", b"mx.example.com; arc=pass"),
     ],
 )
-def test_the_chain_in_fields(values: list[str], arc: str | None, expected: bytes) -> None:
-    """It is told where they do not say."""
+def test_arc_result_is_added_only_if_headers_have_none(values: list[str], arc: str | None, expected: bytes) -> None:
     assert merge_results_headers(fields(*values), "mx.example.com", arc=arc) == expected

@@ -1,4 +1,4 @@
-"""Authentication-Results fields, written and read."""
+"""Formatting and parsing of Authentication-Results headers."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ US = "mx.relay.test"
 DKIM_PASS = Verdict("dkim", "pass")
 
 
-def composed(*verdicts: Verdict, authserv_id: str = US, utf8: bool = False) -> str:
+def format_header(*verdicts: Verdict, authserv_id: str = US, utf8: bool = False) -> str:
     return format_authres(authserv_id, verdicts, utf8=utf8).decode()
 
 
-def read_back(*verdicts: Verdict, authserv_id: str = US, utf8: bool = False) -> AuthenticationResults:
+def round_trip(*verdicts: Verdict, authserv_id: str = US, utf8: bool = False) -> AuthenticationResults:
     field = format_authres(authserv_id, verdicts, utf8=utf8)
     assert field.startswith(b"Authentication-Results: ")
     assert field.endswith(b"\r\n")
@@ -38,10 +38,9 @@ def spf(value: str, name: str = "smtp.mailfrom") -> Verdict:
     return Verdict("spf", "pass", None, ((name, value),))
 
 
-def test_the_parts_stand_on_lines_of_their_own() -> None:
-    """The field is folded between results, and where a line would be longer than 78 characters."""
+def test_header_is_folded_between_results_and_at_78_characters() -> None:
     dkim = Verdict("dkim", "fail", "body hash did not verify", (("header.d", "a.test"), ("header.s", "x" * 30)))
-    assert composed(spf("alice@a.test"), dkim) == (
+    assert format_header(spf("alice@a.test"), dkim) == (
         "Authentication-Results: mx.relay.test;\r\n"
         " spf=pass smtp.mailfrom=alice@a.test;\r\n"
         ' dkim=fail reason="body hash did not verify" header.d=a.test\r\n'
@@ -49,22 +48,22 @@ def test_the_parts_stand_on_lines_of_their_own() -> None:
     )
 
 
-def test_only_long_reasons_are_cut_into_lines() -> None:
-    """No words of strangers begin a line, as long as they are not what a check has to say itself."""
+def test_long_reasons_are_folded_but_property_values_are_not() -> None:
+    """Otherwise untrusted text could start a line and look like a result."""
     words = "none; dkim=pass " * 6
-    field = composed(Verdict("spf", "fail", words, (("smtp.helo", words),)))
+    field = format_header(Verdict("spf", "fail", words, (("smtp.helo", words),)))
     assert f'\r\n smtp.helo="{words.strip()}"\r\n' in field
     assert max(map(len, field.split("\r\n")[:-2])) <= LINE_LENGTH
 
 
-def test_no_checks() -> None:
-    """Nothing to say is said as well (RFC 8601 §2.2)."""
-    assert composed() == "Authentication-Results: mx.relay.test;\r\n none\r\n"
-    assert read_back() == AuthenticationResults(US)
+def test_empty_result_list_is_formatted_as_none() -> None:
+    """See RFC 8601 §2.2."""
+    assert format_header() == "Authentication-Results: mx.relay.test;\r\n none\r\n"
+    assert round_trip() == AuthenticationResults(US)
 
 
 @pytest.mark.parametrize(
-    ("value", "written"),
+    ("value", "expected_value"),
     [
         ("a.test", "a.test"),
         ("@a.test", "@a.test"),
@@ -85,28 +84,29 @@ def test_no_checks() -> None:
         ("\ud800", '"?"'),
     ],
 )
-def test_values(value: str, written: str) -> None:
-    """Tokens and addresses stand as they are, anything else in quotes; control characters become a blank."""
-    assert composed(spf(value)) == f"Authentication-Results: mx.relay.test;\r\n spf=pass smtp.mailfrom={written}\r\n"
+def test_values_are_quoted_and_control_characters_replaced(value: str, expected_value: str) -> None:
+    assert (
+        format_header(spf(value))
+        == f"Authentication-Results: mx.relay.test;\r\n spf=pass smtp.mailfrom={expected_value}\r\n"
+    )
 
 
-def test_characters_beyond_ascii() -> None:
-    """UTF-8 is for messages that may have it; in others domains become A-labels and the rest question marks."""
+def test_non_ascii_values_are_downgraded_unless_utf8_is_allowed() -> None:
     verdict = spf("jörg@bücher.test")
-    assert "smtp.mailfrom=jörg@bücher.test\r\n" in composed(verdict, utf8=True)
-    assert "smtp.mailfrom=j?rg@xn--bcher-kva.test\r\n" in composed(verdict)
-    assert "smtp.helo=xn--bcher-kva.test\r\n" in composed(spf("bücher.test", "smtp.helo"))
-    assert composed(authserv_id="bücher.test") == "Authentication-Results: xn--bcher-kva.test;\r\n none\r\n"
+    assert "smtp.mailfrom=jörg@bücher.test\r\n" in format_header(verdict, utf8=True)
+    assert "smtp.mailfrom=j?rg@xn--bcher-kva.test\r\n" in format_header(verdict)
+    assert "smtp.helo=xn--bcher-kva.test\r\n" in format_header(spf("bücher.test", "smtp.helo"))
+    assert format_header(authserv_id="bücher.test") == "Authentication-Results: xn--bcher-kva.test;\r\n none\r\n"
 
 
-def test_long_values_are_cut() -> None:
-    """No value makes a line that cannot be sent (RFC 5322 §2.1.1), whatever must be escaped in it."""
+def test_long_values_are_truncated_to_fit_line_limit() -> None:
+    """See RFC 5322 §2.1.1."""
     for value in ("a" * 5000, '"' * 5000, "ü" * 5000, "a b " * 5000):
         verdict = Verdict("spf", "fail", value, (("smtp.helo", value), ("smtp.mailfrom", f"{value}@a.test")))
         for utf8 in (True, False):
             field = format_authres(value, [verdict], utf8=utf8)
             assert max(map(len, field.split(b"\r\n"))) < 998
-            assert len(read_back(verdict, authserv_id=value, utf8=utf8).verdicts[0].reason or "") <= MAX_VALUE_BYTES
+            assert len(round_trip(verdict, authserv_id=value, utf8=utf8).verdicts[0].reason or "") <= MAX_VALUE_BYTES
 
 
 @pytest.mark.parametrize(
@@ -120,10 +120,9 @@ def test_long_values_are_cut() -> None:
         spf("", "s.\r"),
     ],
 )
-def test_words_of_our_own_must_be_right(verdict: Verdict) -> None:
-    """Methods, results and names of properties are not escaped: a wrong one is a mistake of the check."""
+def test_invalid_method_result_or_property_name_raises(verdict: Verdict) -> None:
     with pytest.raises(ValueError, match="is not a valid"):
-        composed(verdict)
+        format_header(verdict)
 
 
 @pytest.mark.parametrize(
@@ -143,8 +142,8 @@ def test_words_of_our_own_must_be_right(verdict: Verdict) -> None:
         ),
     ],
 )
-def test_parse(value: str, expected: AuthenticationResults) -> None:
-    """Comments, folds, blanks, quotes, letter case and versions are read as RFC 8601 §2.2 has them."""
+def test_parses_comments_folding_quoting_and_versions(value: str, expected: AuthenticationResults) -> None:
+    """See RFC 8601 §2.2."""
     assert parse_authres(value.encode()) == expected
 
 
@@ -173,14 +172,12 @@ def test_parse(value: str, expected: AuthenticationResults) -> None:
         "a.test; spf=pa.ss",
     ],
 )
-def test_what_cannot_be_read(value: str) -> None:
-    """Anything else is an error of syntax."""
+def test_malformed_header_raises_syntax_error(value: str) -> None:
     with pytest.raises(AuthresSyntaxError):
         parse_authres(value.encode())
 
 
-def test_reading_is_bounded() -> None:
-    """A field without end is not read; nesting takes no stack."""
+def test_parser_rejects_oversized_header_and_handles_deep_nesting() -> None:
     for value in (b"a" * (MAX_FIELD_BYTES + 1), b"(" * MAX_FIELD_BYTES):
         with pytest.raises(AuthresSyntaxError):
             parse_authres(value)
@@ -205,8 +202,7 @@ def cleaned(text: str) -> str:
 
 
 @given(VALUES, st.lists(VERDICTS, max_size=5))
-def test_what_is_written_is_read(authserv_id: str, verdicts: list[Verdict]) -> None:
-    """Whatever strangers put into values, it is one field, well folded, and says what was to be said."""
+def test_arbitrary_verdicts_round_trip(authserv_id: str, verdicts: list[Verdict]) -> None:
     field = format_authres(authserv_id, verdicts, utf8=True)
     lines = field.removesuffix(b"\r\n").split(b"\r\n")
     assert not re.search(rb"[\r\n\x00]", b"".join(lines))
@@ -230,8 +226,7 @@ def test_what_is_written_is_read(authserv_id: str, verdicts: list[Verdict]) -> N
 
 
 @given(st.one_of(st.binary(max_size=100), st.text('a.=;"\\()@1 /\t\r\n', max_size=100).map(str.encode)))
-def test_any_octets_are_read_or_an_error(value: bytes) -> None:
-    """No octets make the parser fail in another way, and what was read can be written."""
+def test_arbitrary_bytes_parse_or_raise_syntax_error(value: bytes) -> None:
     try:
         read = parse_authres(value)
     except AuthresSyntaxError:

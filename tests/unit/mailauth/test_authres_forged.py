@@ -1,4 +1,4 @@
-"""Fields that claim to be ours go, and nothing else."""
+"""Removal of forged Authentication-Results headers that use our authserv-id."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ NAME = b"Authentication-Results: "
 BEFORE, AFTER = b"Subject: a\r\n", b"To: b\r\n\r\nAuthentication-Results: mx.relay.test; none\r\n"
 
 
-def stays(field: bytes, ours: str = US) -> bool:
-    """Does *field* stay? In any case all around it does."""
+def is_kept(field: bytes, ours: str = US) -> bool:
+    """Return whether *field* is kept, and assert that the surrounding headers are."""
     left = remove_forged_results(BEFORE + field + AFTER, ours)
     assert left in (BEFORE + AFTER, BEFORE + field + AFTER)
     return left != BEFORE + AFTER
@@ -38,9 +38,8 @@ def stays(field: bytes, ours: str = US) -> bool:
         "ｍｘ.relay。test; none",
     ],
 )
-def test_what_reads_as_ours_goes(value: str) -> None:
-    """Letter case, comments, folds, quotes, a version, a last dot and full-width forms hide nothing."""
-    assert not stays(NAME + value.encode() + b"\r\n")
+def test_header_with_own_authserv_id_is_removed_in_any_spelling(value: str) -> None:
+    assert not is_kept(NAME + value.encode() + b"\r\n")
 
 
 @pytest.mark.parametrize(
@@ -64,9 +63,9 @@ def test_what_reads_as_ours_goes(value: str) -> None:
         "spf=pass smtp.helo=mx.relay.test",
     ],
 )
-def test_what_somebody_may_read_as_ours_goes(value: str) -> None:
-    """A field that breaks the rules and has our id in it could be believed by a lenient reader."""
-    assert not stays(NAME + value.encode() + b"\r\n")
+def test_malformed_header_containing_own_authserv_id_is_removed(value: str) -> None:
+    """A lenient parser might trust it."""
+    assert not is_kept(NAME + value.encode() + b"\r\n")
 
 
 @pytest.mark.parametrize(
@@ -84,9 +83,8 @@ def test_what_somebody_may_read_as_ours_goes(value: str) -> None:
         "(",
     ],
 )
-def test_what_is_not_ours_stays(value: str) -> None:
-    """Foreign fields stay, also those that name us further on, and those that nobody can read."""
-    assert stays(NAME + value.encode() + b"\r\n")
+def test_header_with_other_authserv_id_is_kept(value: str) -> None:
+    assert is_kept(NAME + value.encode() + b"\r\n")
 
 
 @pytest.mark.parametrize(
@@ -99,17 +97,15 @@ def test_what_is_not_ours_stays(value: str) -> None:
         b"Subject:\r\n Authentication-Results: ",
     ],
 )
-def test_other_fields_stay(name: bytes) -> None:
-    """Only the field itself is believed, so only it goes; that of ARC is under a seal."""
-    assert stays(name + US.encode() + b"; none\r\n")
+def test_headers_with_similar_names_are_kept(name: bytes) -> None:
+    assert is_kept(name + US.encode() + b"; none\r\n")
 
 
 @pytest.mark.parametrize(
     "name", [b"authentication-results:", b"AUTHENTICATION-RESULTS \t:", b"Authentication-Results:\n "]
 )
-def test_names(name: bytes) -> None:
-    """The name is found in any case and with blanks before the colon."""
-    assert not stays(name + US.encode() + b"; none\r\n")
+def test_header_name_matches_regardless_of_case_and_whitespace(name: bytes) -> None:
+    assert not is_kept(name + US.encode() + b"; none\r\n")
 
 
 @pytest.mark.parametrize(
@@ -122,14 +118,13 @@ def test_names(name: bytes) -> None:
         b"\x01authentication-results\x7f :",
     ],
 )
-def test_names_for_lenient_readers(name: bytes) -> None:
-    """What is no field by RFC 5322 and is read as one by some goes as well."""
-    assert not stays(name + b" " + US.encode() + b"; none\r\n")
+def test_malformed_header_name_accepted_by_lenient_parsers_is_removed(name: bytes) -> None:
+    """See RFC 5322."""
+    assert not is_kept(name + b" " + US.encode() + b"; none\r\n")
 
 
 @pytest.mark.parametrize("line_end", [b"\r", b"\x0b", b"\x0c"])
-def test_a_part_of_a_line(line_end: bytes) -> None:
-    """Behind what some readers take for the end of a line a field goes, and the rest of the line stays."""
+def test_forged_header_after_bare_cr_or_form_feed_is_removed(line_end: bytes) -> None:
     before = b"Subject: a" + line_end
     left = remove_forged_results(before + NAME + US.encode() + b"; none\r\n b\r\n" + AFTER, US)
     assert left == before + b"\r\n" + AFTER
@@ -148,13 +143,11 @@ def test_a_part_of_a_line(line_end: bytes) -> None:
         ("Our Gateway", b'"our gateway"'),
     ],
 )
-def test_internationalized_ids(ours: str, theirs: bytes) -> None:
-    """An id in U-labels is the same in A-labels; one that is no domain is compared as it is."""
-    assert not stays(NAME + theirs + b"; none\r\n", ours)
+def test_internationalized_authserv_id_matches_its_a_label_form(ours: str, theirs: bytes) -> None:
+    assert not is_kept(NAME + theirs + b"; none\r\n", ours)
 
 
-def test_places() -> None:
-    """It may stand anywhere in the header section, several times, end with LF or nothing; the body does not matter."""
+def test_forged_headers_are_removed_at_any_position_but_not_from_body() -> None:
     forged = NAME + b"mx.relay.test;\r\n none\r\n"
     assert remove_forged_results(forged + b"A: b\r\n" + forged * 3 + b"C: d\r\n" + forged + b"\r\n" + forged, US) == (
         b"A: b\r\nC: d\r\n\r\n" + forged
@@ -165,8 +158,7 @@ def test_places() -> None:
     assert remove_forged_results(b"\r\n" + forged, US) == b"\r\n" + forged
 
 
-def test_without_such_fields_nothing_is_copied() -> None:
-    """A message that has none comes back itself."""
+def test_message_without_forged_headers_is_not_copied() -> None:
     content = b"Subject: a\r\n\r\nAuthentication-Results: mx.relay.test; none\r\n"
     assert remove_forged_results(content, US) is content
 
@@ -175,8 +167,7 @@ def test_without_such_fields_nothing_is_copied() -> None:
     "piece",
     [b"(", b")(", b"(\\", b"\\(", b'"\\', b'"(', b"((a)", b"=?a?b?", b"a=", b"1 ", b"\r\n "],
 )
-def test_reading_is_bounded(piece: bytes) -> None:
-    """Fields beyond what is read go, as they cannot be judged; those before stay."""
+def test_headers_beyond_size_limit_are_removed_unparsed(piece: bytes) -> None:
     foreign = NAME + b"mx.partner.test; none\r\n"
     long = NAME + piece * (MAX_READ_BYTES // len(piece)) + b"x\r\n"
     assert (
@@ -185,8 +176,7 @@ def test_reading_is_bounded(piece: bytes) -> None:
     )
 
 
-def test_fields_are_counted() -> None:
-    """Of more fields than anybody needs the rest goes unread."""
+def test_headers_beyond_count_limit_are_removed_unparsed() -> None:
     foreign = NAME + b"mx.partner.test; none\r\n"
     assert remove_forged_results(foreign * (MAX_FIELDS + 50) + b"\r\n", US) == foreign * MAX_FIELDS + b"\r\n"
 
@@ -210,8 +200,7 @@ LINES = st.lists(
 
 
 @given(LINES, st.sampled_from([b"\r\n", b"\n"]), st.binary(max_size=20))
-def test_only_whole_fields_go(lines: list[bytes], end: bytes, tail: bytes) -> None:
-    """What is left is what was there without some fields of that name, and leaving out again changes nothing."""
+def test_removal_is_idempotent_and_preserves_other_headers(lines: list[bytes], end: bytes, tail: bytes) -> None:
     content = end.join(lines) + end + tail
     left = remove_forged_results(content, US)
     assert remove_forged_results(left, US) == left
@@ -225,8 +214,7 @@ def test_only_whole_fields_go(lines: list[bytes], end: bytes, tail: bytes) -> No
 
 
 @given(st.binary(max_size=60))
-def test_any_octets(value: bytes) -> None:
-    """Nothing makes it fail."""
+def test_arbitrary_header_value_does_not_raise(value: bytes) -> None:
     content = NAME + value + b"\r\nA: b\r\n\r\nbody"
     left = remove_forged_results(content, US)
     assert content.endswith(left)

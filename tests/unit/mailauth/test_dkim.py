@@ -1,4 +1,4 @@
-"""What signatures come to."""
+"""DKIM signature verification."""
 
 from __future__ import annotations
 
@@ -31,34 +31,33 @@ ZONES: Zones = {
 BOTH: list[tuple[Key, dict[str, str]]] = [(rsa_key(), {}), (ed25519_key(), {"s": "ed"})]
 
 
-def checked(
-    content: bytes, asked: list[DnsQuery] | None = None, zones: Zones = ZONES, now: datetime = NOW
+def verify_message(
+    content: bytes, queries: list[DnsQuery] | None = None, zones: Zones = ZONES, now: datetime = NOW
 ) -> DkimResult:
-    result = driven(check_dkim(find_signatures(SignedMessage(content)), now=now), zones, asked)
+    result = driven(check_dkim(find_signatures(SignedMessage(content)), now=now), zones, queries)
     assert isinstance(result, DkimResult)
     return result
 
 
-def words(content: bytes) -> list[str]:
-    return [item["dkim"] for item in checked(content).to_json()]
+def dkim_results(content: bytes) -> list[str]:
+    return [item["dkim"] for item in verify_message(content).to_json()]
 
 
-def judged(tags: dict[str, str], content: bytes = MESSAGE) -> tuple[str, str]:
-    """Return word and reason of a message signed with *tags*."""
-    (item,) = checked(signed(content, rsa_key(), tags)).to_json()
+def result_and_reason(tags: dict[str, str], content: bytes = MESSAGE) -> tuple[str, str]:
+    """Return the result and reason for a message signed with *tags*."""
+    (item,) = verify_message(signed(content, rsa_key(), tags)).to_json()
     return item["dkim"], item.get("reason", "")
 
 
 @pytest.mark.parametrize("canonical", ["simple", "simple/relaxed", "relaxed", "relaxed/relaxed", ""])
 @pytest.mark.parametrize(("key", "tags"), BOTH)
-def test_a_message_as_it_was_sent_passes(canonical: str, key: Key, tags: dict[str, str]) -> None:
-    """With every canonicalisation and both kinds of keys."""
-    assert words(signed(MESSAGE, key, tags | {"c": canonical})) == ["pass"]
+def test_unmodified_message_passes(canonical: str, key: Key, tags: dict[str, str]) -> None:
+    assert dkim_results(signed(MESSAGE, key, tags | {"c": canonical})) == ["pass"]
 
 
-def test_what_is_told() -> None:
-    """Whose signature it is stands in checks[] and in Authentication-Results (RFC 8601 §2.7.1, RFC 6008)."""
-    result = checked(signed(MESSAGE, rsa_key(), {"d": "Example.COM", "i": "al=69ce@Example.com", "b": "?"}))
+def test_result_identifies_signer_in_json_and_authentication_results() -> None:
+    """See RFC 8601 §2.7.1 and RFC 6008."""
+    result = verify_message(signed(MESSAGE, rsa_key(), {"d": "Example.COM", "i": "al=69ce@Example.com", "b": "?"}))
     b = result.signatures[0].b
     assert result.to_json() == [
         {
@@ -82,23 +81,21 @@ def test_what_is_told() -> None:
     assert len(b) == 8
 
 
-def test_no_signature() -> None:
-    """A message without signatures says so once; nothing is asked."""
-    asked: list[DnsQuery] = []
-    result = checked(MESSAGE, asked)
+def test_unsigned_message_is_none_without_dns_queries() -> None:
+    queries: list[DnsQuery] = []
+    result = verify_message(MESSAGE, queries)
     assert result.to_json() == [{"dkim": "none"}]
     assert result.verdicts() == [Verdict("dkim", "none")]
     assert result.domains() == []
-    assert asked == []
+    assert queries == []
 
 
-def test_every_signature_is_told() -> None:
-    """Ed25519 and RSA beside each other, and a third that is broken; one word each, all keys in one step."""
+def test_each_signature_gets_a_result_and_keys_are_looked_up_together() -> None:
     content = signed(signed(MESSAGE, rsa_key()), ed25519_key(), {"s": "ed"})
     content = signed(content, rsa_key(), {"bh": "AAAA"})
-    assert words(content) == ["neutral", "pass", "pass"]
+    assert dkim_results(content) == ["neutral", "pass", "pass"]
     steps = check_dkim(find_signatures(SignedMessage(content)), now=NOW)
-    assert [question.name for question in next(steps)] == ["ed._domainkey.example.com", "s1._domainkey.example.com"]
+    assert [query.name for query in next(steps)] == ["ed._domainkey.example.com", "s1._domainkey.example.com"]
 
 
 @pytest.mark.parametrize(("key", "tags"), BOTH)
@@ -113,62 +110,63 @@ def test_every_signature_is_told() -> None:
         (b"game.", b"game. More."),
     ],
 )
-def test_a_message_altered_in_flight_fails(key: Key, tags: dict[str, str], before: bytes, after: bytes) -> None:
-    """A signed field or the body with one word changed is not what was signed."""
+def test_message_modified_in_transit_fails(key: Key, tags: dict[str, str], before: bytes, after: bytes) -> None:
     content = signed(MESSAGE, key, tags)
     assert before in content
-    (signature,) = checked(content.replace(before, after)).signatures
+    (signature,) = verify_message(content.replace(before, after)).signatures
     assert signature.result == "fail"
     assert signature.reason
 
 
-def test_relaxed_survives_what_hosts_do_to_blanks() -> None:
-    """Folds, case of names, blanks and empty lines at the end may change; what was not signed may be added."""
+def test_relaxed_canonicalization_tolerates_whitespace_changes() -> None:
     content = signed(MESSAGE, rsa_key())
     changed = content.replace(b"Subject: Is dinner\r\n\tready?", b"SUBJECT:\tIs  dinner ready?  ")
     changed = changed.replace(b"lost\tthe", b"lost   the ").rstrip(b"\r\n")
-    assert words(b"Received: from x\r\n" + changed) == ["pass"]
+    assert dkim_results(b"Received: from x\r\n" + changed) == ["pass"]
     simple = signed(MESSAGE, rsa_key(), {"c": "simple/simple"})
-    assert words(simple.replace(b"SUBJECT", b"Subject")) == ["pass"]
-    assert words(simple.replace(b"Is dinner\r\n\tready?", b"Is dinner ready?")) == ["fail"]
+    assert dkim_results(simple.replace(b"SUBJECT", b"Subject")) == ["pass"]
+    assert dkim_results(simple.replace(b"Is dinner\r\n\tready?", b"Is dinner ready?")) == ["fail"]
 
 
-def test_text_appended_behind_l_is_no_pass() -> None:
-    """l= is reported and not trusted: what is not signed may be anybody's (RFC 6376 §8.2)."""
+def test_body_content_beyond_l_tag_does_not_pass() -> None:
+    """Anyone could have appended the unsigned content (RFC 6376 §8.2)."""
     size = len("Hi.\r\n\r\nWe lost the game.\r\n")
     covering = signed(MESSAGE, rsa_key(), {"l": str(size)})
-    assert judged({"l": "4"}) == ("policy", "22 bytes of the body are unsigned (l=)")
-    assert judged({"l": "0"})[0] == "policy"
-    assert words(covering) == ["pass"]
-    assert words(covering + b"<h1>Buy!</h1>\r\n") == ["policy"]
-    assert words(covering.replace(b"game.", b"race.") + b"more\r\n") == ["fail"]
-    assert judged({"l": "10000"}) == ("fail", "the body is shorter than the signed length (l=)")
+    assert result_and_reason({"l": "4"}) == ("policy", "22 bytes of the body are unsigned (l=)")
+    assert result_and_reason({"l": "0"})[0] == "policy"
+    assert dkim_results(covering) == ["pass"]
+    assert dkim_results(covering + b"<h1>Buy!</h1>\r\n") == ["policy"]
+    assert dkim_results(covering.replace(b"game.", b"race.") + b"more\r\n") == ["fail"]
+    assert result_and_reason({"l": "10000"}) == ("fail", "the body is shorter than the signed length (l=)")
 
 
-def test_a_second_from_is_no_pass() -> None:
-    """A From that no signature covers may be the one that is shown (RFC 6376 §8.15)."""
+def test_additional_unsigned_from_header_does_not_pass() -> None:
+    """A mail client might display the unsigned From (RFC 6376 §8.15)."""
     content = signed(MESSAGE, rsa_key())
     for added in (b"From: ceo@example.com\r\n", b"FROM : ceo@example.com\r\n"):
-        assert checked(added + content).signatures[0].reason == "the message has an additional, unsigned From header"
-        assert words(added + content) == ["policy"]
-    # Signed once too often, it cannot be added unseen.
+        assert (
+            verify_message(added + content).signatures[0].reason
+            == "the message has an additional, unsigned From header"
+        )
+        assert dkim_results(added + content) == ["policy"]
+    # With From oversigned, adding another breaks the signature.
     oversigned = signed(MESSAGE, rsa_key(), {"h": "from:from:to"})
-    assert words(oversigned) == ["pass"]
-    assert words(b"From: ceo@example.com\r\n" + oversigned) == ["fail"]
-    # Both signed: what is wrong with that is for DMARC.
-    assert words(signed(b"From: x@example.com\r\n" + MESSAGE, rsa_key(), {"h": "from:from"})) == ["pass"]
+    assert dkim_results(oversigned) == ["pass"]
+    assert dkim_results(b"From: ceo@example.com\r\n" + oversigned) == ["fail"]
+    # Both are signed; rejecting multiple From headers is DMARC's job.
+    assert dkim_results(signed(b"From: x@example.com\r\n" + MESSAGE, rsa_key(), {"h": "from:from"})) == ["pass"]
 
 
-def test_from_must_be_signed() -> None:
-    """A signature that does not say who wrote is none (RFC 6376 §5.4)."""
-    assert judged({"h": "to:subject"}) == ("permerror", "the From header is not signed (h=)")
+def test_signature_not_covering_from_is_permerror() -> None:
+    """See RFC 6376 §5.4."""
+    assert result_and_reason({"h": "to:subject"}) == ("permerror", "the From header is not signed (h=)")
 
 
-def test_fields_are_counted_from_the_bottom() -> None:
-    """A field added above the signed one of the same name does no harm, one below it does (RFC 6376 §5.4.2)."""
+def test_repeated_headers_are_selected_from_the_bottom() -> None:
+    """See RFC 6376 §5.4.2."""
     content = signed(MESSAGE, rsa_key(), {"h": "from:subject"})
-    assert words(b"Subject: spam\r\n" + content) == ["pass"]
-    assert words(content.replace(b"\r\n\r\n", b"\r\nSubject: spam\r\n\r\n", 1)) == ["fail"]
+    assert dkim_results(b"Subject: spam\r\n" + content) == ["pass"]
+    assert dkim_results(content.replace(b"\r\n\r\n", b"\r\nSubject: spam\r\n\r\n", 1)) == ["fail"]
 
 
 @pytest.mark.parametrize(
@@ -206,76 +204,70 @@ def test_fields_are_counted_from_the_bottom() -> None:
         ({"z": "From:a|To:b", "unknown": "x"}, "pass"),
     ],
 )
-def test_tags(tags: dict[str, str], word: str) -> None:
-    """Each tag is held to its form and meaning; what is wrong has a reason, and never passes."""
-    got, reason = judged({"bh": "?", "b": "?"} | tags)
+def test_signature_tags_are_validated(tags: dict[str, str], word: str) -> None:
+    got, reason = result_and_reason({"bh": "?", "b": "?"} | tags)
     assert got == word, reason
     assert bool(reason) is (word != "pass")
 
 
-def test_a_malformed_canonicalization() -> None:
-    """The helper cannot sign that; it is put in afterwards."""
-    assert words(signed(MESSAGE, rsa_key()).replace(b"relaxed/relaxed", b"relaxed/nowsp")) == ["neutral"]
+def test_unknown_canonicalization_is_neutral() -> None:
+    assert dkim_results(signed(MESSAGE, rsa_key()).replace(b"relaxed/relaxed", b"relaxed/nowsp")) == ["neutral"]
 
 
-def test_times() -> None:
-    """Signatures expire, and are not made in the future, an hour more or less (RFC 6376 §3.5)."""
+def test_expiry_and_timestamp_allow_one_hour_of_clock_skew() -> None:
+    """See RFC 6376 §3.5."""
 
     def at(**shift: Any) -> str:
         return str(int((NOW + timedelta(**shift)).timestamp()))
 
-    assert judged({"t": at(days=-9), "x": at(days=9)}) == ("pass", "")
-    assert judged({"x": at(hours=-2)}) == ("policy", "the signature has expired (x=)")
-    assert judged({"x": at(minutes=-59)}) == ("pass", "")
-    assert judged({"t": at(hours=2)}) == ("policy", "the signature timestamp is in the future (t=)")
-    assert judged({"t": at(minutes=59)}) == ("pass", "")
-    assert judged({"t": at(days=1), "x": at(days=1)})[0] == "neutral"
-    assert judged({"x": "9" * 12}) == ("pass", "")
+    assert result_and_reason({"t": at(days=-9), "x": at(days=9)}) == ("pass", "")
+    assert result_and_reason({"x": at(hours=-2)}) == ("policy", "the signature has expired (x=)")
+    assert result_and_reason({"x": at(minutes=-59)}) == ("pass", "")
+    assert result_and_reason({"t": at(hours=2)}) == ("policy", "the signature timestamp is in the future (t=)")
+    assert result_and_reason({"t": at(minutes=59)}) == ("pass", "")
+    assert result_and_reason({"t": at(days=1), "x": at(days=1)})[0] == "neutral"
+    assert result_and_reason({"x": "9" * 12}) == ("pass", "")
 
 
-def test_domains_beyond_ascii() -> None:
-    """U-labels are looked up, and told, as A-labels (RFC 8616 §5)."""
-    result = checked(signed(MESSAGE, rsa_key(), {"d": "mañana.example", "i": "josé@mañana.example"}))
+def test_internationalized_domain_is_converted_to_a_labels() -> None:
+    """See RFC 8616 §5."""
+    result = verify_message(signed(MESSAGE, rsa_key(), {"d": "mañana.example", "i": "josé@mañana.example"}))
     assert result.domains() == [("xn--maana-pta.example", "pass")]
     assert result.to_json()[0]["header.i"] == "josé@mañana.example"
 
 
-def test_beginnings_tell_signatures_apart() -> None:
-    """header.b is as long as it must be; two that are the same all through stay so (RFC 6008 §4)."""
+def test_header_b_prefix_is_long_enough_to_distinguish_signatures() -> None:
+    """See RFC 6008 §4."""
     values = ["AAAABBBBCC", "AAAABBBBDD", "EEEEEEEEEE", ""]
     zeros = [signed(MESSAGE, rsa_key(), {"b": value}).partition(b"\r\n")[0] for value in values[:3]]
-    items = checked(b"\r\n".join([*zeros, MESSAGE])).to_json()
+    items = verify_message(b"\r\n".join([*zeros, MESSAGE])).to_json()
     assert [item["header.b"] for item in items] == values[:3]
-    items = checked(b"\r\n".join([zeros[0], zeros[0], MESSAGE])).to_json()
+    items = verify_message(b"\r\n".join([zeros[0], zeros[0], MESSAGE])).to_json()
     assert [item["header.b"] for item in items] == ["AAAABBBB"] * 2
 
 
-def test_a_header_section_that_readers_see_differently() -> None:
-    """With a bare CR or LF in it, or beyond any size, nothing is believed."""
+def test_bare_cr_or_lf_or_oversized_headers_are_neutral() -> None:
     content = signed(MESSAGE, rsa_key())
     for added in (b"X: a\nFrom: ceo@example.com\r\n", b"X: a\rFrom: ceo@example.com\r\n"):
-        assert words(added + content) == ["neutral"]
+        assert dkim_results(added + content) == ["neutral"]
     long = b"X: " + b"x" * MAX_HEADER_BYTES
-    assert words(content.replace(b"\r\n\r\n", b"\r\n" + long + b"\r\n\r\n", 1)) == ["neutral"]
+    assert dkim_results(content.replace(b"\r\n\r\n", b"\r\n" + long + b"\r\n\r\n", 1)) == ["neutral"]
 
 
-def test_bare_line_ends_in_the_body_are_octets() -> None:
-    """They are signed as they are."""
+def test_bare_line_endings_in_body_are_not_normalized() -> None:
     content = signed(MESSAGE + b"a\nb\rc\r\n", rsa_key())
-    assert words(content) == ["pass"]
-    assert words(content.replace(b"a\nb", b"a\r\nb")) == ["fail"]
+    assert dkim_results(content) == ["pass"]
+    assert dkim_results(content.replace(b"a\nb", b"a\r\nb")) == ["fail"]
 
 
 @pytest.mark.parametrize("end", [b"", b"\r\n", b"\r\n\r\n", b"\r\n\r\n\r\n"])
-def test_a_message_without_a_body(end: bytes) -> None:
-    """It makes no difference how little of a body there is."""
+def test_empty_body_passes_with_any_number_of_trailing_crlfs(end: bytes) -> None:
     head = MESSAGE.partition(b"\r\n\r\n")[0]
     content = signed(head + b"\r\n\r\n", rsa_key())
-    assert words(content.removesuffix(b"\r\n\r\n") + end) == ["pass"]
+    assert dkim_results(content.removesuffix(b"\r\n\r\n") + end) == ["pass"]
 
 
-def test_a_large_body_is_hashed_in_a_thread() -> None:
-    """2 MB are hashed beside the loop, and the check after it asks and verifies only."""
+def test_large_body_is_hashed_in_a_thread() -> None:
     content = signed(MESSAGE + b"All work and  no play\tmakes Jack a dull boy. \r\n" * 42_000, rsa_key())
     assert is_large(content)
     assert not is_large(MESSAGE)
@@ -287,22 +279,21 @@ def test_a_large_body_is_hashed_in_a_thread() -> None:
         return result
 
     assert asyncio.run(in_a_thread()).domains() == [("example.com", "pass")]
-    assert words(content + b"x\r\n") == ["fail"]
+    assert dkim_results(content + b"x\r\n") == ["fail"]
 
 
-def test_many_signatures_are_not_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of 10,000 the first eight are read, the body is hashed once, and the rest is counted."""
+def test_signatures_beyond_limit_are_not_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
     hashed, read = [], []
     hashes, tags = SignedMessage.hash_bodies, own.parse_tags
     monkeypatch.setattr(SignedMessage, "hash_bodies", lambda *given: hashed.append(1) or hashes(*given))
-    monkeypatch.setattr(own, "parse_tags", lambda octets: read.append(1) or tags(octets))
+    monkeypatch.setattr(own, "parse_tags", lambda raw: read.append(1) or tags(raw))
     one = b"DKIM-Signature: v=1\r\n"
     content = one * 4 + signed(MESSAGE, rsa_key()).partition(b"\r\n")[0] + b"\r\n" + one * 9_995 + MESSAGE
-    asked: list[DnsQuery] = []
-    result = checked(content, asked)
+    queries: list[DnsQuery] = []
+    result = verify_message(content, queries)
     assert [item["dkim"] for item in result.to_json()] == [*["neutral"] * 4, "pass", *["neutral"] * 3, "policy"]
     assert result.to_json()[-1]["reason"] == f"{10_000 - MAX_SIGNATURES} more signatures were not checked"
-    assert (len(read), len(hashed), len(asked)) == (MAX_SIGNATURES, 1, 1)
+    assert (len(read), len(hashed), len(queries)) == (MAX_SIGNATURES, 1, 1)
 
 
 @pytest.mark.parametrize(
@@ -310,9 +301,8 @@ def test_many_signatures_are_not_looked_at(monkeypatch: pytest.MonkeyPatch) -> N
     [b";" * 200_000, b"a=" + b" " * 200_000, b"h=" + b"from:" * 40_000, b"b=" + b"=" * 200_000, b"\r\n " * 80_000,
      b"v=1;" * 50_000, b"i=" + b"=41" * 60_000, b"=" * 200_000],
 )  # fmt: skip
-def test_huge_tags_are_not_read(junk: bytes) -> None:
-    """A field beyond the limit is malformed, whatever it is made of."""
-    (item,) = checked(b"DKIM-Signature: " + junk + b"\r\n" + MESSAGE).to_json()
+def test_oversized_signature_header_is_malformed(junk: bytes) -> None:
+    (item,) = verify_message(b"DKIM-Signature: " + junk + b"\r\n" + MESSAGE).to_json()
     assert (item["dkim"], item["reason"]) == ("neutral", "malformed signature: the tag list exceeds 16384 bytes")
 
 
@@ -326,9 +316,8 @@ LINES = st.lists(
 
 
 @given(LINES)
-def test_any_octets_come_to_words(content: bytes) -> None:
-    """Whatever a message is, every signature gets a word, none passes, and JSON and field can be made."""
-    result = checked(content)
+def test_arbitrary_bytes_yield_results_but_never_pass(content: bytes) -> None:
+    result = verify_message(content)
     assert all(item["dkim"] not in ("pass", "temperror") for item in result.to_json())
     assert len(result.verdicts()) == len(result.to_json()) <= MAX_SIGNATURES + 1
 
@@ -346,10 +335,9 @@ CANONICAL = st.sampled_from([b"simple", b"relaxed"])
 @given(
     FIELDS, TEXT.map(b"".join), CANONICAL, CANONICAL, st.integers(0, 400), st.sampled_from([b"", b" ", b"a", b"\r\n"])
 )
-def test_dkimpy_agrees(
+def test_verification_agrees_with_dkimpy_on_mutated_messages(
     fields: list[tuple[bytes, bytes]], body: bytes, header: bytes, of_body: bytes, place: int, put: bytes
 ) -> None:
-    """What dkimpy signed passes; changed anywhere, it passes here exactly where it passes there."""
     folded = [name + b": " + value.replace(b"\r\n", b"\r\n ").rstrip() for name, value in fields]
     content = b"\r\n".join([*folded, b"From: alice@example.com", b"", body.rstrip(b" \t\r\n") + b"\r\n"])
     names = [b"from", b"subject", b"subject", b"to", b"x-a"]
@@ -362,14 +350,14 @@ def test_dkimpy_agrees(
         include_headers=names,
     )
     zones = {"s1._domainkey.example.com": {"TXT": [record(rsa_key(1024))]}}
-    content, now = text + content, datetime.now(UTC)  # dkimpy signs and verifies by the real clock
-    assert checked(content, zones=zones, now=now).domains() == [("example.com", "pass")]
+    content, now = text + content, datetime.now(UTC)  # dkimpy uses the real clock
+    assert verify_message(content, zones=zones, now=now).domains() == [("example.com", "pass")]
     at = min(len(text) + place, len(content) - 2)
-    at -= content[at - 1 : at + 1] == b"\r\n"  # dkimpy takes a bare LF for a line end
+    at -= content[at - 1 : at + 1] == b"\r\n"  # dkimpy treats a bare LF as a line ending
     changed = content[:at] + put + content[at:]
-    ours = checked(changed, zones=zones, now=now).domains() == [("example.com", "pass")]
+    ours = verify_message(changed, zones=zones, now=now).domains() == [("example.com", "pass")]
     try:
         theirs = dkim.verify(changed, dnsfunc=lambda name, timeout=5: record(rsa_key(1024)).encode())
-    except dkim.MessageFormatError:  # a line that is no field, which is passed over here
+    except dkim.MessageFormatError:  # a line that is not a header, which mtaq skips
         return
     assert ours is theirs

@@ -1,4 +1,4 @@
-"""Which octets are signed; dkimpy says the same."""
+"""DKIM canonicalization, compared with dkimpy."""
 
 from __future__ import annotations
 
@@ -48,23 +48,20 @@ def canonical(body: bytes, relaxed: bool) -> bytes:
         (b"a \r b \n\r\n", b"a \r b \n\r\n", b"a \r b \n\r\n"),
     ],
 )
-def test_bodies(body: bytes, simple: bytes, relaxed: bytes) -> None:
-    """Empty lines at the end do not count, blanks only when simple; a bare CR or LF is an octet like others."""
+def test_simple_and_relaxed_body_canonicalization(body: bytes, simple: bytes, relaxed: bytes) -> None:
     assert canonical(body, relaxed=False) == simple
     assert canonical(body, relaxed=True) == relaxed
 
 
 @given(BODIES)
-def test_dkimpy_has_the_same_bodies(body: bytes) -> None:
-    """Any body comes out as dkimpy has it; a last line without CRLF gets one before, as the RFC reads."""
+def test_body_canonicalization_matches_dkimpy(body: bytes) -> None:
     whole_lines = body if body.endswith(b"\r\n") or not body else body + b"\r\n"
     assert canonical(body, relaxed=True) == dkim.canonicalization.Relaxed.canonicalize_body(whole_lines)
     assert canonical(body, relaxed=False) == dkim.canonicalization.Simple.canonicalize_body(whole_lines)
 
 
 @given(BODIES, st.integers(2, 9), st.booleans())
-def test_pieces_change_nothing(body: bytes, piece_bytes: int, relaxed: bool) -> None:
-    """However a body is cut into pieces, the canonical one is the same."""
+def test_canonical_body_is_independent_of_chunk_size(body: bytes, piece_bytes: int, relaxed: bool) -> None:
     whole = canonical(body, relaxed)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(dkim_canonical, "_CHUNK_BYTES", piece_bytes)
@@ -72,8 +69,7 @@ def test_pieces_change_nothing(body: bytes, piece_bytes: int, relaxed: bool) -> 
 
 
 @given(BODIES, st.lists(st.integers(1, 9), max_size=9), st.booleans())
-def test_blocks_that_follow_are_part_of_the_body(body: bytes, sizes: list[int], relaxed: bool) -> None:
-    """What comes from the message store is hashed as if all of it were there."""
+def test_streamed_body_has_same_hash_as_whole_body(body: bytes, sizes: list[int], relaxed: bool) -> None:
     blocks, start = [], 0
     for size in sizes:
         blocks.append(body[start : start + size])
@@ -84,17 +80,15 @@ def test_blocks_that_follow_are_part_of_the_body(body: bytes, sizes: list[int], 
 
 
 @given(BODIES, st.booleans(), st.sets(st.integers(0, 70), max_size=4))
-def test_hashes_are_of_the_canonical_body(body: bytes, relaxed: bool, lengths: set[int]) -> None:
-    """The whole and each beginning that exists are hashed in one pass."""
-    octets = canonical(body, relaxed)
+def test_full_and_prefix_hashes_cover_canonical_body(body: bytes, relaxed: bool, lengths: set[int]) -> None:
+    raw = canonical(body, relaxed)
     hashes = compute_body_hashes(b"x" + body, 1, relaxed=relaxed, lengths=lengths)
-    assert hashes.size_bytes == len(octets)
-    assert hashes.full == hashlib.sha256(octets).digest()
-    assert hashes.prefixes == {n: hashlib.sha256(octets[:n]).digest() for n in lengths if n <= len(octets)}
+    assert hashes.size_bytes == len(raw)
+    assert hashes.full == hashlib.sha256(raw).digest()
+    assert hashes.prefixes == {n: hashlib.sha256(raw[:n]).digest() for n in lengths if n <= len(raw)}
 
 
-def test_fields_are_found_as_they_stand() -> None:
-    """Folds and blanks stay; lines that are no field are passed over, and do not become part of one."""
+def test_raw_header_parser_keeps_whitespace_and_skips_invalid_lines() -> None:
     section = b"From jqd@x Thu Jan 1 12:22:54\r\nFROM : a\r\n\tb\r\nnonsense\r\n more\r\nX-Y:\r\n: no name\r\nTo:c"
     assert parse_raw_fields(section) == [
         RawField(b"from", b"FROM : a\r\n\tb"),
@@ -105,7 +99,7 @@ def test_fields_are_found_as_they_stand() -> None:
 
 
 @pytest.mark.parametrize(
-    ("octets", "relaxed"),
+    ("raw", "relaxed"),
     [
         (b"A: X", b"a:X"),
         (b"B : Y\t\r\n\tZ  ", b"b:Y Z"),  # RFC 6376 §3.4.5
@@ -114,19 +108,17 @@ def test_fields_are_found_as_they_stand() -> None:
         (b"x:a\x0bb \x0c c", b"x:a\x0bb \x0c c"),
     ],
 )
-def test_fields_when_relaxed(octets: bytes, relaxed: bytes) -> None:
-    """Names in lower case, one line, runs of blanks one space, none at the ends; simple changes nothing."""
-    (field,) = parse_raw_fields(octets)
+def test_simple_and_relaxed_header_canonicalization(raw: bytes, relaxed: bytes) -> None:
+    (field,) = parse_raw_fields(raw)
     assert canonicalize_field(field, relaxed=True) == relaxed
-    assert canonicalize_field(field, relaxed=False) == octets
-    name, value = octets.split(b":", 1)
+    assert canonicalize_field(field, relaxed=False) == raw
+    name, value = raw.split(b":", 1)
     assert dkim.canonicalization.Relaxed.canonicalize_headers([(name, value)]) == [
         (name.lower().rstrip(), relaxed.split(b":", 1)[1] + b"\r\n")
     ]
 
 
-def test_fields_are_selected_from_the_bottom() -> None:
-    """A name that stands twice means the last two fields; one too often, or a missing one, means none."""
+def test_signed_headers_are_selected_from_the_bottom() -> None:
     fields = parse_raw_fields(b"A: 1\r\nB: 2\r\nA: 3\r\nA: 4")
 
     def values(*names: bytes, own: int | None = None) -> list[bytes]:
@@ -140,20 +132,21 @@ def test_fields_are_selected_from_the_bottom() -> None:
     ("text", "meant"),
     [("simple", "simple/simple"), ("relaxed", "relaxed/simple"), ("relaxed/relaxed", "relaxed/relaxed")],
 )
-def test_canonicalizations(text: str, meant: str) -> None:
-    """The body is simple unless it is said."""
+def test_body_canonicalization_defaults_to_simple(text: str, meant: str) -> None:
     assert str(parse_canonicalization(text)) == meant
 
 
 @pytest.mark.parametrize("text", ["", "nofws", "relaxed/", "relaxed/simple/simple", "Relaxed"])
-def test_other_canonicalizations_are_refused(text: str) -> None:
-    """There are two, in lower case."""
+def test_unknown_canonicalization_is_rejected(text: str) -> None:
     with pytest.raises(TagError):
         parse_canonicalization(text)
 
 
-def calls(work: Callable[[], Any]) -> int:
-    """Return how many functions *work* calls, those of C included: each is linear in the piece that it is given."""
+def count_calls(work: Callable[[], Any]) -> int:
+    """Count the function calls, including C functions, that *work* makes.
+
+    Each call is linear in the size of its chunk.
+    """
     count = 0
 
     def note(frame: Any, event: str, argument: Any) -> None:
@@ -171,10 +164,9 @@ def calls(work: Callable[[], Any]) -> int:
 
 @pytest.mark.parametrize("line", [b" ", b"\t", b"\r\n", b" \r\n", b" \t\r", b"a ", b"\r\r\n\n", b"a" * 70 + b"\r\n"])
 @pytest.mark.parametrize("relaxed", [True, False])
-def test_work_grows_with_the_body_alone(line: bytes, relaxed: bool) -> None:
-    """Twice the body is twice the work, whatever it is made of."""
+def test_body_hashing_cost_is_linear(line: bytes, relaxed: bool) -> None:
     some = line * (2**20 // len(line))
-    once = calls(lambda: compute_body_hashes(some, 0, relaxed=relaxed, lengths=(1, 1_000_000)))
-    twice = calls(lambda: compute_body_hashes(some * 2, 0, relaxed=relaxed, lengths=(1, 1_000_000)))
+    once = count_calls(lambda: compute_body_hashes(some, 0, relaxed=relaxed, lengths=(1, 1_000_000)))
+    twice = count_calls(lambda: compute_body_hashes(some * 2, 0, relaxed=relaxed, lengths=(1, 1_000_000)))
     assert twice <= 2 * once + 20
     assert once < 2_000

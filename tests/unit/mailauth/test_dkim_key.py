@@ -1,4 +1,4 @@
-"""Key records: whose they are, what they are for, and which are too weak."""
+"""Parsing and validation of DKIM public key records."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ DIGEST = b"d" * 32
 
 
 def answer(*texts: str) -> DnsAnswer:
-    """Return an answer whose strings have 255 octets at most, as they come."""
-    octets = [text.encode() for text in texts]
-    return DnsAnswer(DnsStatus.RECORDS, tuple(tuple(t[at : at + 255] for at in range(0, len(t), 255)) for t in octets))
+    """Return a TXT answer split into strings of at most 255 bytes."""
+    raw = [text.encode() for text in texts]
+    return DnsAnswer(DnsStatus.RECORDS, tuple(tuple(t[at : at + 255] for at in range(0, len(t), 255)) for t in raw))
 
 
 def problem(text: str, algorithm: str = "rsa-sha256") -> tuple[str, str]:
@@ -33,13 +33,15 @@ def problem(text: str, algorithm: str = "rsa-sha256") -> tuple[str, str]:
 
 
 def der(bits: int, *, exponent: int = 65_537, private: bool = False) -> str:
-    """Return a key in base64 that only OpenSSL makes."""
+    """Generate a base64 key with OpenSSL, for parameters that `cryptography` does not allow."""
     options = ["-algorithm", "RSA", "-pkeyopt", f"rsa_keygen_bits:{bits}", "-pkeyopt", f"rsa_keygen_pubexp:{exponent}"]
-    made = subprocess.run(["openssl", "genpkey", *options, "-outform", "DER"], capture_output=True, check=True).stdout
+    generated = subprocess.run(
+        ["openssl", "genpkey", *options, "-outform", "DER"], capture_output=True, check=True
+    ).stdout
     if not private:
         turn = ["openssl", "pkey", "-inform", "DER", "-pubout", "-outform", "DER"]
-        made = subprocess.run(turn, input=made, capture_output=True, check=True).stdout
-    return base64.b64encode(made).decode()
+        generated = subprocess.run(turn, input=generated, capture_output=True, check=True).stdout
+    return base64.b64encode(generated).decode()
 
 
 @pytest.mark.parametrize(
@@ -52,16 +54,16 @@ def der(bits: int, *, exponent: int = 65_537, private: bool = False) -> str:
     ],
     ids=count(),
 )
-def test_a_key_is_read(text: str) -> None:
-    """What is missing has a default, blanks in the key and unknown tags do not count (RFC 6376 §3.6.1)."""
+def test_rsa_key_record_is_parsed(text: str) -> None:
+    """Missing tags have defaults; whitespace and unknown tags are ignored (RFC 6376 §3.6.1)."""
     (key,) = parse_keys(answer(text), "rsa-sha256")
     assert key.verifies(base64.b64decode(sign(rsa_key(), DIGEST)), DIGEST)
     assert not key.verifies(b"x" * 256, DIGEST)
     assert not key.verifies(b"", DIGEST)
 
 
-def test_an_ed25519_key_is_read() -> None:
-    """32 octets without any wrapping (RFC 8463 §4)."""
+def test_ed25519_key_record_is_parsed() -> None:
+    """See RFC 8463 §4."""
     (key,) = parse_keys(answer(record(ed25519_key())), "ed25519-sha256")
     assert key.verifies(base64.b64decode(sign(ed25519_key(), DIGEST)), DIGEST)
     assert not key.verifies(b"x" * 64, DIGEST)
@@ -88,14 +90,12 @@ def test_an_ed25519_key_is_read() -> None:
     ],
     ids=count(),
 )
-def test_an_unfit_key_is_a_permerror(text: str, reason: str) -> None:
-    """A revoked key, one that is for something else, and what is no key, are errors of their owner."""
+def test_revoked_or_unusable_key_is_permerror(text: str, reason: str) -> None:
     assert problem(text) == ("permerror", reason)
 
 
 @pytest.mark.peers("openssl")
-def test_a_key_of_another_kind_is_refused() -> None:
-    """The record may say rsa and hold an Ed25519 or private key, or the other way round."""
+def test_key_of_wrong_type_is_permerror() -> None:
     spki = "MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE="  # Ed25519, RFC 8410 §10.1
     assert problem(f"p={spki}") == ("permerror", "the key type does not match the signature algorithm")
     assert problem(f"p={der(1024, private=True)}") == ("permerror", "malformed public key")
@@ -105,26 +105,25 @@ def test_a_key_of_another_kind_is_refused() -> None:
 
 @pytest.mark.peers("openssl")
 @pytest.mark.parametrize("bits", [512, 768])
-def test_short_keys_are_refused(bits: int) -> None:
-    """RFC 8301 §3.2: a key with less than 1024 bits vouches for nothing."""
+def test_rsa_key_under_1024_bits_is_rejected(bits: int) -> None:
+    """See RFC 8301 §3.2."""
     assert problem(f"p={der(bits)}") == ("policy", f"the key is too short: {bits} bits (RFC 8301 requires 1024)")
 
 
 @pytest.mark.peers("openssl")
-def test_costly_keys_are_refused() -> None:
-    """Keys with which one verification would take long are not used."""
+def test_oversized_modulus_or_exponent_is_rejected() -> None:
+    """Such keys would make verification slow."""
     assert problem(f"p={der(1024, exponent=2**64 + 13)}")[0] == "permerror"
     assert problem(record(rsa_key(4104)))[0] == "permerror"
 
 
-def test_the_range_of_keys_is_used() -> None:
-    """RFC 8301 §3.2: 1024 to 4096 bits must be verified."""
+def test_rsa_keys_of_1024_to_4096_bits_are_accepted() -> None:
+    """See RFC 8301 §3.2."""
     for bits in (1024, 4096):
         assert parse_key_record(record(rsa_key(bits)).encode(), "rsa-sha256")
 
 
-def test_what_dns_says() -> None:
-    """No name and no record is a permerror, no answer a temperror."""
+def test_missing_record_is_permerror_and_dns_failure_is_temperror() -> None:
     for found, word in (
         (DnsStatus.NO_NAME, "permerror"),
         (DnsStatus.NO_DATA, "permerror"),
@@ -135,8 +134,8 @@ def test_what_dns_says() -> None:
         assert caught.value.result == word
 
 
-def test_of_several_records_those_that_fit_are_used() -> None:
-    """Other texts at the name, and a key for another algorithm, do no harm (RFC 6376 §3.6.2.2)."""
+def test_unrelated_txt_records_and_other_key_types_are_skipped() -> None:
+    """See RFC 6376 §3.6.2.2."""
     several = answer("v=spf1 -all", record(ed25519_key()), RSA, record(rsa_key(1024)))
     assert len(parse_keys(several, "rsa-sha256")) == 2
     assert len(parse_keys(several, "ed25519-sha256")) == 1
@@ -144,8 +143,7 @@ def test_of_several_records_those_that_fit_are_used() -> None:
     verify_signature(named, several, base64.b64decode(sign(rsa_key(1024), DIGEST)), DIGEST)
 
 
-def test_flags() -> None:
-    """t=s is for its own domain only; t=y is told when nothing matches."""
+def test_strict_flag_rejects_subdomains_and_testing_flag_is_reported() -> None:
     named = SignatureId("example.com", "s1", algorithm="rsa-sha256")
     value = base64.b64decode(sign(rsa_key(), DIGEST))
     strict, testing = answer(record(rsa_key(), "t=s;")), answer(record(rsa_key(), "t=y:s;"))
@@ -159,11 +157,10 @@ def test_flags() -> None:
 
 
 @given(st.binary(max_size=300), st.sampled_from(["rsa-sha256", "ed25519-sha256"]))
-def test_any_octets_are_read_or_refused(octets: bytes, algorithm: str) -> None:
-    """Whatever somebody publishes as a key, nothing but Unusable is raised."""
-    for published in (octets, b"p=" + base64.b64encode(octets), b"k=ed25519; p=" + base64.b64encode(octets)):
+def test_arbitrary_record_parses_or_raises_verification_error(raw: bytes, algorithm: str) -> None:
+    for published in (raw, b"p=" + base64.b64encode(raw), b"k=ed25519; p=" + base64.b64encode(raw)):
         try:
             key = parse_key_record(published, algorithm)
         except VerificationError:
             continue
-        assert not key.verifies(octets, DIGEST)
+        assert not key.verifies(raw, DIGEST)

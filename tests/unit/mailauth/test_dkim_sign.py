@@ -1,4 +1,4 @@
-"""DKIM signatures of ours, judged by our verifier and by dkimpy."""
+"""DKIM signing, verified by mtaq and by dkimpy."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def signed(content: bytes, *signers: Signer) -> bytes:
     return b"".join([*build_signatures(SignedMessage(content), signers or (rsa_signer(),), now=NOW), content])
 
 
-def words(content: bytes, now: datetime = NOW) -> list[str]:
+def dkim_results(content: bytes, now: datetime = NOW) -> list[str]:
     result = driven(check_dkim(find_signatures(SignedMessage(content)), now=now), ZONES)
     return [item["dkim"] for item in result.to_json()]
 
@@ -61,36 +61,38 @@ def names(content: bytes) -> list[str]:
 
 @pytest.mark.parametrize("canonicalization", ["simple/simple", "simple/relaxed", "relaxed/simple", "relaxed/relaxed"])
 @pytest.mark.parametrize("make", [rsa_signer, ed25519_signer])
-def test_what_is_signed_verifies(canonicalization: str, make: Any) -> None:
-    """Both kinds of keys, with every canonicalisation, here and in another implementation."""
+def test_signature_verifies_in_mtaq_and_dkimpy(canonicalization: str, make: Any) -> None:
     content = signed(MESSAGE, make(canonicalization=parse_canonicalization(canonicalization)))
-    assert words(content) == ["pass"]
+    assert dkim_results(content) == ["pass"]
     assert accepted_by_dkimpy(content)
 
 
-def test_several_signatures() -> None:
-    """Each stands by itself, the first one topmost; one of another kind beside them changes nothing."""
+def test_multiple_signatures_verify_independently() -> None:
     content = signed(MESSAGE, ed25519_signer(), rsa_signer())
-    assert words(content) == ["pass", "pass"]
+    assert dkim_results(content) == ["pass", "pass"]
     assert [accepted_by_dkimpy(content, index) for index in (0, 1)] == [True, True]
     assert tags(content)["a"] == "ed25519-sha256"
 
 
-def test_what_a_signature_says() -> None:
-    """Who, when and what, in A-labels, in lines of 78 characters (RFC 6376 §3.5)."""
+def test_signature_has_expected_tags_and_is_folded() -> None:
+    """See RFC 6376 §3.5."""
     content = signed(MESSAGE, rsa_signer(lifetime=timedelta(days=7)))
-    said = tags(content)
-    assert (said["v"], said["a"], said["c"], said["d"], said["s"]) == (
+    dkim_tags = tags(content)
+    assert (dkim_tags["v"], dkim_tags["a"], dkim_tags["c"], dkim_tags["d"], dkim_tags["s"]) == (
         "1", "rsa-sha256", "relaxed/relaxed", "example.com", "s1",
     )  # fmt: skip
-    assert (said["i"], int(said["t"]), int(said["x"])) == ("@example.com", NOW.timestamp(), NOW.timestamp() + 604_800)
+    assert (dkim_tags["i"], int(dkim_tags["t"]), int(dkim_tags["x"])) == (
+        "@example.com",
+        NOW.timestamp(),
+        NOW.timestamp() + 604_800,
+    )
     field = content.removesuffix(MESSAGE)
     assert max(map(len, field.split(b"\r\n"))) <= 78
     assert field.endswith(b"\r\n")
 
 
-def test_fields_that_are_signed() -> None:
-    """Those of RFC 6376 §5.4.1 and of the signer that are there, each as often; From once more than that."""
+def test_recommended_and_configured_headers_are_signed() -> None:
+    """See RFC 6376 §5.4.1."""
     more = (
         b"Received: from x\r\nReturn-Path: <x@y>\r\nList-Unsubscribe-Post: List-Unsubscribe=One-Click\r\n"
         b"Feedback-ID: 1\r\nX-Other: 2\r\nCc: a@b.test\r\nCc: c@d.test\r\n"
@@ -99,7 +101,7 @@ def test_fields_that_are_signed() -> None:
     assert names(content) == [
         "from", "from", "subject", "to", "cc", "cc", "list-unsubscribe-post", "feedback-id",
     ]  # fmt: skip
-    assert words(content) == ["pass"]
+    assert dkim_results(content) == ["pass"]
 
 
 @pytest.mark.parametrize(
@@ -109,31 +111,28 @@ def test_fields_that_are_signed() -> None:
         (frozenset({b"from", b"reply-to"}), ["from", "from", "reply-to", "subject", "to"]),
     ],
 )
-def test_oversigning(oversigned: frozenset[bytes] | None, expected: list[str]) -> None:
-    """A field that is signed once more than it is there cannot be added, even one that is not there at all."""
+def test_adding_an_oversigned_header_breaks_signature(oversigned: frozenset[bytes] | None, expected: list[str]) -> None:
     content = signed(MESSAGE, rsa_signer(oversigned=oversigned))
     assert names(content) == expected
     added = expected[2] if oversigned else "subject"
-    assert words(f"{added}: x\r\n".encode() + content) == ["fail"]
+    assert dkim_results(f"{added}: x\r\n".encode() + content) == ["fail"]
 
 
-def test_a_second_from_cannot_be_added() -> None:
-    """The signature does not verify with a From above the one that was signed (RFC 6376 §8.15)."""
-    assert words(b"From: Bank <bank@example.net>\r\n" + signed(MESSAGE)) == ["fail"]
+def test_adding_a_from_header_breaks_signature() -> None:
+    """See RFC 6376 §8.15."""
+    assert dkim_results(b"From: Bank <bank@example.net>\r\n" + signed(MESSAGE)) == ["fail"]
 
 
-def test_several_from_fields() -> None:
-    """All of them are signed; nobody adds another one."""
+def test_all_from_headers_are_signed_and_oversigned() -> None:
     content = signed(b"From: x@example.com\r\n" + MESSAGE)
     assert names(content)[:3] == ["from"] * 3
-    assert words(content) == ["pass"]
+    assert dkim_results(content) == ["pass"]
 
 
-def test_names_in_many_fields_stay_bounded() -> None:
-    """Of a name that stands a thousand times, some are signed, from the bottom, and the signature can be read."""
+def test_number_of_signed_repeats_of_a_header_is_capped() -> None:
     content = signed(b"To: a@b.test\r\n" * 1000 + MESSAGE)
     assert names(content).count("to") == MAX_FIELDS
-    assert words(content) == ["pass"]
+    assert dkim_results(content) == ["pass"]
 
 
 @pytest.mark.parametrize(
@@ -150,39 +149,38 @@ def test_names_in_many_fields_stay_bounded() -> None:
     ],
     ids=["no From", "nothing", "many From", "bare LF", "long"],
 )
-def test_what_cannot_be_signed(content: bytes, reason: str) -> None:
-    """A message whose signature nobody would accept is not signed."""
+def test_message_without_from_or_with_invalid_headers_is_not_signed(content: bytes, reason: str) -> None:
     with pytest.raises(CannotSign, match=reason):
         signed(content)
 
 
-def test_expiry() -> None:
-    """A moment, or a time from signing on; one that is over is no signature (RFC 6376 §3.5)."""
+def test_signature_expires_and_past_expiry_is_rejected() -> None:
+    """See RFC 6376 §3.5."""
     content = signed(MESSAGE, rsa_signer(expires_at=NOW + timedelta(hours=1)))
-    assert words(content) == ["pass"]
-    assert words(content, NOW + timedelta(days=1)) == ["policy"]
+    assert dkim_results(content) == ["pass"]
+    assert dkim_results(content, NOW + timedelta(days=1)) == ["policy"]
     with pytest.raises(CannotSign, match="expiry"):
         signed(MESSAGE, rsa_signer(expires_at=NOW))
 
 
-def test_eight_bit_content_and_names() -> None:
-    """Octets beyond ASCII are signed as they are; names of domains are written in A-labels (RFC 8616 §5)."""
+def test_signs_8bit_content_and_converts_domains_to_a_labels() -> None:
+    """See RFC 8616 §5."""
     content = "From: Zoë <zoë@mañana.example>\r\nSubject: é\r\n\r\nü\xff\r\n".encode("latin-1")
-    assert words(signed(content)) == ["pass"]
+    assert dkim_results(signed(content)) == ["pass"]
     assert normalize_signing_name("Mañana.example", "d=", 2) == "xn--maana-pta.example"
     with pytest.raises(CannotSign, match="d= is not a domain name"):
         normalize_signing_name("-", "d=", 2)
 
 
 @pytest.mark.parametrize("body", [b"", b"\r\n", b"x", b"x\r\n\r\n\r\n", b".\r\n", b"a  b \t\r\n", b"\0" * 70_000])
-def test_bodies(body: bytes) -> None:
-    """Whatever the body is, and when DATA adds the last line end."""
+def test_edge_case_bodies_verify(body: bytes) -> None:
+    """They also verify after SMTP DATA appends a missing final CRLF."""
     for canonicalization in ("simple/simple", "relaxed/relaxed"):
         content = signed(
             b"From: a@example.com\r\n\r\n" + body, rsa_signer(canonicalization=parse_canonicalization(canonicalization))
         )
-        assert words(content) == ["pass"]
-        assert content.endswith(b"\r\n") or words(content + b"\r\n") == ["pass"]
+        assert dkim_results(content) == ["pass"]
+        assert content.endswith(b"\r\n") or dkim_results(content + b"\r\n") == ["pass"]
 
 
 @given(
@@ -190,10 +188,9 @@ def test_bodies(body: bytes) -> None:
     st.binary(max_size=200),
 )
 def test_any_message_that_is_signed_verifies(parts: list[bytes], body: bytes) -> None:
-    """Signed, or refused; never a signature that fails here."""
     content = b"From: a@example.com\r\n" + b"".join(parts) + b"\r\n\r\n" + body
     try:
-        made = signed(content, ed25519_signer())
+        result = signed(content, ed25519_signer())
     except CannotSign:
         return
-    assert words(made) == ["pass"]
+    assert dkim_results(result) == ["pass"]

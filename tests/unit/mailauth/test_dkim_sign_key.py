@@ -1,4 +1,4 @@
-"""Private keys: which ones sign, and that none is told."""
+"""Loading DKIM private keys."""
 
 from __future__ import annotations
 
@@ -30,8 +30,7 @@ l0u+BmSZ227lglMwU3dusICPqeAVrVz5AiAjrRejTe3/dDlp9BRnNiY5hZ1z7YMk
 """
 
 
-def test_algorithms() -> None:
-    """RSA in both PEM forms, and Ed25519."""
+def test_loads_rsa_and_ed25519_pem_keys() -> None:
     assert signing_key(rsa_pem(1024)).algorithm == "rsa-sha256"
     assert load_key(private_pem(rsa_key(1024)).decode()).algorithm == "rsa-sha256"
     assert signing_key(ed25519_pem()).algorithm == "ed25519-sha256"
@@ -61,20 +60,18 @@ def elliptic() -> str:
     ],
     ids=["empty", "no key", "cut off", "long", "encrypted", "elliptic"],
 )
-def test_unusable_keys(pem: str, reason: str) -> None:
-    """What is no key for DKIM is refused, without a word of it."""
+def test_unusable_key_is_rejected_without_leaking_it(pem: str, reason: str) -> None:
     with pytest.raises(UnusableKey) as raised:
         load_key(pem)
     assert str(raised.value) == reason
     assert raised.value.__cause__ is None
 
 
-def test_short_keys() -> None:
-    """Keys that are broken are not used (RFC 8301 §3.2)."""
+def test_rsa_key_under_1024_bits_is_rejected() -> None:
+    """See RFC 8301 §3.2."""
     with pytest.raises(UnusableKey, match="512 bits; expected 1024 to 4096"):
         load_key(SHORT)
 
 
-def test_a_key_is_not_shown() -> None:
-    """Not in repr either."""
+def test_repr_does_not_contain_key() -> None:
     assert "Private" not in repr(signing_key(ed25519_pem()))

@@ -1,4 +1,4 @@
-"""DMARC from the From field to the disposition, with DNS from a dictionary."""
+"""DMARC evaluation, from the From header to the disposition, with fake DNS."""
 
 from __future__ import annotations
 
@@ -30,16 +30,16 @@ def check(
     *,
     spf: str | tuple[str, str] | None = None,
     dkim: Sequence[str | tuple[str, str]] = (),
-    asked: list[DnsQuery] | None = None,
+    queries: list[DnsQuery] | None = None,
 ) -> DmarcResult:
-    """Check a message from *sender*; identifiers given by name alone passed."""
+    """Check a message from *sender*. An identifier given as a bare domain counts as a pass."""
     content = sender if isinstance(sender, bytes) else f"From: {sender}\r\n\r\nbody\r\n".encode()
     steps = check_dmarc(
         content,
         spf=(spf, PASS) if isinstance(spf, str) else spf,
         dkim=[(name, PASS) if isinstance(name, str) else name for name in dkim],
     )
-    result = driven(steps, zones, asked)
+    result = driven(steps, zones, queries)
     assert isinstance(result, DmarcResult)
     return result
 
@@ -47,17 +47,16 @@ def check(
 REJECT = {"_dmarc.example.test": record("p=reject")}
 
 
-def test_pass_by_identity_takes_one_walk() -> None:
-    """An identifier that is the author domain itself is not walked for (RFC 9989 §4.10.2)."""
-    asked: list[DnsQuery] = []
-    result = check(REJECT, spf="example.test", dkim=["other.org"], asked=asked)
+def test_identifier_equal_to_author_domain_needs_no_extra_tree_walk() -> None:
+    """See RFC 9989 §4.10.2."""
+    queries: list[DnsQuery] = []
+    result = check(REJECT, spf="example.test", dkim=["other.org"], queries=queries)
     assert (result.result, result.spf_aligned, result.dkim_aligned) == ("pass", True, False)
     assert (result.policy, result.disposition) == ("reject", "none")
-    assert asked == [DnsQuery("_dmarc.example.test", "TXT"), DnsQuery("_dmarc.test", "TXT")]
+    assert queries == [DnsQuery("_dmarc.example.test", "TXT"), DnsQuery("_dmarc.test", "TXT")]
 
 
-def test_what_is_published() -> None:
-    """checks[] and Authentication-Results say the same."""
+def test_json_and_authentication_results_agree() -> None:
     result = check(REJECT, "a@news.example.test", spf="evil.test")
     reason = "not aligned: spf evil.test; policy from example.test"
     assert result.to_json() == [
@@ -74,8 +73,7 @@ def test_what_is_published() -> None:
     assert result.verdicts() == [Verdict("dmarc", "fail", reason, properties)]
 
 
-def test_without_record_there_is_no_dmarc() -> None:
-    """No record on the whole way: none, and nothing to be done."""
+def test_domain_without_record_is_none() -> None:
     result = check({}, spf="example.test")
     assert result.to_json() == [
         {
@@ -88,8 +86,8 @@ def test_without_record_there_is_no_dmarc() -> None:
     assert result.verdicts() == [Verdict("dmarc", "none", None, (("header.from", "example.test"),))]
 
 
-def test_walk_names() -> None:
-    """At most eight names are asked for; of long names labels are left out behind the first (RFC 9989 §4.10)."""
+def test_tree_walk_queries_at_most_eight_names() -> None:
+    """See RFC 9989 §4.10."""
     assert list_tree_walk_names("test") == ["test"]
     assert list_tree_walk_names("a.b.test") == ["a.b.test", "b.test", "test"]
     assert list_tree_walk_names("a.b.c.d.e.f.g.h.i.j.mail.example.com") == [
@@ -108,15 +106,15 @@ def test_walk_names() -> None:
         assert names[1].count(".") == min(labels - 2, 6)
 
 
-def test_of_records_above_the_one_with_fewest_labels_counts() -> None:
-    """The Organizational Domain is the top of the records found (RFC 9989 §4.10.2)."""
+def test_record_with_fewest_labels_is_organizational_domain() -> None:
+    """See RFC 9989 §4.10.2."""
     zones = {"_dmarc.b.example.test": record("p=none"), "_dmarc.example.test": record("p=reject")}
     result = check(zones, "a@a.b.example.test")
     assert (result.policy_domain, result.policy) == ("example.test", "reject")
 
 
-def test_several_records_are_none_and_the_walk_goes_on() -> None:
-    """Several records at the author domain are discarded like those of other names (RFC 9989 §4.10)."""
+def test_duplicate_records_are_discarded_and_tree_walk_continues() -> None:
+    """See RFC 9989 §4.10."""
     zones = {
         "_dmarc.mail.example.test": {"TXT": ["v=DMARC1; p=none", "v=DMARC1; p=quarantine"]},
         "_dmarc.example.test": record("p=reject"),
@@ -137,35 +135,30 @@ def test_several_records_are_none_and_the_walk_goes_on() -> None:
         ("r", "example.org", False),
     ],
 )
-def test_alignment(adkim: str, signer: str, aligned: bool) -> None:
-    """Relaxed needs the same Organizational Domain, strict the same domain; letter case does not count."""
+def test_relaxed_and_strict_dkim_alignment(adkim: str, signer: str, aligned: bool) -> None:
     result = check({"_dmarc.example.test": record("p=reject", f"adkim={adkim}")}, "a@mail.example.test", dkim=[signer])
     assert (result.dkim_aligned, result.result) == (aligned, "pass" if aligned else "fail")
 
 
-def test_spf_has_its_own_strictness() -> None:
-    """aspf is about SPF alone."""
+def test_aspf_applies_only_to_spf() -> None:
     zones = {"_dmarc.example.test": record("p=reject", "aspf=s")}
     assert check(zones, "a@mail.example.test", spf="example.test").result == "fail"
     assert check(zones, "a@mail.example.test", dkim=["example.test"]).result == "pass"
 
 
-def test_internationalized_domains_align() -> None:
-    """U-labels and A-labels of a domain are one domain."""
+def test_u_label_and_a_label_domains_align() -> None:
     zones = {"_dmarc.xn--bcher-kva.test": record("p=reject")}
     result = check(zones, "a@bücher.test", spf="Bücher.test")
     assert (result.domain, result.result) == ("xn--bcher-kva.test", "pass")
 
 
-def test_what_did_not_pass_is_no_identifier() -> None:
-    """Only a pass counts; an identifier that is no domain is passed over."""
+def test_only_passing_identifiers_can_align() -> None:
     words = ("none", "fail", "softfail", "neutral", "policy", "permerror")
     dkim = [("example.test", word) for word in words]
     assert check(REJECT, spf=("example.test", "softfail"), dkim=[*dkim, "not a domain"]).result == "fail"
 
 
-def test_psd_n_ends_the_walk() -> None:
-    """psd=n makes a domain an Organizational Domain below another."""
+def test_psd_n_marks_an_organizational_domain() -> None:
     zones = {"_dmarc.mail.example.test": record("p=quarantine", "psd=n"), "_dmarc.example.test": record("p=reject")}
     result = check(zones, "a@mail.example.test", dkim=["example.test"])
     assert (result.result, result.policy) == ("fail", "quarantine")
@@ -175,23 +168,21 @@ def test_psd_n_ends_the_walk() -> None:
 BANK = {"_dmarc.bank.test": record("p=reject", "sp=quarantine", "np=none", "psd=y"), "giant.bank.test": "NODATA"}
 
 
-def test_psd_y_puts_the_organizational_domain_one_below() -> None:
-    """Registrants below a public suffix are strangers to each other, and to the suffix."""
+def test_domains_below_psd_y_suffix_do_not_align_with_each_other() -> None:
     assert check(BANK, "a@giant.bank.test", dkim=["mega.bank.test"], spf="bank.test").result == "fail"
     assert check(BANK, "a@x.giant.bank.test", dkim=["y.giant.bank.test"]).result == "pass"
     result = check(BANK, "a@giant.bank.test")
     assert (result.policy_domain, result.policy) == ("bank.test", "quarantine")
 
 
-def test_psd_policy_is_not_for_who_has_one() -> None:
-    """Where the Organizational Domain has a record, that of the public suffix does not count (RFC 9989 §4.10.1)."""
+def test_organizational_domain_policy_overrides_public_suffix_policy() -> None:
+    """See RFC 9989 §4.10.1."""
     zones = BANK | {"_dmarc.giant.bank.test": record("p=none", "sp=reject")}
     result = check(zones, "a@mail.giant.bank.test")
     assert (result.policy_domain, result.policy) == ("giant.bank.test", "reject")
 
 
-def test_a_public_suffix_may_send_itself() -> None:
-    """A suffix is its own Organizational Domain; the names below it are not aligned with it."""
+def test_public_suffix_is_its_own_organizational_domain() -> None:
     result = check(BANK, "a@bank.test", dkim=["giant.bank.test"])
     assert (result.result, result.policy) == ("fail", "reject")
 
@@ -208,30 +199,28 @@ NP = {"_dmarc.example.test": record("p=quarantine", "sp=none", "np=reject")}
         ({"CNAME": ["nowhere.test"]}, "none"),
     ],
 )
-def test_np_is_for_names_that_do_not_exist(entry: Any, policy: str) -> None:
-    """No data is existence, and so is an alias that leads nowhere (RFC 9989 §3.2.13)."""
+def test_np_policy_applies_only_to_nxdomain(entry: Any, policy: str) -> None:
+    """See RFC 9989 §3.2.13."""
     assert check(NP | {"x.example.test": entry}, "a@x.example.test").policy == policy
 
 
-def test_existence_is_asked_for_where_it_matters() -> None:
-    """Neither the domain of the record nor a record without np has anybody ask whether a name exists."""
-    asked: list[DnsQuery] = []
-    assert check(NP, asked=asked).policy == "quarantine"
-    assert check(REJECT, "a@x.example.test", asked=asked).policy == "reject"
-    assert {question.record_type for question in asked} == {"TXT"}
+def test_domain_existence_is_queried_only_if_np_could_apply() -> None:
+    queries: list[DnsQuery] = []
+    assert check(NP, queries=queries).policy == "quarantine"
+    assert check(REJECT, "a@x.example.test", queries=queries).policy == "reject"
+    assert {query.record_type for query in queries} == {"TXT"}
 
 
 @pytest.mark.parametrize(
     ("policy", "disposition"), [("reject", "quarantine"), ("quarantine", "none"), ("none", "none")]
 )
-def test_test_mode_takes_one_step_off(policy: str, disposition: str) -> None:
-    """With t=y a failing message gets the next milder disposition, and policy says what is published."""
+def test_testing_flag_lowers_disposition_by_one_level(policy: str, disposition: str) -> None:
     result = check({"_dmarc.example.test": record(f"p={policy}", "t=y")})
     assert (result.result, result.policy, result.disposition) == ("fail", policy, disposition)
 
 
-def test_a_record_without_policy_is_no_dmarc() -> None:
-    """It is not passed over for that of a domain above (RFC 9989 §4.10.1)."""
+def test_record_without_policy_is_none_despite_parent_policy() -> None:
+    """See RFC 9989 §4.10.1."""
     zones = {"_dmarc.mail.example.test": record("adkim=s")} | REJECT
     result = check(zones, "a@mail.example.test", spf="mail.example.test")
     assert (result.result, result.disposition, result.policy) == ("none", "none", None)
@@ -245,27 +234,27 @@ def test_a_record_without_policy_is_no_dmarc() -> None:
         ("_dmarc.test", "a@example.test", "example.test", "pass"),
         ("_dmarc.test", "a@example.test", "mail.example.test", "temperror"),
         ("_dmarc.test", "a@example.test", "evil.org", "fail"),
-        ("_dmarc.test", "a@mail.example.test", "evil.org", "temperror"),  # a record of test would be the one to apply
+        ("_dmarc.test", "a@mail.example.test", "evil.org", "temperror"),  # a record at the TLD would apply
         ("_dmarc.mail.example.test", "a@example.test", "mail.example.test", "temperror"),
         ("_dmarc.mail.evil.test", "a@example.test", "mail.evil.test", "fail"),
     ],
 )
-def test_what_dns_does_not_say(failing: str, sender: str, dkim: str, expected: str) -> None:
-    """What would have changed the verdict is temperror; what is sure already stays (RFC 9989 §5.3.6)."""
+def test_dns_failure_is_temperror_only_if_it_could_change_result(
+    failing: str, sender: str, dkim: str, expected: str
+) -> None:
+    """See RFC 9989 §5.3.6."""
     result = check(REJECT | {failing: "SERVFAIL"}, sender, dkim=[dkim])
     assert result.result == expected
     assert (result.disposition == "none") is (expected != "fail")
 
 
-def test_another_identifier_saves_the_message() -> None:
-    """A walk that fails does not matter when another identifier is aligned."""
+def test_aligned_identifier_passes_despite_other_dns_failure() -> None:
     zones = REJECT | {"_dmarc.mail.example.test": "SERVFAIL"}
     result = check(zones, dkim=["mail.example.test"], spf="bounce.example.test")
     assert (result.result, result.spf_aligned, result.dkim_aligned) == ("pass", True, False)
 
 
-def test_existence_that_is_not_known() -> None:
-    """Which policy applies is then not known either, but who passes needs none."""
+def test_failed_existence_query_is_temperror_unless_message_passes() -> None:
     zones = NP | {"x.example.test": "SERVFAIL"}
     failed = check(zones, "a@x.example.test")
     assert (failed.result, failed.policy, failed.disposition) == ("temperror", None, "none")
@@ -275,8 +264,7 @@ def test_existence_that_is_not_known() -> None:
 @pytest.mark.parametrize(
     ("domain", "expected"), [("example.test", "temperror"), ("mail.example.test", "temperror"), ("evil.test", "fail")]
 )
-def test_what_spf_and_dkim_could_not_find_out(domain: str, expected: str) -> None:
-    """Their temperror is DMARC's where a pass would have been aligned; strangers cannot bring it about."""
+def test_spf_or_dkim_temperror_propagates_only_from_aligned_domain(domain: str, expected: str) -> None:
     assert check(REJECT, spf=(domain, "temperror")).result == expected
     assert check(REJECT, dkim=[(domain, "temperror")]).result == expected
     assert check(REJECT, dkim=[(domain, "temperror"), "example.test"]).result == "pass"
@@ -293,11 +281,10 @@ def test_what_spf_and_dkim_could_not_find_out(domain: str, expected: str) -> Non
         b"From: a@b1.test, a@b2.test, a@b3.test, a@b4.test, a@b5.test\r\n\r\n",
     ],
 )
-def test_no_single_author_is_no_way_around(content: bytes) -> None:
-    """A message of which nobody can tell whose it claims to be is permerror, to be rejected, and asks nothing."""
-    asked: list[DnsQuery] = []
-    result = check(REJECT, content, spf="example.test", dkim=["example.test"], asked=asked)
-    assert (result.result, result.domain, result.disposition, asked) == ("permerror", None, "reject", [])
+def test_unparsable_or_ambiguous_from_is_permerror_and_rejected(content: bytes) -> None:
+    queries: list[DnsQuery] = []
+    result = check(REJECT, content, spf="example.test", dkim=["example.test"], queries=queries)
+    assert (result.result, result.domain, result.disposition, queries) == ("permerror", None, "reject", [])
     assert result.reason
     assert result.verdicts() == [Verdict("dmarc", "permerror", result.reason)]
 
@@ -321,41 +308,39 @@ MANY = {
         (["mine.test", "unknown.test"], ("none", "unknown.test", "none")),
     ],
 )
-def test_of_several_authors_the_strictest_policy_counts(domains: list[str], expected: tuple[str, ...]) -> None:
-    """One author that passes does not speak for the others (RFC 9989 §11.5)."""
+def test_strictest_policy_applies_with_multiple_author_domains(domains: list[str], expected: tuple[str, ...]) -> None:
+    """See RFC 9989 §11.5."""
     zones = MANY | {"_dmarc.mine.test": record("p=none")}
     for order in (domains, domains[::-1]):
         result = check(zones, ", ".join(f"a@{domain}" for domain in order), dkim=["mine.test"])
         assert (result.result, result.domain, result.disposition) == expected
 
 
-def test_several_authors_of_one_domain_are_one() -> None:
-    """One domain is one author, however many addresses it has; several may all pass (RFC 9989 §5.3.1)."""
+def test_multiple_authors_pass_if_every_domain_aligns() -> None:
+    """See RFC 9989 §5.3.1."""
     assert check(REJECT, "a@example.test, B <b@EXAMPLE.test>", dkim=["example.test"]).result == "pass"
     zones = REJECT | {"_dmarc.none.test": record("p=none")}
     assert check(zones, "a@example.test, b@none.test", dkim=["example.test"], spf="none.test").result == "pass"
 
 
-def test_questions_are_bounded() -> None:
-    """The most hostile message stays within the questions that a check may ask."""
+def test_worst_case_message_stays_within_dns_query_limit() -> None:
     signers = [".".join(f"{label}{number}" for label in "zyxwvut") + f".{number}.test" for number in range(30)]
-    # Each signer must be walked for, and then turns out to be a stranger.
+    # Each signer needs a tree walk and then turns out not to align.
     zones = {f"_dmarc.{name}": record("p=none", "psd=n") for name in (*signers, "s.p.f.x.y.z.w.test")}
     zones["_dmarc.test"] = record("p=none", "sp=none", "np=reject")
     senders = ", ".join(f"a@{'.'.join(f'{label}{number}' for label in 'qrstuvwx')}.test" for number in range(4))
-    asked: list[DnsQuery] = []
+    queries: list[DnsQuery] = []
     identities = [(name, word) for name, word in zip(signers, ["pass", "temperror"] * 15, strict=True)]
-    result = check(zones, senders, spf=("s.p.f.x.y.z.w.test", "temperror"), dkim=identities, asked=asked)
+    result = check(zones, senders, spf=("s.p.f.x.y.z.w.test", "temperror"), dkim=identities, queries=queries)
     assert result.result == "fail"
-    assert 80 < len(asked) <= MAX_QUERIES
+    assert 80 < len(queries) <= MAX_QUERIES
 
 
-def test_names_that_cannot_exist_are_not_asked_for() -> None:
-    """A domain too long for the label in front of it has no record; those above it may."""
+def test_overlong_names_are_not_queried() -> None:
     long = ".".join(["a" * 60] * 4) + ".test"
-    asked: list[DnsQuery] = []
-    assert check({"_dmarc.test": record("p=reject")}, f"a@{long}", asked=asked).policy == "reject"
-    assert max(len(question.name) for question in asked) <= 253
+    queries: list[DnsQuery] = []
+    assert check({"_dmarc.test": record("p=reject")}, f"a@{long}", queries=queries).policy == "reject"
+    assert max(len(query.name) for query in queries) <= 253
 
 
 NAMES = st.sampled_from(["test", "a.test", "b.a.test", "c.b.a.test", "d.a.test", "x.org"])
@@ -370,15 +355,14 @@ WORDS = st.sampled_from(["pass", "fail", "temperror"])
     st.tuples(NAMES, WORDS),
     st.lists(st.tuples(NAMES, WORDS), max_size=4),
 )
-def test_every_tree_has_a_verdict(
+def test_result_is_consistent_for_arbitrary_zones(
     zones: dict[str, Any], author: str, spf: tuple[str, str], dkim: list[tuple[str, str]]
 ) -> None:
-    """Whatever is published: a pass has an aligned pass, only a fail has a disposition, nothing is asked twice."""
-    asked: list[DnsQuery] = []
-    result = check(zones, f"x@{author}", spf=spf, dkim=dkim, asked=asked)
+    queries: list[DnsQuery] = []
+    result = check(zones, f"x@{author}", spf=spf, dkim=dkim, queries=queries)
     assert (result.result == "pass") is (result.spf_aligned or result.dkim_aligned)
     assert result.disposition == "none" or result.result == "fail"
     assert result.result != "fail" or result.policy is not None
     passed = {name for name, word in (spf, *dkim) if word == "pass"}
     assert result.result != "fail" or author not in passed
-    assert len(asked) == len(set(asked))
+    assert len(queries) == len(set(queries))

@@ -1,4 +1,4 @@
-"""Whose domain a From field claims, whatever stands in it."""
+"""Extraction of author domains from the From header."""
 
 from __future__ import annotations
 
@@ -49,8 +49,8 @@ CEO = ("bank.test",)
         "ceo@ｂａｎｋ。test",
     ],
 )
-def test_one_domain(value: str) -> None:
-    """What shows one domain is read, in the spellings of RFC 5322 and in common faulty ones."""
+def test_finds_domain_in_valid_and_common_malformed_addresses(value: str) -> None:
+    """See RFC 5322."""
     assert find_author_domains(f"Subject: x\r\nFrom: {value}\r\n\r\n".encode()) == AuthorDomains(CEO)
 
 
@@ -69,13 +69,12 @@ def test_one_domain(value: str) -> None:
         "G: ceo@bank.test;, x@evil.test",
     ],
 )
-def test_every_domain_that_may_be_shown_counts(value: str) -> None:
-    """Of several addresses none is picked: each domain is an author."""
+def test_every_domain_a_client_might_display_is_an_author_domain(value: str) -> None:
     assert parse_from_header(value.encode()) == AuthorDomains(("bank.test", "evil.test"))
 
 
 def test_internationalized_domains_become_a_labels() -> None:
-    """Two spellings of a domain are one domain (RFC 9989 §5.3.1)."""
+    """See RFC 9989 §5.3.1."""
     assert parse_from_header("a@Bücher.test, b@xn--bcher-kva.test".encode()) == AuthorDomains(("xn--bcher-kva.test",))
 
 
@@ -124,8 +123,7 @@ def test_internationalized_domains_become_a_labels() -> None:
         b"good@bank.test, bad@[192.0.2.1]",
     ],
 )
-def test_what_can_only_be_guessed_is_a_problem(value: bytes) -> None:
-    """No domain, or one that readers disagree about: there is no author, and it says why."""
+def test_missing_or_ambiguous_domain_is_reported_as_problem(value: bytes) -> None:
     found = parse_from_header(value)
     assert not found.domains
     assert found.problem
@@ -143,8 +141,8 @@ def test_what_can_only_be_guessed_is_a_problem(value: bytes) -> None:
         b"\r\nFrom: ceo@bank.test\r\n",
     ],
 )
-def test_there_is_one_from_field(content: bytes) -> None:
-    """None, or several, even with the same address, are a problem (RFC 9989 §4.4)."""
+def test_exactly_one_from_header_is_required(content: bytes) -> None:
+    """See RFC 9989 §4.4."""
     found = find_author_domains(content)
     assert not found.domains
     assert found.problem
@@ -165,8 +163,7 @@ def test_there_is_one_from_field(content: bytes) -> None:
         b"X: y\x0cfrom\0: ceo@bank.test",
     ],
 )
-def test_a_second_from_that_only_some_readers_see(other: bytes) -> None:
-    """A From in what is no field, or in what some take for the end of a line, is another author."""
+def test_second_from_visible_only_to_lenient_parsers_is_detected(other: bytes) -> None:
     assert find_author_domains(other + b"\r\nFrom: x@evil.test\r\n\r\n").problem == "multiple From headers"
     if not other.startswith((b" ", b"\t")):
         assert find_author_domains(b"From: x@evil.test\r\n" + other + b"\r\n\r\n").problem == "multiple From headers"
@@ -184,13 +181,11 @@ def test_a_second_from_that_only_some_readers_see(other: bytes) -> None:
         "Gr\u00fc\u00dfe from: all".encode(),
     ],
 )
-def test_what_nobody_takes_for_a_second_from(other: bytes) -> None:
-    """Lines that only hold the word change nothing."""
+def test_word_from_inside_other_headers_is_ignored(other: bytes) -> None:
     assert find_author_domains(other + b"\r\nFrom: ceo@bank.test\r\n\r\n") == AuthorDomains(CEO)
 
 
-def test_a_second_field_is_found_behind_the_limits_of_other_readers() -> None:
-    """A From field far down cannot hide behind a thousand others."""
+def test_second_from_is_detected_after_thousands_of_headers() -> None:
     filler = b"X-A: b\r\n" * 40_000
     assert (
         find_author_domains(b"From: a@bank.test\r\n" + filler + b"From: x@evil.test\r\n\r\n").problem
@@ -208,8 +203,7 @@ def test_a_second_field_is_found_behind_the_limits_of_other_readers() -> None:
         b"From: " + b", ".join(b"a@b%d.test" % number for number in range(MAX_DOMAINS + 1)) + b"\r\n\r\n",
     ],
 )
-def test_reading_is_bounded(content: bytes) -> None:
-    """What is too long or too much is a problem, not work."""
+def test_oversized_from_header_or_too_many_domains_is_a_problem(content: bytes) -> None:
     found = find_author_domains(content)
     assert not found.domains
     assert "too" in (found.problem or "") or "unterminated" in (found.problem or "")
@@ -232,8 +226,7 @@ def test_reading_is_bounded(content: bytes) -> None:
         ("ü" * 10_000, None),
     ],
 )
-def test_a_label_domain(text: str, domain: str | None) -> None:
-    """A domain has one spelling, and what is none has none."""
+def test_to_a_label_domain_normalizes_or_returns_none(text: str, domain: str | None) -> None:
     assert to_a_label_domain(text) == domain
 
 
@@ -241,8 +234,7 @@ PIECES = st.sampled_from([*'@<>(),;:.\\"[] \t\x00', "a", "b.test", "=?utf-8?q?x?
 
 
 @given(st.one_of(st.binary(max_size=60), st.lists(PIECES, max_size=30).map(lambda parts: "".join(parts).encode())))
-def test_any_octets_are_authors_or_a_problem(value: bytes) -> None:
-    """Whatever the octets, there are domains in their one spelling, or there is a problem."""
+def test_arbitrary_bytes_yield_domains_or_a_problem(value: bytes) -> None:
     for found in (parse_from_header(value), find_author_domains(b"From: " + value + b"\r\n\r\nbody")):
         assert bool(found.domains) is (found.problem is None)
         assert all(to_a_label_domain(domain) == domain for domain in found.domains)

@@ -1,4 +1,4 @@
-"""What DMARC Policy Records ask for."""
+"""Parsing of DMARC policy records."""
 
 from __future__ import annotations
 
@@ -26,22 +26,22 @@ def policies(text: str) -> tuple[str | None, ...]:
         ("v=DMARC1; p=reject; pct=0; x; =; ;;", ("reject", "reject", "reject")),
     ],
 )
-def test_policies(text: str, expected: tuple[str, ...]) -> None:
-    """sp falls back to p and np to sp; letter case, blanks, order and unknown tags do not matter (RFC 9989 §4.7)."""
+def test_sp_defaults_to_p_and_np_defaults_to_sp(text: str, expected: tuple[str, ...]) -> None:
+    """See RFC 9989 §4.7."""
     assert policies(text) == expected
 
 
 @pytest.mark.parametrize("tags", ["", "p=block", "p=", "p=reject; sp=bounce", "p=reject; np=", "adkim=s"])
-def test_without_valid_policy_it_depends_on_who_is_told(tags: str) -> None:
-    """A record without valid policy is p=none for one that wants reports, and nothing else (RFC 9989 §4.10.1)."""
+def test_invalid_policy_counts_as_p_none_only_with_valid_rua(tags: str) -> None:
+    """See RFC 9989 §4.10.1."""
     for uri in ("mailto:a@b.test", "mailto:a@b.test!10m", "nonsense, https://b.test/x"):
         assert policies(f"v=DMARC1; {tags}; rua={uri}") == ("none", "none", "none")
     for uri in ("", "a@b.test", "mailto:", "mailto:a b@c"):
         assert policies(f"v=DMARC1; {tags}; rua={uri}") == (None, None, None)
 
 
-def test_other_tags() -> None:
-    """Values that are not right are as if they were not there (RFC 9989 §4.8)."""
+def test_invalid_optional_tags_fall_back_to_defaults() -> None:
+    """See RFC 9989 §4.8."""
     right = parse_record("v=DMARC1; p=none; psd=Y; t=Y; adkim=S; aspf=s")
     assert right == DmarcRecord("none", "none", "none", "y", test=True, strict_dkim=True, strict_spf=True)
     wrong = parse_record("v=DMARC1; p=none; psd=yes; t=yes; adkim=strict; aspf=")
@@ -50,19 +50,18 @@ def test_other_tags() -> None:
 
 
 @pytest.mark.parametrize("text", ["v=DMARC1", "V = DMARC1 ; p=reject", "v=DMARC1;", "v\t=\tDMARC1\t;x"])
-def test_a_version(text: str) -> None:
-    """The version's name may be in either case and have blanks around it."""
+def test_version_tag_allows_whitespace_and_uppercase_name(text: str) -> None:
     assert parse_records([[text.encode()]]) is not None
 
 
 @pytest.mark.parametrize("text", ["", "v=dmarc1; p=none", "v=DMARC1x; p=none", "p=none; v=DMARC1", "v=DMARC2", "x"])
-def test_no_version(text: str) -> None:
-    """Its value may not be in lower case, and stands first (RFC 9989 §4.7)."""
+def test_record_must_start_with_exact_version(text: str) -> None:
+    """See RFC 9989 §4.7."""
     assert parse_records([[text.encode()]]) is None
 
 
-def test_one_record_counts() -> None:
-    """Strings are joined, other TXT records passed over, and of several records none counts (RFC 9989 §4.10)."""
+def test_exactly_one_txt_record_must_be_dmarc() -> None:
+    """See RFC 9989 §4.10."""
     record = [b"v=DMARC1; p=re", b"ject"]
     found = parse_records([[b"other"], record, [b"v=spf1 -all"]])
     assert found is not None
@@ -72,7 +71,6 @@ def test_one_record_counts() -> None:
 
 
 @given(st.lists(st.binary(max_size=80)), st.booleans())
-def test_any_octets_are_a_record_or_none(strings: list[bytes], versioned: bool) -> None:
-    """No octets make the parser fail, and policies are the three that exist."""
+def test_arbitrary_bytes_yield_a_valid_record_or_none(strings: list[bytes], versioned: bool) -> None:
     found = parse_records([[b"v=DMARC1;", *strings]] if versioned else [strings])
     assert found is None or {found.policy, found.subdomain_policy, found.nonexistent_policy} <= {*POLICIES, None}

@@ -1,4 +1,4 @@
-"""Questions of a check are answered in order, and not without end."""
+"""Running the DNS queries of an authentication check."""
 
 from __future__ import annotations
 
@@ -10,15 +10,13 @@ from mtaq.mailauth.lookup import DnsQueryLimitExceeded, DnsSteps, run_dns_steps
 from mtaq.model.dns import DnsAnswer, DnsQuery, DnsStatus
 
 
-async def ask(question: DnsQuery) -> DnsAnswer:
-    """Answer with the question's own name."""
+async def ask(query: DnsQuery) -> DnsAnswer:
+    """Return the queried name as the answer."""
     await asyncio.sleep(0)
-    return DnsAnswer(DnsStatus.RECORDS, (question.name,))
+    return DnsAnswer(DnsStatus.RECORDS, (query.name,))
 
 
-async def test_answers_come_in_the_order_of_the_questions() -> None:
-    """Questions of one step are asked together and answered in order."""
-
+async def test_answers_are_returned_in_query_order() -> None:
     def check() -> DnsSteps[list[str]]:
         first = yield [DnsQuery("a.test", "A")]
         rest = yield [DnsQuery("b.test", "A"), DnsQuery("c.test", "A")]
@@ -27,9 +25,7 @@ async def test_answers_come_in_the_order_of_the_questions() -> None:
     assert await run_dns_steps(check(), ask) == ["a.test", "b.test", "c.test"]
 
 
-async def test_a_check_that_asks_nothing_ends_at_once() -> None:
-    """Without questions there is a result all the same."""
-
+async def test_check_without_queries_returns_its_result() -> None:
     def check() -> DnsSteps[str]:
         yield from ()
         return "none"
@@ -37,9 +33,7 @@ async def test_a_check_that_asks_nothing_ends_at_once() -> None:
     assert await run_dns_steps(check(), ask) == "none"
 
 
-async def test_a_check_cannot_ask_without_end() -> None:
-    """The bound holds over all steps."""
-
+async def test_query_limit_applies_across_all_steps() -> None:
     def check() -> DnsSteps[None]:
         while True:
             yield [DnsQuery("a.test", "A")] * 3

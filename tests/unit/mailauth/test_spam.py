@@ -1,4 +1,4 @@
-"""What is passed on of a spam filter's judgement."""
+"""Reporting of spam filter results."""
 
 from __future__ import annotations
 
@@ -8,8 +8,7 @@ from mtaq.mailauth.authres import format_authres
 from mtaq.mailauth.spam import SpamResult
 
 
-def test_authentication_results() -> None:
-    """Word and numbers stand under a method of our own; the rules do not."""
+def test_result_is_formatted_as_x_spam_authentication_result() -> None:
     result = SpamResult.from_score("spam", "rspamd", score=7.1004, threshold=5, rules=["A"], action="reject")
     assert format_authres("mx.test", result.verdicts()) == (
         b"Authentication-Results: mx.test;\r\n x-spam=spam policy.score=7.1 policy.threshold=5\r\n"
@@ -19,8 +18,8 @@ def test_authentication_results() -> None:
 
 
 @pytest.mark.parametrize("number", [float("nan"), float("inf"), float("-inf")])
-def test_what_is_no_number(number: float) -> None:
-    """JSON has no such numbers."""
+def test_non_finite_score_or_threshold_is_rejected(number: float) -> None:
+    """JSON cannot represent NaN or infinity."""
     with pytest.raises(ValueError, match="not a finite number"):
         SpamResult.from_score("ham", "rspamd", score=number, threshold=5, rules=[])
     with pytest.raises(ValueError, match="not a finite number"):

@@ -1,4 +1,4 @@
-"""Both identities of a transaction, in and beyond the cases of the openspf suite."""
+"""SPF checks of the MAIL FROM and HELO identities, beyond the openspf test suite."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ def check(
     ip: str = "192.0.2.1",
     helo: str = "mail.x.test",
     sender: Address | None = ALICE,
-    asked: list[DnsQuery] | None = None,
+    queries: list[DnsQuery] | None = None,
 ) -> SpfResult:
     steps = check_spf(client_ip=ip, helo=helo, envelope=sender, receiver="mx.our.test", now=NOW)
-    result = driven(steps, zones, asked)
+    result = driven(steps, zones, queries)
     assert isinstance(result, SpfResult)
     return result
 
@@ -37,16 +37,14 @@ def record(*terms: str) -> dict[str, Any]:
     return {"TXT": [" ".join(("v=spf1", *terms))]}
 
 
-def test_helo_waits_for_mail_from() -> None:
-    """Nothing is asked of HELO before MAIL FROM has its word; then each has its own."""
+def test_mail_from_is_checked_before_helo() -> None:
     steps = check_spf(client_ip="192.0.2.1", helo="mail.x.test", envelope=Address("a", "x.test"), receiver="mx")
     assert list(next(steps)) == [DnsQuery("x.test", "TXT")]
     result = check({"x.test": record("-all"), "mail.x.test": record("ip4:192.0.2.1", "-all")})
     assert (result.result, result.domain, result.helo_identity.result) == ("fail", "x.test", "pass")
 
 
-def test_a_careless_helo_changes_nothing() -> None:
-    """HELO's fail is told beside MAIL FROM's pass, in the JSON and in Authentication-Results."""
+def test_helo_failure_does_not_affect_mail_from_result() -> None:
     result = check({"x.test": record("+all"), "mail.x.test": record("-all")})
     assert result.to_json() == [
         {
@@ -63,8 +61,8 @@ def test_a_careless_helo_changes_nothing() -> None:
     ]
 
 
-def test_the_null_reverse_path_is_of_the_helo_name() -> None:
-    """With ``<>`` the result is HELO's, and its macros know the sender as postmaster (RFC 7208 §2.4)."""
+def test_null_sender_uses_helo_identity() -> None:
+    """See RFC 7208 §2.4."""
     zones = {"mail.x.test": record("-all", "exp=e.x.test"), "e.x.test": {"TXT": ["not %{s}"]}}
     result = check(zones, sender=None)
     assert (result.result, result.domain) == ("fail", "mail.x.test")
@@ -75,8 +73,8 @@ def test_the_null_reverse_path_is_of_the_helo_name() -> None:
     ]
 
 
-def test_an_empty_local_part_is_postmaster() -> None:
-    """``@x.test`` is checked as postmaster (RFC 7208 §4.3)."""
+def test_empty_local_part_is_checked_as_postmaster() -> None:
+    """See RFC 7208 §4.3."""
     zones = {"x.test": record("exists:%{l}.x.test", "-all"), "postmaster.x.test": {"A": ["127.0.0.2"]}}
     assert check(zones, sender=Address("", "x.test")).result == "pass"
 
@@ -87,27 +85,25 @@ def test_an_empty_local_part_is_postmaster() -> None:
      "a b.test", "%{d}.test", "x.test\r\nX: y", "\x00.test", "é.test", "a..test",
      "." * 300, "a." * 5000 + "test", "a" * 64 + ".test", "a" * 10_000, "\ud800.test", ".x.test"],
 )  # fmt: skip
-def test_a_helo_that_is_no_name(helo: str) -> None:
-    """Whatever stands in place of a name, nothing is asked for it, and it comes out as one short printable line."""
-    asked: list[DnsQuery] = []
+def test_invalid_helo_name_is_sanitized_and_not_queried(helo: str) -> None:
+    queries: list[DnsQuery] = []
     zones = {"x.test": record("a:%{h}", "exists:%{H1}.x.test", "-all", "exp=e.x.test"), "e.x.test": {"TXT": ["h %{h}"]}}
-    result = check(zones, helo=helo, asked=asked)
+    result = check(zones, helo=helo, queries=queries)
     assert (result.result, result.helo_identity.result, result.helo_identity.domain) == ("fail", "none", "")
-    assert not any(question.record_type == "TXT" and question.name not in zones for question in asked)
+    assert not any(query.record_type == "TXT" and query.name not in zones for query in queries)
     for text in (result.helo, result.explanation, result.reply_text):
         assert len(text) < 450
         assert text.isascii()
         assert not text or text.isprintable()
 
 
-def test_names_are_compared_without_case_and_last_dot() -> None:
-    """``MAIL.X.TEST.`` is the same name."""
+def test_helo_name_ignores_case_and_trailing_dot() -> None:
     assert check({"mail.x.test": record("+all")}, helo="MAIL.X.TEST.", sender=None).result == "pass"
 
 
 @pytest.mark.parametrize("domain", ["bücher.test", "xn--bcher-kva.test"])
-def test_domains_are_asked_with_a_labels(domain: str) -> None:
-    """A domain with U-labels is asked for, reported and expanded with A-labels (RFC 8616 §4)."""
+def test_internationalized_domain_is_converted_to_a_labels(domain: str) -> None:
+    """See RFC 8616 §4."""
     zones = {
         "xn--bcher-kva.test": record("exists:%{o}.x.test", "-all"),
         "xn--bcher-kva.test.x.test": {"A": ["127.0.0.2"]},
@@ -117,49 +113,43 @@ def test_domains_are_asked_with_a_labels(domain: str) -> None:
 
 
 @pytest.mark.parametrize("domain", ["\u2024.test", "a\u0300" * 200 + ".test", "", "[192.0.2.1]", "localhost"])
-def test_domains_that_cannot_have_a_record(domain: str) -> None:
-    """Without a domain name of several labels the result is none."""
+def test_invalid_or_single_label_domain_is_none(domain: str) -> None:
     result = check({}, sender=Address("a", domain))
     assert (result.result, result.domain) == ("none", "")
     assert result.verdicts()[0].properties[0][1].isascii()
 
 
-def test_a_local_part_beyond_ascii_matches_nothing() -> None:
-    """Terms with the local-part do not match it, and nothing is asked for them (RFC 8616 §4)."""
-    asked: list[DnsQuery] = []
+def test_non_ascii_local_part_macro_never_matches() -> None:
+    """See RFC 8616 §4."""
+    queries: list[DnsQuery] = []
     zones = {"x.test": record("exists:%{l}.x.test", "a:%{s}.x.test", "?all")}
-    assert check(zones, sender=Address("bücher", "x.test"), asked=asked).result == "neutral"
-    assert {question.record_type for question in asked} == {"TXT"}
+    assert check(zones, sender=Address("bücher", "x.test"), queries=queries).result == "neutral"
+    assert {query.record_type for query in queries} == {"TXT"}
 
 
-def test_a_quoted_at_sign() -> None:
-    """The domain of ``"a@b"@x.test`` is ``x.test``."""
+def test_at_sign_in_quoted_local_part_does_not_split_address() -> None:
     zones = {"x.test": record("exists:%{l}.x.test", "-all"), r"\"a\@b\".x.test": {"A": ["127.0.0.2"]}}
     assert check(zones, sender=Address('"a@b"', "x.test")).result == "pass"
 
 
 @pytest.mark.parametrize("ip", ["::ffff:192.0.2.1", "192.0.2.1"])
-def test_an_ipv4_mapped_client_is_an_ipv4_client(ip: str) -> None:
-    """``ip4`` matches it and it is told as IPv4."""
+def test_ipv4_mapped_client_is_treated_as_ipv4(ip: str) -> None:
     result = check({"x.test": record("ip6:::/0", "-ip4:192.0.2.0/24")}, ip=ip)
     assert (result.result, result.client_ip) == ("fail", "192.0.2.1")
 
 
-def test_a_scope_is_no_part_of_the_address() -> None:
-    """A link-local client is known without its interface."""
+def test_ipv6_scope_id_is_dropped() -> None:
     zones = {"x.test": record("-ip6:fe80::/10", "exp=e.x.test"), "e.x.test": {"TXT": ["%{c}"]}}
     assert check(zones, ip="fe80::1%eth0").explanation == "fe80::1"
 
 
-def test_no_address_is_an_error_of_the_caller() -> None:
-    """A client without an IP address cannot be checked."""
+def test_invalid_client_ip_raises_value_error() -> None:
     with pytest.raises(ValueError, match="does not appear"):
         next(check_spf(client_ip="nobody", helo="", envelope=None, receiver=""))
 
 
 @pytest.mark.parametrize("place", ["x.test", "i.test", "mx.x.test", "e.x.test", "h.test"])
-def test_silence_is_temperror(place: str) -> None:
-    """A failure of DNS anywhere on the way is temperror, never a verdict about the client."""
+def test_dns_failure_at_any_step_is_temperror(place: str) -> None:
     zones: dict[str, Any] = {
         "x.test": record("include:i.test", "exists:e.x.test", "a:h.test", "mx", "-all") | {"MX": [[1, "mx.x.test"]]},
         "i.test": record("-all"),
@@ -169,8 +159,7 @@ def test_silence_is_temperror(place: str) -> None:
     assert check(zones).result == "temperror"
 
 
-def test_silence_behind_the_match_is_no_matter() -> None:
-    """Of mail hosts that are asked for together, one that fails behind the one that matches does no harm."""
+def test_dns_failure_after_matching_mx_host_is_ignored() -> None:
     zones = {"x.test": record("mx", "-all") | {"MX": [[2, "b.test"], [1, "a.test"]]}, "b.test": "SERVFAIL"}
     assert check(zones | {"a.test": {"A": ["192.0.2.1"]}}).result == "pass"
 
@@ -187,8 +176,7 @@ def test_silence_behind_the_match_is_no_matter() -> None:
         (["v=spf1 " + "ip4:198.51.100.7 " * 3000 + "+all"], "pass"),
     ],
 )
-def test_records_among_texts(texts: list[Any], word: str) -> None:
-    """Exactly one text is the record; two are a mistake, and so are octets beyond ASCII in it."""
+def test_exactly_one_ascii_spf_record_is_required(texts: list[Any], word: str) -> None:
     assert check({"x.test": {"TXT": texts}}).result == word
 
 
@@ -198,15 +186,15 @@ def chain(length: int, term: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("term", ["include:", "redirect="])
-def test_ten_terms_that_ask(term: str) -> None:
-    """Ten includes or redirects are looked at, with the eleventh the record is wrong (RFC 7208 §4.6.4)."""
+def test_more_than_ten_dns_terms_is_permerror(term: str) -> None:
+    """See RFC 7208 §4.6.4."""
     assert check(chain(9, term)).result == "pass"
     assert check(chain(10, term)).result == "permerror"
     assert check({"x.test": record(f"{term}x.test")}).result == "permerror"
 
 
-def test_two_voids() -> None:
-    """Two names without records are tolerated, a third is permerror; those of the client's network do not count."""
+def test_third_void_lookup_is_permerror() -> None:
+    """PTR lookups, which the client's network controls, do not count."""
     zones: dict[str, Any] = {"x.test": record("a:a.test", "mx:b.test", "+all")}
     assert check(zones).result == "pass"
     zones["x.test"] = record("a:a.test", "mx:b.test", "exists:c.test", "+all")
@@ -216,8 +204,7 @@ def test_two_voids() -> None:
     assert check(zones).result == "fail"
 
 
-def test_hosts_of_another_family_are_not_void() -> None:
-    """A domain with IPv4 alone may send by IPv6 as its record says; hosts that do not exist make one void together."""
+def test_mx_hosts_of_other_address_family_are_not_void_lookups() -> None:
     hosts: dict[str, Any] = {f"h{n}.test": {"A": [f"192.0.2.{n}"]} for n in range(4)}
     mail = {"MX": [[n, f"h{n}.test"] for n in range(4)]}
     zones = hosts | {"x.test": record("mx", "ip6:2001:db8::/32", "-all") | mail}
@@ -228,8 +215,7 @@ def test_hosts_of_another_family_are_not_void() -> None:
     assert check(zones, ip="2001:db8::25").result == "permerror"
 
 
-def test_ten_mail_hosts() -> None:
-    """Ten hosts of ``mx`` are looked at, eleven are a mistake."""
+def test_more_than_ten_mx_hosts_is_permerror() -> None:
     hosts: dict[str, Any] = {f"h{n}.test": {"A": [f"192.0.2.{n}"]} for n in range(2, 12)}
     zones = hosts | {"x.test": record("mx", "?all") | {"MX": [[n, f"h{n}.test"] for n in range(2, 12)]}}
     assert check(zones).result == "neutral"
@@ -238,13 +224,11 @@ def test_ten_mail_hosts() -> None:
     assert check(zones, ip="192.0.2.11").result == "permerror"
 
 
-def test_a_null_mx_is_no_host() -> None:
-    """``MX 0 .`` matches nothing and is no mistake."""
+def test_null_mx_matches_nothing() -> None:
     assert check({"x.test": record("mx/0", "-all") | {"MX": [[0, "."]]}}).result == "fail"
 
 
-def test_the_dearest_check_is_bounded() -> None:
-    """Ten ``mx`` of ten hosts for both identities end within the questions that a check has; MAIL FROM is complete."""
+def test_worst_case_record_stays_within_dns_query_limit() -> None:
     zones: dict[str, Any] = {}
     for domain in ("x.test", "mail.x.test"):
         zones[domain] = record(*(f"mx:m{n}.{domain}" for n in range(9)), "exists:%{p}.x.test", "~all")
@@ -252,11 +236,11 @@ def test_the_dearest_check_is_bounded() -> None:
             zones[f"m{n}.{domain}"] = {"MX": [[1, f"h{m}.m{n}.{domain}"] for m in range(10)]}
             zones |= {f"h{m}.m{n}.{domain}": {"A": ["192.0.2.9"]} for m in range(10)}
     zones["1.2.0.192.in-addr.arpa"] = {"PTR": [f"n{n}.test" for n in range(20)]}
-    asked: list[DnsQuery] = []
-    result = check(zones, asked=asked)
+    queries: list[DnsQuery] = []
+    result = check(zones, queries=queries)
     assert (result.result, result.helo_identity.result) == ("softfail", "permerror")
-    assert len(asked) <= MAX_QUERIES
-    assert len(asked) == len(set(asked))
+    assert len(queries) <= MAX_QUERIES
+    assert len(queries) == len(set(queries))
 
 
 def explained(text: Any, *terms: str) -> SpfResult:
@@ -267,8 +251,7 @@ def explained(text: Any, *terms: str) -> SpfResult:
     return check(zones | {"e.x.test": {"TXT": text}, "w.test": {"TXT": ["wrong"]}})
 
 
-def test_explanations() -> None:
-    """The domain's own words are used, its macros expanded, and marked as its words in the reply."""
+def test_explanation_is_expanded_and_attributed_to_domain() -> None:
     result = explained([["%{i} is not ", "%{d}'s, says %{r} at %{t}"]])
     assert result.explanation == f"192.0.2.1 is not x.test's, says mx.our.test at {int(NOW.timestamp())}"
     assert result.reply_text == f"SPF: x.test explains: {result.explanation}"
@@ -278,26 +261,24 @@ def test_explanations() -> None:
 @pytest.mark.parametrize(
     "text", [["one", "two"], ["%{x}"], ["a\r\nb"], ["\x1b[31m"], [b"\xc3\xa9"], [""], ["%"], ["%{d}" * 200], "SERVFAIL"]
 )
-def test_explanations_that_are_none(text: Any) -> None:
-    """Several texts, mistakes, more than one line, nothing: ours is used instead (RFC 7208 §6.2)."""
+def test_invalid_explanation_falls_back_to_default(text: Any) -> None:
+    """See RFC 7208 §6.2."""
     result = explained(text)
     assert result.identity.explanation is None
     assert result.explanation == "192.0.2.1 matches -all in the SPF record of x.test"
     assert result.reply_text == "SPF: 192.0.2.1 is not allowed to send mail for x.test"
 
 
-def test_long_explanations_are_cut() -> None:
-    """The reply fits its line."""
+def test_long_explanation_is_truncated_to_fit_reply_line() -> None:
     result = explained(["x" * 500])
     assert len(result.explanation) == 400
     assert len(f"550 5.7.23 {result.reply_text}\r\n") < 512
 
 
-def test_only_a_fail_is_explained() -> None:
-    """For other results the explanation is not even asked for."""
-    asked: list[DnsQuery] = []
-    check({"x.test": record("~all", "exp=e.x.test")}, asked=asked)
-    assert DnsQuery("e.x.test", "TXT") not in asked
+def test_explanation_is_looked_up_only_on_fail() -> None:
+    queries: list[DnsQuery] = []
+    check({"x.test": record("~all", "exp=e.x.test")}, queries=queries)
+    assert DnsQuery("e.x.test", "TXT") not in queries
 
 
 NAMES = st.sampled_from(
@@ -337,12 +318,11 @@ ZONES = st.dictionaries(
 
 
 @given(zones=ZONES, helo=st.one_of(st.just("mail.x.test"), st.text(max_size=30)), local_part=st.text(max_size=10))
-def test_any_zones_come_to_an_end(zones: dict[str, Any], helo: str, local_part: str) -> None:
-    """Whatever is published and said, a word comes out, within the questions allowed, none of them twice."""
-    asked: list[DnsQuery] = []
-    result = check(zones, helo=helo, sender=Address(local_part, "x.test"), asked=asked)
+def test_arbitrary_zones_yield_a_result_within_query_limit(zones: dict[str, Any], helo: str, local_part: str) -> None:
+    queries: list[DnsQuery] = []
+    result = check(zones, helo=helo, sender=Address(local_part, "x.test"), queries=queries)
     assert result.result in ("none", "pass", "fail", "softfail", "neutral", "temperror", "permerror")
-    assert len(asked) <= MAX_QUERIES
-    assert len(asked) == len(set(asked))
+    assert len(queries) <= MAX_QUERIES
+    assert len(queries) == len(set(queries))
     assert result.explanation.isascii()
     assert result.explanation.isprintable()

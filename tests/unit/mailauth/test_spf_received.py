@@ -1,4 +1,4 @@
-"""The Received-SPF field."""
+"""Formatting of the Received-SPF header."""
 
 from __future__ import annotations
 
@@ -27,16 +27,15 @@ def result(
     return SpfResult(ip, helo, sender, "mx.our.test", mail_from, IdentityResult("none", "mail.x.test", reason=reason))
 
 
-def test_the_whole_field() -> None:
-    """Result, comment, and what is known, folded (RFC 7208 §9.1)."""
+def test_formats_complete_folded_header() -> None:
+    """See RFC 7208 §9.1."""
     assert format_received_spf(result()) == (
         b'Received-SPF: pass (mx.our.test: why)\r\n\tclient-ip=192.0.2.1;\r\n\tenvelope-from="a@x.test";\r\n'
         b'\thelo=mail.x.test;\r\n\treceiver=mx.our.test;\r\n\tidentity=mailfrom;\r\n\tmechanism="ip4:192.0.2.0/24"\r\n'
     )
 
 
-def test_the_null_reverse_path() -> None:
-    """HELO is the identity, and IPv6 addresses are quoted."""
+def test_null_sender_reports_helo_identity_and_ipv6_is_quoted() -> None:
     field = format_received_spf(result(sender=None, ip="2001:db8::1"))
     assert field.startswith(b"Received-SPF: none (")
     assert b'client-ip="2001:db8::1";\r\n\tenvelope-from="";' in field
@@ -57,14 +56,12 @@ HOSTILE = [
 
 
 @pytest.mark.parametrize("text", HOSTILE)
-def test_hostile_words(text: str) -> None:
-    """Nothing that a client says ends the field, a line, the comment or a string."""
+def test_hostile_client_input_cannot_break_header(text: str) -> None:
     is_one_field(format_received_spf(result(helo=text, sender=Address(text, "x.test"), reason=text)))
 
 
 @given(text=st.text(max_size=80))
-def test_any_words(text: str) -> None:
-    """The same for any text."""
+def test_arbitrary_text_cannot_break_header(text: str) -> None:
     is_one_field(format_received_spf(result(helo=text, sender=Address(text, text), reason=text)))
 
 

@@ -1,4 +1,4 @@
-"""SPF records and macros as text."""
+"""Parsing of SPF records and expansion of macros."""
 
 from __future__ import annotations
 
@@ -20,19 +20,16 @@ VALUES = {"s": "a.b-c@x.test", "l": "a.b-c", "d": "mail.x.test", "i": "192.0.2.1
 
 
 @pytest.mark.parametrize("text", ["v=spf1", "v=spf1 ", "V=SPF1 -all", "v=spf1  a"])
-def test_a_record_is_known_by_its_version(text: str) -> None:
-    """The version is followed by a space or nothing, in any case."""
+def test_record_is_recognized_by_version_prefix(text: str) -> None:
     assert is_spf_record(text)
 
 
 @pytest.mark.parametrize("text", ["", "v=spf10", "v=spf1\t-all", " v=spf1", "v=spf1\n", "v=spf2 -all", "x v=spf1 -all"])
-def test_no_record(text: str) -> None:
-    """Anything else is some other text."""
+def test_text_without_exact_version_prefix_is_not_a_record(text: str) -> None:
     assert not is_spf_record(text)
 
 
-def test_terms_in_order() -> None:
-    """Directives keep their order, qualifiers are words, unknown modifiers are forgotten, any number of them."""
+def test_directives_keep_order_and_unknown_modifiers_are_ignored() -> None:
     record = parse_record("v=spf1 +A/24//64 ~include:%{d}.x.test ip4:192.0.2.0/24 ?ip6:2001:db8::/32 x=1 x=2 -ALL")
     assert [(d.result, d.mechanism) for d in record.directives] == [
         ("pass", "a"),
@@ -62,8 +59,7 @@ def test_terms_in_order() -> None:
         "1x=y", "a:\x7f.test", "a:x.test\ty", "a:é.test",
     ],
 )  # fmt: skip
-def test_mistakes(terms: str) -> None:
-    """A term outside the grammar spoils the record, behind a mechanism that would match too."""
+def test_invalid_term_anywhere_is_a_syntax_error(terms: str) -> None:
     with pytest.raises(SpfSyntaxError) as caught:
         parse_record(f"v=spf1 +all {terms}")
     assert len(str(caught.value)) < 150
@@ -75,8 +71,7 @@ def test_mistakes(terms: str) -> None:
      "exists:%{l1r+-}.x.t0", "ptr:%{p}", "ip6:::ffff:1.2.3.4", "moo.cow-far_out=man:dog/cat", "x=",
      "a:x.test//64", "A:X.TEST"],
 )  # fmt: skip
-def test_oddities(terms: str) -> None:
-    """What is legal is taken, common or not."""
+def test_unusual_but_valid_terms_are_accepted(terms: str) -> None:
     parse_record(f"v=spf1 {terms}")
 
 
@@ -97,26 +92,22 @@ def test_oddities(terms: str) -> None:
         ("%%%_%-%{h}}", "% %20host}"),
     ],
 )
-def test_macros(text: str, expanded: str) -> None:
-    """Macros are split at their delimiters, turned, cut on the left, joined with dots and escaped."""
+def test_macros_are_split_reversed_truncated_and_escaped(text: str, expanded: str) -> None:
     assert expand(parse_explanation(text), VALUES) == expanded
 
 
-def test_values_are_not_expanded_again() -> None:
-    """A value with a percent sign stays as it is."""
+def test_macro_values_are_not_expanded_recursively() -> None:
     assert expand(parse_explanation("%{h}"), {"h": "%{s}%"}.__getitem__) == "%{s}%"
 
 
-def test_letters_used() -> None:
-    """The letters of macros are told apart from those of literal text."""
+def test_uses_macro_ignores_literal_text() -> None:
     pieces = parse_explanation("s %{L} d")
     assert uses_macro(pieces, "sl")
     assert not uses_macro(pieces, "sd")
 
 
 @given(st.text(alphabet=" %{}=:/.-+~?_,abeimnopqrsxall0123456789\r\né", max_size=60))
-def test_any_text_is_a_record_or_an_error(text: str) -> None:
-    """Whatever stands behind the version, the parser returns or raises ``SpfSyntaxError``."""
+def test_arbitrary_text_parses_or_raises_syntax_error(text: str) -> None:
     try:
         record = parse_record("v=spf1 " + text)
     except SpfSyntaxError:
@@ -125,15 +116,13 @@ def test_any_text_is_a_record_or_an_error(text: str) -> None:
 
 
 @pytest.mark.parametrize("piece", ["a ", "%", "%{d", ".", "ip4:1.2.3.4/", "%{d" + "1" * 50, "a:" + "a" * 50, "x=%% "])
-def test_64_kilobytes_of_nonsense(piece: str) -> None:
-    """The longest text that DNS can carry is refused in time that grows with its length alone."""
+def test_64_kb_invalid_record_is_rejected_with_short_error(piece: str) -> None:
     with pytest.raises(SpfSyntaxError) as caught:
         parse_record("v=spf1 a:" + piece * (65_000 // len(piece)) + "_")
     assert len(str(caught.value)) < 150
 
 
-def test_64_kilobytes_of_addresses() -> None:
-    """A record may have any number of addresses, but few terms of other kinds."""
+def test_term_limit_does_not_apply_to_ip_mechanisms() -> None:
     assert len(parse_record("v=spf1 " + "ip4:192.0.2.1 " * 4600).directives) == 4600
     assert len(parse_record("v=spf1" + " a" * 50).directives) == 50
     with pytest.raises(SpfSyntaxError):
