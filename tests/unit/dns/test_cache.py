@@ -1,4 +1,4 @@
-"""Entries end, may be had a while longer, and never take more room than they may."""
+"""The DNS cache: expiry, stale entries and size limits."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from mtaq.dns.cache import TtlCache, estimate_size
 
 
 class Clock:
-    """A clock moved by hand."""
+    """A manually advanced clock."""
 
     now = 1000.0
 
@@ -25,8 +25,7 @@ def cache(clock: Clock, *, size: int = 100, size_bytes: int = 10_000) -> TtlCach
     return TtlCache(size, size_bytes, clock)
 
 
-def test_what_is_over_is_still_kept_for_a_while(clock: Clock) -> None:
-    """`get` forgets when the time to live is over, `get_stale` as much later as was asked for."""
+def test_expired_entry_is_available_as_stale_for_a_while(clock: Clock) -> None:
     kept = cache(clock)
     kept.put("a", "answer", 10, size_bytes=1, stale_s=300)
     clock.now += 10
@@ -36,8 +35,7 @@ def test_what_is_over_is_still_kept_for_a_while(clock: Clock) -> None:
     assert len(kept) == 0
 
 
-def test_what_is_revived_ends_no_later(clock: Clock) -> None:
-    """A stale entry that is had again for some seconds is not kept longer for it."""
+def test_extending_freshness_does_not_extend_stale_deadline(clock: Clock) -> None:
     kept = cache(clock)
     kept.put("a", "answer", 10, size_bytes=1, stale_s=20)
     clock.now += 15
@@ -50,23 +48,20 @@ def test_what_is_revived_ends_no_later(clock: Clock) -> None:
     assert kept.get("a") is None
 
 
-def test_nothing_to_revive(clock: Clock) -> None:
-    """Reviving what is not there makes nothing."""
+def test_extending_missing_entry_does_nothing(clock: Clock) -> None:
     kept = cache(clock)
     kept.extend_freshness("a", 5)
     assert kept.get("a") is None
 
 
-def test_without_time_to_live_nothing_is_kept(clock: Clock) -> None:
-    """An entry of no time to live is not kept, and what it replaces is gone."""
+def test_zero_ttl_removes_existing_entry(clock: Clock) -> None:
     kept = cache(clock)
     kept.put("a", "old", 10, size_bytes=1, stale_s=300)
     kept.put("a", "new", 0, size_bytes=1, stale_s=300)
     assert (kept.get("a"), kept.get_stale("a")) == (None, None)
 
 
-def test_bounded_in_number(clock: Clock) -> None:
-    """What was used longest ago goes first."""
+def test_entry_limit_evicts_least_recently_used(clock: Clock) -> None:
     kept = cache(clock, size=2)
     for key in "ab":
         kept.put(key, key, 10, size_bytes=1)
@@ -75,8 +70,7 @@ def test_bounded_in_number(clock: Clock) -> None:
     assert [kept.get(key) for key in "abc"] == ["a", None, "c"]
 
 
-def test_bounded_in_bytes(clock: Clock) -> None:
-    """Large entries push out as many as they need room for, and one that is larger than all room is not kept."""
+def test_byte_limit_evicts_entries_and_excludes_oversized_ones(clock: Clock) -> None:
     kept = cache(clock, size_bytes=100)
     for key in "abcd":
         kept.put(key, key, 10, size_bytes=25)
@@ -88,8 +82,7 @@ def test_bounded_in_bytes(clock: Clock) -> None:
     assert kept.get("g") == "g"
 
 
-def test_room_of_what_is_replaced_or_over_is_free_again(clock: Clock) -> None:
-    """Neither storing again nor forgetting loses room."""
+def test_replaced_and_expired_entries_free_their_space(clock: Clock) -> None:
     kept = cache(clock, size_bytes=100)
     for _ in range(10):
         kept.put("a", "a", 10, size_bytes=60)
@@ -99,6 +92,5 @@ def test_room_of_what_is_replaced_or_over_is_free_again(clock: Clock) -> None:
     assert kept.get("b") == "b"
 
 
-def test_memory_counts_what_is_inside() -> None:
-    """The strings of a TXT record count, however deep they stand."""
+def test_size_estimate_includes_nested_strings() -> None:
     assert estimate_size(((b"x" * 60_000,), (b"y" * 5_000,))) > 65_000
