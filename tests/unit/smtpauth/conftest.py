@@ -1,4 +1,4 @@
-"""The event loops that these tests run on."""
+"""Event loops for the SMTP AUTH backend tests."""
 
 from __future__ import annotations
 
@@ -12,6 +12,6 @@ import uvloop
 def pytest_asyncio_loop_factories(
     config: pytest.Config, item: pytest.Item
 ) -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
-    """Return both loops that mtaq runs on for programs, or Python's own where it makes no difference."""
+    """Run subprocess tests on both asyncio and uvloop, and other tests on asyncio only."""
     both = {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
     return both if item.path.name == "test_program.py" else {"asyncio": asyncio.new_event_loop}

@@ -1,4 +1,4 @@
-"""Back ends that say what a test wants, and ways to the network that it controls."""
+"""Fake authentication backends."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from mtaq.model.login import AuthVerdict
 
 @dataclass
 class Scripted:
-    """Answers with *says*, or raises it; with ``None`` it never answers."""
+    """A backend that returns or raises *says*, or hangs if it is ``None``."""
 
     says: AuthVerdict | Exception | None
     name: str = "scripted://"
@@ -21,7 +21,7 @@ class Scripted:
     closed: bool = False
 
     async def check(self, user: str, password: str, client_ip: str) -> AuthVerdict:
-        """Answer as told."""
+        """Record the call and give the scripted answer."""
         self.asked.append((user, password, client_ip))
         self.now_asked += 1
         self.most_asked = max(self.most_asked, self.now_asked)
@@ -37,5 +37,5 @@ class Scripted:
             self.now_asked -= 1
 
     async def close(self) -> None:
-        """Note it."""
+        """Record that the backend was closed."""
         self.closed = True

@@ -1,4 +1,4 @@
-"""The few messages of LDAP, and names that try to be more than a name."""
+"""The LDAP backend: bind requests, responses and DN escaping."""
 
 from __future__ import annotations
 
@@ -34,27 +34,24 @@ def response(code: int) -> bytes:
         ("é", "\\c3\\a9"),
     ],
 )
-def test_names_are_escaped(name, wanted):
-    """Whatever could mean something in a DN is written in hexadecimal."""
+def test_special_characters_in_dn_are_escaped(name, wanted):
     assert escape_dn_value(name) == wanted
 
 
-def test_the_request():
-    """A simple bind of version 3, as the standard's own notation has it."""
+def test_builds_ldapv3_simple_bind_request():
     assert (
         build_bind_request("uid=a,dc=x", "pw") == bytes.fromhex("3018020101 6013 020103 040a") + b"uid=a,dc=x\x80\x02pw"
     )
 
 
-def test_a_long_request():
-    """Lengths from 128 on take more octets."""
+def test_long_request_uses_multibyte_length():
     request = build_bind_request("uid=a,dc=x", "p" * 300)
     assert request[:4] == bytes.fromhex("30820146")
     assert request.endswith(b"\x80\x82\x01\x2c" + b"p" * 300)
 
 
-def reading(*pieces: bytes):
-    """A way to a server that sends *pieces* and closes."""
+def backend_receiving(*pieces: bytes):
+    """Return a backend whose server sends *pieces* and closes the connection."""
 
     class Writer:
         def write(self, data: bytes) -> None:
@@ -75,9 +72,9 @@ def reading(*pieces: bytes):
 
 
 async def verdict(*pieces: bytes) -> AuthVerdict:
-    """What comes of an answer."""
+    """Return the verdict for a server response."""
     try:
-        return await reading(*pieces).check("ada", "secret", "192.0.2.1")
+        return await backend_receiving(*pieces).check("ada", "secret", "192.0.2.1")
     except OSError:
         return UNAVAILABLE
 
@@ -89,8 +86,7 @@ DISCONNECTION = bytes.fromhex("3024 020100 781f 0a0134 0400 0400 8a16") + b"1.3.
 
 
 @pytest.mark.parametrize("message", [SUCCESS, LONG_FORM, WITH_MORE])
-async def test_success_whole_and_byte_by_byte(message):
-    """Success is success, in short and long form, with credentials and controls of the server, however it arrives."""
+async def test_success_response_is_accepted_whole_or_byte_by_byte(message):
     assert await verdict(message) is ACCEPTED
     assert await verdict(*(message[n : n + 1] for n in range(len(message)))) is ACCEPTED
 
@@ -102,21 +98,18 @@ async def test_success_whole_and_byte_by_byte(message):
      (10, UNAVAILABLE), (14, UNAVAILABLE), (51, UNAVAILABLE), (52, UNAVAILABLE),
      (80, UNAVAILABLE), (1, UNAVAILABLE), (128, UNAVAILABLE)],
 )  # fmt: skip
-async def test_result_codes(code, wanted):
-    """Only success is a yes; codes about the user are a no, the rest says nothing."""
+async def test_result_codes_map_to_verdicts(code, wanted):
     assert await verdict(response(code)) is wanted
 
 
 @pytest.mark.parametrize("length", range(len(SUCCESS)))
-async def test_half_a_response(length):
-    """A response that stops anywhere is no yes."""
+async def test_truncated_response_is_unavailable(length):
     assert await verdict(SUCCESS[:length]) is UNAVAILABLE
 
 
 @pytest.mark.parametrize("position", [0, 1, 2, 3, 5, 6, 7, 8, 10, 11, 12, 13])
 @pytest.mark.parametrize("octet", [0x01, 0x7F, 0x80, 0x84, 0x85, 0xFF])
-async def test_a_damaged_response(position, octet):
-    """A response with one octet changed leads to no yes, and to nothing but a verdict."""
+async def test_corrupted_response_is_never_accepted(position, octet):
     message = bytearray(SUCCESS)
     message[position] = octet
     damaged = bytes(message)
@@ -136,13 +129,11 @@ async def test_a_damaged_response(position, octet):
         b"HTTP/1.1 200 OK\r\n\r\n",
     ],
 )
-async def test_other_messages(message):
-    """A notice of disconnection, another request's response, forms that LDAP does not have: nobody knows."""
+async def test_unexpected_message_is_unavailable(message):
     assert await verdict(message) is UNAVAILABLE
 
 
-def test_bind_result_of_nonsense():
-    """Nothing but ``OSError`` comes of any octets."""
+def test_malformed_bind_result_raises_os_error():
     for data in (
         b"",
         b"\x02",
@@ -155,6 +146,6 @@ def test_bind_result_of_nonsense():
             parse_bind_result(data)
 
 
-async def test_an_empty_password():
-    """An empty password is refused without asking: directories answer it with success."""
-    assert await reading(SUCCESS).check("ada", "", "192.0.2.1") is REFUSED
+async def test_empty_password_is_rejected_without_binding():
+    """LDAP servers treat it as an anonymous bind and report success."""
+    assert await backend_receiving(SUCCESS).check("ada", "", "192.0.2.1") is REFUSED

@@ -1,4 +1,4 @@
-"""System accounts, as far as no account is needed."""
+"""The PAM backend, without real system accounts."""
 
 from __future__ import annotations
 
@@ -13,36 +13,33 @@ IP = "192.0.2.1"
 
 @pytest.fixture
 async def listed():
-    """Two names and a pattern."""
-    form = PamBackend(("root", "mailerq", "client*"))
-    yield form
-    await form.close()
+    """A backend that allows two user names and a pattern."""
+    backend = PamBackend(("root", "mailerq", "client*"))
+    yield backend
+    await backend.close()
 
 
 @pytest.mark.parametrize(
-    ("user", "asked"),
+    ("user", "passed_to_pam"),
     [("root", True), ("mailerq", True), ("client", True), ("client-7", True), ("Client-7", False), ("xclient", False),
      ("mailerq2", False), ("toor", False), ("*", False)],
 )  # fmt: skip
-async def test_who_is_asked_for(listed, monkeypatch, user, asked):
-    """PAM is asked for accounts that are listed or match, and refuses the others."""
+async def test_only_listed_users_are_passed_to_pam(listed, monkeypatch, user, passed_to_pam):
     seen = []
     monkeypatch.setattr(pam, "authenticate", lambda *login: seen.append(login) or 0)
     verdict = await listed.check(user, "secret", IP)
-    assert verdict is (AuthVerdict.ACCEPTED if asked else AuthVerdict.REFUSED)
-    assert seen == ([(user, "secret", IP)] if asked else [])
+    assert verdict is (AuthVerdict.ACCEPTED if passed_to_pam else AuthVerdict.REFUSED)
+    assert seen == ([(user, "secret", IP)] if passed_to_pam else [])
 
 
 @pytest.mark.parametrize("status", [6, 7, 10, 11, 12, 13, 27])
-async def test_a_no(listed, monkeypatch, status):
-    """A wrong password, an unknown or expired account, or a password that must be changed is a no."""
+async def test_wrong_password_or_unusable_account_is_rejected(listed, monkeypatch, status):
     monkeypatch.setattr(pam, "authenticate", lambda *_: status)
     assert await listed.check("root", "secret", IP) is AuthVerdict.REFUSED
 
 
 @pytest.mark.parametrize("status", [1, 4, 8, 9, 19, 26, 28])
-async def test_nobodys_answer(listed, monkeypatch, status):
-    """Broken modules and directories that do not answer are nobody's no."""
+async def test_pam_system_error_raises_os_error(listed, monkeypatch, status):
     monkeypatch.setattr(pam, "authenticate", lambda *_: status)
     with pytest.raises(OSError, match="PAM: ") as caught:
         await listed.check("root", "secret", IP)

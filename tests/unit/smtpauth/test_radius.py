@@ -1,4 +1,4 @@
-"""Requests and replies of RADIUS, forged ones above all."""
+"""The RADIUS backend: requests, replies and forged replies."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ACCEPT, REJECT, CHALLENGE = 2, 3, 11
 
 
 def request(password: str = "secret") -> AccessRequest:
-    """A request of Ada's."""
+    """Return an Access-Request for the user ada."""
     return AccessRequest("ada", password, SECRET, identifier="mtaq", client_ip="192.0.2.1")
 
 
@@ -33,7 +33,7 @@ def reply_to(packet: bytes, code: int = ACCEPT, *, attributes: bytes = b"", sign
 
 
 def attributes_of(packet: bytes) -> list[tuple[int, bytes]]:
-    """Kinds and values."""
+    """Return the packet's (type, value) pairs."""
     found, rest = [], packet[20:]
     while rest:
         found.append((rest[0], rest[2 : rest[1]]))
@@ -41,8 +41,7 @@ def attributes_of(packet: bytes) -> list[tuple[int, bytes]]:
     return found
 
 
-def test_the_request():
-    """The request is signed, its signature comes first, and the password cannot be read from it."""
+def test_request_is_signed_and_hides_password():
     packet = request().packet
     assert packet[0] == 1
     assert int.from_bytes(packet[2:4]) == len(packet)
@@ -55,19 +54,18 @@ def test_the_request():
     assert found[0][1] == hmac.digest(SECRET, unsigned, "md5")
 
 
-def test_requests_differ():
-    """No two requests have the same authenticator, so that a reply fits one only."""
+def test_each_request_has_a_unique_authenticator():
     assert request().packet[4:20] != request().packet[4:20]
 
 
-def test_hiding_a_password():
-    """The example of RFC 2865 §7.1."""
+def test_password_hiding_matches_rfc_example():
+    """See RFC 2865 §7.1."""
     authenticator = bytes.fromhex("0f403f9473978057bd83d5cb98f4227a")
     assert hide_password(b"arctangent", b"xyzzy5461", authenticator).hex() == "0dbe708d93d413ce3196e43f782a0aee"
 
 
-def test_hiding_a_long_password():
-    """Each block is hidden under the one before it (RFC 2865 §5.2)."""
+def test_long_password_blocks_are_chained():
+    """See RFC 2865 §5.2."""
     authenticator = bytes(range(16))
     whole = hide_password(b"x" * 40, SECRET, authenticator)
     assert len(whole) == 48
@@ -76,65 +74,62 @@ def test_hiding_a_long_password():
 
 
 @pytest.mark.parametrize("code", [ACCEPT, REJECT, CHALLENGE])
-def test_a_signed_reply(code):
-    """A reply with a valid signature is taken, whatever else it tells, and padding behind it does not count."""
-    asked = request()
-    assert asked.is_valid_reply(reply_to(asked.packet, code))
-    assert asked.is_valid_reply(reply_to(asked.packet, code, attributes=b"\x12\x07hello"))
-    assert asked.is_valid_reply(reply_to(asked.packet, code) + b"padding")
+def test_signed_reply_is_valid_despite_extra_attributes_or_padding(code):
+    access_request = request()
+    assert access_request.is_valid_reply(reply_to(access_request.packet, code))
+    assert access_request.is_valid_reply(reply_to(access_request.packet, code, attributes=b"\x12\x07hello"))
+    assert access_request.is_valid_reply(reply_to(access_request.packet, code) + b"padding")
 
 
-def test_a_reply_without_message_authenticator():
-    """A reply that has only the old authenticator may be forged (CVE-2024-3596), and is dropped."""
-    asked = request()
-    assert not asked.is_valid_reply(reply_to(asked.packet, signed=False))
-    assert not asked.is_valid_reply(reply_to(asked.packet, signed=False, attributes=b"\x12\x12" + bytes(16)))
+def test_reply_without_message_authenticator_is_invalid():
+    """Such a reply can be forged (CVE-2024-3596)."""
+    access_request = request()
+    assert not access_request.is_valid_reply(reply_to(access_request.packet, signed=False))
+    assert not access_request.is_valid_reply(
+        reply_to(access_request.packet, signed=False, attributes=b"\x12\x12" + bytes(16))
+    )
 
 
-def test_forged_replies():
-    """Another secret, another request's reply, other codes, a changed byte anywhere: all dropped."""
-    asked, other = request(), request()
-    good = reply_to(asked.packet, attributes=b"\x12\x07hello")
-    assert not asked.is_valid_reply(reply_to(asked.packet, secret=b"guessed"))
-    assert not asked.is_valid_reply(reply_to(other.packet, number=asked.packet[1]))
-    assert not asked.is_valid_reply(reply_to(asked.packet, number=asked.packet[1] ^ 1))
-    assert not any(asked.is_valid_reply(reply_to(asked.packet, code)) for code in (0, 1, 4, 5, 12, 255))
+def test_forged_or_corrupted_reply_is_invalid():
+    access_request, other = request(), request()
+    good = reply_to(access_request.packet, attributes=b"\x12\x07hello")
+    assert not access_request.is_valid_reply(reply_to(access_request.packet, secret=b"guessed"))
+    assert not access_request.is_valid_reply(reply_to(other.packet, number=access_request.packet[1]))
+    assert not access_request.is_valid_reply(reply_to(access_request.packet, number=access_request.packet[1] ^ 1))
+    assert not any(
+        access_request.is_valid_reply(reply_to(access_request.packet, code)) for code in (0, 1, 4, 5, 12, 255)
+    )
     for position in range(len(good)):
         changed = bytes((*good[:position], good[position] ^ 1, *good[position + 1 :]))
-        assert not asked.is_valid_reply(changed), position
+        assert not access_request.is_valid_reply(changed), position
 
 
-def test_reject_turned_into_accept():
-    """The code is signed: a no that is made a yes on its way is dropped."""
-    asked = request()
-    assert not asked.is_valid_reply(b"\x02" + reply_to(asked.packet, REJECT)[1:])
+def test_reject_altered_to_accept_is_invalid():
+    access_request = request()
+    assert not access_request.is_valid_reply(b"\x02" + reply_to(access_request.packet, REJECT)[1:])
 
 
 @pytest.mark.parametrize("attributes", [b"\x12", b"\x12\x00", b"\x12\x01", b"\x12\x09hello", b"\x50\x12" + bytes(16),
                                         b"\x50\x03x"])  # fmt: skip
-def test_malformed_attributes(attributes):
-    """Attributes that do not fill the reply, and a second signature, make it no reply at all."""
-    asked = request()
+def test_reply_with_malformed_attributes_is_invalid(attributes):
+    access_request = request()
     if attributes == b"\x50\x03x":
-        assert not asked.is_valid_reply(reply_to(asked.packet, signed=False, attributes=attributes))
+        assert not access_request.is_valid_reply(reply_to(access_request.packet, signed=False, attributes=attributes))
     else:
-        assert not asked.is_valid_reply(reply_to(asked.packet, attributes=attributes))
+        assert not access_request.is_valid_reply(reply_to(access_request.packet, attributes=attributes))
 
 
-def test_half_a_reply():
-    """No beginning of a reply is a reply."""
-    asked = request()
-    good = reply_to(asked.packet)
-    assert not any(asked.is_valid_reply(good[:length]) for length in range(len(good)))
+def test_truncated_reply_is_invalid():
+    access_request = request()
+    good = reply_to(access_request.packet)
+    assert not any(access_request.is_valid_reply(good[:length]) for length in range(len(good)))
 
 
 @pytest.mark.parametrize(
     ("code", "verdict"),
     [(ACCEPT, ACCEPTED), (REJECT, REFUSED), (CHALLENGE, REFUSED)],
 )
-async def test_verdicts(code, verdict):
-    """Only Access-Accept accepts; a challenge is a no to who cannot answer it. A forged reply changes nothing."""
-
+async def test_only_access_accept_authenticates_user(code, verdict):
     async def exchange(host, port, datagram, *, is_response, retransmit_s, timeout_s):
         assert not is_response(reply_to(datagram, ACCEPT, signed=False))
         reply = reply_to(datagram, code)
@@ -146,9 +141,7 @@ async def test_verdicts(code, verdict):
     assert server.name == "radius://mtaq@host:1812"
 
 
-async def test_the_reason_for_silence():
-    """When there were replies and none of them was signed, the operator is told so; else that nobody answered."""
-
+async def test_error_distinguishes_unsigned_replies_from_timeout():
     async def forged(host, port, datagram, *, is_response, retransmit_s, timeout_s):
         is_response(reply_to(datagram, signed=False))
         raise TimeoutError
@@ -163,7 +156,6 @@ async def test_the_reason_for_silence():
 
 
 @pytest.mark.parametrize(("user", "password"), [("a" * 254, "x"), ("ada", "x" * 129)])
-async def test_what_does_not_fit(user, password):
-    """A name or password that the protocol has no room for is refused without asking."""
+async def test_oversized_credentials_are_rejected_without_request(user, password):
     server = RadiusBackend("host", 1812, "mtaq", "s", exchange=None)
     assert await server.check(user, password, "192.0.2.1") is REFUSED

@@ -1,12 +1,11 @@
-"""The memory of accepted logins."""
+"""The cache of successful logins."""
 
 from __future__ import annotations
 
 from mtaq.smtpauth.recent import LoginCache
 
 
-def test_it_is_bounded():
-    """The oldest give way to the newest."""
+def test_full_cache_evicts_oldest_entry():
     recent = LoginCache(ttl_s=60, max_entries=2)
     keys = [recent.make_key(f"user{n}", "x", "ip") for n in range(3)]
     for key in keys:
@@ -14,8 +13,7 @@ def test_it_is_bounded():
     assert [recent.contains(key, now_s=1) for key in keys] == [False, True, True]
 
 
-def test_keys_are_of_no_use_elsewhere():
-    """The key of a login differs from process to process and tells nothing of the password."""
+def test_cache_keys_are_per_instance_and_unambiguous():
     one, other = (LoginCache(ttl_s=60, max_entries=2) for _ in range(2))
     assert one.make_key("ada", "secret", "ip") != other.make_key("ada", "secret", "ip")
     assert one.make_key("ada", "secret", "ip") == one.make_key("ada", "secret", "ip")
