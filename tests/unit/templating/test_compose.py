@@ -1,4 +1,4 @@
-"""A message from an object: what readers see of it, and what no value can do to it."""
+"""Composing a MIME message from a JSON object, including protection against injection."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ NASTY = 'Smith, "Ann" <x@evil.example>,\r\nBcc: y@evil.example\r\n\r\n--x'
 
 
 def composed(mime: dict[str, Any], data: dict[str, Any] | None = None, **options: Any) -> EmailMessage:
-    """What a program that reads mail finds in it."""
+    """Compose a message and parse it as a mail client would."""
     filler = TextRenderer(data, options.pop("inline_css", False))
     arguments = {"sender": "b@example.com", "recipient": "ann@example.org", "now": datetime(2026, 5, 1, tzinfo=UTC)}
-    octets = compose_mime(mime, filler, **arguments, id_left="17", **options)
-    assert all(len(line) <= 998 and line.isascii() for line in octets.split(b"\r\n"))
-    assert b"\n" not in octets.replace(b"\r\n", b"")
-    message = email.message_from_bytes(octets, policy=email.policy.default)
+    raw = compose_mime(mime, filler, **arguments, id_left="17", **options)
+    assert all(len(line) <= 998 and line.isascii() for line in raw.split(b"\r\n"))
+    assert b"\n" not in raw.replace(b"\r\n", b"")
+    message = email.message_from_bytes(raw, policy=email.policy.default)
     assert [part.defects for part in message.walk() if part.defects] == []
     return message
 
@@ -56,27 +56,23 @@ def texts(message: EmailMessage) -> dict[str, str]:
         (None, "ann@example.org"),
     ],
 )  # fmt: skip
-def test_addresses_in_every_usual_form(value, read):
-    """Texts, objects and arrays; without any, the forward-path."""
+def test_to_accepts_strings_objects_and_lists_and_defaults_to_recipient(value, read):
     assert composed(MIME | {"to": value})["to"] == read
 
 
 @pytest.mark.parametrize("name", ["replyTo", "reply-to", "ReplyTo", "reply_to", "replyto"])
-def test_names_of_properties_in_every_spelling(name):
-    """Case and dashes make no difference."""
+def test_property_names_ignore_case_and_separators(name):
     assert composed(MIME | {name: "help@example.com"})["reply-to"] == "help@example.com"
 
 
 @pytest.mark.parametrize("html", ["html", "content", "htmlVersion"])
 @pytest.mark.parametrize("text", ["text", "textVersion"])
-def test_texts_are_alternatives(text, html):
-    """Both versions are there as they were given, and lines that look like delimiters too."""
+def test_text_and_html_become_alternative_parts(text, html):
     mime = {"from": "a@example.com", text: "Hi\n--\nGrüße " + "x" * 2000, html: "<p>日本語</p>" * 50}
     assert texts(composed(mime)) == {"plain": mime[text], "html": mime[html]}
 
 
-def test_a_recipient_beyond_ascii_needs_no_further_property():
-    """The address itself says that the message needs SMTPUTF8."""
+def test_non_ascii_recipient_enables_smtputf8():
     mime = {"from": "Jörg <a@example.com>", "text": "Hi"}
     order = {"envelope": "a@example.com", "recipient": "jörg@example.org", "mime": mime}
     message = render_message(decode_outbox(orjson.dumps(order)), now=datetime(2026, 5, 1, tzinfo=UTC))
@@ -84,23 +80,20 @@ def test_a_recipient_beyond_ascii_needs_no_further_property():
     assert "To: jörg@example.org\r\n".encode() in message.content
 
 
-def test_data_may_stand_in_the_object():
-    """MailerQ takes it there as well; what stands beside ``mime`` counts first."""
+def test_data_inside_mime_is_used_but_top_level_data_wins():
     mime = {"from": "a@example.com", "text": "{$name} {$points}", "data": {"name": "Ann", "points": 1}}
     order = {"envelope": "a@example.com", "recipient": "b@example.org", "mime": mime, "data": {"points": 2}}
     for given, text in ((order, b"Ann 2"), ({**order, "data": None}, b"Ann 1")):
         assert text in render_message(decode_outbox(orjson.dumps(given)), now=datetime(2026, 5, 1, tzinfo=UTC)).content
 
 
-def test_ways_to_unsubscribe():
-    """An address or a link, or both."""
-    ways = ["https://example.com/bye?{$id}", "bye@example.com"]
-    message = composed(MIME | {"unsubscribe": ways}, {"id": 7})
+def test_unsubscribe_accepts_urls_and_addresses():
+    targets = ["https://example.com/bye?{$id}", "bye@example.com"]
+    message = composed(MIME | {"unsubscribe": targets}, {"id": 7})
     assert message["list-unsubscribe"] == "<https://example.com/bye?7>, <mailto:bye@example.com>"
 
 
-def test_files_and_images():
-    """What has a cid is shown in the HTML; the rest are attachments with their names."""
+def test_files_with_cid_are_inline_and_others_are_attachments():
     data = base64.encodebytes(b"\0" * 100).decode()
     files = [
         {"name": "Rechnung für {$name}.pdf", "data": data},
@@ -127,16 +120,14 @@ def test_files_and_images():
     assert set(texts(message)) == {"plain", "html"}
 
 
-def test_large_files_are_whole():
-    """A file that is not kept between messages comes out the same."""
-    octets = bytes(range(256)) * 5000
-    attachments = [{"name": "a.bin", "data": base64.b64encode(octets).decode()}]
+def test_large_attachment_is_intact():
+    raw = bytes(range(256)) * 5000
+    attachments = [{"name": "a.bin", "data": base64.b64encode(raw).decode()}]
     message = composed({"from": "a@example.com", "attachments": attachments})
-    assert [part.get_payload(decode=True) for part in message.iter_attachments()] == [octets]
+    assert [part.get_payload(decode=True) for part in message.iter_attachments()] == [raw]
 
 
-def test_no_value_adds_a_field_a_recipient_or_a_part():
-    """Whatever the data says, it stays the name, the address or the text that the template has it for."""
+def test_template_data_cannot_inject_headers_recipients_or_parts():
     mime = {
         "from": {"name": "{$x}", "address": "a@example.com"},
         "to": "{$x} <{$mail}>",
@@ -158,27 +149,24 @@ def test_no_value_adds_a_field_a_recipient_or_a_part():
 
 
 @pytest.mark.parametrize("value", ["a@example.com, b@example.com", "a@example.com>, <b@example.com", "a,b@example.com"])
-def test_a_value_is_one_address_or_none(value):
-    """Two addresses in a value are a mistake, and no second recipient."""
+def test_multiple_addresses_in_one_variable_are_rejected(value):
     for to in ("{$x}", "Ann <{$x}>", {"address": "{$x}"}):
         with pytest.raises(BadMessage, match="to"):
             composed(MIME | {"to": to}, {"x": value})
 
 
 @pytest.mark.parametrize("piece", ['"\\"', "<", "a ", "a@example.com <", '"a\\', "(", "=?a?q?b?= "])
-def test_odd_addresses_are_read_in_one_pass(piece):
-    """With a scan to the end for each sign this test would not end."""
+def test_pathological_address_is_rejected_in_linear_time(piece):
+    """A quadratic parser would time out."""
     with pytest.raises(BadMessage):
         composed(MIME | {"to": piece * 200_000})
 
 
-def test_without_data_nothing_is_a_template():
-    """Braces stay."""
+def test_placeholders_are_left_alone_without_data():
     assert composed(MIME | {"subject": "{$name}"})["subject"] == "{$name}"
 
 
-def test_styles_are_moved_to_the_elements():
-    """Rules for screens and for links under the mouse stay where they are; nothing is loaded."""
+def test_inline_css_keeps_media_queries_and_loads_no_stylesheets():
     style = "p{color:red !important} a:hover{color:blue} @media (max-width:9px){p{color:green}}"
     html = f'<html><head><link rel="stylesheet" href="x.css"><style>{style}</style></head><p style="margin:0">{{$x}}'
     found = texts(composed(MIME | {"html": html}, {"x": "Jo & Ann"}, inline_css=True))["html"]
@@ -188,16 +176,15 @@ def test_styles_are_moved_to_the_elements():
     assert 'href="x.css"' in found
 
 
-def test_important_styles_win_over_shorthands():
-    """Without the word, only the last place lets ``padding-left`` count beside ``padding``."""
+def test_inlined_important_declarations_come_after_shorthands():
+    """Inlining drops `!important`, so only their position makes them win."""
     style = "p{padding-left:5px !important; background:url('x;y') !important} p{padding:0}"
     html = f'<style>{style}</style><p style="color:red;background:none">Hi</p>'
     found = texts(composed(MIME | {"html": html}, inline_css=True))["html"]
     assert """<p style="padding: 0;color: red;padding-left: 5px;background: url('x;y')">""" in found
 
 
-def test_what_browsers_and_outlook_go_by_stays():
-    """The kind of document decides on gaps below images, and Outlook's tags on what it shows."""
+def test_inline_css_preserves_doctype_and_outlook_conditional_comments():
     kind = (
         '<!DOCTYPE html PUBLIC "-//W3C//DTD XHTML 1.0 Transitional//EN" "http://www.w3.org/TR/xhtml1/DTD/xhtml1.dtd">'
     )
@@ -210,8 +197,7 @@ def test_what_browsers_and_outlook_go_by_stays():
     assert others in found
 
 
-def test_short_texts_can_be_read_as_they_are():
-    """Only texts whose signs are mostly beyond ASCII are base64."""
+def test_only_mostly_non_ascii_text_is_base64_encoded():
     encodings = [composed(MIME | {"text": text})["content-transfer-encoding"] for text in ("a", "a\nb\n", "日本語")]
     assert encodings == ["quoted-printable", "quoted-printable", "base64"]
 
@@ -229,14 +215,13 @@ def test_short_texts_can_be_read_as_they_are():
         ({"headers": {"a b": "x"}}, "a b"), ({"headers": {"To": "x"}}, "To"), ({"headers": {"X": {}}}, "X"),
     ],
 )  # fmt: skip
-def test_what_cannot_be_made_is_named(changes, named):
-    """The reason says which property it was."""
+def test_error_names_the_invalid_property(changes, named):
     with pytest.raises(BadMessage, match=named):
         composed(MIME | changes)
 
 
-def test_html_that_would_take_too_long_is_refused():
-    """Tags in tags take time that grows with their square."""
+def test_deeply_nested_html_is_rejected():
+    """The cost of inlining CSS is quadratic in the nesting depth."""
     with pytest.raises(BadMessage, match="html"):
         composed(MIME | {"html": "<style>div div{color:red}</style>" + "<div>" * 50_000}, inline_css=True)
 

@@ -1,4 +1,4 @@
-"""A complete message as a template: its texts are filled in, the rest stays byte for byte."""
+"""Using a complete MIME message as a template."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ List-Unsubscribe: <https://example.org/{$recipient|urlencode}>
 PLAIN = "Hi {$name}, {$ourname} wrote: é\r\n"
 
 
-def filled(content: bytes, **options: bool) -> email.message.EmailMessage:
+def render(content: bytes, **options: bool) -> email.message.EmailMessage:
     return email.message_from_bytes(
         render_raw_mime(content, TextRenderer(DATA, **options)), policy=email.policy.default
     )
@@ -33,12 +33,11 @@ def filled(content: bytes, **options: bool) -> email.message.EmailMessage:
 
 @pytest.mark.parametrize("charset", ["utf-8", "iso-8859-1"])
 @pytest.mark.parametrize("encoding", ["8bit", "base64", "quoted-printable"])
-def test_fills_fields_and_text_in_any_encoding(charset, encoding):
-    """The reader sees values in the place of their names, also where the charset did not have their letters."""
-    octets = PLAIN.encode(charset)
-    body = {"base64": base64.encodebytes, "quoted-printable": quopri.encodestring}.get(encoding, bytes)(octets)
+def test_renders_headers_and_text_in_any_charset_and_encoding(charset, encoding):
+    raw = PLAIN.encode(charset)
+    body = {"base64": base64.encodebytes, "quoted-printable": quopri.encodestring}.get(encoding, bytes)(raw)
     fields = f"Content-Type: text/plain; charset={charset}\r\nContent-Transfer-Encoding: {encoding}\r\n\r\n"
-    message = filled(HEAD + fields.encode() + body)
+    message = render(HEAD + fields.encode() + body)
     assert message["from"] == '"Team \\"X\\", Delft" <info@example.org>'
     assert [(found.display_name, found.addr_spec) for found in message["to"].addresses] == [
         ("Łukasz, you", "l@example.org")
@@ -52,33 +51,30 @@ def test_fills_fields_and_text_in_any_encoding(charset, encoding):
     "field", ["", "Content-Type: text/plain\r\n", "content-type: text/plain; charset=no-such;\r\n"]
 )
 @pytest.mark.parametrize("words", ["", "é "])
-def test_text_without_a_charset_gets_one(field, words):
-    """The simplest message has no MIME fields, and its reader sees the letters of every name."""
-    message = filled(f"Subject: Hi\r\n{field}\r\n{words}{{$name}}\r\n".encode())
+def test_charset_is_added_to_text_without_one(field, words):
+    message = render(f"Subject: Hi\r\n{field}\r\n{words}{{$name}}\r\n".encode())
     assert message.get_content() == f"{words}Łukasz\r\n"
     assert message.get_all("mime-version") == ["1.0"]
     assert len(message.get_all("content-type")) == 1
 
 
-def test_parts_are_filled_by_what_they_are():
-    """HTML is escaped, attachments and fields without templates stay byte for byte."""
+def test_html_parts_are_escaped_and_attachments_are_unchanged():
     content = (
         HEAD
         + b'Content-Type: multipart/mixed; boundary="b"\r\n\r\npreamble {$name}\r\n--b\r\n\r\nHi {$name}\r\n--b\r\n'
         b"Content-Type: text/html; charset=us-ascii\r\n\r\n<p>{$name} {$ourname}</p>\r\n--b\r\n"
         b'Content-Disposition: attachment; filename="a.txt"\r\n\r\n{$name}\r\n--b--\r\n'
     )
-    octets = render_raw_mime(content, TextRenderer(DATA))
+    raw = render_raw_mime(content, TextRenderer(DATA))
     for same in (b'X-Smtpapi: {"a": {"b": 1}}', b"=?utf-8?q?M=C3=BCller=2C_Jo?=", b"preamble {$name}"):
-        assert same in octets
-    plain, html, file = email.message_from_bytes(octets, policy=email.policy.default).iter_parts()
+        assert same in raw
+    plain, html, file = email.message_from_bytes(raw, policy=email.policy.default).iter_parts()
     assert plain.get_content() == "Hi Łukasz"
     assert html.get_content() == "<p>&#321;ukasz Team &quot;X&quot;, Delft</p>"
     assert file.get_content() == "{$name}"
 
 
-def test_without_templates_nothing_changes():
-    """Data that nobody asks for leaves a message as it is."""
+def test_message_without_placeholders_is_unchanged():
     content = b"From:  a@example.org\nSubject: a\n\tb {x}\n\n<style>p {color: red}</style>\xff\n--\n"
     assert render_raw_mime(content, TextRenderer(DATA)) == content
     assert render_raw_mime(HEAD, TextRenderer(None, inline_css=True)) == HEAD
@@ -93,7 +89,6 @@ def test_without_templates_nothing_changes():
         (b"Content-Type: text/html\n\nHi {$nobody}", "html.*nobody"),
     ],
 )
-def test_what_is_missing_is_named_with_its_place(content, named):
-    """The reason says in which field or part the value is missing."""
+def test_missing_variable_error_names_header_or_part(content, named):
     with pytest.raises(BadMessage, match=named):
         render_raw_mime(content, TextRenderer(DATA))

@@ -1,4 +1,4 @@
-"""The template language: what it fills in, what it leaves alone, and what it refuses to send."""
+"""The template language."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from mtaq.templating.template import compile_template
 ORDERS = [{"name": "tea", "price": 2}, {"name": "pot", "price": "19.99"}]
 
 
-def filled(source: str, **data: object) -> str:
+def render(source: str, **data: object) -> str:
     return compile_template(source).render(data)
 
 
@@ -52,9 +52,8 @@ def filled(source: str, **data: object) -> str:
         ("{* {$nobody} *}{literal}{$as} {if it{/literal} {ldelim}{rdelim}", {}, "{$as} {if it {}"),
     ],
 )
-def test_fills_in_what_the_language_has(source, data, text):
-    """Variables, arithmetic, comparison, conditions and loops, as MailerQ's users write them."""
-    assert filled(source, **data) == text
+def test_renders_variables_arithmetic_conditions_and_loops(source, data, text):
+    assert render(source, **data) == text
 
 
 @pytest.mark.parametrize(
@@ -123,9 +122,8 @@ def test_fills_in_what_the_language_has(source, data, text):
         ("no_such_thing", "a", "a"),
     ],
 )
-def test_modifiers_change_a_value(chain, value, text):
-    """Each modifier does what its name says; one that does not exist does nothing."""
-    assert filled(f"{{$x|{chain}}}", x=value) == text
+def test_modifiers_transform_values_and_unknown_ones_are_ignored(chain, value, text):
+    assert render(f"{{$x|{chain}}}", x=value) == text
 
 
 @pytest.mark.parametrize(
@@ -137,9 +135,8 @@ def test_modifiers_change_a_value(chain, value, text):
         "{first}",
     ],
 )
-def test_other_braces_are_text(text):
-    """Style sheets and scripts pass as they are, without {literal}."""
-    assert filled(text, name="Ada") == text
+def test_css_and_javascript_braces_are_left_alone(text):
+    assert render(text, name="Ada") == text
 
 
 @pytest.mark.parametrize(
@@ -176,15 +173,13 @@ def test_other_braces_are_text(text):
         ("{1/$n}", {"n": 0}, "1/$n"),
     ],
 )
-def test_what_no_reader_should_see_is_refused_by_name(source, data, named):
-    """A value that is missing or wrong, and a tag of another language, stop the message."""
+def test_missing_value_or_unsupported_tag_is_rejected_by_name(source, data, named):
     with pytest.raises(BadMessage) as refusal:
-        filled(source, **data)
+        render(source, **data)
     assert named in str(refusal.value)
 
 
-def test_html_is_escaped_once():
-    """A name cannot become HTML; what was escaped already, or is asked for as it is, is not escaped again."""
+def test_html_is_escaped_exactly_once():
     source = "{$x}|{$x|escape}|{$x|escape|replace:'b':'i'}|{$x|nl2br}|{$x|raw}|{$x|escape|urldecode}"
     text = compile_template(source, to_html).render({"x": "<b>&\n"})
     once = "&lt;b&gt;&amp;"
@@ -194,14 +189,13 @@ def test_html_is_escaped_once():
 @pytest.mark.parametrize(
     "chain", ["cat:$b", "replace:'a':$b", "regex_replace:'a':$b", "spacify:$b", "indent:1:$b", "truncate:4:$b"]
 )
-def test_arguments_from_the_data_are_escaped(chain):
-    """Only the template itself can add markup to a value that is already HTML."""
+def test_modifier_arguments_from_data_are_escaped(chain):
     text = compile_template(f"{{$a|escape|{chain}|cat:'<br>'}}", to_html).render({"a": "banana", "b": "<b>"})
     assert ("<b>" in text, "&lt;b&gt;" in text, text.endswith("<br>")) == (False, True, True)
 
 
-def test_tags_that_an_editor_of_html_has_written_are_understood():
-    """Editors write > and quotes as references, and blanks as hard ones."""
+def test_html_entities_and_smart_quotes_inside_tags_are_decoded():
+    """HTML editors insert them."""
     source = "{if $age &gt; 18 &amp;&amp;&nbsp;$name}{$title|default:&quot;Dr&quot;} {$name|default:“you”}"
     source += "{$no|default:„, ja“}{/if}"
     assert compile_template(source, to_html).render({"age": 20, "name": "Tom & Jo"}) == "Dr Tom &amp; Jo, ja"
@@ -227,14 +221,13 @@ def test_tags_that_an_editor_of_html_has_written_are_understood():
         "{if " + "not " * 10000 + "$x}{/if}",
     ],
 )
-def test_what_would_never_end_is_refused(source):
-    """Neither loops in loops nor texts that double fill time and memory."""
+def test_runaway_template_is_rejected(source):
     with pytest.raises(BadMessage):
-        filled(source, l=list(range(3000)), long="x" * 1_000_000)
+        render(source, l=list(range(3000)), long="x" * 1_000_000)
 
 
-def test_tags_in_links_are_read_as_editors_encode_them():
-    """Braces are no signs of a URL, so many editors write them as %7B and %7D."""
+def test_percent_encoded_tags_in_links_are_rendered():
+    """Many HTML editors encode braces in URLs as %7B and %7D."""
     source = '<a href="https://example.com/%7B$id%7D?n=%7b%24name%7Cdefault:%27x%27%7Curlencode%7d&amp;a=%7B1%7D">'
     text = compile_template(source, to_html).render({"id": 7, "name": "A&B"})
     assert text == '<a href="https://example.com/7?n=A%26B&amp;a=%7B1%7D">'
@@ -244,12 +237,11 @@ def test_tags_in_links_are_read_as_editors_encode_them():
     "source",
     ["{*", "{{ ", "{x $", "{$x|a:'", '{if "', "{literal}", "{ $x", "{* {$x}", "{$x as ", "{<b> ", "{<", "%7B$"],
 )
-def test_odd_sources_are_read_in_one_pass(source):
-    """With a scan to the end for each brace this test would not end."""
+def test_pathological_template_is_parsed_in_linear_time(source):
+    """A quadratic parser would time out."""
     with contextlib.suppress(BadMessage):
-        filled(source * 300_000)
+        render(source * 300_000)
 
 
-def test_evil_patterns_take_no_time():
-    """Patterns are RE2's: with one that tries everything this test would not end."""
-    assert filled("{$x|regex_replace:'(a+)+$':'b'|strlen}", x="a" * 100_000 + "c") == "100001"
+def test_regex_replace_does_not_backtrack_catastrophically():
+    assert render("{$x|regex_replace:'(a+)+$':'b'|strlen}", x="a" * 100_000 + "c") == "100001"
