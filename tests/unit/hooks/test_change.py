@@ -1,4 +1,4 @@
-"""What the operator's code may make of a message."""
+"""Validation of the changes that a hook makes to a message."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ MESSAGE: dict[str, Any] = {
 
 
 def changed(**properties: Any) -> dict[str, Any]:
-    """The message with some properties changed, ``_`` in a name standing for a dash."""
+    """Return the message with the given properties changed; ``_`` in a name stands for a dash."""
     return {**MESSAGE, **{name.replace("_", "-"): value for name, value in properties.items()}}
 
 
@@ -51,14 +51,12 @@ def changed(**properties: Any) -> dict[str, Any]:
         {"recipients": ["user@bücher.example"]},
     ],
 )
-def test_what_may_change(properties):
-    """Addresses, content, delivery orders and properties of one's own may change, and nothing else does."""
+def test_hook_can_change_addresses_content_and_custom_properties(properties):
     assert validate_message(changed(**properties), MESSAGE) == changed(**properties)
 
 
 @pytest.mark.parametrize("name", READ_ONLY_PROPERTIES)
-def test_facts_are_put_back(name):
-    """What the client did, and what was found, stays what it was, whether changed, removed or invented."""
+def test_read_only_properties_are_restored(name):
     original = {**MESSAGE, "tags": []}
     without = {key: value for key, value in original.items() if key != name}
     forged = "7bit" if name == "body" else "forged"
@@ -68,19 +66,17 @@ def test_facts_are_put_back(name):
 
 
 @pytest.mark.parametrize("name", ["recipient", "refused", "report", "results"])
-def test_what_later_steps_write_cannot_be_set(name):
-    """A property that reception or delivery writes later is taken out."""
+def test_properties_reserved_for_later_stages_are_removed(name):
     assert validate_message({**changed(tags=["x"]), name: "forged"}, MESSAGE) == changed(tags=["x"])
 
 
-def test_a_header_field_called_x_mq_hook_survives():
-    """The property ``hook`` of a message gives way to ours on the way, and is there again afterwards."""
+def test_existing_hook_property_is_preserved():
+    """An X-MQ-Hook header creates it, and mtaq overwrites it while calling the hook."""
     original = {**MESSAGE, "hook": "line"}
     assert validate_message({**original, "hook": "message", "tags": ["x"]}, original) == {**original, "tags": ["x"]}
 
 
-def test_the_null_reverse_path_stays():
-    """A bounce keeps its empty envelope."""
+def test_null_sender_is_preserved():
     original = {**MESSAGE, "envelope": ""}
     assert validate_message({**original, "tags": ["x"]}, original) == {**original, "tags": ["x"]}
 
@@ -121,21 +117,18 @@ def test_the_null_reverse_path_stays():
         {"smarthost": {"hostname": "bad host"}},
     ],
 )
-def test_what_cannot_be_understood(properties):
-    """A change that reception or delivery could not read is no answer."""
+def test_invalid_change_is_a_hook_failure(properties):
     with pytest.raises(HookFailure):
         validate_message(changed(**properties), MESSAGE)
 
 
 @pytest.mark.parametrize("value", [None, [], "x", 5, {5: "x"}])
-def test_what_is_no_message(value):
-    """A message is an object with names."""
+def test_non_object_message_is_a_hook_failure(value):
     with pytest.raises(HookFailure):
         validate_message(value, MESSAGE)
 
 
-def test_missing_properties():
-    """Recipients and envelope cannot be left out; content can, and stays."""
+def test_recipients_and_envelope_are_required_but_content_is_optional():
     for name in ("recipients", "envelope"):
         with pytest.raises(HookFailure):
             validate_message({key: value for key, value in MESSAGE.items() if key != name}, MESSAGE)
@@ -144,29 +137,26 @@ def test_missing_properties():
     assert validate_message({**without, "mime": None, "tags": ["x"]}, MESSAGE) == changed(tags=["x"])
 
 
-def test_recipients_come_once_and_in_order():
-    """A recipient that is listed twice is one; domains are in lower case."""
+def test_recipients_are_normalized_and_deduplicated_in_order():
     found = validate_message(changed(recipients=["N@EXAMPLE.com", "c@example.net", "N@example.com"]), MESSAGE)
     assert found is not None
     assert found["recipients"] == ["N@example.com", "c@example.net"]
 
 
-def test_recipients_that_were_given_are_not_judged_again():
-    """The bare postmaster of RFC 5321 §4.1.1.3 may stay, although it is no mailbox."""
+def test_original_recipients_are_not_revalidated():
+    """A bare "postmaster" (RFC 5321 §4.1.1.3) would fail mailbox validation."""
     original = {**MESSAGE, "recipients": ["postmaster", "b@example.net"]}
     found = validate_message({**original, "recipients": ["postmaster"]}, original)
     assert found == {**original, "recipients": ["postmaster"]}
 
 
-def test_as_many_recipients_as_there_were():
-    """A message that came with many recipients may keep them."""
+def test_recipient_limit_does_not_apply_to_original_recipients():
     many = [f"u{number}@example.net" for number in range(MAX_RECIPIENTS + 1)]
     original = {**MESSAGE, "recipients": many}
     assert validate_message({**original, "tags": ["x"]}, original) == {**original, "tags": ["x"]}
 
 
-def test_smtputf8_recipients():
-    """A local-part beyond ASCII may be added where the client asked for SMTPUTF8."""
+def test_non_ascii_recipient_can_be_added_with_smtputf8():
     original = {**MESSAGE, "smtputf8": True}
     found = validate_message({**original, "recipients": ["müller@example.net"]}, original)
     assert found == {**original, "recipients": ["müller@example.net"]}
@@ -181,27 +171,24 @@ def test_smtputf8_recipients():
         ({"mime": MESSAGE["mime"], "mime-base64": "/w=="}, {"mime-base64": "/w=="}),
     ],
 )
-def test_new_content(given, kept):
-    """New content gets CRLF line ends and the property it belongs into; of two properties the new one counts."""
+def test_new_content_is_normalized_to_crlf_and_replaces_old(given, kept):
     without = {key: value for key, value in MESSAGE.items() if key != "mime"}
     assert validate_message({**without, **given}, MESSAGE) == {**without, **kept}
 
 
-def test_binary_content_keeps_its_line_ends():
-    """Line ends of BINARYMIME are content (RFC 3030 §3)."""
+def test_binarymime_content_keeps_its_line_endings():
+    """See RFC 3030 §3."""
     original = {**MESSAGE, "body": "binarymime"}
     found = validate_message({**original, "mime": "a\nb"}, original)
     assert found == {**original, "mime": "a\nb"}
 
 
-def test_nothing_changed():
-    """An equal message is no change, and neither is one whose facts alone were touched."""
+def test_unchanged_message_returns_none():
     assert validate_message(dict(MESSAGE), MESSAGE) is None
     assert validate_message(changed(size=1, hook="message"), MESSAGE) is None
 
 
-def test_objects_of_python_become_json():
-    """What Python's code put into a message is what its JSON will be."""
+def test_python_values_are_converted_to_json_types():
     found = validate_message(changed(when=datetime(2026, 3, 1, tzinfo=UTC), pair=(1, 2)), MESSAGE)
     assert found is not None
     assert found["pair"] == [1, 2]
@@ -222,8 +209,7 @@ STORED: dict[str, Any] = {name: value for name, value in MESSAGE.items() if name
         ({"mime": "Subject: z\r\n\r\nshort\r\n"}, {"mime": "Subject: z\r\n\r\nshort\r\n"}),
     ],
 )
-def test_a_body_in_the_message_store_stays_unless_all_is_new(changes, content):
-    """A hook sees the header section, and can change that alone."""
+def test_stored_body_is_kept_unless_whole_content_is_replaced(changes, content):
     result = validate_message({**STORED, **changes}, STORED)
     assert result is not None
     assert {name: value for name, value in result.items() if name.startswith("mime") or name == "key"} == content
@@ -233,14 +219,12 @@ def test_a_body_in_the_message_store_stays_unless_all_is_new(changes, content):
     "changes",
     [{"mime-header": "Subject: y\r\n"}, {"mime-header": "Subject: y\r\n\r\nbody\r\n"}, {"key": "films/two.eml"}],
 )
-def test_a_header_section_ends_where_the_body_begins(changes):
-    """Else fields and body would run into each other; and no hook sends another object."""
+def test_invalid_mime_header_or_changed_store_key_is_a_hook_failure(changes):
     with pytest.raises(HookFailure):
         validate_message({**STORED, **changes}, STORED)
 
 
-def test_python_code_sees_and_changes_the_header_section():
-    """As it would all of the content."""
+def test_python_hook_can_edit_headers_of_stored_message():
     message = HookMessage.of(STORED)
     message.content = b"X-Seen: yes\r\n" + message.content
     result = validate_message(message, STORED)

@@ -1,4 +1,4 @@
-"""Handlers written for aiosmtpd: what they are called with, and what becomes of what they say and do."""
+"""Compatibility with handlers written for aiosmtpd."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ CLIENT = {"ip": "192.0.2.1", "port": 4711, "helo": "client.example", "esmtp": Tr
 CONTENT = "Subject: x\r\n\r\nhello\r\n"
 
 
-class Talk:
-    """One client of a handler."""
+class HandlerSession:
+    """One SMTP session with a handler."""
 
     def __init__(self, handler: Any, **client: object) -> None:
         self.code: AiosmtpdSession = AiosmtpdHandler("python://x:Handler", handler).for_session()
@@ -42,8 +42,8 @@ class Talk:
         return parse_response(await self.code.call("message", message), "message", message)
 
 
-class Noting:
-    """A handler that notes its calls and does what the test says."""
+class RecordingHandler:
+    """A handler that records its calls and runs the methods that the test provides."""
 
     def __init__(self, **methods: Any) -> None:
         self.calls: list[tuple[str, Any, Any, Any]] = []
@@ -58,13 +58,12 @@ class Noting:
         return method
 
 
-async def test_a_handler_sees_what_aiosmtpd_would_show_it() -> None:
-    """Session and envelope have aiosmtpd's types and attributes, and stay the same from one call to the next."""
-    handler = Noting(MAIL=MISSING, RCPT=MISSING, DATA="250 OK")
-    talk = Talk(handler, user="ada", secure=True)
-    await talk.mail("a@example.org", "SIZE=10", "SMTPUTF8")
-    await talk.rcpt("b@example.net")
-    assert await talk.data("b@example.net") == accept()
+async def test_handler_gets_aiosmtpd_compatible_session_and_envelope() -> None:
+    handler = RecordingHandler(MAIL=MISSING, RCPT=MISSING, DATA="250 OK")
+    smtp_session = HandlerSession(handler, user="ada", secure=True)
+    await smtp_session.mail("a@example.org", "SIZE=10", "SMTPUTF8")
+    await smtp_session.rcpt("b@example.net")
+    assert await smtp_session.data("b@example.net") == accept()
     (_, session, envelope, arguments), *others = handler.calls
     assert arguments == ("a@example.org", ["SIZE=10", "SMTPUTF8"])
     assert all((one[1], one[2]) == (session, envelope) for one in others)
@@ -96,44 +95,40 @@ def changing(session: Any, envelope: Any) -> str:
     ("methods", "changes"),
     [
         ({"RCPT": appending}, None),
-        ({"RCPT": "250 OK"}, None),  # aiosmtpd has nobody then; who is accepted gets the mail here
+        ({"RCPT": "250 OK"}, None),  # aiosmtpd would have no recipients here; mtaq delivers to every accepted one
         ({"RCPT": lambda s, e, a, o: appending(s, e, "z@example.com", o)}, {"recipients": ["z@example.com"]}),
         ({"DATA": changing}, {"envelope": "", "mime": "X-New: 1\r\n" + CONTENT}),
     ],
 )
-async def test_what_is_left_in_the_envelope_goes_on(methods: dict[str, Any], changes: dict[str, Any] | None) -> None:
-    """Recipients, reverse-path and content are what the handler made of them."""
-    talk = Talk(Noting(**methods))
-    await talk.mail()
-    assert await talk.rcpt("b@example.net") == accept()
-    decision = await talk.data("b@example.net")
+async def test_handler_changes_to_envelope_are_applied(methods: dict[str, Any], changes: dict[str, Any] | None) -> None:
+    smtp_session = HandlerSession(RecordingHandler(**methods))
+    await smtp_session.mail()
+    assert await smtp_session.rcpt("b@example.net") == accept()
+    decision = await smtp_session.data("b@example.net")
     assert decision.action == "accept"
     message = decision.message
     assert (message and {name: message[name] for name in changes or ()}) == changes
 
 
-async def test_a_handler_that_leaves_no_recipient_has_taken_the_message() -> None:
-    """Who takes each recipient out of the envelope wants the message to go nowhere else."""
-    talk = Talk(Noting(DATA=emptying))
-    await talk.mail()
-    await talk.rcpt("b@example.net")
-    assert await talk.data("b@example.net") == drop()
+async def test_message_is_dropped_if_handler_removes_all_recipients() -> None:
+    smtp_session = HandlerSession(RecordingHandler(DATA=emptying))
+    await smtp_session.mail()
+    await smtp_session.rcpt("b@example.net")
+    assert await smtp_session.data("b@example.net") == drop()
 
 
-async def test_refused_recipients_and_earlier_transactions_do_not_count() -> None:
-    """What a handler appends and refuses, or appended before RSET, is in no later envelope."""
-
+async def test_rejected_recipients_and_earlier_transactions_do_not_leak_into_envelope() -> None:
     def choosy(session: Any, envelope: Any, address: str, options: list[str]) -> str:
         envelope.rcpt_tos.append(f"new-{address}")
         return "550 5.1.1 no" if address.startswith("x") else "250 OK"
 
-    talk = Talk(Noting(RCPT=choosy))
-    await talk.mail()
-    await talk.rcpt("old@example.net")
-    await talk.mail()
-    assert await talk.rcpt("x@example.net") == reject("no", status="5.1.1")
-    await talk.rcpt("b@example.net")
-    decision = await talk.data("b@example.net")
+    smtp_session = HandlerSession(RecordingHandler(RCPT=choosy))
+    await smtp_session.mail()
+    await smtp_session.rcpt("old@example.net")
+    await smtp_session.mail()
+    assert await smtp_session.rcpt("x@example.net") == reject("no", status="5.1.1")
+    await smtp_session.rcpt("b@example.net")
+    decision = await smtp_session.data("b@example.net")
     assert decision.message is not None
     assert decision.message["recipients"] == ["new-b@example.net"]
 
@@ -150,60 +145,52 @@ async def test_refused_recipients_and_earlier_transactions_do_not_count() -> Non
         ("500", reject(code=500)),
     ],
 )
-async def test_replies(status: Any, decision: Decision) -> None:
-    """Code, enhanced status code and text of a refusal are the handler's; only 421 would end the session."""
-    assert await Talk(Noting(MAIL=status)).mail() == decision
+async def test_handler_reply_sets_code_status_and_text(status: Any, decision: Decision) -> None:
+    assert await HandlerSession(RecordingHandler(MAIL=status)).mail() == decision
 
 
 @pytest.mark.parametrize("status", [None, "", "OK", 250, "250 OK\r\nfine", "199 x", ["550 x", None]])
-def test_no_reply(status: Any) -> None:
-    """Anything else is no answer, and the client is to try again."""
+def test_invalid_handler_reply_is_a_hook_failure(status: Any) -> None:
     with pytest.raises(HookFailure, match="handle_MAIL"):
         parse_handler_reply(status, "handle_MAIL")
 
 
-async def test_exceptions() -> None:
-    """``handle_exception`` words the reply; without it the exception is what the log names."""
-
+async def test_handle_exception_provides_reply_or_exception_propagates() -> None:
     def fails(*_: Any) -> str:
         raise ValueError("broken")
 
     with pytest.raises(ValueError, match="broken"):
-        await Talk(Noting(MAIL=fails)).mail()
-    explaining = Noting(MAIL=fails)
+        await HandlerSession(RecordingHandler(MAIL=fails)).mail()
+    explaining = RecordingHandler(MAIL=fails)
     explaining.handle_exception = lambda error: f"542 5.3.0 {error}"
-    assert await Talk(explaining).mail() == reject("broken", code=542, status="5.3.0")
+    assert await HandlerSession(explaining).mail() == reject("broken", code=542, status="5.3.0")
 
 
-async def test_greetings() -> None:
-    """A greeting that was refused is none: MAIL is out of order, also where a port takes it without EHLO."""
-
+async def test_mail_is_rejected_after_handler_rejects_greeting() -> None:
     async def ehlo(server: Any, session: Any, envelope: Any, name: str, replies: list[str]) -> list[str]:
         return ["550 no"] if name == "x" else replies
 
-    handler = Noting(HELO="250 hello")
+    handler = RecordingHandler(HELO="250 hello")
     handler.handle_EHLO = ehlo
-    talk = Talk(handler, helo="")
-    assert await talk.say("ehlo", argument="x") == reject("no")
-    assert (await talk.mail()).code == 503
-    assert await talk.say("helo", argument="y") == accept()
+    smtp_session = HandlerSession(handler, helo="")
+    assert await smtp_session.say("ehlo", argument="x") == reject("no")
+    assert (await smtp_session.mail()).code == 503
+    assert await smtp_session.say("helo", argument="y") == accept()
     assert handler.calls[-1][1].host_name == "y"
-    talk.client["helo"] = "y"
-    assert await talk.mail() == accept()
+    smtp_session.client["helo"] = "y"
+    assert await smtp_session.mail() == accept()
 
 
-async def test_other_commands() -> None:
-    """RSET, QUIT and NOOP are told; VRFY has the handler's answer."""
-    handler = Noting(RSET="250 OK", QUIT="221 Bye", VRFY=lambda s, e, a: f"250 2.1.5 <{a}>")
-    talk = Talk(handler)
-    assert await talk.say("rset", argument="") == await talk.say("quit", argument="") == accept()
-    verified = await talk.say("vrfy", argument="ada@example.com")
+async def test_rset_quit_and_vrfy_reach_handler() -> None:
+    handler = RecordingHandler(RSET="250 OK", QUIT="221 Bye", VRFY=lambda s, e, a: f"250 2.1.5 <{a}>")
+    smtp_session = HandlerSession(handler)
+    assert await smtp_session.say("rset", argument="") == await smtp_session.say("quit", argument="") == accept()
+    verified = await smtp_session.say("vrfy", argument="ada@example.com")
     assert (verified.code, verified.status, verified.text) == (250, "2.1.5", "<ada@example.com>")
     assert [call[0] for call in handler.calls] == ["RSET", "QUIT", "VRFY"]
 
 
-async def test_a_handler_that_blocks_holds_up_nobody_else() -> None:
-    """It runs in a thread; what it does after its time is over changes no later transaction."""
+async def test_blocking_handler_runs_in_thread_and_late_changes_are_ignored() -> None:
     go_on = threading.Event()
 
     def late(session: Any, envelope: Any, address: str, options: list[str]) -> str:
@@ -212,33 +199,31 @@ async def test_a_handler_that_blocks_holds_up_nobody_else() -> None:
         envelope.rcpt_tos.append(address.upper())
         return "250 OK"
 
-    talk = Talk(Noting(RCPT=late))
-    await talk.mail()
+    smtp_session = HandlerSession(RecordingHandler(RCPT=late))
+    await smtp_session.mail()
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.01):
-            await talk.rcpt("slow@example.net")
+            await smtp_session.rcpt("slow@example.net")
     go_on.set()
-    assert await talk.rcpt("b@example.net") == accept()
-    decision = await talk.data("b@example.net")
+    assert await smtp_session.rcpt("b@example.net") == accept()
+    decision = await smtp_session.data("b@example.net")
     assert decision.message is not None
     assert decision.message["recipients"] == ["B@example.net"]
 
 
-async def test_handlers_of_aiosmtpd(capsys: pytest.CaptureFixture[str]) -> None:
-    """``Debugging`` prints, and a subclass of ``Message`` gets what it is promised; of a file of the spool as well."""
-
+async def test_aiosmtpd_debugging_and_message_handlers_work(capsys: pytest.CaptureFixture[str]) -> None:
     class Keeping(Message):
         def handle_message(self, message: Any) -> None:
             time.sleep(0)
             kept.append((message["X-Peer"], message["X-MailFrom"], message["X-RcptTo"]))
 
     kept: list[Any] = []
-    talk = Talk(Keeping())
-    await talk.mail()
-    await talk.rcpt("b@example.net")
-    assert await talk.data("b@example.net") == accept()
+    smtp_session = HandlerSession(Keeping())
+    await smtp_session.mail()
+    await smtp_session.rcpt("b@example.net")
+    assert await smtp_session.data("b@example.net") == accept()
     assert kept == [("('192.0.2.1', 4711)", "a@example.org", "b@example.net")]
-    assert await Talk(Debugging()).data("b@example.net", envelope="") == accept()
+    assert await HandlerSession(Debugging()).data("b@example.net", envelope="") == accept()
     assert "Subject: x" in capsys.readouterr().out
 
 
@@ -253,6 +238,6 @@ async def test_handlers_of_aiosmtpd(capsys: pytest.CaptureFixture[str]) -> None:
     ],
 )
 async def test_command_arguments_match_aiosmtpd(command: str, argument: str, expected: tuple[Any, ...]) -> None:
-    handler = Noting(**{command: "250 OK"})
-    await Talk(handler).say(command.lower(), argument=argument)
+    handler = RecordingHandler(**{command: "250 OK"})
+    await HandlerSession(handler).say(command.lower(), argument=argument)
     assert handler.calls[0][3] == expected

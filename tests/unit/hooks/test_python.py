@@ -1,4 +1,4 @@
-"""Code of the operator's own in our process: what is called with what, and what its answers mean."""
+"""In-process Python hooks: loading, arguments and return values."""
 
 from __future__ import annotations
 
@@ -79,13 +79,12 @@ def stops(message: Message) -> None:
     raise StopIteration
 
 
-def opened(name: str, *, pipeline: bool = False, threads: int = 2) -> HookBackend:
+def load_hook(name: str, *, pipeline: bool = False, threads: int = 2) -> HookBackend:
     return load_python_hook(PythonTarget(__name__, name), pipeline=pipeline, threads=HookThreadPool(threads))
 
 
-async def test_an_object_with_methods():
-    """A class is instantiated, and each point calls the method of its name: plain ones in a thread, async ones here."""
-    hook = opened("Everything")
+async def test_class_hook_runs_sync_methods_in_thread_and_async_methods_on_loop():
+    hook = load_hook("Everything")
     assert hook.points == {"sender", "recipient", "message"}
     assert await hook.call("sender", SESSION) == HookResponse("accept", True)
     assert await hook.call("recipient", RECIPIENT) == HookResponse("accept", reject("unknown", status="5.1.1"))
@@ -98,50 +97,44 @@ async def test_an_object_with_methods():
     assert found.closed
 
 
-async def test_changes_in_place_count():
-    """A method that changes the message and returns nothing has changed it, and not what others hold of it."""
-    hook = opened("instance")
-    said = await hook.call("message", MESSAGE)
-    assert said.value == {**MESSAGE, "tags": ["seen"]}
+async def test_in_place_changes_apply_without_mutating_original():
+    hook = load_hook("instance")
+    response = await hook.call("message", MESSAGE)
+    assert response.value == {**MESSAGE, "tags": ["seen"]}
     assert "tags" not in MESSAGE
 
 
-async def test_a_callable():
-    """Anything else that can be called gets the point and its object."""
-    hook = opened("callable_hook")
+async def test_callable_hook_gets_hook_point_and_data():
+    hook = load_hook("callable_hook")
     assert hook.points == {"sender", "recipient", "message"}
     for point, data, kind in (("sender", SESSION, "Sender"), ("recipient", RECIPIENT, "Recipient")):
         assert (await hook.call(point, data)).value["text"] == f"{point} {kind}"
     assert (await hook.call("message", MESSAGE)).value["text"] == f"message {Message.__name__}"
 
 
-async def test_an_async_call_method():
-    """An object whose ``__call__`` is async is awaited."""
-    hook = opened("Caller")
+async def test_async_call_method_is_awaited():
+    hook = load_hook("Caller")
     assert await hook.call("sender", SESSION) == HookResponse("accept", True)
     assert await hook.call("recipient", RECIPIENT) == HookResponse("accept", False)
 
 
-async def test_steps_of_a_pipeline():
-    """A step is a function of the message, or an object's method ``message``."""
-    step = opened("async_step", pipeline=True)
+async def test_pipeline_step_is_a_function_or_message_method():
+    step = load_hook("async_step", pipeline=True)
     assert step.points == {"pipeline"}
     assert (await step.call("pipeline", MESSAGE)).value == MESSAGE
     assert (await step.call("pipeline", {**MESSAGE, "mime": "Subject: spam\r\n\r\n"})).value == drop()
-    assert (await opened("Everything", pipeline=True).call("pipeline", MESSAGE)).value["tags"] == ["seen"]
+    assert (await load_hook("Everything", pipeline=True).call("pipeline", MESSAGE)).value["tags"] == ["seen"]
 
 
 @pytest.mark.parametrize(("name", "error"), [("raises", ValueError), ("leaves", HookFailure), ("stops", HookFailure)])
-async def test_exceptions_come_out(name, error):
-    """What the code raises is for the caller to handle; what would end the process is an ordinary failure."""
+async def test_exceptions_propagate_and_system_exit_becomes_hook_failure(name, error):
     with pytest.raises(error):
-        await opened(name, pipeline=True).call("pipeline", MESSAGE)
+        await load_hook(name, pipeline=True).call("pipeline", MESSAGE)
 
 
-async def test_exit_in_a_coroutine():
-    """``sys.exit()`` in a coroutine ends that call and not the worker."""
+async def test_sys_exit_in_coroutine_becomes_hook_failure():
     with pytest.raises(HookFailure):
-        await opened("leaves_async", pipeline=True).call("pipeline", MESSAGE)
+        await load_hook("leaves_async", pipeline=True).call("pipeline", MESSAGE)
 
 
 @pytest.mark.parametrize(
@@ -154,15 +147,13 @@ async def test_exit_in_a_coroutine():
         (__name__, "Client"),
     ],
 )
-def test_what_cannot_be_loaded(module, name):
-    """A module, an object or a class that is not usable is a mistake in the configuration."""
+def test_unloadable_hook_is_a_config_error(module, name):
     with pytest.raises(ConfigError, match=name):
         load_python_hook(PythonTarget(module, name), pipeline=False, threads=HookThreadPool(1))
 
 
 @pytest.mark.parametrize("source", ["raise RuntimeError('no')", "import sys; sys.exit(3)", "def broken(:"])
-def test_a_module_that_fails_while_it_is_imported(source, tmp_path, monkeypatch):
-    """Whatever a module does when it is imported, the configuration is what is wrong."""
+def test_exception_during_import_is_a_config_error(source, tmp_path, monkeypatch):
     name = f"broken_{tmp_path.name}".replace("-", "_")
     (tmp_path / f"{name}.py").write_text(source, encoding="utf-8")
     monkeypatch.syspath_prepend(tmp_path)
@@ -170,8 +161,7 @@ def test_a_module_that_fails_while_it_is_imported(source, tmp_path, monkeypatch)
         load_python_hook(PythonTarget(name, "x"), pipeline=False, threads=HookThreadPool(1))
 
 
-def test_message_content():
-    """A message's content is bytes in both of its forms, and can be replaced."""
+def test_message_content_is_bytes_and_can_be_replaced():
     message = Message.of(MESSAGE)
     assert message.content == b"Subject: x\r\n\r\nhello\r\n"
     assert message.email()["Subject"] == "x"

@@ -1,4 +1,4 @@
-"""From what the operator's code said to a decision."""
+"""Parsing a hook's response into a decision."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ MESSAGE: dict[str, Any] = {
 }
 
 
-def judged(value: Any, point: str = "sender", *, verdict: str = "accept") -> Decision:
+def decide(value: Any, point: str = "sender", *, verdict: str = "accept") -> Decision:
     data = MESSAGE if point in ("message", "pipeline") else SESSION
     return parse_response(HookResponse(verdict, value), point, data)
 
@@ -55,9 +55,8 @@ def judged(value: Any, point: str = "sender", *, verdict: str = "accept") -> Dec
         ({"action": "reject", "text": None, "code": None}, "accept", reject()),
     ],
 )
-def test_clear_answers(value, verdict, expected):
-    """Each documented way to accept, reject and defer is understood."""
-    assert judged(value, verdict=verdict) == expected
+def test_documented_accept_reject_and_defer_responses_are_parsed(value, verdict, expected):
+    assert decide(value, verdict=verdict) == expected
 
 
 @pytest.mark.parametrize(
@@ -107,18 +106,16 @@ def test_clear_answers(value, verdict, expected):
         (Decision("reject", 250, "2.0.0", "ok"), "accept"),
     ],
 )
-def test_unclear_answers(value, verdict):
-    """What is not clear, or cannot be said at that point, is no answer: never an accept, never a rejection."""
+def test_ambiguous_response_is_a_hook_failure(value, verdict):
     with pytest.raises(HookFailure):
-        judged(value, verdict=verdict)
+        decide(value, verdict=verdict)
 
 
 @pytest.mark.parametrize("point", ["message", "pipeline"])
-def test_drop_at_the_message(point):
-    """A message can be dropped, by status or by JSON."""
-    assert judged(None, point, verdict="drop") == drop()
-    assert judged({"action": "drop"}, point) == drop()
-    assert judged({"action": "drop"}, point, verdict="drop") == drop()
+def test_message_can_be_dropped_by_exit_status_or_json(point):
+    assert decide(None, point, verdict="drop") == drop()
+    assert decide({"action": "drop"}, point) == drop()
+    assert decide({"action": "drop"}, point, verdict="drop") == drop()
 
 
 @pytest.mark.parametrize(
@@ -133,19 +130,17 @@ def test_drop_at_the_message(point):
         {"changes": []},
     ],
 )
-def test_contradictions_at_the_message(value):
-    """A refusal with a changed message, or two changed messages, are no answer."""
+def test_contradictory_message_response_is_a_hook_failure(value):
     with pytest.raises(HookFailure):
-        judged(value, "message")
+        decide(value, "message")
 
 
-def test_a_pipeline_cannot_reject():
-    """A step of a pipeline changes, drops or defers; a rejection there is no answer."""
+def test_pipeline_step_can_defer_but_not_reject():
     with pytest.raises(HookFailure):
-        judged(None, "pipeline", verdict="reject")
+        decide(None, "pipeline", verdict="reject")
     with pytest.raises(HookFailure):
-        judged({"action": "reject"}, "pipeline")
-    assert judged({"action": "defer", "text": "later"}, "pipeline") == defer("later")
+        decide({"action": "reject"}, "pipeline")
+    assert decide({"action": "defer", "text": "later"}, "pipeline") == defer("later")
 
 
 @pytest.mark.parametrize(
@@ -159,26 +154,22 @@ def test_a_pipeline_cannot_reject():
         Message({**MESSAGE, "tags": ["x"]}),
     ],
 )
-def test_ways_to_change_a_message(value):
-    """The JSON echoed with changes, in ``message``, or only what differs in ``changes``: all mean the same."""
-    assert judged(value, "message") == accept({**MESSAGE, "tags": ["x"]})
+def test_all_ways_of_returning_a_changed_message_are_equivalent(value):
+    assert decide(value, "message") == accept({**MESSAGE, "tags": ["x"]})
 
 
 @pytest.mark.parametrize("value", [{**MESSAGE, "hook": "message"}, {"message": MESSAGE}, {"changes": {}}])
-def test_nothing_changed(value):
-    """What comes back as it was given is no change."""
-    assert judged(value, "message") == accept()
+def test_unchanged_message_is_a_plain_accept(value):
+    assert decide(value, "message") == accept()
 
 
-def test_what_was_given_echoed_at_the_other_points():
-    """A script that prints what it read accepts."""
-    assert judged({**SESSION, "hook": "sender"}) == accept()
+def test_echoing_the_input_accepts():
+    assert decide({**SESSION, "hook": "sender"}) == accept()
 
 
-def test_an_echo_of_another_point_is_no_answer():
-    """The JSON of another point is not an answer to this one."""
+def test_response_for_another_hook_point_is_a_hook_failure():
     with pytest.raises(HookFailure):
-        judged({**SESSION, "hook": "recipient"})
+        decide({**SESSION, "hook": "recipient"})
 
 
 @pytest.mark.parametrize(
@@ -196,10 +187,10 @@ def test_an_echo_of_another_point_is_no_answer():
         ("\ud800", "?"),
     ],
 )
-def test_texts_are_made_harmless(text, line):
-    """Whatever a hook says is sent as one line of printable ASCII that fits a reply (RFC 5321 §4.5.3.1.5)."""
+def test_reply_text_is_sanitized_to_one_ascii_line(text, line):
+    """See RFC 5321 §4.5.3.1.5."""
     assert sanitize_reply_text(text) == line
-    wire = judged({"action": "reject", "text": text}).reply.wire
+    wire = decide({"action": "reject", "text": text}).reply.wire
     assert wire.count(b"\r\n") == 1
     assert wire.endswith(b"\r\n")
     assert wire.isascii()

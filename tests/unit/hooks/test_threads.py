@@ -1,4 +1,4 @@
-"""Work that is given up on."""
+"""The hook thread pool and the cancellation of hooks."""
 
 from __future__ import annotations
 
@@ -10,16 +10,14 @@ import pytest
 from mtaq.hooks.threads import HookThreadPool, run_isolated
 
 
-async def test_values_and_errors():
-    """What the function returns or raises arrives."""
+async def test_return_values_and_exceptions_propagate():
     threads = HookThreadPool(1)
     assert await threads.run(lambda: 5) == 5
     with pytest.raises(ZeroDivisionError):
         await threads.run(lambda: 1 / 0)
 
 
-async def test_a_place_is_kept_until_the_thread_ends():
-    """A thread that hangs keeps its place; whoever waits for one can give up, and gets it when the thread ends."""
+async def test_cancelled_call_holds_its_slot_until_thread_ends():
     threads, go_on, given_up = HookThreadPool(1), threading.Event(), []
     hanging = asyncio.create_task(threads.run(go_on.wait, on_cancel=lambda: given_up.append(True)))
     while threading.active_count() < 2 or not threads._slots.locked():
@@ -35,8 +33,7 @@ async def test_a_place_is_kept_until_the_thread_ends():
     assert await waiting == "late"
 
 
-async def test_a_place_comes_back_when_no_thread_can_be_started(monkeypatch):
-    """No thread, no place taken."""
+async def test_slot_is_released_if_thread_cannot_start(monkeypatch):
     threads = HookThreadPool(1)
 
     def refuse(self: threading.Thread) -> None:
@@ -49,8 +46,7 @@ async def test_a_place_comes_back_when_no_thread_can_be_started(monkeypatch):
     assert await threads.run(lambda: 5) == 5
 
 
-async def test_a_coroutine_that_does_not_let_itself_be_cancelled():
-    """Who gives up on a coroutine does not wait for it to agree."""
+async def test_cancellation_does_not_wait_for_coroutine_that_ignores_it():
     release = asyncio.Event()
 
     async def stubborn() -> str:
