@@ -1,4 +1,4 @@
-"""Which addresses are one client."""
+"""Grouping IP addresses into clients for rate limiting."""
 
 from __future__ import annotations
 
@@ -20,14 +20,12 @@ from mtaq.limits.clients import client_key
         ("64:ff9b::192.0.2.1", "192.0.2.1", False),
     ],
 )
-def test_who_is_one_client(one: str, other: str, same: bool) -> None:
-    """An IPv4 address however it is written, an IPv6 /64."""
+def test_client_key_is_per_ipv4_address_or_ipv6_64_prefix(one: str, other: str, same: bool) -> None:
     assert (client_key(one) == client_key(other)) is same
     assert len(client_key(one)) == 8
 
 
 @pytest.mark.parametrize("text", ["", "localhost", "192.0.2", "1.2.3.4.5", "2001:db8::g", "%", ":"])
-def test_what_is_no_address(text: str) -> None:
-    """It is an error, and no key."""
+def test_invalid_ip_address_raises(text: str) -> None:
     with pytest.raises(ValueError, match="does not appear to be an IPv4 or IPv6 address"):
         client_key(text)

@@ -1,4 +1,4 @@
-"""Evenly spaced turns: never more than the rate in any minute, and never needlessly fewer."""
+"""The GCRA rate limiter."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from mtaq.limits.gcra import check_rate, reserve_slot
 MINUTE_NS = 60_000_000_000
 
 
-def times(asked: list[int], per_minute: float, burst: int) -> list[int]:
-    """Ask after each of these waits; return when it was granted."""
+def times(requests: list[int], per_minute: float, burst: int) -> list[int]:
+    """Make a request after each wait, and return the times of the allowed ones."""
     granted, due, now = [], 0, 1_000_000_000
-    for wait in asked:
+    for wait in requests:
         now += wait
         turn = check_rate(due, per_minute=per_minute, burst=burst, now_ns=now)
         due = turn.due_ns
@@ -27,17 +27,15 @@ def times(asked: list[int], per_minute: float, burst: int) -> list[int]:
     st.one_of(st.integers(1, 500), st.floats(0.01, 500)),
     st.integers(1, 20),
 )
-def test_no_minute_holds_more_than_the_rate(asked: list[int], per_minute: float, burst: int) -> None:
-    """Wherever the 60 seconds begin; a burst of n adds n - 1."""
-    granted = times(asked, per_minute, burst)
+def test_no_60_second_window_exceeds_rate_plus_burst(requests: list[int], per_minute: float, burst: int) -> None:
+    granted = times(requests, per_minute, burst)
     for first in granted:
         in_window = [at for at in granted if first <= at < first + MINUTE_NS]
         assert len(in_window) <= max(1, -(-per_minute // 1)) + burst - 1
 
 
 @given(st.integers(1, 600), st.integers(1, 50))
-def test_who_comes_when_told_to_is_let_through(per_minute: int, burst: int) -> None:
-    """The wait is exact to the nanosecond: a moment earlier is refused again, then is not."""
+def test_request_is_allowed_exactly_after_reported_wait(per_minute: int, burst: int) -> None:
     due, now = 0, 10**15
     for _ in range(burst):
         turn = check_rate(due, per_minute=per_minute, burst=burst, now_ns=now)
@@ -49,14 +47,12 @@ def test_who_comes_when_told_to_is_let_through(per_minute: int, burst: int) -> N
     assert check_rate(due, per_minute=per_minute, burst=burst, now_ns=now + wait).wait_ns == 0
 
 
-def test_a_refusal_counts_nothing() -> None:
-    """Asking in vain does not push one's turn away."""
+def test_denied_request_does_not_delay_next_one() -> None:
     turn = check_rate(0, per_minute=1, burst=1, now_ns=5)
     assert check_rate(turn.due_ns, per_minute=1, burst=1, now_ns=6) == (turn.due_ns, MINUTE_NS - 1)
 
 
-def test_the_whole_rate_can_be_used() -> None:
-    """Somebody who always waits as told gets exactly the rate: the 601st goes after a whole minute."""
+def test_full_rate_is_achievable() -> None:
     due = now = 0
     for _ in range(600):
         turn = check_rate(due, per_minute=600, burst=1, now_ns=now)
@@ -66,10 +62,9 @@ def test_the_whole_rate_can_be_used() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 5_000), st.integers(1, 3_000)), max_size=100))
-def test_reserved_turns_do_not_overlap(asked: list[tuple[int, int]]) -> None:
-    """Each begins where the one before it ends, or at once when the line is empty."""
+def test_reserved_slots_do_not_overlap(requests: list[tuple[int, int]]) -> None:
     line, now, end = 0, 10**9, 0
-    for wait, takes in asked:
+    for wait, takes in requests:
         now += wait
         place = reserve_slot(line, cost_ns=takes, from_ns=now, until_ns=10**12)
         assert place is not None
@@ -79,8 +74,7 @@ def test_reserved_turns_do_not_overlap(asked: list[tuple[int, int]]) -> None:
         assert line == end
 
 
-def test_a_turn_that_would_come_too_late_is_not_taken() -> None:
-    """Whoever cannot use it leaves the line as it is."""
+def test_slot_past_deadline_is_not_reserved() -> None:
     line = reserve_slot(0, cost_ns=100, from_ns=50, until_ns=50)
     assert line == (150, 0)
     assert reserve_slot(150, cost_ns=100, from_ns=60, until_ns=149) is None

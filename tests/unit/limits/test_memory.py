@@ -1,4 +1,4 @@
-"""The budget for content: who gets room, who waits, and that nobody waits for ever."""
+"""The memory budget for message content."""
 
 from __future__ import annotations
 
@@ -10,13 +10,12 @@ from mtaq.limits.memory import MemoryBudget, MemoryLease
 
 
 async def settle() -> None:
-    """Let everybody do what can be done now."""
+    """Let all ready tasks run."""
     for _ in range(10):
         await asyncio.sleep(0)
 
 
-async def test_what_fits_is_granted_at_once() -> None:
-    """It grows with the content, never shrinks before the end, and is given back as a whole, once."""
+async def test_reservation_within_budget_is_granted_and_released_once() -> None:
     budget = MemoryBudget(100)
     first, second = MemoryLease(budget), MemoryLease(budget)
     for size_bytes, used_bytes in ((0, 0), (10, 10), (60, 60), (30, 60)):
@@ -31,8 +30,7 @@ async def test_what_fits_is_granted_at_once() -> None:
     assert second.try_reserve(100)
 
 
-async def test_who_began_first_gets_room_first() -> None:
-    """Not the one who asked first, and not the one who needs least."""
+async def test_waiting_leases_are_served_oldest_first() -> None:
     budget = MemoryBudget(100)
     holder, *others = leases = [MemoryLease(budget) for _ in range(4)]
     assert all(lease.try_reserve(1) for lease in leases)
@@ -57,8 +55,7 @@ async def test_who_began_first_gets_room_first() -> None:
     assert not late.try_reserve(78)
 
 
-async def test_the_oldest_never_waits() -> None:
-    """Two that hold half each and want more do not wait for each other; the bound is exceeded by one message."""
+async def test_oldest_lease_may_exceed_budget_to_avoid_deadlock() -> None:
     budget = MemoryBudget(100)
     first, second = MemoryLease(budget), MemoryLease(budget)
     assert first.try_reserve(50)
@@ -72,8 +69,7 @@ async def test_the_oldest_never_waits() -> None:
     assert budget.used_bytes == 100
 
 
-async def test_one_that_waits_and_becomes_the_oldest_goes_on() -> None:
-    """However large it is."""
+async def test_waiting_lease_is_granted_when_it_becomes_oldest() -> None:
     budget = MemoryBudget(100)
     first, second = MemoryLease(budget), MemoryLease(budget)
     assert first.try_reserve(100)
@@ -83,8 +79,7 @@ async def test_one_that_waits_and_becomes_the_oldest_goes_on() -> None:
     assert await waiting
 
 
-async def test_who_waits_in_vain_holds_nothing() -> None:
-    """Even what it had is given back, and those behind have their turn."""
+async def test_timed_out_lease_releases_its_memory() -> None:
     budget = MemoryBudget(100)
     first, second, third = (MemoryLease(budget) for _ in range(3))
     assert first.try_reserve(85)
@@ -98,8 +93,7 @@ async def test_who_waits_in_vain_holds_nothing() -> None:
 
 
 @pytest.mark.parametrize("room", ["never", "before", "after"])
-async def test_who_is_cancelled_leaves_nothing_behind(room: str) -> None:
-    """Whether room came just before, just after or never: releasing the lease is enough."""
+async def test_cancelled_reservation_does_not_leak_memory(room: str) -> None:
     budget = MemoryBudget(100)
     first, second, third = (MemoryLease(budget) for _ in range(3))
     assert first.try_reserve(100)
