@@ -1,4 +1,4 @@
-"""Scripts of the sink as text: what the words mean, and what is said about mistakes."""
+"""Fault scripts, extensions and limits of the test SMTP server (the sink)."""
 
 from __future__ import annotations
 
@@ -55,8 +55,7 @@ def fault_of(line: str) -> Fault:
         ("idle: wait 2, 421 4.4.2 bye", Fault(delay_s=2, reply=reply(421, "4.4.2", "bye"))),
     ],
 )  # fmt: skip
-def test_answers(line: str, fault: Fault) -> None:
-    """What stands behind the colon is modifiers and an answer."""
+def test_rule_action_is_parsed_into_fault(line: str, fault: Fault) -> None:
     assert fault_of(line) == fault
 
 
@@ -90,14 +89,12 @@ def test_answers(line: str, fault: Fault) -> None:
         ("rate from=*: 3", "at=IP[:PORT]"),
     ],
 )
-def test_mistakes(line: str, words: str) -> None:
-    """A mistake is told in words, with what is expected."""
+def test_syntax_error_says_what_was_expected(line: str, words: str) -> None:
     with pytest.raises(ValueError, match=re.escape(words)):
         parse_line(line)
 
 
-def test_all_mistakes_of_a_script_are_told_with_their_lines() -> None:
-    """Empty lines and comments count as lines and are nothing else."""
+def test_all_script_errors_are_reported_with_line_numbers() -> None:
     with pytest.raises(ScriptError) as error:
         parse_script("# a comment\n\nlunch: drop\nrcpt: drop\n  rate: x\n", "trial.sink")
     first, second = str(error.value).splitlines()
@@ -122,30 +119,26 @@ def test_all_mistakes_of_a_script_are_told_with_their_lines() -> None:
         ("to=*.com", scene(recipients=["a@x.org", "b@y.com"]), scene(recipients=["a@x.org"])),
     ],
 )
-def test_conditions(condition: str, holds: FaultContext, does_not: FaultContext) -> None:
-    """A rule applies only where all of its conditions hold."""
+def test_rule_applies_only_if_all_conditions_match(condition: str, holds: FaultContext, does_not: FaultContext) -> None:
     faults = FaultInjector(parse_line(f"message {condition} from=*: drop").rules)
     assert faults.next_fault("message", holds) == Fault(act="drop")
     assert faults.next_fault("message", does_not) is None
 
 
-def test_at_rcpt_the_recipient_in_question_counts() -> None:
-    """Later any of them does."""
+def test_to_condition_matches_current_recipient_at_rcpt_and_any_later() -> None:
     faults = FaultInjector(parse_script("rcpt to=bad@x: drop\nmessage to=bad@x: drop", "").rules)
     both = scene(recipients=["bad@x", "good@x"])
     assert faults.next_fault("rcpt", both) is None
     assert faults.next_fault("message", both) is not None
 
 
-def test_the_first_rule_whose_turn_it_is_counts() -> None:
-    """A rule that lets an occasion pass leaves it to the next one."""
+def test_next_rule_applies_when_percentage_rule_does_not_fire() -> None:
     faults = FaultInjector(parse_script("rcpt 50%: 450 half\nrcpt: 550 rest", "").rules)
     given = [fault.reply for _ in range(4) if (fault := faults.next_fault("rcpt", scene())) and fault.reply]
     assert [each.code for each in given] == [550, 450, 550, 450]
 
 
-def test_chance_is_repeated_by_its_seed() -> None:
-    """The same seed gives the same occasions, another one others, and about as many as were asked for."""
+def test_percentage_rules_are_reproducible_by_seed() -> None:
     [rule] = parse_line("rcpt 30%: drop").rules
 
     def occasions(seed: int) -> list[bool]:
@@ -156,8 +149,7 @@ def test_chance_is_repeated_by_its_seed() -> None:
     assert 250 < sum(occasions(1)) < 350
 
 
-def test_settings_hold_where_they_are_meant() -> None:
-    """The last word counts, and logins and extensions add up."""
+def test_last_matching_setting_wins_and_lists_accumulate() -> None:
     text = "size: 1MB\nsize at=127.0.0.3-9: 2MB\nwithout: DSN, size\nwithout: chunking\nlogin: a:b:c\nlogin: d:e\n"
     script = parse_script(text, "")
     profile = resolve_profile(HERE, Profile(), script.settings)
@@ -169,8 +161,7 @@ def test_settings_hold_where_they_are_meant() -> None:
 
 
 @pytest.mark.parametrize("name", PROVIDER_REPLIES)
-def test_texts_are_replies_of_their_kind(name: str) -> None:
-    """Each is a refusal at a stage where a script can give it, under a kind that the guide explains."""
+def test_canned_provider_replies_are_valid_rejections(name: str) -> None:
     rule = get_provider_rule(name)
     assert rule.fault.reply is not None
     assert rule.fault.reply.code >= 400
@@ -179,14 +170,12 @@ def test_texts_are_replies_of_their_kind(name: str) -> None:
     assert parse_line(f"{rule.stage}: {name}").rules[0] == rule
 
 
-def test_no_text_of_that_name() -> None:
-    """The names that exist are told."""
+def test_unknown_provider_reply_error_lists_known_names() -> None:
     with pytest.raises(ValueError, match="gmail:rate"):
         get_provider_rule("gmail:lunch")
 
 
-def test_short_options_are_rules() -> None:
-    """What is said of one stage makes one rule; each is spelled as ``--rule`` would have it."""
+def test_shorthand_options_expand_to_rules() -> None:
     lines = expand_shorthand_options(
         ["rcpt=550 5.1.1 no", "mail=gmail:rate"], ["data", "mail"], ["rcpt=2", "message=0.5"]
     )
@@ -195,8 +184,7 @@ def test_short_options_are_rules() -> None:
         list(expand_shorthand_options(["rcpt"], [], []))
 
 
-def test_places() -> None:
-    """One address, or several in a row; IPv6 in brackets."""
+def test_parses_listen_addresses_and_ranges() -> None:
     assert parse_listen_addresses("127.0.0.1:25") == [SinkAddress("127.0.0.1", 25)]
     assert parse_listen_addresses("[::1]:25") == [SinkAddress("::1", 25)]
     assert [place.ip for place in parse_listen_addresses("127.0.0.2-4:25")] == ["127.0.0.2", "127.0.0.3", "127.0.0.4"]
@@ -213,8 +201,7 @@ def test_places() -> None:
 EHLO = b"250-mx\r\n250-PIPELINING\r\n250-SIZE 10\r\n250-CHUNKING\r\n250 BINARYMIME\r\n"
 
 
-def test_extensions_that_are_off_are_not_announced() -> None:
-    """The last line that is left ends the reply; BINARYMIME goes with CHUNKING."""
+def test_disabled_extensions_are_removed_from_ehlo_reply() -> None:
     assert filter_ehlo_reply(EHLO, frozenset()) == EHLO
     assert filter_ehlo_reply(EHLO, frozenset({"SIZE", "CHUNKING"})) == b"250-mx\r\n250 PIPELINING\r\n"
     assert filter_ehlo_reply(EHLO, frozenset({"SIZE", "CHUNKING", "PIPELINING"})) == b"250 mx\r\n"
@@ -235,15 +222,13 @@ def test_extensions_that_are_off_are_not_announced() -> None:
         (b"MAIL FROM:<SIZE@b>\r\n", "SIZE", None),
     ],
 )
-def test_what_was_not_announced_is_refused(line: bytes, without: str, code: int | None) -> None:
-    """Parameters of MAIL and RCPT with 555, commands with 500."""
+def test_use_of_disabled_extension_is_rejected(line: bytes, without: str, code: int | None) -> None:
     answer = check_disabled_extensions(line, frozenset({without}))
     assert (answer.code if answer else None) == code
     assert check_disabled_extensions(line, frozenset()) is None
 
 
-def test_submitter() -> None:
-    """AUTH= of MAIL is xtext, or a pair of brackets."""
+def test_parses_auth_parameter_of_mail_command() -> None:
     assert parse_auth_parameter(b"MAIL FROM:<a@b> SIZE=5 AUTH=e+3Dmc2@example.com\r\n") == "e=mc2@example.com"
     assert parse_auth_parameter(b"MAIL FROM:<a@b> auth=<>\r\n") == "<>"
     assert parse_auth_parameter(b"MAIL FROM:<a@b> AUTH=+zz\r\n") is None
@@ -253,8 +238,7 @@ def test_submitter() -> None:
 # Limits
 
 
-def test_connections_of_a_client_are_counted() -> None:
-    """One too many is refused, counted all the same, and gone when it is closed."""
+def test_connections_are_limited_per_client() -> None:
     limits = ClientLimits(Profile(connections=1))
     assert limits.on_connect("a") is None
     assert limits.on_connect("b") is None
@@ -268,8 +252,7 @@ def test_connections_of_a_client_are_counted() -> None:
     assert limits.accepted == 4
 
 
-def test_messages_are_counted_by_connection_and_by_minute() -> None:
-    """No window of a minute has more than the rate; what was refused does not count."""
+def test_messages_are_limited_per_connection_and_per_minute() -> None:
     limits = ClientLimits(Profile(messages=5, rate=2))
     codes = []
     for second in (0.0, 1.0, 2.0, MINUTE_S, MINUTE_S, MINUTE_S + 1):
@@ -288,8 +271,7 @@ def test_messages_are_counted_by_connection_and_by_minute() -> None:
 @pytest.mark.parametrize(
     "content", [b".\r\n", b"a\r\n.\r\n", b"..\r\n\r\n.\r\n", b"\r\n.\r\n", b"a\r\n.b\r\n.\n.\r\n.\r\n"]
 )
-def test_content_ends_at_its_dot_however_it_comes(content: bytes) -> None:
-    """Commands behind the final dot are never taken for content, whole or byte by byte."""
+def test_pipelined_commands_after_final_dot_are_not_counted_as_content(content: bytes) -> None:
     behind = b"MAIL FROM:<a@b>\r\n.\r\n"
     assert measure_content_size(content + behind, at_start=True) == len(content)
     held, taken = bytearray(), b""
