@@ -1,4 +1,4 @@
-"""What a server announced, and what it can be told."""
+"""Parsing EHLO extensions and building MAIL and RCPT commands."""
 
 from __future__ import annotations
 
@@ -46,8 +46,8 @@ def commands(peer: PeerExtensions, **properties: object) -> tuple[bytes, list[by
         ("SIZE " + "9" * 30, None),
     ],
 )
-def test_size_names_a_limit_or_none(line, limit):
-    """RFC 1870 §4: no number, or 0, is no limit; nonsense is none either."""
+def test_missing_zero_or_invalid_size_value_means_no_limit(line, limit):
+    """See RFC 1870 §4."""
     peer = parse_extensions([line])
     assert peer.size
     assert peer.size_bytes == limit
@@ -62,30 +62,27 @@ def test_size_names_a_limit_or_none(line, limit):
         ("LIMITS", None, None),
     ],
 )
-def test_limits(line, recipients, transactions):
-    """RFC 9422: what is named holds, nonsense does not."""
+def test_parses_limits_extension_and_ignores_invalid_values(line, recipients, transactions):
+    """See RFC 9422."""
     peer = parse_extensions([line])
     assert (peer.max_recipients, peer.max_transactions) == (recipients, transactions)
 
 
-def test_unknown_keywords_are_ignored():
-    """Neither strange words nor empty lines disturb."""
+def test_unknown_ehlo_keywords_are_ignored():
     assert parse_extensions(["XCLIENT NAME", "", "ETRN", "VRFY"]) == NONE
 
 
-def test_mechanisms_are_told_in_any_case():
-    """RFC 4954 §3: words behind AUTH."""
+def test_auth_mechanisms_are_case_insensitive():
+    """See RFC 4954 §3."""
     assert parse_extensions(["auth Plain LOGIN cram-md5"]).auth == {"PLAIN", "LOGIN", "CRAM-MD5"}
 
 
-def test_mail_says_what_the_server_knows():
-    """Parameters only where announced."""
+def test_mail_parameters_are_sent_only_if_advertised():
     assert commands(NONE) == (b"MAIL FROM:<ada@example.org>\r\n", [b"RCPT TO:<bob@example.com>\r\n"])
     assert commands(ALL)[0] == b"MAIL FROM:<ada@example.org> SIZE=8\r\n"
 
 
-def test_the_null_reverse_path():
-    """It is written as empty brackets."""
+def test_null_sender_is_sent_as_empty_brackets():
     assert commands(NONE, sender=None)[0] == b"MAIL FROM:<>\r\n"
 
 
@@ -99,21 +96,19 @@ def test_the_null_reverse_path():
         (b"A: b\r\n\r\n", "binarymime", b" BODY=BINARYMIME"),
     ],
 )
-def test_the_body_type_is_declared(content, body, expected):
-    """8-bit content is told to a server that knows 8BITMIME, whatever its sender said."""
+def test_body_parameter_reflects_actual_content(content, body, expected):
     assert commands(ALL, content=content, body=body)[0] == (
         b"MAIL FROM:<ada@example.org> SIZE=%d%b\r\n" % (len(content), expected)
     )
 
 
-def test_8_bit_content_goes_unchanged_to_a_server_without_8bitmime():
-    """As the whole field does."""
+def test_8bit_content_is_sent_unchanged_without_8bitmime():
+    """Most other MTAs do the same."""
     assert commands(NONE, content=b"A: b\r\n\r\n\xff\r\n")[0] == b"MAIL FROM:<ada@example.org>\r\n"
     assert find_incompatibility(transaction(content=b"\xff"), NONE) is None
 
 
-def test_smtputf8_where_it_is_needed_and_known():
-    """A local-part that is not ASCII needs it; U-labels go along."""
+def test_non_ascii_local_part_is_sent_with_smtputf8():
     jörg = Address("jörg", "bücher.example")
     assert commands(ALL, recipient=jörg) == (
         b"MAIL FROM:<ada@example.org> SIZE=8 SMTPUTF8\r\n",
@@ -121,8 +116,7 @@ def test_smtputf8_where_it_is_needed_and_known():
     )
 
 
-def test_domains_become_a_labels_without_smtputf8():
-    """A domain is no reason for SMTPUTF8: it has an ASCII form."""
+def test_internationalized_domain_is_sent_as_a_labels_without_smtputf8():
     recipient = Address("bob", "bücher.example")
     for peer in (NONE, ALL):
         mail, recipients = commands(peer, recipient=recipient)
@@ -141,8 +135,7 @@ def test_domains_become_a_labels_without_smtputf8():
         ("Subject: ü".encode(), True, True),
     ],
 )
-def test_header_fields_in_utf8_need_smtputf8(content, smtputf8, expected):
-    """Only what was submitted with SMTPUTF8 counts, and only the header section."""
+def test_utf8_headers_use_smtputf8_only_if_submitted_with_it(content, smtputf8, expected):
     assert (b" SMTPUTF8" in commands(ALL, content=content, smtputf8=smtputf8)[0]) is expected
 
 
@@ -159,13 +152,11 @@ def test_header_fields_in_utf8_need_smtputf8(content, smtputf8, expected):
         ({"recipient": Address("jörg", "example.com")}, ALL, None),
     ],
 )
-def test_what_a_server_cannot_take_is_found_before_it_is_asked(properties, peer, expected):
-    """Binary content, size and addresses, each with its codes."""
+def test_unsupported_body_size_or_address_is_detected_before_sending(properties, peer, expected):
     answer = find_incompatibility(transaction(**properties), peer)
     assert (answer and (answer.code, answer.status)) == expected
 
 
-def test_a_line_end_never_reaches_the_wire():
-    """An address that nobody validated cannot bring a command of its own."""
+def test_crlf_in_address_cannot_inject_a_command():
     with pytest.raises(LocalProtocolError):
         commands(NONE, recipient=Address("a\r\nRSET", "example.com"))

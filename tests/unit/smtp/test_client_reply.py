@@ -1,4 +1,4 @@
-"""A server's replies, out of whatever bytes come."""
+"""Parsing of SMTP replies."""
 
 from __future__ import annotations
 
@@ -44,8 +44,7 @@ REPLIES = {
 
 
 @pytest.mark.parametrize(("data", "expected"), REPLIES.items())
-def test_replies_are_understood_whole_and_byte_by_byte(data, expected):
-    """One line or several, with or without an enhanced status code, cleaned of control characters."""
+def test_replies_are_parsed_whole_or_byte_by_byte(data, expected):
     assert parse_all(data) == [expected]
     assert parse_all(*(data[i : i + 1] for i in range(len(data)))) == [expected]
 
@@ -66,20 +65,17 @@ def test_replies_are_understood_whole_and_byte_by_byte(data, expected):
         b"250-more\r\n" * MAX_LINES,
     ],
 )
-def test_what_is_no_reply_or_too_much_of_one_is_refused(data):
-    """Garbage, endless lines and endless replies are errors, whole and byte by byte."""
+def test_malformed_or_oversized_reply_is_a_protocol_error(data):
     assert outcome_of(data) == ([], True)
     assert outcome_of(*(data[i : i + 1] for i in range(len(data)))) == ([], True)
 
 
-def test_the_longest_reply_allowed_is_taken():
-    """A reply of exactly the most lines is one."""
+def test_reply_with_maximum_line_count_is_accepted():
     data = b"250-line\r\n" * (MAX_LINES - 1) + b"250 end\r\n"
     assert len(parse_all(data)[0].lines) == MAX_LINES
 
 
-def test_surplus_is_seen():
-    """Bytes beyond the replies taken, and lines of an unfinished reply, are surplus."""
+def test_partial_reply_is_detected():
     parser = ReplyParser()
     assert len(list(parser.feed(b"250 ok\r\n250-un"))) == 1
     assert parser.has_partial_reply
@@ -90,8 +86,7 @@ def test_surplus_is_seen():
 
 
 @given(st.lists(st.binary(max_size=40), max_size=20))
-def test_any_bytes_give_replies_or_a_protocol_error_however_they_are_cut(blocks):
-    """Nothing else comes out of the parser, and the cuts make no difference."""
+def test_arbitrary_bytes_parse_the_same_however_they_are_split(blocks):
     data = b"".join(blocks)
     assert outcome_of(*blocks) == outcome_of(data) == outcome_of(*(data[i : i + 1] for i in range(len(data))))
 
@@ -101,12 +96,10 @@ def test_any_bytes_give_replies_or_a_protocol_error_however_they_are_cut(blocks)
         st.sampled_from([b"250 ok\r\n", b"250-", b"550 5.1.1 no\r\n", b"\n", b"\r", b"354\r\n", b"x"]), max_size=30
     )
 )
-def test_almost_replies_give_replies_or_a_protocol_error(blocks):
-    """The same for what looks like SMTP."""
+def test_near_valid_replies_parse_the_same_however_they_are_split(blocks):
     data = b"".join(blocks)
     assert outcome_of(*blocks) == outcome_of(*(data[i : i + 1] for i in range(len(data))))
 
 
-def test_clean_text_has_no_control_characters():
-    """C0, DEL and C1 become blanks, whatever the encoding."""
+def test_sanitize_text_replaces_control_characters():
     assert sanitize_text(b"a\x00\x1f\x7f\xc2\x9bb ") == "a b"

@@ -1,4 +1,4 @@
-"""The client's side of SMTP: what is sent when, and what each answer means for each forward-path."""
+"""The SMTP client state machine: the commands it sends and the result for each recipient."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ def transaction(*recipients: Address, content: bytes = CONTENT, **properties: ob
 
 
 def sent(session: ClientSession) -> bytes:
-    """Everything the session has to say now."""
+    """Return all data that the session has ready to send."""
     data = b""
     while block := session.data_to_send():
         data += block
     return data
 
 
-def opened(ehlo: bytes = EHLO) -> ClientSession:
+def open_session(ehlo: bytes = EHLO) -> ClientSession:
     session = ClientSession("out.test")
     session.receive_data(b"220 mx.test ESMTP\r\n")
     assert sent(session) == b"EHLO out.test\r\n"
@@ -50,8 +50,7 @@ def codes(session: ClientSession) -> list[tuple[str, int] | None]:
 
 
 class TestOpening:
-    def test_greeting_then_ehlo_then_ready(self):
-        """The 220 names the server, EHLO what it can."""
+    def test_session_is_ready_after_greeting_and_ehlo(self):
         session = ClientSession("out.test")
         assert session.step[1:] == ("banner", "intro")
         assert sent(session) == b""
@@ -66,8 +65,8 @@ class TestOpening:
         assert not any((peer.eightbitmime, peer.smtputf8, peer.chunking, peer.binarymime))
 
     @pytest.mark.parametrize("ehlo", [b"500 what?\r\n", b"502 no\r\n", b"550 no\r\n"])
-    def test_a_server_without_ehlo_gets_helo(self, ehlo):
-        """A 5yz to EHLO is followed by HELO, and no extension is used (RFC 5321 §3.2)."""
+    def test_falls_back_to_helo_when_ehlo_is_rejected(self, ehlo):
+        """See RFC 5321 §3.2."""
         session = ClientSession("out.test")
         session.receive_data(b"220 mx\r\n")
         sent(session)
@@ -89,8 +88,7 @@ class TestOpening:
             ([b"220 mx\r\n", b"502 no EHLO\r\n", b"550 no HELO\r\n"], "ehlo", 550),
         ],
     )
-    def test_refusals_of_the_session_are_kept(self, replies, state, code):
-        """Who is not wanted learns it from the greeting or from EHLO, and begins no transaction."""
+    def test_rejection_at_greeting_or_ehlo_is_recorded(self, replies, state, code):
         session = ClientSession("out.test")
         for reply in replies:
             sent(session)
@@ -101,22 +99,19 @@ class TestOpening:
         with pytest.raises(LocalProtocolError):
             session.begin(transaction())
 
-    def test_an_answer_to_what_was_not_asked_is_an_error(self):
-        """A second reply behind the greeting cannot be the answer to an EHLO that was not sent."""
+    def test_unsolicited_reply_after_greeting_is_a_protocol_error(self):
         session = ClientSession("out.test")
         with pytest.raises(RemoteProtocolError):
             session.receive_data(b"220 mx\r\n250 you are welcome\r\n")
         assert session.closing
 
-    def test_an_idle_session_takes_no_answers(self):
-        """A server that speaks although nothing was asked makes the session unusable."""
-        session = opened()
+    def test_data_received_while_idle_is_a_protocol_error(self):
+        session = open_session()
         with pytest.raises(RemoteProtocolError):
             session.receive_data(b"4")
         assert not session.ready
 
-    def test_quit_takes_leave(self):
-        """QUIT is sent also after a refusal."""
+    def test_quit_is_sent_even_after_rejection(self):
         session = ClientSession("out.test")
         session.receive_data(b"554 no\r\n")
         session.quit()
@@ -128,9 +123,9 @@ class TestOpening:
 class TestTls:
     EHLO = b"250-mx\r\n250-PIPELINING\r\n250 STARTTLS\r\n"
 
-    def test_after_the_handshake_everything_begins_anew(self):
-        """Extensions told in clear are forgotten (RFC 3207 §4.2)."""
-        session = opened(self.EHLO)
+    def test_ehlo_is_repeated_after_tls_handshake(self):
+        """See RFC 3207 §4.2."""
+        session = open_session(self.EHLO)
         session.start_tls()
         assert sent(session) == b"STARTTLS\r\n"
         assert session.step[1:] == ("tls", "starttls")
@@ -145,17 +140,15 @@ class TestTls:
         assert session.ready
         assert session.extensions.size
 
-    def test_bytes_behind_the_answer_to_starttls_are_an_attack(self):
-        """What came in clear is never taken for what TLS protects."""
-        session = opened(self.EHLO)
+    def test_plaintext_after_starttls_reply_is_a_protocol_error(self):
+        session = open_session(self.EHLO)
         session.start_tls()
         sent(session)
         with pytest.raises(RemoteProtocolError):
             session.receive_data(b"220 go\r\n250-mx\r\n250 AUTH PLAIN\r\n")
 
-    def test_refused_tls_leaves_a_session_in_clear(self):
-        """454 is an answer; what follows from it is not the session's matter."""
-        session = opened(self.EHLO)
+    def test_rejected_starttls_leaves_plaintext_session_usable(self):
+        session = open_session(self.EHLO)
         session.start_tls()
         sent(session)
         session.receive_data(b"454 4.7.0 not now\r\n")
@@ -165,9 +158,9 @@ class TestTls:
 
 
 class TestPipelined:
-    def test_one_write_up_to_data_and_one_for_the_content(self):
-        """RFC 2920: MAIL, every RCPT and DATA go out together, then the content, dots doubled."""
-        session = opened()
+    def test_envelope_and_data_commands_are_sent_in_one_write(self):
+        """See RFC 2920."""
+        session = open_session()
         session.begin(transaction(BOB, CEM))
         assert session.data_to_send() == (
             b"MAIL FROM:<ada@example.org> SIZE=21\r\nRCPT TO:<bob@example.com>\r\nRCPT TO:<cem@example.com>\r\nDATA\r\n"
@@ -180,18 +173,17 @@ class TestPipelined:
         assert all(answer is not None and answer.accepted for answer in session.replies)
         assert session.ready
 
-    def test_each_forward_path_has_its_own_answer(self):
-        """Refused ones keep their refusal, the others get the answer to the content."""
-        session = opened()
+    def test_each_recipient_gets_its_own_reply(self):
+        session = open_session()
         begun(session, BOB, CEM, DAN)
         session.receive_data(b"250 ok\r\n250 ok\r\n550 5.1.1 who?\r\n452 4.5.3 later\r\n354 go\r\n")
         assert sent(session) == STUFFED
         session.receive_data(b"250 ok\r\n")
         assert codes(session) == [("message", 250), ("rcptto", 550), ("rcptto", 452)]
 
-    def test_a_full_transaction_goes_on_without_the_others(self):
-        """After "too many recipients" nobody else is named; those that were accepted get the content."""
-        session = opened()
+    def test_recipient_limit_stops_further_rcpt_commands(self):
+        """The recipients accepted so far still get the message."""
+        session = open_session()
         many = [Address(f"p{number}", "example.com") for number in range(3 * MAX_PIPELINED)]
         assert begun(session, *many).count(b"RCPT") == MAX_PIPELINED - 1
         session.receive_data(b"250 ok\r\n" * 4 + b"452 4.5.3 enough\r\n" * (MAX_PIPELINED - 4))
@@ -202,9 +194,8 @@ class TestPipelined:
         assert codes(session) == [("message", 250)] * 3 + [("rcptto", 452)] * (len(many) - 3)
         assert session.ready
 
-    def test_a_refused_first_recipient_is_not_a_full_transaction(self):
-        """Whoever comes first cannot be one too many: the others are named all the same."""
-        session = opened(b"250 mx.test\r\n")
+    def test_452_for_first_recipient_is_not_a_recipient_limit(self):
+        session = open_session(b"250 mx.test\r\n")
         assert begun(session, BOB, CEM).startswith(b"MAIL")
         session.receive_data(b"250 ok\r\n")
         assert sent(session) == b"RCPT TO:<bob@example.com>\r\n"
@@ -224,14 +215,13 @@ class TestPipelined:
             (b"550 no such user", False),
         ],
     )
-    def test_what_a_full_transaction_is_answered(self, line, full):
-        """The code says it, and the enhanced status code or the text what else it may mean."""
+    def test_recognizes_too_many_recipients_replies(self, line, full):
         (reply,) = ReplyParser().feed(line + b"\r\n")
         assert is_recipient_limit(reply) is full
 
-    def test_all_refused_and_data_granted_sends_an_empty_content(self):
-        """RFC 2920 §3.1: 354 although nobody is left is answered with a lone dot, whose answer means nothing."""
-        session = opened()
+    def test_lone_dot_is_sent_if_data_is_accepted_without_recipients(self):
+        """See RFC 2920 §3.1."""
+        session = open_session()
         begun(session, BOB, CEM)
         session.receive_data(b"250 ok\r\n550 no\r\n550 no\r\n354 go\r\n")
         assert sent(session) == b".\r\n"
@@ -240,33 +230,29 @@ class TestPipelined:
         assert not any(answer is not None and answer.accepted for answer in session.replies)
         assert session.ready
 
-    def test_all_refused_and_data_too(self):
-        """The next transaction then begins with RSET, in the same write."""
-        session = opened()
+    def test_rset_is_sent_after_recipients_and_data_were_rejected(self):
+        session = open_session()
         begun(session, BOB)
         session.receive_data(b"250 ok\r\n450 4.7.1 greylisted\r\n554 no recipients\r\n")
         assert codes(session) == [("rcptto", 450)]
         assert begun(session, CEM).startswith(b"RSET\r\nMAIL FROM:<ada@example.org>")
 
-    def test_a_refused_sender_answers_for_everybody(self):
-        """What the server says to RCPT and DATA after that does not count."""
-        session = opened()
+    def test_mail_from_rejection_applies_to_all_recipients(self):
+        session = open_session()
         begun(session, BOB, CEM)
         session.receive_data(b"550 5.1.8 bad sender\r\n503 no MAIL\r\n503 no MAIL\r\n503 no RCPT\r\n")
         assert codes(session) == [("mailfrom", 550), ("mailfrom", 550)]
         assert session.ready
 
-    def test_refused_data_answers_for_the_accepted(self):
-        """A 4yz or 5yz to DATA is the answer of those whose RCPT was taken."""
-        session = opened()
+    def test_data_rejection_applies_to_accepted_recipients(self):
+        session = open_session()
         begun(session, BOB, CEM)
         session.receive_data(b"250 ok\r\n250 ok\r\n550 no\r\n451 4.3.0 disk\r\n")
         assert codes(session) == [("data", 451), ("rcptto", 550)]
 
     @pytest.mark.parametrize("code", [451, 552, 554])
-    def test_a_refused_content_answers_for_the_accepted(self, code):
-        """The answer to the final dot is the message's."""
-        session = opened()
+    def test_rejection_after_final_dot_applies_to_accepted_recipients(self, code):
+        session = open_session()
         begun(session)
         session.receive_data(b"250 ok\r\n250 ok\r\n354 go\r\n")
         sent(session)
@@ -274,9 +260,8 @@ class TestPipelined:
         assert codes(session) == [("message", code)]
         assert session.ready
 
-    def test_after_success_the_next_transaction_needs_no_reset(self):
-        """Two messages on one session: nothing between them."""
-        session = opened()
+    def test_no_rset_after_successful_transaction(self):
+        session = open_session()
         begun(session)
         session.receive_data(b"250 ok\r\n250 ok\r\n354 go\r\n")
         sent(session)
@@ -292,9 +277,9 @@ class TestPipelined:
             (b"250 ok\r\n250 ok\r\n250 ok\r\n421 bye\r\n", [("data", 421), ("data", 421)]),
         ],
     )
-    def test_421_answers_everything_that_is_outstanding(self, replies, expected):
-        """RFC 5321 §3.8: the server may say so at any time, and is gone then."""
-        session = opened()
+    def test_421_applies_to_all_outstanding_recipients(self, replies, expected):
+        """See RFC 5321 §3.8."""
+        session = open_session()
         begun(session, BOB, CEM)
         session.receive_data(replies)
         assert codes(session) == expected
@@ -302,9 +287,8 @@ class TestPipelined:
         assert not session.pending
         assert sent(session) == b""
 
-    def test_421_to_the_final_dot_is_the_answer_to_the_content(self):
-        """It is no success and it ends the session."""
-        session = opened()
+    def test_421_after_final_dot_defers_message_and_closes_session(self):
+        session = open_session()
         begun(session)
         session.receive_data(b"250 ok\r\n250 ok\r\n354 go\r\n")
         sent(session)
@@ -312,9 +296,8 @@ class TestPipelined:
         assert codes(session) == [("message", 421)]
         assert session.closing
 
-    def test_what_was_answered_stands_when_the_server_goes_mad(self):
-        """A surplus reply behind the answer to the content ends the session, not the message."""
-        session = opened()
+    def test_extra_reply_after_acceptance_does_not_change_result(self):
+        session = open_session()
         begun(session)
         session.receive_data(b"250 ok\r\n250 ok\r\n354 go\r\n")
         sent(session)
@@ -332,18 +315,16 @@ class TestPipelined:
             b"250 ok\r\nnonsense\r\n",
         ],
     )
-    def test_a_reply_of_the_wrong_kind_is_an_error(self, replies):
-        """3yz belongs to DATA alone, and DATA is not answered 2yz."""
-        session = opened()
+    def test_unexpected_reply_class_is_a_protocol_error(self, replies):
+        session = open_session()
         begun(session)
         with pytest.raises(RemoteProtocolError):
             session.receive_data(replies)
         assert codes(session) == [None]
         assert session.closing
 
-    def test_the_answer_to_the_content_cannot_come_before_the_content(self):
-        """A 250 right behind the 354 accepts nothing."""
-        session = opened()
+    def test_250_before_content_is_sent_is_a_protocol_error(self):
+        session = open_session()
         begun(session)
         with pytest.raises(RemoteProtocolError):
             session.receive_data(b"250 ok\r\n250 ok\r\n354 go\r\n250 queued\r\n")
@@ -353,9 +334,8 @@ class TestPipelined:
 class TestStepByStep:
     EHLO = b"250 mx\r\n"
 
-    def test_without_pipelining_each_command_waits(self):
-        """A server that does not announce PIPELINING gets one command at a time."""
-        session = opened(self.EHLO)
+    def test_without_pipelining_each_command_waits_for_its_reply(self):
+        session = open_session(self.EHLO)
         session.begin(transaction(BOB, CEM))
         dialog = [
             (b"MAIL FROM:<ada@example.org>\r\n", b"250 ok\r\n"),
@@ -371,9 +351,8 @@ class TestStepByStep:
         assert codes(session) == [("rcptto", 550), ("message", 250)]
         assert session.ready
 
-    def test_a_refused_sender_ends_the_transaction(self):
-        """No RCPT and no DATA follow; the next transaction begins with RSET, alone."""
-        session = opened(self.EHLO)
+    def test_rejected_sender_ends_transaction(self):
+        session = open_session(self.EHLO)
         session.begin(transaction())
         sent(session)
         session.receive_data(b"451 later\r\n")
@@ -382,9 +361,8 @@ class TestStepByStep:
         session.begin(transaction())
         assert sent(session) == b"RSET\r\n"
 
-    def test_no_data_when_everybody_was_refused(self):
-        """DATA is for those who were accepted."""
-        session = opened(self.EHLO)
+    def test_data_is_not_sent_if_all_recipients_are_rejected(self):
+        session = open_session(self.EHLO)
         session.begin(transaction())
         sent(session)
         session.receive_data(b"250 ok\r\n")
@@ -393,9 +371,9 @@ class TestStepByStep:
         assert sent(session) == b""
         assert session.ready
 
-    def test_phases_follow_the_commands(self):
-        """The time-outs of RFC 5321 §4.5.3.2 each have their phase."""
-        session = opened(self.EHLO)
+    def test_timeout_phase_follows_current_command(self):
+        """See RFC 5321 §4.5.3.2."""
+        session = open_session(self.EHLO)
         session.begin(transaction())
         seen = []
         for reply in (b"250 ok\r\n", b"250 ok\r\n", b"354 go\r\n", b"250 ok\r\n"):
@@ -406,9 +384,8 @@ class TestStepByStep:
 
 
 class TestContent:
-    def test_a_large_content_goes_out_in_blocks(self):
-        """Until the last block is handed out the phase is block and the state data."""
-        session = opened()
+    def test_large_message_is_sent_in_blocks(self):
+        session = open_session()
         content = b"x" * 1000 + b"\r\n"
         begun(session, content=content * 600)
         session.receive_data(b"250 ok\r\n250 ok\r\n354 go\r\n")
@@ -422,9 +399,8 @@ class TestContent:
         assert session.step[1:] == ("dot", "message")
         assert session.content_bytes_sent == len(content) * 600 + 3
 
-    def test_an_early_refusal_stops_the_content(self):
-        """What the server says in the middle holds; as it waits for the end still, the session is over."""
-        session = opened()
+    def test_rejection_during_transfer_stops_sending_and_closes_session(self):
+        session = open_session()
         begun(session, content=b"y" * 900_000 + b"\r\n")
         session.receive_data(b"250 ok\r\n250 ok\r\n354 go\r\n")
         session.data_to_send()
@@ -433,9 +409,8 @@ class TestContent:
         assert sent(session) == b""
         assert session.closing
 
-    def test_an_early_acceptance_is_no_acceptance(self):
-        """A server cannot take responsibility for what it did not get."""
-        session = opened()
+    def test_acceptance_during_transfer_is_a_protocol_error(self):
+        session = open_session()
         begun(session, content=b"y" * 900_000 + b"\r\n")
         session.receive_data(b"250 ok\r\n250 ok\r\n354 go\r\n")
         session.data_to_send()
@@ -444,9 +419,9 @@ class TestContent:
         assert codes(session) == [None]
         assert session.closing
 
-    def test_binary_content_goes_by_bdat(self):
-        """BINARYMIME needs BDAT (RFC 3030 §3): no DATA, nothing doubled, sent once a recipient is accepted."""
-        session = opened(b"250-mx\r\n250-PIPELINING\r\n250-CHUNKING\r\n250 BINARYMIME\r\n")
+    def test_binarymime_content_is_sent_with_bdat(self):
+        """See RFC 3030 §3."""
+        session = open_session(b"250-mx\r\n250-PIPELINING\r\n250-CHUNKING\r\n250 BINARYMIME\r\n")
         content = b"\x00.\r\n.\n\r.\r\n"
         commands = begun(session, BOB, CEM, content=content, body="binarymime")
         assert commands == (
@@ -457,9 +432,8 @@ class TestContent:
         session.receive_data(b"250 ok\r\n")
         assert codes(session) == [("rcptto", 550), ("message", 250)]
 
-    def test_binary_content_is_not_sent_to_nobody(self):
-        """BDAT waits for the recipients."""
-        session = opened(b"250-mx\r\n250-PIPELINING\r\n250-CHUNKING\r\n250 BINARYMIME\r\n")
+    def test_bdat_is_not_sent_if_all_recipients_are_rejected(self):
+        session = open_session(b"250-mx\r\n250-PIPELINING\r\n250-CHUNKING\r\n250 BINARYMIME\r\n")
         begun(session, content=b"\x00", body="binarymime")
         session.receive_data(b"250 ok\r\n550 no\r\n")
         assert sent(session) == b""
@@ -467,13 +441,12 @@ class TestContent:
 
 
 class TestLogin:
-    """RFC 4954."""
+    """SMTP AUTH (RFC 4954)."""
 
     def offered(self, mechanisms: bytes) -> ClientSession:
-        return opened(b"250-mx.test\r\n250-PIPELINING\r\n250 AUTH " + mechanisms + b"\r\n")
+        return open_session(b"250-mx.test\r\n250-PIPELINING\r\n250 AUTH " + mechanisms + b"\r\n")
 
-    def test_plain_takes_one_line(self):
-        """User and password together, and then transactions may begin."""
+    def test_auth_plain_uses_initial_response(self):
         session = self.offered(b"LOGIN PLAIN")
         assert session.log_in("ada", "s\xe9cret")
         assert sent(session) == b"AUTH PLAIN AGFkYQBzw6ljcmV0\r\n"
@@ -484,20 +457,19 @@ class TestLogin:
         assert session.login_reply is not None
         assert session.login_reply.code == 235
 
-    def test_login_asks_twice(self):
-        """Each line waits for its challenge."""
+    def test_auth_login_answers_two_challenges(self):
         session = self.offered(b"LOGIN")
         assert session.log_in("ada", "secret")
-        said = [sent(session)]
+        lines = [sent(session)]
         for challenge in (b"334 VXNlcm5hbWU6\r\n", b"334 UGFzc3dvcmQ6\r\n"):
             session.receive_data(challenge)
-            said.append(sent(session))
-        assert said == [b"AUTH LOGIN\r\n", b"YWRh\r\n", b"c2VjcmV0\r\n"]
+            lines.append(sent(session))
+        assert lines == [b"AUTH LOGIN\r\n", b"YWRh\r\n", b"c2VjcmV0\r\n"]
         session.receive_data(b"235 ok\r\n")
         assert session.ready
 
-    def test_a_long_password_has_a_line_of_its_own(self):
-        """A command line has 512 octets at most."""
+    def test_long_plain_credentials_are_sent_on_a_separate_line(self):
+        """A command line is limited to 512 octets."""
         session = self.offered(b"PLAIN")
         session.log_in("ada", "x" * 500)
         assert sent(session) == b"AUTH PLAIN\r\n"
@@ -505,8 +477,7 @@ class TestLogin:
         assert len(sent(session)) > 600
 
     @pytest.mark.parametrize("reply", [b"535 5.7.8 no\r\n", b"454 4.7.0 later\r\n", b"421 4.3.2 bye\r\n"])
-    def test_a_refused_login_is_told(self, reply):
-        """What follows from it is decided elsewhere."""
+    def test_auth_failure_reply_is_recorded(self, reply):
         session = self.offered(b"PLAIN")
         session.log_in("ada", "wrong")
         sent(session)
@@ -514,15 +485,13 @@ class TestLogin:
         assert session.login_reply is not None
         assert session.login_reply.code == int(reply[:3])
 
-    def test_without_a_common_mechanism_nothing_is_said(self):
-        """Not the password in another way."""
+    def test_auth_is_not_attempted_without_common_mechanism(self):
         session = self.offered(b"CRAM-MD5 GSSAPI")
         assert not session.log_in("ada", "secret")
         assert sent(session) == b""
 
     @pytest.mark.parametrize("mechanisms", [b"PLAIN", b"LOGIN"])
-    def test_endless_challenges_are_an_error(self, mechanisms):
-        """What is not in the mechanism is not answered."""
+    def test_unexpected_auth_challenge_is_a_protocol_error(self, mechanisms):
         session = self.offered(mechanisms)
         session.log_in("ada", "secret")
         for _ in range({b"PLAIN": 0, b"LOGIN": 2}[mechanisms]):
@@ -533,9 +502,8 @@ class TestLogin:
             session.receive_data(b"334 more\r\n")
 
 
-def test_an_answer_is_a_success_only_behind_the_content():
-    """2yz anywhere else accepts nothing."""
-    session = opened()
+def test_only_reply_to_content_counts_as_acceptance():
+    session = open_session()
     begun(session)
     session.receive_data(b"250 ok\r\n250 ok\r\n354 go\r\n")
     sent(session)
@@ -550,7 +518,7 @@ DIALOG = b"220 mx\r\n" + EHLO + b"250 ok\r\n250 ok\r\n550 5.1.1 no\r\n354 go\r\n
 
 
 def drive(blocks: list[bytes]) -> tuple[object, ...]:
-    """Feed *blocks* as a carrier would, and tell everything that came of it."""
+    """Feed *blocks* to a session, and return its output and results."""
     session, written, error = ClientSession("out.test"), b"", False
     for block in blocks:
         try:
@@ -565,21 +533,19 @@ def drive(blocks: list[bytes]) -> tuple[object, ...]:
 
 
 def paced(data: bytes) -> list[bytes]:
-    """Cut *data* where a server would wait: behind the greeting, EHLO, the group, the content."""
+    """Split *data* where a server would wait for the client."""
     ends = [data.index(b"220 mx\r\n") + 8, data.index(b"8BITMIME\r\n") + 10, data.index(b"354 go\r\n") + 8, len(data)]
     return [data[start:end] for start, end in zip([0, *ends], ends, strict=False)]
 
 
-def test_a_whole_session_byte_by_byte():
-    """Answers in one piece, or in single bytes, come to the same."""
+def test_session_result_is_the_same_when_fed_byte_by_byte():
     whole = drive(paced(DIALOG))
     assert whole[1] == [("message", 250), ("rcptto", 550)]
     assert drive([DIALOG[i : i + 1] for i in range(len(DIALOG))]) == whole
 
 
 @given(st.lists(st.one_of(st.binary(max_size=30), st.sampled_from(DIALOG.splitlines(keepends=True))), max_size=25))
-def test_any_answers_give_results_or_a_protocol_error(blocks):
-    """Whatever a server says, nothing but ``RemoteProtocolError`` comes out, and nobody is accepted by accident."""
+def test_arbitrary_replies_never_cause_false_acceptance(blocks):
     written, answers, *_ = drive(blocks)
     accepted = [answer for answer in answers if answer == ("message", 250)]
     assert not accepted or written.endswith(b".\r\n")

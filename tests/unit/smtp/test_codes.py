@@ -1,4 +1,4 @@
-"""``mtaq.smtp.codes``: the replies we give."""
+"""The predefined SMTP replies."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from mtaq.smtp import codes
 READY = {name: value for name, value in vars(codes).items() if isinstance(value, Reply)}
 
 
-def test_codes_and_enhanced_codes_agree() -> None:
-    """Every reply has an enhanced status code of its own class, but where RFC 2034 §4 wants none."""
+def test_enhanced_status_class_matches_reply_code() -> None:
+    """See RFC 2034 §4."""
     assert len(READY) > 30
     for name, ready in READY.items():
         if ready.status is None:
@@ -20,8 +20,8 @@ def test_codes_and_enhanced_codes_agree() -> None:
             assert re.fullmatch(rf"{ready.code // 100}\.\d\.\d{{1,2}}", ready.status), name
 
 
-def test_replies_fit_a_line() -> None:
-    """No reply line is longer than 512 octets (RFC 5321 §4.5.3.1.5), and all are ASCII."""
+def test_replies_are_ascii_and_within_line_limit() -> None:
+    """See RFC 5321 §4.5.3.1.5."""
     for ready in READY.values():
         assert ready.wire.isascii()
         assert len(ready.wire) <= 512

@@ -26,8 +26,9 @@ def in_pieces(wire: bytes, sizes: Sequence[int]) -> list[bytes]:
 
 @settings(max_examples=200)
 @given(PIECES, st.lists(st.integers(1, 2000), max_size=20), st.sampled_from([(), REPAIRS]))
-def test_pieces_become_what_the_whole_would(parts: list[bytes], sizes: list[int], repairs: tuple[str, ...]) -> None:
-    """However the octets are cut, and whenever they are drained; a header section is in the first piece."""
+def test_streamed_decoding_matches_whole_message_decoding(
+    parts: list[bytes], sizes: list[int], repairs: tuple[str, ...]
+) -> None:
     wire = b"Subject: a\r\n\r\n" + b"".join(parts).replace(b"\r\n.\r\n", b"\r\n..\r\n") + b"end\r\n.\r\n"
     whole = DataContent(10**6)
     whole.feed(wire)
@@ -44,14 +45,14 @@ def test_pieces_become_what_the_whole_would(parts: list[bytes], sizes: list[int]
     rest = content.take()
     assert rest is not None
     found.append(lines.finish(rest))
-    assert (lines.rejection is None) == (fault is None)  # of several, each names the one that it met first
+    # with several faults, each decoder reports the first that it finds
+    assert (lines.rejection is None) == (fault is None)
     if fault is None:
         assert b"".join(found) == expected
         assert set(lines.repaired) == set(repaired)
 
 
-def test_a_line_without_an_end_is_not_held() -> None:
-    """Where long lines are taken, some are as long as a file."""
+def test_unterminated_long_line_is_not_buffered() -> None:
     lines = ContentDecoder(REPAIRS, dot_stuffed=True, binary=False)
     lines.feed(b"Subject: a\r\n\r\n")
     assert sum(len(lines.feed(b"." * 100_000)) for _ in range(10)) >= 900_000
@@ -61,16 +62,15 @@ def test_a_line_without_an_end_is_not_held() -> None:
     assert strict.rejection == codes.LONG_CONTENT_LINE
 
 
-def test_binary_content_has_no_lines() -> None:
-    """It comes in chunks, and stays as it is."""
+def test_binary_content_passes_through_unchanged() -> None:
     content, lines = ChunkedContent(100), ContentDecoder((), dot_stuffed=False, binary=True)
     content.begin_chunk(6)
     content.feed(b"a\r\0\n.b")
     assert lines.feed(content.drain()) + lines.finish(content.take() or b"") == b"a\r\0\n.b"
 
 
-def test_the_limit_holds_for_what_was_drained() -> None:
-    """Else a store would be filled by whoever sends without an end."""
+def test_size_limit_counts_already_drained_content() -> None:
+    """Otherwise an endless message could fill the message store."""
     content = DataContent(1000)
     for _ in range(20):
         content.feed(b"x" * 98 + b"\r\n")
@@ -79,6 +79,5 @@ def test_the_limit_holds_for_what_was_drained() -> None:
 
 
 @pytest.mark.parametrize("kind", [DataContent, ChunkedContent])
-def test_draining_nothing_is_nothing(kind: type[DataContent]) -> None:
-    """It may be asked for before anything came."""
+def test_draining_empty_content_returns_no_bytes(kind: type[DataContent]) -> None:
     assert kind(10).drain() == b""

@@ -1,4 +1,4 @@
-"""Content on the wire: the end of DATA, dots, line ends."""
+"""DATA encoding: the terminator, dot-stuffing and line endings."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from mtaq.smtp.data import (
     stuff_dots,
 )
 
-#: Octets in which dots and line ends are frequent.
+#: Byte strings with many dots and line endings.
 wild = st.lists(st.sampled_from([b"\r", b"\n", b"\r\n", b".", b"a", b"\0"]), max_size=40).map(b"".join)
 
 
 def decode(raw: bytes, cuts: list[int], limit: int = 1000) -> tuple[bytes | None, bytes]:
-    """Feed *raw* cut at *cuts*; return the content and what was left over."""
+    """Feed *raw*, split at *cuts*, and return the content and the remaining bytes."""
     decoder = DataContent(limit)
     start = 0
     for stop in [*cuts, len(raw)]:
@@ -34,8 +34,7 @@ def decode(raw: bytes, cuts: list[int], limit: int = 1000) -> tuple[bytes | None
 
 
 @given(wild, st.binary(max_size=10), st.data())
-def test_any_content_survives_the_wire(content: bytes, after: bytes, data: st.DataObject) -> None:
-    """What DATA sends is what DATA receives, up to a final CRLF, however it is cut; what follows is not touched."""
+def test_arbitrary_content_round_trips_through_dot_stuffing(content: bytes, after: bytes, data: st.DataObject) -> None:
     content = normalize_line_endings(content)
     raw = stuff_dots(content) + after
     cuts = sorted(data.draw(st.lists(st.integers(0, len(raw)), max_size=5)))
@@ -44,8 +43,7 @@ def test_any_content_survives_the_wire(content: bytes, after: bytes, data: st.Da
 
 
 @given(wild)
-def test_only_crlf_dot_crlf_ends(octets: bytes) -> None:
-    """The first CRLF.CRLF ends DATA and nothing before it does, with line ends of any kind around."""
+def test_only_crlf_dot_crlf_terminates_data(octets: bytes) -> None:
     raw = octets + b"\r\n.\r\n"
     end = (b"\r\n" + raw).index(b"\r\n.\r\n")
     lines = raw[:end].split(b"\r\n")
@@ -54,8 +52,7 @@ def test_only_crlf_dot_crlf_ends(octets: bytes) -> None:
     assert decode(raw, []) == decode(raw, list(range(len(raw)))) == expected
 
 
-def test_a_dot_at_once_is_an_empty_content() -> None:
-    """The CRLF of the DATA command itself begins CRLF.CRLF."""
+def test_immediate_dot_is_an_empty_message() -> None:
     assert decode(b".\r\nQUIT\r\n", []) == (b"", b"QUIT\r\n")
     assert stuff_dots(b"") == b".\r\n"
 
@@ -63,8 +60,7 @@ def test_a_dot_at_once_is_an_empty_content() -> None:
 @given(
     st.lists(st.sampled_from([b"x", b"\r\n", b"\r\n.", b"."]), max_size=40).map(b"".join), st.integers(0, 30), st.data()
 )
-def test_the_limit_counts_content_not_added_dots(content: bytes, limit: int, data: st.DataObject) -> None:
-    """Content is too big exactly when it is longer than the limit without added dots, however it is cut."""
+def test_size_limit_excludes_stuffed_dots(content: bytes, limit: int, data: st.DataObject) -> None:
     raw = stuff_dots(content)
     cuts = sorted(data.draw(st.lists(st.integers(0, len(raw)), max_size=5)))
     whole, _ = decode(raw, [])
@@ -73,17 +69,15 @@ def test_the_limit_counts_content_not_added_dots(content: bytes, limit: int, dat
 
 
 @given(wild)
-def test_bare_line_ends_are_seen(octets: bytes) -> None:
-    """A CR or LF that is not half of a CRLF is found, and mended by nothing but ``normalize_line_endings``."""
+def test_bare_cr_or_lf_is_detected_and_normalized(octets: bytes) -> None:
     assert has_bare_cr_or_lf(octets) == bool(re.search(rb"\r(?!\n)|(?<!\r)\n", octets))
-    mended = normalize_line_endings(octets)
-    assert not has_bare_cr_or_lf(mended)
-    assert mended == re.sub(rb"\r\n|\r|\n", b"\r\n", octets)
+    normalized = normalize_line_endings(octets)
+    assert not has_bare_cr_or_lf(normalized)
+    assert normalized == re.sub(rb"\r\n|\r|\n", b"\r\n", octets)
 
 
 @pytest.mark.parametrize("odd", [b"\r", b"\n", b"\n\r"])
-def test_a_bare_line_end_is_seen_wherever_it_stands(odd: bytes) -> None:
-    """Long content is looked at in blocks, whose seams hide nothing and add nothing."""
+def test_bare_cr_or_lf_is_detected_at_block_boundaries(odd: bytes) -> None:
     content = b"x" * 70 + b"\r\n"
     content *= 2000
     assert not has_bare_cr_or_lf(content)
@@ -95,21 +89,18 @@ def test_a_bare_line_end_is_seen_wherever_it_stands(odd: bytes) -> None:
         assert has_bare_cr_or_lf(before + odd + behind), place
 
 
-def test_canonical_content_is_not_copied() -> None:
-    """Content with proper line ends comes back as the same object."""
+def test_content_with_crlf_endings_is_not_copied() -> None:
     content = b"a\r\nb\r\n"
     assert normalize_line_endings(content) is content
 
 
 @given(st.lists(st.one_of(st.integers(0, 5), st.integers(990, 1005)), max_size=6), st.booleans())
-def test_long_lines_are_seen(lengths: list[int], ended: bool) -> None:
-    """A line is long when it has more than 998 octets, the last one too."""
+def test_lines_over_998_octets_are_detected(lengths: list[int], ended: bool) -> None:
     content = b"\r\n".join(b"x" * length for length in lengths) + (b"\r\n" if ended else b"")
     assert has_long_line(content) == any(length > 998 for length in lengths)
 
 
 @pytest.mark.parametrize("content", [b"", b".", b"..", b"\r\n.", b".\r\n.\r\n", b"a\r\n..b\r\n", b"a\r\n.\r\nb"])
-def test_dots(content: bytes) -> None:
-    """Dots at line starts survive."""
+def test_leading_dots_round_trip(content: bytes) -> None:
     expected = content if not content or content.endswith(b"\r\n") else content + b"\r\n"
     assert decode(stuff_dots(content), []) == (expected, b"")

@@ -1,4 +1,4 @@
-"""``mtaq.smtp.dsn``: the words of DSN."""
+"""Parsing and encoding of DSN parameters (RFC 3461)."""
 
 from __future__ import annotations
 
@@ -23,41 +23,37 @@ from mtaq.smtp.dsn import (
     ("text", "octets"),
     [(b"", b""), (b"abc", b"abc"), (b"a+2Bb+3Dc", b"a+b=c"), (b"+2b", b"+"), (b"+C3+A9", b"\xc3\xa9")],
 )
-def test_xtext(text: bytes, octets: bytes) -> None:
-    """RFC 3461 §4: a plus sign and two digits stand for an octet."""
+def test_decodes_xtext(text: bytes, octets: bytes) -> None:
+    """See RFC 3461 §4."""
     assert decode_xtext(text) == octets
 
 
 @pytest.mark.parametrize("text", [b"+", b"+2", b"+2G", b"a=b", b"a b", b"a\x01"])
-def test_what_is_no_xtext(text: bytes) -> None:
-    """A lone plus sign, an equals sign and control characters are not."""
+def test_invalid_xtext_is_rejected(text: bytes) -> None:
     with pytest.raises(ValueError, match="xtext"):
         decode_xtext(text)
 
 
 @pytest.mark.parametrize(("value", "ret"), [(b"FULL", "FULL"), (b"hdrs", "HDRS")])
-def test_ret(value: bytes, ret: str) -> None:
-    """In any case."""
+def test_ret_is_case_insensitive(value: bytes, ret: str) -> None:
     assert parse_ret(value) == ret
 
 
 @pytest.mark.parametrize("value", [None, b"", b"BODY", b"FULL,HDRS"])
-def test_what_is_no_ret(value: bytes | None) -> None:
-    """Nothing else."""
+def test_invalid_ret_is_rejected(value: bytes | None) -> None:
     with pytest.raises(ValueError, match="RET"):
         parse_ret(value)
 
 
-def test_envid() -> None:
-    """RFC 3461 §4.4: printable ASCII, a hundred characters, counted as they are meant."""
+def test_envid_allows_100_decoded_characters() -> None:
+    """See RFC 3461 §4.4."""
     assert parse_envid(b"QQ314159") == "QQ314159"
     assert parse_envid(b"a+20b") == "a b"
     assert parse_envid(b"+2B" * 100) == "+" * 100
 
 
 @pytest.mark.parametrize("value", [None, b"", b"x" * 101, b"a+0D+0Ab", b"+00", b"+7F", b"+E9", b"\xc3\xa9", b"+"])
-def test_what_is_no_envid(value: bytes | None) -> None:
-    """Line ends, control characters, more than ASCII and more than a hundred characters are refused."""
+def test_invalid_envid_is_rejected(value: bytes | None) -> None:
     with pytest.raises(ValueError, match=r"."):
         parse_envid(value)
 
@@ -71,8 +67,8 @@ def test_what_is_no_envid(value: bytes | None) -> None:
         (b"delay,Failure,SUCCESS", ("DELAY", "FAILURE", "SUCCESS")),
     ],
 )
-def test_notify(value: bytes, notify: tuple[str, ...]) -> None:
-    """RFC 3461 §4.1: NEVER alone, or some of the others."""
+def test_notify_accepts_never_or_a_list_of_conditions(value: bytes, notify: tuple[str, ...]) -> None:
+    """See RFC 3461 §4.1."""
     assert parse_notify(value) == notify
 
 
@@ -80,8 +76,7 @@ def test_notify(value: bytes, notify: tuple[str, ...]) -> None:
     "value",
     [None, b"", b"ALWAYS", b"NEVER,FAILURE", b"NEVER,NEVER", b"FAILURE,", b",", b"DELAY,DELAY", b"DELAY, FAILURE"],
 )
-def test_what_is_no_notify(value: bytes | None) -> None:
-    """NEVER with others, repetitions, empty and unknown words are refused."""
+def test_invalid_notify_is_rejected(value: bytes | None) -> None:
     with pytest.raises(ValueError, match="NOTIFY"):
         parse_notify(value)
 
@@ -99,8 +94,8 @@ def test_what_is_no_notify(value: bytes | None) -> None:
         (b"rfc822;a\\x{E9}", "rfc822;a\\x{E9}"),
     ],
 )
-def test_orcpt(value: bytes, orcpt: str) -> None:
-    """RFC 3461 §4.2 and RFC 6533 §3: xtext, and embedded characters where the type is utf-8."""
+def test_parses_rfc822_and_utf8_orcpt(value: bytes, orcpt: str) -> None:
+    """See RFC 3461 §4.2 and RFC 6533 §3."""
     assert parse_orcpt(value) == orcpt
 
 
@@ -112,31 +107,28 @@ def test_orcpt(value: bytes, orcpt: str) -> None:
         *(b"utf-8;a\\b", b"utf-8;\\x{0A}", b"utf-8;\\x{D800}", b"utf-8;\\x{110000}", b"utf-8;\\x{2028}"),
     ],
 )
-def test_what_is_no_orcpt(value: bytes | None) -> None:
-    """No type, no address, what is not printable, and more than 500 characters are refused."""
+def test_invalid_orcpt_is_rejected(value: bytes | None) -> None:
     with pytest.raises(ValueError, match=r"."):
         parse_orcpt(value)
 
 
 @given(st.binary(max_size=40) | st.lists(st.sampled_from([b"utf-8;", b"\\x{", b"41", b"}", b"+", b"a"])).map(b"".join))
-def test_what_is_taken_is_printable(value: bytes) -> None:
-    """Nothing but ``ValueError`` comes out, and what does come out fits one line."""
+def test_parsed_orcpt_and_envid_have_no_control_characters(value: bytes) -> None:
     for parse in (parse_orcpt, parse_envid):
         with contextlib.suppress(ValueError):
             assert not any(ord(char) < 32 or 127 <= ord(char) < 160 for char in parse(value))
 
 
 @pytest.mark.parametrize("text", ["rfc822;Bob+Box=1@example.com", "utf-8;jörg+x\\y@bücher.example", "x400;/a b/"])
-def test_what_is_encoded_is_decoded_to_the_same(text: str) -> None:
-    """And is ASCII that fits into a command."""
+def test_orcpt_round_trips_through_ascii_encoding(text: str) -> None:
     wire = encode_orcpt(text)
     assert wire.isascii()
     assert b" " not in wire
     assert parse_orcpt(wire) == text
 
 
-def test_xtext_of_all_printable_ascii() -> None:
-    """Blank, plus and equals sign are written in hexadecimal (RFC 3461 §4)."""
+def test_printable_ascii_round_trips_through_xtext() -> None:
+    """See RFC 3461 §4."""
     text = "".join(map(chr, range(32, 127)))
     assert decode_xtext(encode_xtext(text)) == text.encode()
     assert encode_xtext(" +=") == b"+20+2B+3D"

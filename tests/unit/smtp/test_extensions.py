@@ -1,4 +1,4 @@
-"""``mtaq.smtp.extensions``: EHLO keywords and parameters."""
+"""The EHLO reply and the parameters of MAIL and RCPT."""
 
 from __future__ import annotations
 
@@ -23,8 +23,7 @@ PLAIN = replace(DEFAULT_OPTIONS, max_size_bytes=5)
 ALL = replace(PLAIN, auth_mechanisms=("PLAIN", "LOGIN"), dsn=True, requiretls=True, limits=True)
 
 
-def test_what_is_always_kept_is_always_announced() -> None:
-    """EHLO's answer names the host first, then what is kept, and has no enhanced status code."""
+def test_ehlo_lists_hostname_and_default_extensions() -> None:
     answer = ehlo_reply(PLAIN, secure=True)
     assert answer.status is None
     assert answer.lines == (
@@ -32,8 +31,7 @@ def test_what_is_always_kept_is_always_announced() -> None:
     )
 
 
-def test_what_is_offered_only_in_clear_or_only_inside_tls() -> None:
-    """STARTTLS is announced in clear; AUTH and REQUIRETLS inside TLS; DSN and LIMITS in both."""
+def test_starttls_is_advertised_before_tls_and_auth_only_after() -> None:
     clear, secure = (ehlo_reply(ALL, secure=secure).lines[8:] for secure in (False, True))
     assert clear == ("DSN", "LIMITS RCPTMAX=100", "STARTTLS")
     assert secure == ("DSN", "LIMITS RCPTMAX=100", "REQUIRETLS", "AUTH PLAIN LOGIN")
@@ -52,8 +50,7 @@ def test_what_is_offered_only_in_clear_or_only_inside_tls() -> None:
         (b"AUTH=e+3Dmc2@example.com SIZE=1", MailParameters(size_bytes=1)),
     ],
 )
-def test_mail_parameters(text: bytes, parameters: MailParameters) -> None:
-    """Keywords are read in any case and order."""
+def test_mail_parameters_are_parsed_in_any_case_and_order(text: bytes, parameters: MailParameters) -> None:
     assert parse_mail_parameters(text, ALL, secure=True) == parameters
 
 
@@ -66,41 +63,35 @@ def test_mail_parameters(text: bytes, parameters: MailParameters) -> None:
         *(b"AUTH", b"AUTH=+", b"AUTH=+FF"),
     ],
 )
-def test_malformed_mail_parameters(text: bytes) -> None:
-    """A malformed or repeated parameter gets 501."""
+def test_malformed_or_repeated_mail_parameter_gets_501(text: bytes) -> None:
     assert refusal(text) == (501, "5.5.4")
 
 
 @pytest.mark.parametrize("text", [b"FOO", b"FOO=bar", b"SIZE=1 FOO", b"MT-PRIORITY=3", b"NOTIFY=NEVER"])
-def test_unknown_mail_parameters(text: bytes) -> None:
-    """An unknown parameter gets 555."""
+def test_unknown_mail_parameter_gets_555(text: bytes) -> None:
     assert refusal(text) == (555, "5.5.4")
 
 
 @pytest.mark.parametrize("text", [b"RET=FULL", b"ENVID=x", b"REQUIRETLS", b"AUTH=<>", b"RET=nonsense"])
-def test_parameters_of_what_is_not_offered_are_unknown(text: bytes) -> None:
-    """What EHLO does not announce is not known in MAIL either."""
+def test_parameter_of_unadvertised_extension_gets_555(text: bytes) -> None:
     with pytest.raises(BadParameter) as caught:
         parse_mail_parameters(text, PLAIN, secure=True)
     assert caught.value.reply.code == 555
 
 
-def test_the_parameter_auth_is_unknown_in_clear() -> None:
-    """AUTH= belongs to an extension that is announced inside TLS only."""
+def test_auth_parameter_without_tls_gets_555() -> None:
     with pytest.raises(BadParameter) as caught:
         parse_mail_parameters(b"AUTH=<>", ALL, secure=False)
     assert caught.value.reply.code == 555
 
 
-def test_requiretls_in_clear_is_told_what_it_needs() -> None:
-    """REQUIRETLS in clear gets 530: it would be possible after STARTTLS."""
+def test_requiretls_without_tls_gets_530() -> None:
     with pytest.raises(BadParameter) as caught:
         parse_mail_parameters(b"REQUIRETLS", ALL, secure=False)
     assert (caught.value.reply.code, caught.value.reply.status) == (530, "5.7.0")
 
 
-def test_rcpt_parameters() -> None:
-    """NOTIFY and ORCPT are read where DSN is offered, and unknown elsewhere."""
+def test_rcpt_dsn_parameters_are_accepted_only_if_dsn_is_advertised() -> None:
     text = b"ORCPT=rfc822;Bob@b.test NOTIFY=success,delay"
     assert parse_rcpt_parameters(text, ALL) == RecipientDsn(("SUCCESS", "DELAY"), "rfc822;Bob@b.test")
     assert parse_rcpt_parameters(b"", ALL) == RecipientDsn(None, None)
@@ -120,8 +111,7 @@ _WORDS = [b"RET=", b"ENVID=", b"NOTIFY=", b"ORCPT=", b"AUTH=", b"REQUIRETLS", b"
 
 
 @given(st.one_of(st.binary(max_size=60), st.lists(st.sampled_from(_WORDS) | st.binary(max_size=3)).map(b"".join)))
-def test_any_octets_are_parameters_or_a_refusal(text: bytes) -> None:
-    """Nothing but ``BadParameter`` comes out."""
+def test_arbitrary_parameters_parse_or_raise_bad_parameter(text: bytes) -> None:
     with contextlib.suppress(BadParameter):
         parse_mail_parameters(text, ALL, secure=True)
     with contextlib.suppress(BadParameter):

@@ -1,4 +1,4 @@
-"""``mtaq.smtp.grammar``: paths, mailboxes, domains."""
+"""Parsing of SMTP paths, mailboxes and domains."""
 
 from __future__ import annotations
 
@@ -31,8 +31,7 @@ domains = st.lists(labels, min_size=1, max_size=4).map(".".join)
 
 
 @given(st.one_of(dot_strings, quoted_strings), domains)
-def test_every_rfc_5321_mailbox_is_taken_in_both_modes(local_part: str, domain: str) -> None:
-    """Strict takes the whole grammar, loose no less, and the text comes back as it was."""
+def test_valid_mailbox_is_accepted_in_strict_and_loose_mode(local_part: str, domain: str) -> None:
     text = f"{local_part}@{domain}"
     for strict in (True, False):
         address = parse_mailbox(text, strict=strict, smtputf8=False)
@@ -41,8 +40,7 @@ def test_every_rfc_5321_mailbox_is_taken_in_both_modes(local_part: str, domain: 
 
 
 @given(st.text(max_size=40), st.booleans(), st.booleans())
-def test_any_text_is_an_address_or_a_value_error(text: str, strict: bool, smtputf8: bool) -> None:
-    """Nothing but ``ValueError`` comes out, and what is taken is taken again, unchanged."""
+def test_arbitrary_mailbox_round_trips_or_raises_value_error(text: str, strict: bool, smtputf8: bool) -> None:
     try:
         address = parse_mailbox(text, strict=strict, smtputf8=smtputf8)
     except ValueError:
@@ -52,8 +50,7 @@ def test_any_text_is_an_address_or_a_value_error(text: str, strict: bool, smtput
 
 
 @given(st.binary(max_size=40), st.booleans())
-def test_any_octets_are_a_path_or_a_value_error(octets: bytes, strict: bool) -> None:
-    """Nothing but ``ValueError`` comes out of a path from the wire."""
+def test_arbitrary_path_parses_or_raises_value_error(octets: bytes, strict: bool) -> None:
     for parse in (parse_reverse_path, parse_forward_path):
         try:
             parse(octets, strict=strict, smtputf8=True)
@@ -69,15 +66,14 @@ def test_any_octets_are_a_path_or_a_value_error(octets: bytes, strict: bool) -> 
         *('"a<b"@c', '"a>b"@c', '"a\r\nb"@c', '"a\x7fb"@c', '"\\é"@c', "a@" + "b" * 64, "a" * 65 + "@b.test"),
     ],
 )
-def test_strict_refuses(text: str) -> None:
-    """What is no Mailbox of RFC 5321 or RFC 6531 is refused."""
+def test_strict_mode_rejects_invalid_mailbox(text: str) -> None:
+    """See RFC 5321 and RFC 6531."""
     with pytest.raises(ValueError):  # noqa: PT011 - the reasons' wording is free
         parse_mailbox(text, strict=True, smtputf8=True)
 
 
 @pytest.mark.parametrize("local_part", ["a..b", ".a", "a.", "a b", "a,b", "(c)a", 'a"b', "a\\", '"a@b"', "x" * 512])
-def test_loose_takes_any_local_part(local_part: str) -> None:
-    """Loose takes any local-part that can be told from its domain."""
+def test_loose_mode_accepts_nonstandard_local_part(local_part: str) -> None:
     assert parse_mailbox(f"{local_part}@c.test", strict=False, smtputf8=False) == Address(local_part, "c.test")
 
 
@@ -85,28 +81,25 @@ def test_loose_takes_any_local_part(local_part: str) -> None:
     "text",
     ["a@b@c", "@c", "a@", "a@b..c", "a<b@c", "a>b@c", "a\rb@c", "a\nb@c", "a\0b@c", "a\tb@c", "a\x85b@c"],
 )
-def test_loose_still_refuses(text: str) -> None:
-    """Control characters, angle brackets, a second @ and a bad domain are refused in loose too."""
+def test_loose_mode_rejects_control_characters_brackets_and_bad_domains(text: str) -> None:
     with pytest.raises(ValueError):  # noqa: PT011 - the reasons' wording is free
         parse_mailbox(text, strict=False, smtputf8=True)
 
 
-def test_loose_local_parts_are_bounded() -> None:
-    """A local-part beyond 512 octets is refused in loose."""
+def test_loose_mode_rejects_local_part_over_512_octets() -> None:
     with pytest.raises(ValueError, match="512"):
         parse_mailbox("x" * 513 + "@c.test", strict=False, smtputf8=False)
 
 
-def test_a_path_is_bounded() -> None:
-    """A mailbox of 254 octets passes in strict, one of 255 does not (RFC 5321 §4.5.3.1.3)."""
+def test_strict_mode_rejects_mailbox_over_254_octets() -> None:
+    """See RFC 5321 §4.5.3.1.3."""
     domain = ".".join(["d" * 63] * 2 + ["e" * 61])
     assert parse_mailbox(f"{'a' * 64}@{domain}", strict=True, smtputf8=False).domain == domain
     with pytest.raises(ValueError, match="254"):
         parse_mailbox(f"{'a' * 64}@{domain}d", strict=True, smtputf8=False)
 
 
-def test_non_ascii_needs_smtputf8() -> None:
-    """An address beyond ASCII is told apart from a malformed one."""
+def test_non_ascii_address_requires_smtputf8() -> None:
     for text in ("é@b.test", "a@é.test", '"é"@b.test'):
         for strict in (True, False):
             with pytest.raises(NeedsSmtputf8):
@@ -126,15 +119,13 @@ def test_non_ascii_needs_smtputf8() -> None:
         ("faß.test", "faß.test"),
     ],
 )
-def test_domains_become_lower_case_u_labels(given: str, domain: str) -> None:
-    """A domain is kept in lower case with U-labels, and as it was where IDNA 2008 knows none."""
+def test_domain_is_normalized_to_lowercase_u_labels(given: str, domain: str) -> None:
     assert parse_domain(given) == domain
     assert parse_domain(to_a_label_domain(domain)) == domain
 
 
 @given(st.text(max_size=30))
-def test_a_parsed_domain_has_an_ascii_form(text: str) -> None:
-    """Whatever is taken as a domain can be told to a peer without SMTPUTF8, and means the same then."""
+def test_every_parsed_domain_round_trips_through_a_labels(text: str) -> None:
     try:
         domain = parse_domain(text)
     except ValueError:
@@ -144,8 +135,7 @@ def test_a_parsed_domain_has_an_ascii_form(text: str) -> None:
     assert parse_domain(a_labels) == domain
 
 
-def test_a_domain_without_ascii_form_is_refused() -> None:
-    """``to_a_label_domain`` raises ``ValueError`` for what IDNA refuses."""
+def test_domain_without_ascii_form_is_rejected() -> None:
     with pytest.raises(ValueError, match="ASCII"):
         to_a_label_domain("bücher..test")
 
@@ -159,8 +149,8 @@ def test_a_domain_without_ascii_form_is_refused() -> None:
         ("[IPv6:1:2:3:4:5::8]", "[IPv6:1:2:3:4:5::8]"),
     ],
 )
-def test_address_literals_are_spelt_one_way(given: str, literal: str) -> None:
-    """Address literals come out in RFC 5952's spelling."""
+def test_address_literal_is_normalized(given: str, literal: str) -> None:
+    """See RFC 5952."""
     assert parse_address_literal(given) == literal
 
 
@@ -178,14 +168,13 @@ def test_address_literals_are_spelt_one_way(given: str, literal: str) -> None:
         "[01.2.3.4]",
     ],
 )
-def test_bad_address_literals_are_refused(text: str) -> None:
-    """What is neither IPv4 nor IPv6 is refused."""
+def test_invalid_address_literal_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="address literal"):
         parse_address_literal(text)
 
 
-def test_paths() -> None:
-    """Null reverse-path, postmaster and source routes are read as RFC 5321 has them."""
+def test_parses_null_path_postmaster_and_source_routes() -> None:
+    """See RFC 5321."""
     assert parse_reverse_path(b"", strict=True, smtputf8=False) is None
     assert parse_forward_path(b"PostMaster", strict=True, smtputf8=False) == Address("PostMaster", "")
     for path in (b"@x.test:a@b.test", b"@x.test,@y.test:a@b.test"):
@@ -205,13 +194,11 @@ def test_paths() -> None:
         (b"FROM:<a@b> SIZE=1 BODY=7BIT", (b"a@b", b"SIZE=1 BODY=7BIT")),
     ],
 )
-def test_a_path_is_split_from_its_parameters(argument: bytes, parts: tuple[bytes, bytes]) -> None:
-    """Path and parameters come apart, in both modes alike."""
+def test_path_is_split_from_parameters(argument: bytes, parts: tuple[bytes, bytes]) -> None:
     assert split_reverse_path(argument, strict=True) == parts == split_reverse_path(argument, strict=False)
 
 
-def test_brackets_may_be_left_out_in_loose_only() -> None:
-    """A path without angle brackets ends at the first blank outside quotes, in loose; strict refuses it."""
+def test_angle_brackets_are_optional_only_in_loose_mode() -> None:
     assert split_forward_path(b'TO: "a b"@c X=1', strict=False) == (b'"a b"@c', b"X=1")
     for argument in (b"TO:a@b", b'TO:"a b"@c'):
         with pytest.raises(ValueError, match="bracket"):
@@ -222,8 +209,7 @@ def test_brackets_may_be_left_out_in_loose_only() -> None:
 
 
 @pytest.mark.parametrize("strict", [True, False])
-def test_a_local_part_alone_is_a_path_where_that_is_wanted(strict: bool) -> None:
-    """Nothing else is forgiven; the null reverse-path and whole addresses stay what they are."""
+def test_unqualified_address_is_accepted_only_when_allowed(strict: bool) -> None:
     known = {"strict": strict, "smtputf8": False}
     assert parse_reverse_path(b"ada", **known, allow_unqualified=True) == Address("ada", "")
     assert parse_forward_path(b"ada.l", **known, allow_unqualified=True) == Address("ada.l", "")

@@ -1,4 +1,4 @@
-"""``mtaq.smtp.input``: command lines out of octets."""
+"""Splitting input into command lines."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ octets = st.lists(st.sampled_from([b"\r", b"\n", b"\r\n", b"x", b"y" * 9, b"z" *
 
 
 def lines(blocks: list[bytes], limit: int) -> list[bytes]:
-    """Return the lines; over-long ones only by their first octets."""
+    """Return the lines, with overlong ones truncated."""
     buffer = InputBuffer(limit)
     found: list[bytes] = []
     for block in blocks:
@@ -23,15 +23,13 @@ def lines(blocks: list[bytes], limit: int) -> list[bytes]:
 
 
 @given(octets)
-def test_lines_are_the_same_however_cut(data: bytes) -> None:
-    """Lines end at CRLF only, over-long ones are told as such, whole or octet by octet."""
+def test_lines_are_the_same_however_input_is_split(data: bytes) -> None:
     whole = lines([data], 20)
     assert whole == lines([data[i : i + 1] for i in range(len(data))], 20)
     assert len(whole) == data.count(b"\r\n")
 
 
-def test_an_endless_line_is_not_kept() -> None:
-    """Of a line without end no more than the limit is held."""
+def test_unterminated_line_is_not_buffered_beyond_limit() -> None:
     buffer = InputBuffer(20)
     for _ in range(100):
         buffer.append(b"x" * 50)
@@ -39,8 +37,7 @@ def test_an_endless_line_is_not_kept() -> None:
         assert len(buffer.data) <= 1
 
 
-def test_a_used_block_is_let_go() -> None:
-    """An idle session does not hold the block in which its last command came."""
+def test_consumed_input_is_released() -> None:
     buffer = InputBuffer(20)
     buffer.append(b"NOOP\r\n" * 1000)
     while buffer.take_line() is not None:

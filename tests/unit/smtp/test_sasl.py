@@ -1,4 +1,4 @@
-"""``mtaq.smtp.sasl``: what responses mean, and which are refused."""
+"""Server-side SASL mechanisms."""
 
 from __future__ import annotations
 
@@ -24,20 +24,18 @@ def plain() -> Mechanism:
     return MECHANISMS["PLAIN"]()
 
 
-def test_plain() -> None:
-    """RFC 4616: user and password, asked for by an empty challenge."""
+def test_plain_yields_user_and_password() -> None:
+    """See RFC 4616."""
     mechanism = plain()
     assert mechanism.respond(None) == b""
     assert mechanism.respond(b"\0tim\0tanstaaftanstaaf") == PasswordLogin("PLAIN", "tim", "tanstaaftanstaaf")
 
 
-def test_plain_in_utf8() -> None:
-    """Names and passwords are UTF-8 and stay as they are."""
+def test_plain_accepts_utf8_credentials() -> None:
     assert plain().respond("\0tím\0\U0001f511 ".encode()) == PasswordLogin("PLAIN", "tím", "\U0001f511 ")
 
 
-def test_an_equal_authorization_identity() -> None:
-    """A client may say that it acts for itself."""
+def test_plain_accepts_authzid_equal_to_user() -> None:
     assert plain().respond(b"tim\0tim\0x") == PasswordLogin("PLAIN", "tim", "x")
 
 
@@ -51,13 +49,11 @@ def test_an_equal_authorization_identity() -> None:
         (b"\0" + b"x" * 256 + b"\0x", "535 5.7.8"),
     ],
 )
-def test_what_plain_refuses(response: bytes, code: str) -> None:
-    """Another's identity, control characters, an empty name or password, and what has not three parts."""
+def test_plain_rejects_malformed_response_or_other_authzid(response: bytes, code: str) -> None:
     assert refusal(plain(), response) == code
 
 
-def test_login() -> None:
-    """LOGIN asks for the user, then for the password."""
+def test_login_prompts_for_user_then_password() -> None:
     mechanism = MECHANISMS["LOGIN"]()
     assert mechanism.respond(None) == b"Username:"
     assert mechanism.respond(b"tim") == b"Password:"
@@ -68,40 +64,37 @@ def test_login() -> None:
     ("user", "password", "code"),
     [(b"", b"x", "535 5.7.8"), (b"tim", b"", "535 5.7.8"), (b"a\0b", b"x", "501 5.5.2"), (b"a", b"\n", "501 5.5.2")],
 )
-def test_what_login_refuses(user: bytes, password: bytes, code: str) -> None:
-    """What PLAIN refuses LOGIN refuses too, NUL included."""
+def test_login_rejects_empty_or_malformed_credentials(user: bytes, password: bytes, code: str) -> None:
     mechanism = MECHANISMS["LOGIN"]()
     assert mechanism.respond(user) == b"Password:"
     assert refusal(mechanism, password) == code
 
 
-def begun() -> ScramSha256:
+def start_scram() -> ScramSha256:
     mechanism = ScramSha256()
     assert mechanism.respond(CLIENT_FIRST) == ScramKeysRequest("SCRAM-SHA-256", "user")
     assert mechanism.provide_keys(PENCIL, nonce=SERVER_NONCE).startswith(b"r=")
     return mechanism
 
 
-def test_scram() -> None:
-    """The proof is answered by ours, and the client's empty response ends the exchange."""
-    mechanism = begun()
+def test_scram_exchange_succeeds() -> None:
+    mechanism = start_scram()
     assert mechanism.respond(CLIENT_FINAL) == SERVER_FINAL
     assert mechanism.respond(b"") == ScramFinished("SCRAM-SHA-256", "user", ok=True)
 
 
-def test_scram_without_initial_response() -> None:
-    """The client speaks first, after an empty challenge."""
+def test_scram_without_initial_response_sends_empty_challenge() -> None:
     assert ScramSha256().respond(None) == b""
 
 
-def test_a_wrong_proof_ends_scram_at_once() -> None:
-    """No signature of ours is given away."""
-    assert begun().respond(CLIENT_FINAL.replace(b"p=dHz", b"p=eHz")) == ScramFinished("SCRAM-SHA-256", "user", ok=False)
+def test_wrong_scram_proof_fails_without_server_signature() -> None:
+    assert start_scram().respond(CLIENT_FINAL.replace(b"p=dHz", b"p=eHz")) == ScramFinished(
+        "SCRAM-SHA-256", "user", ok=False
+    )
 
 
-def test_scram_ends_with_an_empty_response() -> None:
-    """Anything behind the signature is an error, and logs nobody in."""
-    mechanism = begun()
+def test_scram_rejects_nonempty_final_response() -> None:
+    mechanism = start_scram()
     mechanism.respond(CLIENT_FINAL)
     assert refusal(mechanism, b"x") == "501 5.5.2"
 
@@ -110,19 +103,16 @@ def test_scram_ends_with_an_empty_response() -> None:
     ("response", "code"),
     [(b"", "501 5.5.2"), (b"p=tls-exporter,,n=a,r=b", "504 5.5.4"), (b"n,,n=" + b"x" * 256 + b",r=b", "535 5.7.8")],
 )
-def test_what_scram_refuses(response: bytes, code: str) -> None:
-    """What is no message, a demand for channel binding, a name without end."""
+def test_scram_rejects_invalid_first_message(response: bytes, code: str) -> None:
     assert refusal(ScramSha256(), response) == code
 
 
-def test_a_malformed_final_message() -> None:
-    """Is an error, not a failed login."""
-    assert refusal(begun(), b"c=biws") == "501 5.5.2"
+def test_malformed_scram_final_message_is_a_syntax_error() -> None:
+    assert refusal(start_scram(), b"c=biws") == "501 5.5.2"
 
 
 @given(st.sampled_from(sorted(MECHANISMS)), st.lists(st.binary(max_size=30), max_size=4))
-def test_any_responses(name: str, responses: list[bytes]) -> None:
-    """Nothing but ``SaslError`` comes out."""
+def test_arbitrary_responses_raise_only_sasl_error(name: str, responses: list[bytes]) -> None:
     mechanism = MECHANISMS[name]()
     with contextlib.suppress(SaslError):
         for response in responses:
@@ -135,8 +125,7 @@ def test_any_responses(name: str, responses: list[bytes]) -> None:
                 return
 
 
-def test_replies_of_refusals_are_ready_made() -> None:
-    """Nothing that a client sent stands in them."""
+def test_error_does_not_echo_client_input() -> None:
     with pytest.raises(SaslError) as caught:
         plain().respond(b"secret")
     assert caught.value.reply is codes.BAD_RESPONSE

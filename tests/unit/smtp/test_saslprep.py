@@ -1,4 +1,4 @@
-"""``mtaq.smtp.saslprep``: the examples of RFC 4013 §3, and what must not be let in."""
+"""SASLprep (RFC 4013)."""
 
 from __future__ import annotations
 
@@ -25,22 +25,20 @@ from mtaq.smtp.saslprep import saslprep
         ("p\U0001f511", "p\U0001f511"),
     ],
 )
-def test_examples(text: str, prepared: str) -> None:
-    """RFC 4013 §3: soft hyphens vanish, compatible characters and blanks are folded, case stays."""
+def test_matches_rfc_examples(text: str, prepared: str) -> None:
+    """See RFC 4013 §3."""
     assert saslprep(text) == prepared
 
 
 @pytest.mark.parametrize(
     "text", ["\u0007", "a\n", "\u06271", "a\u0627", "\u200ea", "\ue000", "\ud800", "\ufff9", "\x7f"]
 )
-def test_what_is_prohibited(text: str) -> None:
-    """Control and private characters, surrogates and mixed directions are refused."""
+def test_prohibited_characters_are_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"character"):
         saslprep(text)
 
 
 @given(st.text(max_size=12))
-def test_a_prepared_text_is_prepared(text: str) -> None:
-    """Nothing but ``ValueError`` comes out, and preparing twice is preparing once."""
+def test_saslprep_is_idempotent(text: str) -> None:
     with contextlib.suppress(ValueError):
         assert saslprep(saslprep(text)) == saslprep(text)

@@ -1,4 +1,4 @@
-"""``mtaq.smtp.server_auth``: AUTH in a session."""
+"""SMTP AUTH in the server state machine."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SCRAM = b"AUTH SCRAM-SHA-256 " + base64(CLIENT_FIRST) + b"\r\n"
 SCRAM_FINAL = base64(CLIENT_FINAL) + b"\r\n"
 
 
-def introduced(**changes: object) -> ServerSession:
+def session_after_ehlo(**changes: object) -> ServerSession:
     session = ServerSession(replace(OPTIONS, **changes), secure=True)  # type: ignore[arg-type]  # as the tests name them
     session.greet()
     session.receive_data(b"EHLO c.test\r\n")
@@ -55,9 +55,8 @@ def play(session: ServerSession, *blocks: bytes) -> tuple[list[str], list[Event]
     return re.findall(r"^(\d{3}(?: \d\.\d+\.\d+)?) ", output.decode(), re.MULTILINE), events
 
 
-def test_a_login() -> None:
-    """A positive answer makes the client a user, until TLS begins anew."""
-    session = introduced()
+def test_successful_auth_sets_user_until_tls_reset() -> None:
+    session = session_after_ehlo()
     replies, events = play(session, PLAIN)
     assert replies == ["235 2.7.0"]
     assert events == [PasswordLogin("PLAIN", "user", "pencil")]
@@ -66,78 +65,70 @@ def test_a_login() -> None:
     assert session.user is None
 
 
-def test_a_refused_login() -> None:
-    """Nobody is logged in, and the next attempt may come."""
-    session = introduced()
+def test_failed_auth_can_be_retried() -> None:
+    session = session_after_ehlo()
     assert play(session, WRONG)[0] == ["535 5.7.8"]
     assert session.user is None
     assert play(session, PLAIN)[0] == ["235 2.7.0"]
 
 
-def test_bad_logins_are_errors_of_the_session() -> None:
-    """One more than the errors allowed ends it."""
-    session = introduced(max_errors=2)
+def test_failed_logins_count_toward_error_limit() -> None:
+    session = session_after_ehlo(max_errors=2)
     assert play(session, WRONG * 4)[0] == ["535 5.7.8", "535 5.7.8", "421 4.7.0"]
     assert session.state == "finished"
 
 
-def test_a_back_end_that_is_down_is_no_error_of_the_client() -> None:
-    """454 is never counted."""
-    session = introduced(max_errors=1)
+def test_backend_outage_does_not_count_toward_error_limit() -> None:
+    session = session_after_ehlo(max_errors=1)
     away = b"AUTH PLAIN " + base64(b"\0away\0x") + b"\r\n"
     assert play(session, away * 3)[0] == ["454 4.7.0"] * 3
     assert session.user is None
 
 
-def test_scram() -> None:
-    """Keys are asked for, then whether the client may log in."""
-    session = introduced()
+def test_scram_exchange_authenticates_user() -> None:
+    session = session_after_ehlo()
     replies, events = play(session, SCRAM, SCRAM_FINAL, b"\r\n")
     assert replies == ["334", "334", "235 2.7.0"]
     assert events == [ScramKeysRequest("SCRAM-SHA-256", "user"), ScramFinished("SCRAM-SHA-256", "user", ok=True)]
     assert session.user == "user"
 
 
-def test_scram_of_an_unknown_user() -> None:
-    """Goes as far as that of a known one, and fails; the salt told is the same every time."""
+def test_scram_for_unknown_user_fails_only_at_final_step() -> None:
     first = b"AUTH SCRAM-SHA-256 " + base64(b"n,,n=nobody,r=abc") + b"\r\n"
-    told = []
+    challenges = []
     for _ in range(2):
-        session = introduced()
+        session = session_after_ehlo()
         session.receive_data(first)
         assert session.next_event() == ScramKeysRequest("SCRAM-SHA-256", "nobody")
         session.provide_scram_keys(None, nonce=SCRAM_NONCE)
-        told.append(session.data_to_send())
+        challenges.append(session.data_to_send())
         final = base64(b"c=biws,r=abc%b,p=%b" % (SCRAM_NONCE.encode(), base64(b"x" * 32)))
         replies, events = play(session, final + b"\r\n")
         assert replies == ["535 5.7.8"]
         assert events == [ScramFinished("SCRAM-SHA-256", "nobody", ok=False)]
-    assert told[0] == told[1]
+    assert challenges[0] == challenges[1]
 
 
-def test_nonces_are_drawn() -> None:
-    """Without one given two exchanges have different nonces."""
-    told = set()
+def test_each_scram_exchange_has_a_new_nonce() -> None:
+    challenges = set()
     for _ in range(2):
-        session = introduced()
+        session = session_after_ehlo()
         session.receive_data(SCRAM)
         session.next_event()
         session.provide_scram_keys(SCRAM_KEYS["user"])
-        told.add(session.data_to_send())
-    assert len(told) == 2
+        challenges.add(session.data_to_send())
+    assert len(challenges) == 2
 
 
-def test_keys_that_cannot_be_had() -> None:
-    """A refusal in place of the keys ends the exchange."""
-    session = introduced()
+def test_scram_key_lookup_failure_ends_exchange_with_454() -> None:
+    session = session_after_ehlo()
     first = b"AUTH SCRAM-SHA-256 " + base64(b"n,,n=away,r=abc") + b"\r\nNOOP\r\n"
     assert play(session, first)[0] == ["454 4.7.0", "250 2.0.0"]
 
 
 @pytest.mark.parametrize("answer", [codes.AUTH_SUCCEEDED, codes.OK])
-def test_nobody_is_let_in_by_mistake(answer: codes.Reply) -> None:
-    """A positive answer where nothing is proved is a bug of the carrier, and logs nobody in."""
-    session = introduced()
+def test_success_reply_without_valid_scram_proof_raises(answer: codes.Reply) -> None:
+    session = session_after_ehlo()
     session.receive_data(SCRAM)
     session.next_event()
     with pytest.raises(LocalProtocolError):
@@ -151,57 +142,51 @@ def test_nobody_is_let_in_by_mistake(answer: codes.Reply) -> None:
     assert session.user is None
 
 
-def test_keys_that_nobody_asked_for() -> None:
-    """``give_scram_keys`` refuses to speak out of turn."""
+def test_providing_unrequested_scram_keys_raises() -> None:
     with pytest.raises(LocalProtocolError):
-        introduced().provide_scram_keys(SCRAM_KEYS["user"])
+        session_after_ehlo().provide_scram_keys(SCRAM_KEYS["user"])
 
 
-def test_a_session_may_be_refused_in_an_exchange() -> None:
-    """A shutdown may come at any time."""
+def test_session_can_be_shut_down_during_auth() -> None:
     for stream in (b"AUTH LOGIN\r\n", SCRAM, PLAIN):
-        session = introduced()
+        session = session_after_ehlo()
         session.receive_data(stream)
         session.next_event()
         session.reject(codes.SHUTTING_DOWN)
         assert (session.state, session.pending_event) == ("finished", None)
 
 
-def test_long_lines_belong_to_the_exchange() -> None:
-    """12288 octets are read in an exchange, 2048 for a command before, behind, and for AUTH itself."""
+def test_auth_responses_have_a_higher_line_limit_than_commands() -> None:
     response = base64(b"\0user\0" + b"x" * 9205)
-    assert len(response) == 12288 - 4  # with CRLF two octets less; base64 comes in fours
+    assert len(response) == 12288 - 4  # leaves room for CRLF; base64 length is a multiple of four
     for blocks in ((response + b"\r\n",), octets(response + b"\r\n")):
-        session = introduced()
+        session = session_after_ehlo()
         assert play(session, b"AUTH PLAIN\r\n")[0] == ["334"]
         assert play(session, *blocks)[0] == ["535 5.7.8"]
         assert play(session, b"NOOP " + b"x" * 2042 + b"\r\n")[0] == ["500 5.5.2"]
         assert play(session, b"NOOP " + b"x" * 2041 + b"\r\n")[0] == ["250 2.0.0"]
-    assert play(introduced(), b"AUTH PLAIN " + response + b"\r\n")[0] == ["500 5.5.2"]
+    assert play(session_after_ehlo(), b"AUTH PLAIN " + response + b"\r\n")[0] == ["500 5.5.2"]
 
 
 @pytest.mark.parametrize("size", [12287, 12288, 100_000])
-def test_longer_lines_end_the_exchange(size: int) -> None:
-    """Nothing of them is kept, and what follows is a command again."""
+def test_overlong_auth_response_aborts_exchange(size: int) -> None:
     for blocks in ((b"A" * size + b"\r\nNOOP\r\n",), octets(b"A" * size + b"\r\nNOOP\r\n")):
-        session = introduced()
+        session = session_after_ehlo()
         play(session, b"AUTH PLAIN\r\n")
         assert play(session, *blocks)[0] == ["500 5.5.6", "250 2.0.0"]
         assert session.buffered_bytes == 0
 
 
-def test_an_endless_line_is_not_kept() -> None:
-    """However much comes without a line end."""
-    session = introduced()
+def test_unterminated_auth_response_is_not_buffered() -> None:
+    session = session_after_ehlo()
     play(session, b"AUTH PLAIN\r\n")
     for _ in range(100):
         play(session, b"A" * 10_000)
         assert session.buffered_bytes < 13_000
 
 
-def test_other_options_hold_from_the_next_command_on() -> None:
-    """A client that has logged in is offered DSN, from the next EHLO on."""
-    session = introduced(dsn=False)
+def test_reconfigured_options_apply_to_later_commands() -> None:
+    session = session_after_ehlo(dsn=False)
     assert play(session, b"MAIL FROM:<a@b.test> RET=FULL\r\n")[0] == ["555 5.5.4"]
     play(session, PLAIN)
     session.reconfigure(OPTIONS)
@@ -212,9 +197,8 @@ def test_other_options_hold_from_the_next_command_on() -> None:
     assert play(session, b"MAIL FROM:<a@b.test> RET=FULL\r\n")[0] == ["250 2.1.0"]
 
 
-def test_passwords_do_not_show_themselves() -> None:
-    """No ``repr`` of an event, the session or its options holds one, nor the secret of the salts."""
-    session = introduced(scram_secret=b"hush-hush")
+def test_repr_does_not_contain_password_or_scram_secret() -> None:
+    session = session_after_ehlo(scram_secret=b"hush-hush")
     session.receive_data(PLAIN)
     event = session.next_event()
     assert repr(event) == "PasswordLogin(mechanism='PLAIN', user='user')"
@@ -223,7 +207,7 @@ def test_passwords_do_not_show_themselves() -> None:
         assert "hush" not in repr(thing)
 
 
-# Any octets
+# Arbitrary input
 
 
 def octets(data: bytes) -> list[bytes]:
@@ -244,21 +228,19 @@ streams = st.one_of(
 
 
 @given(streams, st.data())
-def test_whole_octet_by_octet_and_in_blocks_are_the_same(stream: bytes, data: st.DataObject) -> None:
-    """Replies and events do not depend on how the octets were cut; nothing raises."""
+def test_auth_result_is_the_same_however_input_is_split(stream: bytes, data: st.DataObject) -> None:
     cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=6)))
     blocks = [stream[a:b] for a, b in zip([0, *cuts], [*cuts, len(stream)], strict=True)]
-    whole = introduced(max_errors=8, max_line_bytes=200)
+    whole = session_after_ehlo(max_errors=8, max_line_bytes=200)
     expected = play(whole, stream)
     for cut in (octets(stream), blocks):
-        session = introduced(max_errors=8, max_line_bytes=200)
+        session = session_after_ehlo(max_errors=8, max_line_bytes=200)
         assert play(session, *cut) == expected
         assert (session.user, session.state, session.transaction) == (whole.user, whole.state, whole.transaction)
 
 
 @given(streams)
-def test_in_clear_nobody_is_asked_for_a_password(stream: bytes) -> None:
-    """Whatever is sent, a session without TLS asks nothing about logins."""
+def test_auth_is_never_attempted_without_tls(stream: bytes) -> None:
     session = ServerSession(OPTIONS)
     session.greet()
     _, events = play(session, stream.replace(b"STARTTLS", b"NOOP"))

@@ -1,4 +1,4 @@
-"""Content that the carrier does not want, before it comes or while it does."""
+"""Rejecting message content before or during its transfer."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ENVELOPE = b"EHLO c.test\r\nMAIL FROM:<a@b.test>\r\nRCPT TO:<c@d.test>\r\n"
 
 
 def play(session: ServerSession, stream: bytes, *, refuse: bool = False) -> list[bytes]:
-    """Feed a stream, and return the code and enhanced code of each reply; *refuse*: content beforehand."""
+    """Feed a stream and return each reply's codes. With *refuse*, reject the content in advance."""
     session.receive_data(stream)
     while (event := session.next_event()) is not None:
         session.answer(decide(event))
@@ -23,11 +23,11 @@ def play(session: ServerSession, stream: bytes, *, refuse: bool = False) -> list
 
 
 def held(session: ServerSession) -> int:
-    """Octets of content that the session has."""
+    """Return the number of content bytes that the session buffers."""
     return 0 if session.content is None else session.content.size_bytes
 
 
-def begun(stream: bytes = b"", *, refuse: bool = False) -> ServerSession:
+def start_session(stream: bytes = b"", *, refuse: bool = False) -> ServerSession:
     session = ServerSession(DEFAULT_OPTIONS)
     session.greet()
     play(session, stream, refuse=refuse)
@@ -35,17 +35,15 @@ def begun(stream: bytes = b"", *, refuse: bool = False) -> ServerSession:
 
 
 @pytest.mark.parametrize("command", [b"DATA\r\n", b"BDAT 5\r\nhello", b"BDAT 5 LAST\r\nhello"])
-def test_content_refused_beforehand_is_never_invited(command: bytes) -> None:
-    """DATA is refused itself, a chunk once it has been read; the transaction is over."""
-    session = begun(ENVELOPE, refuse=True)
+def test_content_rejected_in_advance_ends_transaction(command: bytes) -> None:
+    session = start_session(ENVELOPE, refuse=True)
     assert play(session, command + b"NOOP\r\n") == [b"554 5.7.1", b"250 2.0.0"]
     assert session.transaction is None
     assert play(session, ENVELOPE[13:] + b"DATA\r\n.\r\n")[-1] == b"250 2.6.0"
 
 
-def test_data_abandoned_on_its_way_is_refused_at_its_end() -> None:
-    """What has come is forgotten at once, what still comes is not kept, and the end is recognised."""
-    session = begun(ENVELOPE + b"DATA\r\n" + b"x" * 1000)
+def test_abandoned_data_is_discarded_and_rejected_at_final_dot() -> None:
+    session = start_session(ENVELOPE + b"DATA\r\n" + b"x" * 1000)
     assert held(session) == 1000
     session.abandon_content(codes.NO_MEMORY)
     assert held(session) == 0
@@ -56,9 +54,8 @@ def test_data_abandoned_on_its_way_is_refused_at_its_end() -> None:
     assert session.transaction is None
 
 
-def test_a_chunk_abandoned_on_its_way_is_refused_at_its_end() -> None:
-    """The rest of the chunk is read; the transaction is over, and its other chunks are out of order."""
-    session = begun(ENVELOPE + b"BDAT 10\r\nhello")
+def test_abandoned_bdat_chunk_is_rejected_at_its_end() -> None:
+    session = start_session(ENVELOPE + b"BDAT 10\r\nhello")
     assert held(session) == 5
     session.abandon_content(codes.NO_MEMORY)
     assert held(session) == 0
@@ -66,9 +63,8 @@ def test_a_chunk_abandoned_on_its_way_is_refused_at_its_end() -> None:
     assert session.transaction is None
 
 
-def test_chunks_abandoned_between_two_are_refused_with_the_next() -> None:
-    """The chunks held are forgotten."""
-    session = begun(ENVELOPE + b"BDAT 5\r\nhello")
+def test_content_abandoned_between_chunks_is_rejected_at_next_chunk() -> None:
+    session = start_session(ENVELOPE + b"BDAT 5\r\nhello")
     session.abandon_content(codes.NO_MEMORY)
     assert held(session) == 0
     assert play(session, b"BDAT 5 LAST\r\nRSET\n") == [b"452 4.3.1"]
@@ -76,11 +72,10 @@ def test_chunks_abandoned_between_two_are_refused_with_the_next() -> None:
 
 
 @pytest.mark.parametrize("block_bytes", [1, 2, 3, 7, 1000])
-def test_the_end_is_found_wherever_content_is_abandoned(block_bytes: int) -> None:
-    """Smuggling cannot profit from it: what follows the true end, and only that, is a command."""
+def test_abandoning_content_does_not_enable_smtp_smuggling(block_bytes: int) -> None:
     stream = b"a\r\n..\r\n\n.\nMAIL FROM:<x@y.test>\r\n.\rz\r\n.\r\nNOOP\r\n"
     for cut in range(0, stream.index(b"\r\n.\r\n"), block_bytes):
-        session = begun(ENVELOPE + b"DATA\r\n" + stream[:cut])
+        session = start_session(ENVELOPE + b"DATA\r\n" + stream[:cut])
         session.abandon_content(codes.NO_MEMORY)
         replies = []
         for start in range(cut, len(stream), block_bytes):
@@ -88,16 +83,14 @@ def test_the_end_is_found_wherever_content_is_abandoned(block_bytes: int) -> Non
         assert replies == [b"452 4.3.1", b"250 2.0.0"]
 
 
-def test_nothing_to_abandon() -> None:
-    """Outside content it changes nothing."""
-    session = begun(b"EHLO c.test\r\n")
+def test_abandon_outside_content_does_nothing() -> None:
+    session = start_session(b"EHLO c.test\r\n")
     session.abandon_content(codes.NO_MEMORY)
     assert play(session, ENVELOPE + b"DATA\r\nhello\r\n.\r\n")[-1] == b"250 2.6.0"
 
 
-def test_a_session_holds_nothing_once_its_message_is_handed_over() -> None:
-    """The content is the carrier's alone."""
-    session = begun(ENVELOPE)
+def test_session_releases_content_after_message_completes() -> None:
+    session = start_session(ENVELOPE)
     session.receive_data(b"DATA\r\nhello\r\n.\r\n")
     assert isinstance(session.next_event(), MessageComplete)
     assert held(session) == 0

@@ -1,4 +1,4 @@
-"""``mtaq.smtp.server_session``: what a session asks, answers and never does."""
+"""The SMTP server state machine."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ ENVELOPE = b"EHLO c.test\r\nMAIL FROM:<a@b.test>\r\nRCPT TO:<c@d.test>\r\n"
 SECOND = b"MAIL FROM:<smuggled@evil.test>\r\nRCPT TO:<victim@d.test>\r\nDATA\r\nSubject: smuggled\r\n\r\nx\r\n.\r\n"
 
 
-class Played:
-    """What came of a session: replies, events, content of accepted messages."""
+class SessionRun:
+    """The replies, events and accepted messages of one session."""
 
     def __init__(self, blocks: Iterable[bytes], options: SessionOptions = DEFAULT_OPTIONS) -> None:
         self.session = ServerSession(options)
@@ -49,7 +49,7 @@ class Played:
 
     @property
     def codes(self) -> list[str]:
-        """Code and enhanced code of every reply."""
+        """Return the code and enhanced status code of every reply."""
         return re.findall(r"^(\d{3}(?: \d\.\d+\.\d+)?) ", self.output.decode("utf-8"), re.MULTILINE)
 
 
@@ -57,7 +57,7 @@ def octets(data: bytes) -> list[bytes]:
     return [data[i : i + 1] for i in range(len(data))]
 
 
-def begun(options: SessionOptions = DEFAULT_OPTIONS) -> ServerSession:
+def start_session(options: SessionOptions = DEFAULT_OPTIONS) -> ServerSession:
     session = ServerSession(options)
     session.greet()
     session.data_to_send()
@@ -82,35 +82,32 @@ MARKERS = [
 
 @pytest.mark.parametrize("marker", MARKERS)
 @pytest.mark.parametrize("lead", [b"Subject: x\r\n\r\nbody", b""])
-def test_no_marker_but_crlf_dot_crlf_ends_data(marker: bytes, lead: bytes) -> None:
-    """Whatever looks like the end of DATA makes the whole refused; a second transaction never begins."""
+def test_false_end_of_data_marker_cannot_smuggle_a_message(marker: bytes, lead: bytes) -> None:
     stream = ENVELOPE + b"DATA\r\n" + lead + marker + SECOND
-    whole = Played([stream])
+    whole = SessionRun([stream])
     assert whole.messages == []
     assert not any("evil" in event for event in whole.events)
     assert whole.codes[-2:] in (["354", "550 5.6.11"], ["354", "550 5.6.0"])
     for cut in range(len(stream)):
-        played = Played([stream[:cut], stream[cut:]])
+        played = SessionRun([stream[:cut], stream[cut:]])
         assert (played.output, played.events) == (whole.output, whole.events)
-    assert Played(octets(stream)).output == whole.output
+    assert SessionRun(octets(stream)).output == whole.output
 
 
 @pytest.mark.parametrize("marker", MARKERS)
-def test_a_pipelined_transaction_after_the_true_end_is_its_own(marker: bytes) -> None:
-    """After the true end the next transaction goes on, and holds nothing of the refused one."""
+def test_transaction_pipelined_after_rejected_message_is_independent(marker: bytes) -> None:
     stream = ENVELOPE + b"DATA\r\nbody" + marker + b"x\r\n.\r\n" + SECOND
     for blocks in ([stream], octets(stream)):
-        played = Played(blocks)
+        played = SessionRun(blocks)
         assert played.messages == [(Address("smuggled", "evil.test"), b"Subject: smuggled\r\n\r\nx\r\n")]
 
 
 @pytest.mark.parametrize("marker", [*MARKERS, b"\r\n.\r\n"])
-def test_no_marker_ends_a_chunk(marker: bytes) -> None:
-    """A BDAT chunk ends by its size alone; an end mark of DATA inside is content, refused when it is no text."""
+def test_end_of_data_marker_does_not_end_bdat_chunk(marker: bytes) -> None:
     content = b"body" + marker + SECOND
     stream = ENVELOPE + b"BDAT %d LAST\r\n%b" % (len(content), content)
     for blocks in ([stream], octets(stream)):
-        played = Played(blocks)
+        played = SessionRun(blocks)
         if marker == b"\r\n.\r\n":
             assert played.messages == [(Address("a", "b.test"), content)]
         else:
@@ -120,21 +117,19 @@ def test_no_marker_ends_a_chunk(marker: bytes) -> None:
 
 
 @pytest.mark.parametrize("prefix", [b"", b"EHLO c.test\r\n", b"EHLO c.test\r\nMAIL FROM:<a@b.test>\r\n"])
-def test_a_refused_chunk_is_never_obeyed(prefix: bytes) -> None:
-    """Commands inside a chunk that is refused stay unread as commands."""
+def test_commands_inside_rejected_bdat_chunk_are_not_executed(prefix: bytes) -> None:
     chunk = b"RSET\r\n" + SECOND
     for ending in (b"", b" LAST"):
         stream = prefix + b"BDAT %d%b\r\n%b" % (len(chunk), ending, chunk) + b"NOOP\r\n"
         for blocks in ([stream], octets(stream)):
-            played = Played(blocks)
+            played = SessionRun(blocks)
             assert not any("evil" in event for event in played.events)
             assert played.codes[-2:] == ["503 5.5.1", "250 2.0.0"]
 
 
-def test_data_inside_chunks_is_out_of_order() -> None:
-    """DATA cannot take over what BDAT began, and what follows it is read as commands."""
+def test_data_after_bdat_gets_503() -> None:
     stream = ENVELOPE + b"BDAT 5\r\nabc\r\nDATA\r\n" + b"BDAT 0 LAST\r\n"
-    played = Played([stream])
+    played = SessionRun([stream])
     assert played.codes[-3:] == ["250 2.0.0", "503 5.5.1", "250 2.6.0"]
     assert played.messages == [(Address("a", "b.test"), b"abc\r\n")]
 
@@ -142,10 +137,9 @@ def test_data_inside_chunks_is_out_of_order() -> None:
 @pytest.mark.parametrize(
     "spoilt", [b"BDAT 5\0\r\n", b"BDAT 5\nLAST\r\n", b"BDAT " + b"5" * 30 + b"\r\n", b"bdat" + b" " * 3000 + b"5\r\n"]
 )
-def test_a_spoilt_bdat_ends_the_session(spoilt: bytes) -> None:
-    """Where the size of a chunk cannot be read nothing after it is obeyed."""
+def test_malformed_bdat_command_ends_session(spoilt: bytes) -> None:
     for blocks in ([ENVELOPE + spoilt + SECOND], octets(ENVELOPE + spoilt + SECOND)):
-        played = Played(blocks)
+        played = SessionRun(blocks)
         assert played.codes[-1] == "501 5.5.4"
         assert played.session.state == "finished"
 
@@ -154,10 +148,9 @@ def test_a_spoilt_bdat_ends_the_session(spoilt: bytes) -> None:
 
 
 @pytest.mark.parametrize("injected", [b"NOOP\r\n", b"EHLO e.test\r\nMAIL FROM:<evil@b.test>\r\n", b"\r\n", b"RS"])
-def test_octets_behind_starttls_are_forgotten(injected: bytes) -> None:
-    """Nothing sent in the clear is obeyed inside TLS, neither from the same packet nor from one that came later."""
+def test_plaintext_pipelined_after_starttls_is_discarded(injected: bytes) -> None:
     for blocks in ([b"STARTTLS\r\n" + injected], [b"STARTTLS\r\n", injected]):
-        session = begun()
+        session = start_session()
         session.receive_data(b"EHLO c.test\r\n")
         assert session.next_event() is None
         session.receive_data(blocks[0])
@@ -175,9 +168,8 @@ def test_octets_behind_starttls_are_forgotten(injected: bytes) -> None:
         assert (session.secure, session.helo, session.transaction) == (True, "", None)
 
 
-def test_a_refused_starttls_changes_nothing() -> None:
-    """After a refusal the session goes on in the clear with what was pipelined."""
-    session = begun()
+def test_session_continues_in_plaintext_after_rejected_starttls() -> None:
+    session = start_session()
     session.receive_data(b"EHLO c.test\r\nSTARTTLS\r\nNOOP\r\n")
     assert session.next_event() == StartTls()
     session.answer(codes.TRY_LATER)
@@ -189,26 +181,23 @@ def test_a_refused_starttls_changes_nothing() -> None:
 # Content
 
 
-def test_content_arrives_octet_for_octet() -> None:
-    """8-bit text, dots, empty lines and lines of 998 octets reach the event unchanged."""
+def test_data_content_is_received_unchanged() -> None:
     content = b"S: \xe9\r\n\r\n.\r\n..\r\n\r\n" + b"x" * 998 + b"\r\n"
     stream = ENVELOPE + b"DATA\r\n" + content.replace(b"\r\n.", b"\r\n..") + b".\r\n"
-    assert Played([stream]).messages == Played(octets(stream)).messages == [(Address("a", "b.test"), content)]
+    assert SessionRun([stream]).messages == SessionRun(octets(stream)).messages == [(Address("a", "b.test"), content)]
 
 
-def test_binary_content_arrives_octet_for_octet() -> None:
-    """Any octets pass through BDAT with BODY=BINARYMIME."""
+def test_binarymime_content_is_received_unchanged() -> None:
     content = bytes(range(256)) * 8
     stream = ENVELOPE.replace(b"<a@b.test>", b"<a@b.test> BODY=BINARYMIME")
     stream += b"BDAT 1000\r\n" + content[:1000] + b"BDAT %d LAST\r\n" % (len(content) - 1000) + content[1000:]
-    assert Played([stream]).messages == Played(octets(stream)).messages == [(Address("a", "b.test"), content)]
+    assert SessionRun([stream]).messages == SessionRun(octets(stream)).messages == [(Address("a", "b.test"), content)]
 
 
-def test_content_too_big_is_not_held() -> None:
-    """Content beyond the limit is dropped while it comes in, in DATA and in BDAT."""
+def test_oversized_content_is_not_buffered() -> None:
     options = replace(DEFAULT_OPTIONS, max_size_bytes=1000)
     for command in (b"DATA\r\n", b"BDAT 99999999999999999999\r\n"):
-        session = Played([ENVELOPE + command], options).session
+        session = SessionRun([ENVELOPE + command], options).session
         for _ in range(100):
             session.receive_data(b"x" * 1000)
             assert session.next_event() is None
@@ -216,19 +205,17 @@ def test_content_too_big_is_not_held() -> None:
             assert session.buffered_bytes == 0
 
 
-def test_an_over_long_line_and_oversize_together_are_oversize() -> None:
-    """One fault is told, the same however the content was cut."""
+def test_size_error_takes_precedence_over_long_line_error() -> None:
     options = replace(DEFAULT_OPTIONS, max_size_bytes=2000)
     stream = ENVELOPE + b"DATA\r\n" + b"x" * 3000 + b"\n\r\n.\r\n"
-    assert Played([stream], options).codes[-1] == Played(octets(stream), options).codes[-1] == "552 5.3.4"
+    assert SessionRun([stream], options).codes[-1] == SessionRun(octets(stream), options).codes[-1] == "552 5.3.4"
 
 
 # Events and answers
 
 
-def test_events_tell_what_was_asked() -> None:
-    """MAIL, RCPT and content become events with everything parsed."""
-    session = begun()
+def test_mail_rcpt_and_data_produce_parsed_events() -> None:
+    session = start_session()
     session.receive_data(
         ENVELOPE.replace(b"b.test>", b"B.Test> SIZE=7 BODY=8BITMIME SMTPUTF8") + b"DATA\r\nhello\r\n.\r\n"
     )
@@ -247,9 +234,8 @@ def test_events_tell_what_was_asked() -> None:
     assert (session.helo, session.esmtp) == ("c.test", True)
 
 
-def test_one_event_at_a_time() -> None:
-    """While an event awaits its answer nothing more is read, and what comes in is kept."""
-    session = begun()
+def test_input_is_buffered_while_an_event_is_pending() -> None:
+    session = start_session()
     session.receive_data(ENVELOPE)
     assert session.next_event() is not None
     assert session.pending_event is not None
@@ -261,15 +247,14 @@ def test_one_event_at_a_time() -> None:
     assert session.next_event() == Rcpt(Address("c", "d.test"))
 
 
-def test_an_answer_without_an_event_is_our_bug() -> None:
-    """``answer`` refuses to speak out of turn."""
+def test_answer_without_pending_event_raises() -> None:
     with pytest.raises(LocalProtocolError):
-        begun().answer(codes.OK)
+        start_session().answer(codes.OK)
 
 
-def test_421_as_an_answer_finishes() -> None:
-    """A carrier that answers 421 has said the last word (RFC 5321 §3.8)."""
-    session = begun()
+def test_421_answer_finishes_session() -> None:
+    """See RFC 5321 §3.8."""
+    session = start_session()
     session.receive_data(ENVELOPE + b"NOOP\r\n")
     assert session.next_event() is not None
     session.answer(codes.SHUTTING_DOWN)
@@ -279,8 +264,7 @@ def test_421_as_an_answer_finishes() -> None:
 
 
 @pytest.mark.parametrize("answer", [codes.NOT_ALLOWED, codes.TOO_MANY_CONNECTIONS])
-def test_refuse_instead_of_a_greeting(answer: Reply) -> None:
-    """A refused session says so first and reads nothing."""
+def test_rejection_replaces_greeting(answer: Reply) -> None:
     session = ServerSession(DEFAULT_OPTIONS)
     session.receive_data(b"EHLO c.test\r\n")
     session.reject(answer)
@@ -291,10 +275,9 @@ def test_refuse_instead_of_a_greeting(answer: Reply) -> None:
     assert session.data_to_send() == answer.wire
 
 
-def test_refuse_while_asked_or_receiving() -> None:
-    """A shutdown may come at any time; the outstanding event is forgotten and nothing is held."""
+def test_session_can_be_rejected_mid_transaction() -> None:
     for stream in (ENVELOPE, ENVELOPE + b"DATA\r\nhello", ENVELOPE + b"BDAT 9\r\nhello"):
-        session = begun()
+        session = start_session()
         session.receive_data(stream)
         while (event := session.next_event()) is not None and stream is not ENVELOPE:
             session.answer(decide(event))
@@ -305,8 +288,7 @@ def test_refuse_while_asked_or_receiving() -> None:
         assert session.data_to_send().endswith(codes.SHUTTING_DOWN.wire)
 
 
-def test_nothing_is_answered_before_the_greeting() -> None:
-    """A client that talks before the greeting is heard after it."""
+def test_commands_are_not_answered_before_greeting() -> None:
     session = ServerSession(DEFAULT_OPTIONS)
     session.receive_data(b"NOOP\r\n")
     assert session.next_event() is None
@@ -316,34 +298,32 @@ def test_nothing_is_answered_before_the_greeting() -> None:
     assert session.data_to_send() == b"220 mx.test ESMTP mtaq\r\n250 2.0.0 ok\r\n"
 
 
-def test_replies_of_a_pipelined_group_are_one_write() -> None:
-    """All replies to a group come together, in order (RFC 2920 §3.2)."""
-    session = begun()
+def test_replies_to_pipelined_commands_are_sent_in_one_write() -> None:
+    """See RFC 2920 §3.2."""
+    session = start_session()
     session.receive_data(b"NOOP\r\nRSET\r\nVRFY x\r\n")
     assert session.next_event() is None
     assert session.data_to_send() == codes.OK.wire + codes.RESET.wire + codes.CANNOT_VERIFY.wire
     assert session.data_to_send() == b""
 
 
-def test_an_accepted_message_forgives_errors() -> None:
-    """The budget of bad commands begins anew with each accepted message."""
+def test_accepted_message_resets_error_count() -> None:
     options = replace(DEFAULT_OPTIONS, max_errors=2)
     message = ENVELOPE + b"DATA\r\n.\r\n"
-    played = Played([(b"X\r\nY\r\n" + message) * 3 + b"X\r\nY\r\nZ\r\n"], options)
+    played = SessionRun([(b"X\r\nY\r\n" + message) * 3 + b"X\r\nY\r\nZ\r\n"], options)
     assert len(played.messages) == 3
     assert played.codes[-1] == "421 4.7.0"
     assert played.session.state == "finished"
 
 
-def test_malformed_recipients_are_no_errors_of_the_session() -> None:
-    """A list with many malformed addresses is refused one by one, the others have their mail."""
+def test_malformed_recipients_do_not_count_toward_error_limit() -> None:
     options = replace(DEFAULT_OPTIONS, max_errors=1)
-    played = Played([ENVELOPE + b"RCPT TO:<x@>\r\n" * 50 + b"DATA\r\n.\r\n"], options)
+    played = SessionRun([ENVELOPE + b"RCPT TO:<x@>\r\n" * 50 + b"DATA\r\n.\r\n"], options)
     assert len(played.messages) == 1
     assert played.codes.count("501 5.1.3") == 50
 
 
-# Any octets
+# Arbitrary input
 
 _WORDS = [
     *(b"EHLO c.test", b"HELO c", b"MAIL FROM:<a@b.test>", b"MAIL FROM:<a@b.test> BODY=BINARYMIME", b"MAIL FROM:<>"),
@@ -361,21 +341,19 @@ SMALL = replace(DEFAULT_OPTIONS, max_size_bytes=60, max_line_bytes=50, max_recip
 
 
 @given(streams, st.data())
-def test_whole_octet_by_octet_and_in_blocks_are_the_same(stream: bytes, data: st.DataObject) -> None:
-    """Events and replies do not depend on how the octets were cut, unless TLS begins and forgets a packet."""
+def test_session_is_the_same_however_input_is_split(stream: bytes, data: st.DataObject) -> None:
     stream = stream.replace(b"STARTTLS", b"STARTTL")
     cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=6)))
     blocks = [stream[a:b] for a, b in zip([0, *cuts], [*cuts, len(stream)], strict=True)]
-    whole = Played([stream], SMALL)
-    for played in (Played(octets(stream), SMALL), Played(blocks, SMALL)):
+    whole = SessionRun([stream], SMALL)
+    for played in (SessionRun(octets(stream), SMALL), SessionRun(blocks, SMALL)):
         assert (played.output, played.events) == (whole.output, whole.events)
         assert played.session.state == whole.session.state
 
 
 @given(streams)
-def test_any_octets_are_answered_well_formed(stream: bytes) -> None:
-    """Nothing raises; every reply is well formed and bounded, with an enhanced code where one belongs."""
-    played = Played([stream], SMALL)
+def test_arbitrary_input_gets_well_formed_replies(stream: bytes) -> None:
+    played = SessionRun([stream], SMALL)
     *lines, rest = played.output.split(b"\r\n")
     assert rest == b""
     for line in lines:
@@ -386,17 +364,15 @@ def test_any_octets_are_answered_well_formed(stream: bytes) -> None:
 
 
 @given(streams)
-def test_every_command_line_has_one_reply(stream: bytes) -> None:
-    """Outside content a line has exactly one reply, so that a pipelining client never loses count."""
+def test_every_command_line_gets_exactly_one_reply(stream: bytes) -> None:
     stream = re.sub(rb"(?i)data|bdat|starttls|quit", b"noop", stream)
-    played = Played([stream], replace(SMALL, max_errors=1000))
+    played = SessionRun([stream], replace(SMALL, max_errors=1000))
     assert len(played.codes) == 1 + stream.count(b"\r\n")
 
 
-def test_memoryview_is_input() -> None:
-    """A carrier may hand over its own buffer; it is copied before it returns."""
+def test_memoryview_input_is_copied() -> None:
     block = bytearray(b"NOOP\r\nNO")
-    session = begun()
+    session = start_session()
     session.receive_data(memoryview(block))
     block[:] = b"X" * len(block)
     assert session.next_event() is None
@@ -405,9 +381,8 @@ def test_memoryview_is_input() -> None:
     assert session.data_to_send() == codes.OK.wire * 2
 
 
-def test_an_answer_of_several_lines() -> None:
-    """The final reply may list the ids of several messages."""
-    session = begun()
+def test_final_reply_can_be_multiline() -> None:
+    session = start_session()
     session.receive_data(ENVELOPE + b"DATA\r\n.\r\n")
     while (event := session.next_event()) is not None:
         session.answer(
