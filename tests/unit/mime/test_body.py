@@ -13,7 +13,7 @@ from mtaq.mime.quotes import MAX_LINES, remove_quotes
 from mtaq.mime.rtf import extract_rtf
 
 
-def test_alternatives_and_attachments():
+def test_extracts_text_html_and_attachments():
     mail = EmailMessage()
     mail.set_content("grün", charset="iso-8859-1", cte="quoted-printable")
     mail.add_alternative("<p>green</p>", subtype="html")

@@ -1,4 +1,4 @@
-"""Charsets by the names that mail programs give them."""
+"""Decoding of charsets by the labels that mail clients use."""
 
 from __future__ import annotations
 
@@ -44,18 +44,16 @@ MEANT = [
 
 
 @pytest.mark.parametrize(("name", "text", "codec"), MEANT, ids=[name for name, _, _ in MEANT])
-def test_names_mean_what_browsers_take_them_for(name: str, text: str, codec: str) -> None:
-    """Texts, subjects and names of files are readable, whoever wrote them."""
-    octets = text.encode(codec)
-    assert decode(octets, name) == text
-    assert decode_words(f"=?{name.strip(chr(34))}?B?{base64.b64encode(octets).decode()}?=") == text
+def test_charset_labels_are_interpreted_as_browsers_do(name: str, text: str, codec: str) -> None:
+    raw = text.encode(codec)
+    assert decode(raw, name) == text
+    assert decode_words(f"=?{name.strip(chr(34))}?B?{base64.b64encode(raw).decode()}?=") == text
     head = f"Content-Type: text/plain; charset={name}\r\nContent-Transfer-Encoding: base64\r\n\r\n"
-    assert parse_full(head.encode() + base64.b64encode(octets))["text"] == text
+    assert parse_full(head.encode() + base64.b64encode(raw))["text"] == text
 
 
 @pytest.mark.parametrize("name", ["unicode-1-1-utf-7", "no-such-charset", "rot13", "punycode", "x" * 5000, "", "x-"])
-def test_other_names_are_none(name: str) -> None:
-    """What is no charset of mail is not decoded by it."""
+def test_unknown_or_non_mail_charset_is_not_used(name: str) -> None:
     assert find_codec(name) is None
     assert decode(b"+ADw-", name) == "+ADw-"
 
@@ -74,7 +72,7 @@ def test_other_names_are_none(name: str) -> None:
         ("unknown-8bit", "Grüße".encode(), "Grüße"),
     ],
 )
-def test_vendor_extensions_and_missing_labels(label: str | None, data: bytes, text: str) -> None:
+def test_decodes_vendor_extensions_and_unlabelled_text(label: str | None, data: bytes, text: str) -> None:
     assert decode(data, label) == text
 
 
@@ -90,10 +88,9 @@ def test_a_charset_declared_elsewhere_applies_to_unlabelled_text() -> None:
 
 
 @pytest.mark.parametrize(("text", "codec"), [("5 €", "cp1252"), ("日本", "iso2022_jp")])
-def test_raw_headers_without_any_charset(text: str, codec: str) -> None:
+def test_charset_of_unlabelled_raw_header_is_guessed(text: str, codec: str) -> None:
     assert extracted(f"Subject: {text}\n\n".encode(codec), "", "a@example.org")["subject"] == text
 
 
-def test_base64_with_padding_on_every_line() -> None:
-    """Copying the result for each piece would take minutes."""
+def test_base64_padded_on_every_line_is_decoded_in_linear_time() -> None:
     assert decode_body((b"QUFB" * 20 + b"QQ==\n") * 100_000, "base64") == b"A" * 6_100_000

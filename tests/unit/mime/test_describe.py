@@ -1,4 +1,4 @@
-"""What the body of a message holds, described."""
+"""Describing the text, HTML and attachments of a message."""
 
 from __future__ import annotations
 
@@ -66,12 +66,11 @@ epilogue
 """.replace("\n", "\r\n").encode()
 
 
-def digest(octets: bytes) -> str:
-    return hashlib.sha256(octets).hexdigest()
+def digest(raw: bytes) -> str:
+    return hashlib.sha256(raw).hexdigest()
 
 
-def test_texts_and_attachments() -> None:
-    """Bodies are decoded, one after the other; everything else is described, in order."""
+def test_decodes_bodies_and_lists_attachments_in_order() -> None:
     inner = b"Subject: inner\r\nContent-Type: text/html\r\n\r\n<p>not ours</p>"
     assert parse_full(MESSAGE) == {
         "text": "grün\nfooter",
@@ -86,8 +85,7 @@ def test_texts_and_attachments() -> None:
     }  # fmt: skip
 
 
-def test_it_is_part_of_extracted_when_asked_for() -> None:
-    """`full` adds to what the header section says; without it the body is not looked at."""
+def test_body_is_extracted_only_with_full_option() -> None:
     shared = extract_shared_fields(MESSAGE, "")
     assert extract_shared_fields(MESSAGE, "", full=True) == shared | parse_full(MESSAGE)
     assert extracted(MESSAGE, "", "a@b.test", full=True) == shared | parse_full(MESSAGE) | {
@@ -95,8 +93,7 @@ def test_it_is_part_of_extracted_when_asked_for() -> None:
     }
 
 
-def test_published_schema_knows_it() -> None:
-    """What is written is what the schema of the inbox says."""
+def test_output_matches_published_inbox_schema() -> None:
     schema = json.loads((Path(__file__).parents[3] / "docs" / "schema" / "inbox.json").read_text(encoding="utf-8"))
     validator = Draft202012Validator(schema["properties"]["extracted"])
     assert not list(validator.iter_errors(extracted(MESSAGE, "", "a@b.test", full=True)))
@@ -122,8 +119,7 @@ def test_published_schema_knows_it() -> None:
         (b"Content-Type: text/plain; name=a.txt\r\n\r\ntext", {"text": None}),
     ],
 )
-def test_broken_messages(content: bytes, described: dict[str, Any]) -> None:
-    """What is broken is described as what it can be read as."""
+def test_malformed_message_is_described_best_effort(content: bytes, described: dict[str, Any]) -> None:
     found = parse_full(content)
     for name, value in described.items():
         assert found.get(name) == value
@@ -131,20 +127,18 @@ def test_broken_messages(content: bytes, described: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("word", ["form-data", "Attachment ; x=y", "inline"])
-def test_dispositions(word: str) -> None:
-    """A disposition that is not known counts as an attachment (RFC 2183 §2.8)."""
+def test_unknown_disposition_counts_as_attachment(word: str) -> None:
+    """See RFC 2183 §2.8."""
     content = f"Content-Type: image/png\r\nContent-Disposition: {word}\r\n\r\nx".encode()
     assert parse_full(content)["attachments"][0]["disposition"] == ("inline" if word == "inline" else "attachment")
 
 
-def test_text_is_cut() -> None:
-    """Long texts are cut, and it says so."""
+def test_long_text_is_truncated_and_flagged() -> None:
     found = parse_full(b"Content-Type: text/plain\r\n\r\n" + b"x" * (MAX_TEXT_LENGTH + 1))
     assert (len(found["text"]), found["truncated"]) == (MAX_TEXT_LENGTH, True)
 
 
-def test_parts_without_end() -> None:
-    """Beyond a number of parts nothing is described, and it says so."""
+def test_parts_beyond_limit_are_omitted_and_flagged() -> None:
     part = b"--b\r\nContent-Type: image/png\r\n\r\nx\r\n"
     found = parse_full(b"Content-Type: multipart/mixed; boundary=b\r\n\r\n" + part * (MAX_PARTS + 5) + b"--b--")
     assert len(found["attachments"]) == MAX_PARTS - 1
@@ -152,8 +146,7 @@ def test_parts_without_end() -> None:
 
 
 @pytest.mark.parametrize("levels", [MAX_DEPTH + 2, 5_000])
-def test_nesting_without_end(levels: int) -> None:
-    """Beyond a depth nothing is described, and it says so."""
+def test_parts_nested_too_deeply_are_omitted_and_flagged(levels: int) -> None:
     content = b"".join(
         b"Content-Type: multipart/mixed; boundary=b%d\r\n\r\n--b%d\r\n" % (number, number) for number in range(levels)
     )
@@ -164,21 +157,18 @@ def test_nesting_without_end(levels: int) -> None:
     "value",
     [b";" * 200_000, b"; a" * 100_000, b'; a="' * 50_000, b"; a*0=b" * 50_000, b'; a="\\' * 50_000, b"; a =" * 50_000],
 )
-def test_hostile_parameters(value: bytes) -> None:
-    """Parameters without end are read in one pass, up to a bound."""
+def test_huge_parameter_list_is_handled(value: bytes) -> None:
     parse_full(b"Content-Type: text/plain" + value + b"\r\nContent-Disposition: inline" + value + b"\r\n\r\nx")
 
 
 @given(st.binary(max_size=400))
-def test_any_octets(content: bytes) -> None:
-    """Whatever the octets, there is a description that goes into JSON."""
+def test_arbitrary_message_yields_json_serializable_description(content: bytes) -> None:
     orjson.dumps(parse_full(content))
     orjson.dumps(parse_full(b"Content-Type: multipart/mixed; boundary=b\r\n\r\n--b\r\n" + content + b"\r\n--b--"))
 
 
 @given(st.binary(max_size=100), st.sampled_from(["utf-8", "utf-7", "utf-16", "hz", "gb18030", "iso2022_jp", "x"]))
-def test_any_octets_in_any_charset(body: bytes, charset: str) -> None:
-    """Whatever the octets and their charset, the text goes into JSON."""
+def test_arbitrary_text_in_any_charset_is_json_serializable(body: bytes, charset: str) -> None:
     head = f"Content-Type: text/plain; charset={charset}\r\nContent-Transfer-Encoding: base64\r\n\r\n".encode()
     orjson.dumps(parse_full(head + base64.b64encode(body)))
 
@@ -187,8 +177,7 @@ VECTORS = Path(__file__).parents[3].parent / "shared" / "vectors" / "mime"
 
 
 @pytest.mark.skipif(not VECTORS.is_dir(), reason="the shared vectors are not here; their licences differ")
-def test_messages_of_other_projects() -> None:
-    """Messages that other projects test with are described, and those without defects have the parts they have."""
+def test_third_party_test_messages_are_described() -> None:
     seen = compared = 0
     for suite in sorted(VECTORS.glob("*.json")):
         for case in json.loads(suite.read_text())["cases"]:

@@ -1,4 +1,4 @@
-"""Binary content for servers that do not take it."""
+"""Converting binary and 8-bit content for servers without BINARYMIME or 8BITMIME."""
 
 from __future__ import annotations
 
@@ -37,8 +37,7 @@ def fits(content: bytes) -> bool:
     return not has_bare_cr_or_lf(content) and not has_long_line(content) and b"\0" not in content
 
 
-def test_a_binary_part_becomes_base64() -> None:
-    """It carries the same octets, and what stands beside it stays as it was."""
+def test_binary_part_becomes_base64_and_other_parts_are_unchanged() -> None:
     text = b"Content-Type: text/plain; charset=utf-8\r\nContent-Transfer-Encoding: 8bit\r\n\r\n\xc3\xa9  \t\r\n.dot\r\n"
     content = downconvert(multipart(text, image()))
     assert fits(content)
@@ -50,8 +49,7 @@ def test_a_binary_part_becomes_base64() -> None:
 
 
 @pytest.mark.parametrize("body", [b"x\n", b"x\rx\r\n", b"\0", b"x" * 999, b"\xff" * 5000])
-def test_a_message_without_parts(body: bytes) -> None:
-    """Whatever cannot go in lines; and it ends in a line end."""
+def test_binary_single_part_body_is_encoded(body: bytes) -> None:
     content = downconvert(b"Content-Type: application/x\r\n\r\n" + body)
     assert fits(content)
     assert content.endswith(b"\r\n")
@@ -59,8 +57,7 @@ def test_a_message_without_parts(body: bytes) -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"plain\r\n", b"\xc3\xa9\r\n", b"x" * 998 + b"\r\n"])
-def test_what_fits_stays(body: bytes) -> None:
-    """Only its encoding is called what it is."""
+def test_line_safe_binary_body_is_only_relabelled(body: bytes) -> None:
     content = downconvert(b"Subject: x\r\nContent-Transfer-Encoding: binary\r\nTo: a@b.test\r\n\r\n" + body)
     encoding = b"7bit" if body.isascii() else b"8bit"
     assert content == (
@@ -69,8 +66,8 @@ def test_what_fits_stays(body: bytes) -> None:
     assert downconvert(b"Subject: x\r\n\r\n" + body) == b"Subject: x\r\n\r\n" + body
 
 
-def test_messages_in_messages() -> None:
-    """Their parts are converted; they themselves have no encoding (RFC 2046 §5.2.1)."""
+def test_parts_inside_attached_message_are_converted() -> None:
+    """message/rfc822 itself must not be encoded (RFC 2046 §5.2.1)."""
     inner = b"Content-Type: message/rfc822\r\nContent-Transfer-Encoding: binary\r\n\r\nSubject: in\r\n" + image(b"\0")
     content = downconvert(multipart(inner))
     (part,) = parsed(content).iter_parts()
@@ -79,8 +76,7 @@ def test_messages_in_messages() -> None:
     assert part.get_content()["subject"] == "in"
 
 
-def test_lines_between_the_parts() -> None:
-    """Bare line ends in header sections are mended; what is read by nobody is left out where it does not fit."""
+def test_part_headers_are_normalized_and_unsafe_preamble_is_dropped() -> None:
     content = multipart(image().replace(b"\r\n\r\n", b"\n\n", 1)).replace(b"\r\n\r\n--b", b"\r\n\r\npre\namble\r\n--b")
     content = downconvert(content + b"epi\0logue")
     assert fits(content)
@@ -90,8 +86,7 @@ def test_lines_between_the_parts() -> None:
     assert part.get_payload(decode=True) == PNG
 
 
-def test_an_encoded_part_in_bare_lines() -> None:
-    """Base64 is written anew; another encoding that is in no lines cannot be."""
+def test_bare_lf_is_fixed_in_base64_but_rejected_in_quoted_printable() -> None:
     encoded = b"Content-Type: image/png\r\nContent-Transfer-Encoding: BASE64\r\n\r\nAAEC\nAw==\n"
     (part,) = parsed(downconvert(multipart(encoded))).iter_parts()
     assert part.get_payload(decode=True) == b"\0\1\2\3"
@@ -117,20 +112,17 @@ def nested(depth: int) -> bytes:
     ],
     ids=["signed", "encrypted", "no boundary", "no delimiter", "long header", "parts", "doubtful", "depth"],
 )
-def test_what_cannot_be_converted(content: bytes, reason: str) -> None:
-    """Where it would be broken by it, or read differently, it is left alone."""
+def test_signed_or_ambiguous_binary_content_raises_conversion_error(content: bytes, reason: str) -> None:
     with pytest.raises(ConversionError, match=reason):
         downconvert(content)
 
 
-def test_signed_content_in_lines_is_kept() -> None:
-    """What is signed and fits goes as it is."""
+def test_line_safe_signed_content_is_unchanged() -> None:
     content = multipart(b"\r\ntext", b"Content-Type: application/pgp-signature\r\n\r\nx", subtype="signed", encoding="")
     assert downconvert(content) == content
 
 
-def test_8bit_parts() -> None:
-    """Text becomes quoted-printable and the rest base64; readers find the same in them."""
+def test_8bit_text_becomes_quoted_printable_and_other_parts_base64() -> None:
     text = "Größe \r\n--x\r\n.\r\n" + "ü" * 300
     eight_bit = b"Content-Transfer-Encoding: 8bit\r\n\r\n"
     parts = (
@@ -149,8 +141,7 @@ def test_8bit_parts() -> None:
     assert [part.get_payload(decode=True) for part in found] == [text.encode()] * 3 + [b"plain"]
 
 
-def test_8bit_content_that_is_signed() -> None:
-    """It holds only as it is."""
+def test_signed_8bit_content_cannot_be_converted_to_7bit() -> None:
     part = b"Content-Type: text/plain; charset=utf-8\r\n\r\n\xc3\xbc"
     content = multipart(part, b"Content-Type: application/pgp-signature\r\n\r\nx", subtype="signed", encoding="8bit")
     assert downconvert(content) == content
@@ -158,8 +149,7 @@ def test_8bit_content_that_is_signed() -> None:
         downconvert(content, seven_bit=True)
 
 
-def test_header_sections_alone() -> None:
-    """Their line ends become CRLF, the body stays what it is."""
+def test_header_line_endings_are_normalized_without_touching_body() -> None:
     assert normalize_header_line_endings(b"A: b\nC: d\n\nx\n\0") == b"A: b\r\nC: d\r\n\r\nx\n\0"
     assert normalize_header_line_endings(b"A: b\r\n\r\nx\n") == b"A: b\r\n\r\nx\n"
 
@@ -168,8 +158,7 @@ def test_header_sections_alone() -> None:
     b"Content-Type: multipart/mixed; boundary=b", b"Content-Type: message/rfc822", b"Content-Transfer-Encoding: binary",
     b"\r\n", b"\n", b"\r", b"--b", b"--b--", b"\0", b"\xff", b"text", b"\r\n\r\n",
 ]), max_size=30))  # fmt: skip
-def test_any_content(pieces: list[bytes]) -> None:
-    """It is converted into lines that stay as they are, or said to be inconvertible."""
+def test_arbitrary_content_converts_idempotently_or_raises(pieces: list[bytes]) -> None:
     try:
         content = downconvert(b"".join(pieces))
     except ConversionError:

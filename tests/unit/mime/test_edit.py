@@ -1,4 +1,4 @@
-"""The edits of the `headers` property."""
+"""Header edits requested by the `headers` property."""
 
 from __future__ import annotations
 
@@ -37,8 +37,7 @@ CONTENT = b"A: 1\r\nB:  2  \r\n\tfolded\r\nnot a field\r\nA: 3\r\nC : \xe4\r\n\r
         ({"append": {"E": ""}, "remove": ["A", "B", "C"]}, b"not a field\r\nE:\r\n"),
     ],
 )
-def test_operations(edits: dict[str, Any], section: bytes) -> None:
-    """Each operation does what it is named for; everything else stays byte for byte."""
+def test_each_operation_changes_only_the_named_headers(edits: dict[str, Any], section: bytes) -> None:
     assert edit_headers(CONTENT, edits) == section + CONTENT[header_end(CONTENT) :]
 
 
@@ -51,8 +50,7 @@ def test_operations(edits: dict[str, Any], section: bytes) -> None:
         (b"A: 1\r\n", b"A: 1\r\nX: y\r\n"),
     ],
 )
-def test_content_without_fields_or_body(content: bytes, edited: bytes) -> None:
-    """A field can be appended where there is no field, no empty line or no last line end."""
+def test_append_works_on_message_without_headers_or_body(content: bytes, edited: bytes) -> None:
     assert edit_headers(content, {"append": {"X": "y"}}) == edited
 
 
@@ -82,14 +80,12 @@ def test_content_without_fields_or_body(content: bytes, edited: bytes) -> None:
         ({"append": {"From": "<a@bücher.test>"}}, r"headers\.append\.From"),
     ],
 )
-def test_what_is_refused(edits: dict[str, Any], named: str) -> None:
-    """Another form, header injection, an impossible name or word: an error that names the property."""
+def test_invalid_edit_is_rejected_with_property_name(edits: dict[str, Any], named: str) -> None:
     with pytest.raises(BadMessage, match=named):
         edit_headers(CONTENT, edits)
 
 
 def test_long_values_are_folded() -> None:
-    """A long value is broken before blanks, and unfolds to itself."""
     value = "word " * 400 + "x" * 980
     edited = edit_headers(b"\r\n", {"append": {"X-Long": value}})
     assert all(len(line) <= MAX_LINE_BYTES for line in edited.split(b"\r\n"))
@@ -105,8 +101,7 @@ def test_long_values_are_folded() -> None:
         ("X-Any", "grün, (blau)"),
     ],
 )
-def test_text_is_encoded(name: str, value: str) -> None:
-    """Text that is not ASCII becomes encoded-words that every mail program reads back."""
+def test_non_ascii_text_becomes_encoded_words(name: str, value: str) -> None:
     edited = edit_headers(b"\r\n", {"append": {name: value}})
     assert edited.isascii()
     assert email.message_from_bytes(edited, policy=email.policy.default)[name] == value
@@ -121,16 +116,15 @@ def test_text_is_encoded(name: str, value: str) -> None:
         ('"Quoted \\" ä" <q@x.test>', [('Quoted " ä', "q@x.test")]),
     ],
 )
-def test_display_names_are_encoded(value: str, addresses: list[tuple[str, str]]) -> None:
-    """In address fields only display names are encoded, never addresses or what separates them."""
+def test_only_display_names_are_encoded_in_address_headers(value: str, addresses: list[tuple[str, str]]) -> None:
     edited = edit_headers(b"\r\n", {"replace": {"Reply-To": value}})
     assert edited.isascii()
     header = email.message_from_bytes(edited, policy=email.policy.default)["Reply-To"]
     assert [(address.display_name, address.addr_spec) for address in header.addresses] == addresses
 
 
-def test_smtputf8_keeps_utf8() -> None:
-    """A message that may go out as SMTPUTF8 keeps its values as UTF-8 (RFC 6532)."""
+def test_smtputf8_message_keeps_raw_utf8_headers() -> None:
+    """See RFC 6532."""
     edited = edit_headers(b"\r\n", {"append": {"From": "Jörg <jörg@bücher.test>"}}, smtputf8=True)
     assert edited == "From: Jörg <jörg@bücher.test>\r\n\r\n".encode()
 
@@ -141,8 +135,7 @@ def test_smtputf8_keeps_utf8() -> None:
     st.sampled_from(["append", "prepend", "replace"]),
     st.booleans(),
 )
-def test_an_edit_never_makes_two_fields(name: str, value: str, operation: str, smtputf8: bool) -> None:
-    """Whatever name and value are, either the edit is refused or there is exactly one field more and the same body."""
+def test_edit_cannot_inject_additional_headers(name: str, value: str, operation: str, smtputf8: bool) -> None:
     try:
         edited = edit_headers(CONTENT, {operation: {"X" + name: value}}, smtputf8=smtputf8)
     except BadMessage:
@@ -153,8 +146,7 @@ def test_an_edit_never_makes_two_fields(name: str, value: str, operation: str, s
 
 
 @given(st.binary(max_size=200))
-def test_no_edit_no_change(content: bytes) -> None:
-    """Without edits, and with the removal of a field that is not there, any content stays as it is."""
+def test_no_op_edit_leaves_content_unchanged(content: bytes) -> None:
     assert edit_headers(content, {}).removesuffix(b"\r\n") == content.removesuffix(b"\r\n") or b"\n\n" in content
     body = content[header_end(content) :]
     assert edit_headers(content, {"remove": "x-not-there"}).endswith(body)
@@ -162,7 +154,6 @@ def test_no_edit_no_change(content: bytes) -> None:
 
 @pytest.mark.parametrize("piece", ["ä", "a", "a ä ", '"', "<", '\\"', " ", "=?"])
 @pytest.mark.parametrize("name", ["Subject", "From"])
-def test_long_values_take_linear_time(name: str, piece: str) -> None:
-    """A megabyte of anything is edited in or refused in one pass."""
+def test_long_values_are_edited_in_linear_time(name: str, piece: str) -> None:
     with contextlib.suppress(BadMessage):
         edit_headers(b"\r\n", {"append": {name: piece * (500_000 // len(piece))}})

@@ -1,4 +1,4 @@
-"""Parts as places in the octets."""
+"""Locating MIME parts by their byte offsets."""
 
 from __future__ import annotations
 
@@ -19,8 +19,7 @@ from mtaq.mime.entity import (
 BODY = b"preamble\r\n--b\r\none\r\n--b  \r\n\r\n--bc\r\n--b--x\r\n--b--\r\nepilogue\r\n"
 
 
-def test_parts_and_gaps() -> None:
-    """A line end before a delimiter belongs to it; what only begins like one is told apart."""
+def test_locates_parts_preamble_epilogue_and_ambiguous_delimiters() -> None:
     content = b"Content-Type: multipart/mixed\r\n\r\n" + BODY
     entity = parse_entity(content, 0, len(content))
     cuts = find_delimiters(content, b"b", entity.body_start, entity.end)
@@ -33,8 +32,7 @@ def test_parts_and_gaps() -> None:
     assert [content[place:][:6] for place in cuts.ambiguous] == [b"--bc\r\n", b"--b--x"]
 
 
-def test_fields_have_their_places() -> None:
-    """Each field that matters is where its lines are; others are not looked at."""
+def test_records_offsets_of_mime_headers() -> None:
     content = b"Subject: x\r\ncontent-TYPE : text/html;\r\n a=b\r\nContent-ID: <1>\r\n\r\nbody"
     entity = parse_entity(content, 0, len(content))
     assert [(field.name, field.value) for field in entity.fields] == [
@@ -66,8 +64,7 @@ def test_fields_have_their_places() -> None:
         (b"", None),
     ],
 )
-def test_boundary_that_all_readers_agree_on(value: bytes, boundary: bytes | None) -> None:
-    """There is a boundary only where nobody can find another one."""
+def test_only_unambiguous_boundary_is_returned(value: bytes, boundary: bytes | None) -> None:
     assert parse_boundary(value) == boundary
 
 
@@ -86,14 +83,13 @@ def test_boundary_that_all_readers_agree_on(value: bytes, boundary: bytes | None
         ("", {}),
     ],
 )
-def test_parameters(value: str, found: dict[str, str]) -> None:
-    """Parameters as RFC 2045, RFC 2231 and the habits of others write them."""
+def test_parses_standard_and_nonstandard_parameters(value: str, found: dict[str, str]) -> None:
+    """See RFC 2045 and RFC 2231."""
     assert parse_parameters(value) == found
 
 
 @given(st.binary(max_size=200), st.binary(min_size=1, max_size=3))
-def test_any_octets(content: bytes, boundary: bytes) -> None:
-    """Places are within the content and in order, whatever it is."""
+def test_offsets_are_in_bounds_for_arbitrary_content(content: bytes, boundary: bytes) -> None:
     entity = parse_entity(content, 0, len(content))
     assert 0 <= entity.header_end <= entity.body_start <= entity.end == len(content)
     cuts = find_delimiters(content, boundary, entity.body_start, entity.end)
@@ -106,7 +102,6 @@ def test_any_octets(content: bytes, boundary: bytes) -> None:
 
 
 @pytest.mark.parametrize("line", [b"--b\r\n", b"\r--b\r\n"], ids=["lines", "doubtful places"])
-def test_delimiters_without_end_are_not_all_looked_for(line: bytes) -> None:
-    """Nobody looks at more parts than the limit, so a body of nothing but delimiters costs no more than one with it."""
+def test_delimiter_search_stops_at_part_limit(line: bytes) -> None:
     found = find_delimiters(line * 100_000, b"b", 0, 100_000 * len(line))
     assert max(len(found.lines), len(found.ambiguous)) == MAX_PARTS + 1

@@ -30,8 +30,7 @@ Subject: not this
 """.replace("\n", "\r\n").encode()
 
 
-def test_extracted() -> None:
-    """The properties of the contract, from a message that has them all."""
+def test_extracts_all_documented_properties() -> None:
     result = extracted(MESSAGE, "bounce@example.test", "j@x.test")
     assert result["from"] == "jane@example.test"
     assert result["to"] == ["a@x.test", "b@x.test", "j@x.test", "again@x.test"]
@@ -46,16 +45,14 @@ def test_extracted() -> None:
     assert result["recipient"] == {"local": "j", "domain": "x.test"}
 
 
-def test_shared_part() -> None:
-    """What all recipients share is everything but the recipient."""
+def test_shared_fields_are_everything_but_recipient() -> None:
     shared = extract_shared_fields(MESSAGE, "bounce@example.test")
     whole = extracted(MESSAGE, "bounce@example.test", "j@x.test")
     assert "recipient" not in shared
     assert whole == shared | {"recipient": {"local": "j", "domain": "x.test"}}
 
 
-def test_nothing_to_extract() -> None:
-    """A message without fields has empty lists and no more; the null reverse-path has empty parts."""
+def test_message_without_headers_yields_empty_values() -> None:
     assert extracted(b"\r\nbody", "", "postmaster") == {
         "to": [],
         "cc": [],
@@ -83,33 +80,28 @@ def test_nothing_to_extract() -> None:
         ("", []),
     ],
 )
-def test_addresses_in(value: str, addresses: list[str]) -> None:
-    """Addresses without display names, comments and groups."""
+def test_addresses_are_extracted_without_names_comments_or_groups(value: str, addresses: list[str]) -> None:
     assert extract_addresses(value) == addresses
 
 
 @given(st.text(alphabet='ab.@<>"\\\\(),;: \t[]ü', max_size=20))
-def test_one_address_is_found_as_one_of_many(value: str) -> None:
-    """The short way for fields with one address finds what the long way finds."""
+def test_single_address_fast_path_matches_full_parser(value: str) -> None:
     assert extract_addresses(value) == address_fields._extract_address_list(value)
 
 
 @pytest.mark.parametrize("value", ["a@b.test", "<a@b.test>", "Ann B. <a@b.test>", '"B, Ann" <a@b.test>'])
-def test_usual_fields_take_the_short_way(value: str) -> None:
-    """Fields with one address need not be taken apart."""
+def test_common_address_forms_use_fast_path(value: str) -> None:
     assert address_fields._match_single_address(value)
     assert extract_addresses(value) == ["a@b.test"]
 
 
 @given(st.binary(max_size=300))
-def test_any_bytes_make_json(content: bytes) -> None:
-    """Any content gives a property that can be written as JSON."""
+def test_arbitrary_content_is_json_serializable(content: bytes) -> None:
     orjson.dumps(extracted(content, "", "a@b.test"))
 
 
 @pytest.mark.parametrize("piece", ['"', '\\"', "<", "[", "(", "a@b,", ":", "a", '"\\', " "])
-def test_hostile_addresses_take_linear_time(piece: str) -> None:
-    """A quarter of a megabyte of anything in an address field is read in one pass."""
+def test_pathological_addresses_are_parsed_in_linear_time(piece: str) -> None:
     content = b"From: " + (piece * (250_000 // len(piece))).encode() + b"\r\n\r\n"
     extracted(content, "", "a@b.test")
 
@@ -118,8 +110,7 @@ VECTORS = Path(__file__).parents[3].parent / "shared" / "vectors" / "mime"
 
 
 @pytest.mark.skipif(not VECTORS.is_dir(), reason="the shared vectors are not here; their licences differ")
-def test_messages_of_other_projects() -> None:
-    """Every message that other projects test with gives a property that can be written as JSON."""
+def test_third_party_test_messages_are_json_serializable() -> None:
     seen = 0
     for suite in sorted(VECTORS.glob("*.json")):
         json.loads(suite.read_text())

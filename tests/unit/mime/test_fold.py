@@ -1,4 +1,4 @@
-"""Long lines that fit SMTP afterwards, with nothing lost."""
+"""Shortening lines that exceed the SMTP limit, without losing content."""
 
 from __future__ import annotations
 
@@ -21,8 +21,7 @@ def longest(content: bytes) -> int:
     return max(map(len, content.split(b"\r\n")))
 
 
-def test_header_lines_are_folded_at_their_blanks() -> None:
-    """Unfolded, the field says what it said."""
+def test_long_header_is_folded_at_whitespace() -> None:
     references = b"References: " + b" ".join(b"<%040d@example.org>" % number for number in range(100))
     content = shorten_long_lines(references + b"\r\nSubject: x\r\n\r\nhi\r\n")
     assert longest(content) <= MAX_LINE_BYTES
@@ -32,8 +31,7 @@ def test_header_lines_are_folded_at_their_blanks() -> None:
 @pytest.mark.parametrize(
     "head", [b"Subject: x\r\n\r\n", b"\r\n", b"MIME-Version: 1.0\r\nContent-Type: text/html\r\n\r\n"]
 )
-def test_a_body_is_encoded(head: bytes) -> None:
-    """Readers get it as it was."""
+def test_body_with_long_lines_is_reencoded(head: bytes) -> None:
     content = shorten_long_lines(head + HTML + b"\r\n")
     assert longest(content) <= MAX_LINE_BYTES
     read = email.message_from_bytes(content, policy=email.policy.default)
@@ -41,8 +39,7 @@ def test_a_body_is_encoded(head: bytes) -> None:
     assert read.get_payload(decode=True) == HTML + b"\r\n"
 
 
-def test_only_the_long_part_is_encoded() -> None:
-    """The others stay as they are."""
+def test_only_the_part_with_long_lines_is_reencoded() -> None:
     content = shorten_long_lines(MULTIPART % b"mixed")
     assert longest(content) <= MAX_LINE_BYTES
     html, text = email.message_from_bytes(content).get_payload()
@@ -51,14 +48,12 @@ def test_only_the_long_part_is_encoded() -> None:
 
 
 @pytest.mark.parametrize("content", [MULTIPART % b"signed", b"DKIM-Signature: v=1\r\n\r\n" + HTML + b"\r\n"])
-def test_a_sealed_body_stays(content: bytes) -> None:
-    """A signature over it holds."""
+def test_signed_body_is_left_unchanged(content: bytes) -> None:
     assert shorten_long_lines(content) == content
 
 
 @pytest.mark.parametrize("content", [b"X: " + b"x" * 5000 + b"\r\n\r\n", b"x" * 5000, MULTIPART % b"mixed; boundary=c"])
-def test_what_has_no_other_way_is_cut(content: bytes) -> None:
-    """A blank stands behind each line end, and nothing is lost."""
+def test_line_that_cannot_be_folded_or_encoded_is_split(content: bytes) -> None:
     cut = shorten_long_lines(content)
     assert longest(cut) <= MAX_LINE_BYTES
     assert cut.replace(b"\r\n ", b"") == content

@@ -1,4 +1,4 @@
-"""Finding the header section and its fields."""
+"""Parsing the header section."""
 
 from __future__ import annotations
 
@@ -28,16 +28,14 @@ from mtaq.mime.headers import (
         (b"", 0),
         (b"A: 1\r\n", 6),
         (b"A: 1", 4),
-        (b"A: 1\r\n \r\nB: 2\r\n\r\n", 15),  # a line of blanks is no empty line
+        (b"A: 1\r\n \r\nB: 2\r\n\r\n", 15),  # a whitespace-only line is not an empty line
     ],
 )
-def test_header_end(content: bytes, end: int) -> None:
-    """The header section ends before the first empty line, whichever the line ends are."""
+def test_header_section_ends_at_first_empty_line(content: bytes, end: int) -> None:
     assert header_end(content) == end
 
 
-def test_fields_are_unfolded() -> None:
-    """Fields come from the top, unfolded, 8-bit octets untouched; lines that are no field are passed over."""
+def test_headers_are_unfolded_and_invalid_lines_skipped() -> None:
     content = (
         b"From here\r\nSubject : one\r\n\ttwo\r\n  three \r\nX-8: \xe4\xff\r\nno field\r\nEmpty:\r\n\r\nNot: this\r\n"
     )
@@ -45,14 +43,12 @@ def test_fields_are_unfolded() -> None:
     assert found == [(b"Subject", b"one\ttwo  three"), (b"X-8", b"\xe4\xff"), (b"Empty", b"")]
 
 
-def test_line_ends_do_not_matter() -> None:
-    """Content with LF has the same fields as with CRLF."""
+def test_lf_and_crlf_yield_same_headers() -> None:
     content = b"A: 1\r\n 2\r\nB: 3\r\n\r\nC: 4\r\n"
     assert list(iter_fields(content)) == list(iter_fields(content.replace(b"\r\n", b"\n")))
 
 
-def test_limits() -> None:
-    """Reading stops after a number of fields, and after a number of bytes."""
+def test_parsing_stops_at_header_count_and_size_limits() -> None:
     assert sum(1 for _ in iter_fields(b"A: b\r\n" * 5000)) == MAX_FIELDS
     long = b"A: " + b"x" * 300_000 + b"\r\nB: c\r\n\r\n"
     [field] = iter_fields(long)
@@ -60,8 +56,7 @@ def test_limits() -> None:
 
 
 @given(st.binary(max_size=300))
-def test_any_bytes(content: bytes) -> None:
-    """Any bytes have a header section, and fields whose values are one line."""
+def test_arbitrary_bytes_yield_unfolded_headers(content: bytes) -> None:
     assert 0 <= header_end(content) <= len(content)
     for field in iter_fields(content):
         assert field.value in content or b"\n" in content
@@ -69,8 +64,7 @@ def test_any_bytes(content: bytes) -> None:
 
 
 @pytest.mark.parametrize("piece", [b"a", b" ", b"a ", b"\n", b"\n ", b"a:", b"\r\n\t", b"\r", b"received ", b"\x00"])
-def test_hostile_header_sections_take_linear_time(piece: bytes) -> None:
-    """A megabyte of anything is read in one pass (a quadratic scan would exceed the test's time limit)."""
+def test_pathological_headers_are_parsed_in_linear_time(piece: bytes) -> None:
     content = piece * (1_000_000 // len(piece))
     list(iter_fields(content))
 
@@ -83,15 +77,13 @@ SECTIONS = st.lists(st.sampled_from(LINES)).map(b"".join)
 
 
 @given(SECTIONS)
-def test_fields_as_text_are_the_same_fields(content: bytes) -> None:
-    """Decoding the section at once or each field on its own says the same; a name that occurs again has a list."""
+def test_headers_to_dict_agrees_with_iter_fields(content: bytes) -> None:
     one_by_one: dict[str, list[str]] = {}
     for field in iter_fields(content):
         one_by_one.setdefault(field.name.decode().lower(), []).append(decode(field.value))
     assert headers_to_dict(content) == {name: text if text[1:] else text[0] for name, text in one_by_one.items()}
 
 
-def test_texts_have_the_same_limits() -> None:
-    """Reading stops after a number of fields, and after a number of bytes."""
+def test_headers_to_dict_enforces_count_and_size_limits() -> None:
     assert len(headers_to_dict(b"A: b\r\n" * 5000)["a"]) == MAX_FIELDS
     assert len(headers_to_dict(b"A: " + b"x" * 300_000 + b"\r\nB: c\r\n\r\n")["a"]) == MAX_HEADER_BYTES - 3

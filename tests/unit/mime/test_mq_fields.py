@@ -1,4 +1,4 @@
-"""Finding the `x-mq-*` fields and taking them out; tests are named after the trick they are about."""
+"""Finding and removing `X-MQ-*` headers."""
 
 from __future__ import annotations
 
@@ -35,8 +35,9 @@ CONTENTS = st.lists(LINES, max_size=12).map(b"".join)
     ],
     ids=["first", "last", "case and blanks", "folded", "value folded", "empty", "nothing else", "no body"],
 )
-def test_fields_are_taken_out(content: bytes, remains: bytes, fields: list[tuple[str, bytes]]) -> None:
-    """Fields are found in any case and folded in any way, and only they are gone."""
+def test_mq_headers_are_removed_in_any_case_and_folding(
+    content: bytes, remains: bytes, fields: list[tuple[str, bytes]]
+) -> None:
     kept, found = split_mq_fields(content)
     assert kept == remains
     assert [tuple(parse_mq_field(lines)) for lines in found] == fields
@@ -50,62 +51,54 @@ def test_fields_are_taken_out(content: bytes, remains: bytes, fields: list[tuple
         b"XX-MQ-Tag: a\r\n\r\n", b"X-MQ\r\n -Tag: a\r\n\r\n", b"X-MQTag: a\r\n\r\n", b" X-MQ-Tag: a\r\n\r\n",
     ],
 )  # fmt: skip
-def test_content_without_fields_is_the_same_object(content: bytes) -> None:
-    """Nothing is copied when there is nothing to take out."""
+def test_content_without_mq_headers_is_not_copied(content: bytes) -> None:
     assert not has_mq_fields(content)
     assert strip_mq_fields(content) is content
     assert split_mq_fields(content) == (content, [])
 
 
-def test_lf_only() -> None:
-    """Content with bare LF has the same fields."""
+def test_mq_headers_are_removed_with_lf_line_endings() -> None:
     assert strip_mq_fields(b"A: 1\nX-MQ-B: 2\n 3\nC: 4\n\nX-MQ-D: body\n") == b"A: 1\nC: 4\n\nX-MQ-D: body\n"
 
 
 @pytest.mark.parametrize("lines", [b"X-MQ-\r\n foo: bar\r\n", b"X-MQ-Pool\r\n : bar\r\n", b"X-MQ-Pool bar\r\n",
                                    b"X-MQ-\x00Pool: bar\r\n", b"X-MQ-P\xc3\xb6ol: bar\r\n"])  # fmt: skip
-def test_folded_and_broken_names_go_too(lines: bytes) -> None:
-    """What some reader might still take for such a field does not stay behind."""
+def test_malformed_mq_headers_are_removed(lines: bytes) -> None:
+    """A lenient parser might still recognize them."""
     kept, [found] = split_mq_fields(b"A: 1\r\n" + lines + b"B: 2\r\n\r\nbody")
     assert kept == b"A: 1\r\nB: 2\r\n\r\nbody"
     assert parse_mq_field(found).name is None
 
 
-def test_bare_cr_begins_no_field() -> None:
-    """A bare CR ends no line: what follows belongs to the value."""
+def test_bare_cr_does_not_start_a_new_header() -> None:
     content = b"Subject: a\rX-MQ-Pool: b\r\nX-MQ-Tag: c\rX-MQ-Pool: d\r\n\r\n"
     kept, [found] = split_mq_fields(content)
     assert kept == b"Subject: a\rX-MQ-Pool: b\r\n\r\n"
     assert parse_mq_field(found) == ("tag", b"c\rX-MQ-Pool: d")
 
 
-def test_boundary_between_header_and_body_missing() -> None:
-    """Without an empty line everything is header section, lines that are no field included."""
+def test_message_without_empty_line_is_all_headers() -> None:
     assert strip_mq_fields(b"A: 1\r\nsome text\r\nX-MQ-B: 2\r\nmore") == b"A: 1\r\nsome text\r\nmore"
 
 
-def test_line_of_blanks_is_no_empty_line() -> None:
-    """A line of blanks continues the field before it, so what follows is still header section."""
+def test_whitespace_only_line_does_not_end_headers() -> None:
     assert strip_mq_fields(b"A: 1\r\n \r\nX-MQ-B: 2\r\n \r\nC: 3\r\n\r\n") == b"A: 1\r\n \r\nC: 3\r\n\r\n"
 
 
-def test_fields_of_parts_stay() -> None:
-    """Header fields of the parts of a body are none of the message's."""
+def test_mq_headers_of_mime_parts_are_kept() -> None:
     content = b"Content-Type: multipart/mixed; boundary=b\r\n\r\n--b\r\nX-MQ-Tag: a\r\n\r\ntext\r\n--b--\r\n"
     assert strip_mq_fields(content) is content
 
 
 @given(CONTENTS)
-def test_stripping_twice_is_stripping_once(content: bytes) -> None:
-    """What remains has no such field, so taking out again changes nothing."""
+def test_stripping_is_idempotent(content: bytes) -> None:
     once = strip_mq_fields(content)
     assert strip_mq_fields(once) is once
     assert not has_mq_fields(once)
 
 
 @given(CONTENTS)
-def test_all_else_stays_byte_for_byte(content: bytes) -> None:
-    """Line by line, what is taken out begins with the prefix or continues a line that does; the rest is untouched."""
+def test_other_content_is_preserved_byte_for_byte(content: bytes) -> None:
     end = header_end(content)
     kept, in_ours = [], False
     for line in re.findall(rb"[^\n]*\n|[^\n]+\Z", content[:end]):
@@ -115,8 +108,7 @@ def test_all_else_stays_byte_for_byte(content: bytes) -> None:
 
 
 @given(st.binary(max_size=200))
-def test_any_octets(content: bytes) -> None:
-    """No content makes it fail."""
+def test_arbitrary_content_does_not_raise(content: bytes) -> None:
     for lines in split_mq_fields(content)[1]:
         parse_mq_field(lines)
 
@@ -135,13 +127,11 @@ def test_any_octets(content: bytes) -> None:
     ],
     ids=["10,000 fields", "10,000 of ours", "1 MB field", "1 MB of ours", "1 MB folded", "one name", "names", "folds"],
 )
-def test_ten_thousand_fields_and_one_of_a_megabyte(content: bytes) -> None:
-    """Time grows with the length, not with its square, which would not come to an end here."""
+def test_huge_header_section_is_stripped_in_linear_time(content: bytes) -> None:
     strip_mq_fields(content)
 
 
-def test_who_bounds_the_fields_gets_no_more() -> None:
-    """The fields beyond the bound are not looked for, and stay."""
+def test_mq_headers_beyond_requested_limit_are_left_in_place() -> None:
     content = b"X-MQ-A: 1\r\n" * 5 + b"\r\nbody"
     remaining, found = split_mq_fields(content, 3)
     assert found == [b"X-MQ-A: 1\r\n"] * 3
@@ -149,6 +139,5 @@ def test_who_bounds_the_fields_gets_no_more() -> None:
 
 
 @given(CONTENTS)
-def test_stripping_and_splitting_leave_the_same(content: bytes) -> None:
-    """Whether or not anybody reads the fields."""
+def test_strip_and_split_leave_same_content(content: bytes) -> None:
     assert strip_mq_fields(content) == split_mq_fields(content)[0]

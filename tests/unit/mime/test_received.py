@@ -1,4 +1,4 @@
-"""The `Received` field."""
+"""The `Received` header."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ FACTS: dict[str, Any] = {
 }
 
 
-def test_received() -> None:
-    """The field has the clauses of RFC 5321 §4.4, folded."""
+def test_header_has_standard_clauses_and_is_folded() -> None:
+    """See RFC 5321 §4.4."""
     assert build_received_header(**FACTS) == (
         b"Received: from client.test ([192.0.2.1])\r\n"
         b"\tby mx.test with ESMTP\r\n"
@@ -39,8 +39,8 @@ def test_received() -> None:
     )
 
 
-def test_received_under_tls() -> None:
-    """TLS is told by version and cipher (RFC 8314 §4.3); without a single recipient there is no `for`."""
+def test_header_includes_tls_version_and_cipher() -> None:
+    """See RFC 8314 §4.3."""
     facts = FACTS | {"tls": TLS, "recipient": "", "remote_ip": "2001:db8::1"}
     assert build_received_header(**facts) == (
         b"Received: from client.test ([IPv6:2001:db8::1])\r\n"
@@ -51,8 +51,7 @@ def test_received_under_tls() -> None:
     )
 
 
-def test_utf8_recipient() -> None:
-    """A recipient that is not ASCII stands there only under SMTPUTF8."""
+def test_non_ascii_recipient_appears_only_with_smtputf8() -> None:
     facts = FACTS | {"recipient": "jörg@bücher.test"}
     assert b"for <" not in build_received_header(**facts)
     assert "for <jörg@bücher.test>".encode() in build_received_header(**facts | {"smtputf8": True})
@@ -71,8 +70,8 @@ def test_utf8_recipient() -> None:
         ((True, True, True, True), "UTF8SMTPSA"),
     ],
 )
-def test_protocol_name(facts: tuple[bool, bool, bool, bool], word: str) -> None:
-    """The protocol's name is one that is registered (RFC 3848, RFC 6531)."""
+def test_with_clause_uses_registered_protocol_name(facts: tuple[bool, bool, bool, bool], word: str) -> None:
+    """See RFC 3848 and RFC 6531."""
     esmtp, tls, is_authenticated, smtputf8 = facts
     known = {"esmtp": esmtp, "tls": TLS if tls else None, "is_authenticated": is_authenticated, "smtputf8": smtputf8}
     assert build_received_header(**FACTS | known).split(b"\r\n")[1].split(b" ")[3] == word.encode()
@@ -82,8 +81,7 @@ hostile = st.text(st.sampled_from('a.()<>;\r\n\t \x00"\\:[]ü\u2028@'), max_size
 
 
 @given(hostile, hostile, hostile)
-def test_peers_words_cannot_leave_their_place(helo: str, ip: str, recipient: str) -> None:
-    """Whatever a peer calls itself, there is one field, with the structure of ours."""
+def test_client_input_cannot_alter_header_structure(helo: str, ip: str, recipient: str) -> None:
     facts = FACTS | {"helo": helo, "remote_ip": ip, "recipient": recipient}
     raw = build_received_header(**facts)
     [field] = iter_fields(raw + b"\r\nbody")

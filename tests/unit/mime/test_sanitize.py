@@ -1,4 +1,4 @@
-"""HTML made harmless, however it is hidden, and nothing else touched; tests are named after the trick."""
+"""HTML sanitizing, including attempts to hide HTML from the sanitizer."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ _find_evil = re.compile(rb"<script|<[a-z][^>]*onclick|javascript:", re.IGNORECAS
 
 
 def html_seen(content: bytes) -> dict[str, list[bytes]]:
-    """What each reader shows as HTML."""
+    """Return the HTML that each simulated mail client would display."""
     return {name: list(read(content)) for name, read in READERS.items()}
 
 
 def assert_harmless(content: bytes) -> bytes:
-    """Sanitise *content*, check it for every reader, and that a second time changes nothing more."""
+    """Sanitize *content*, and assert that no simulated mail client sees active HTML."""
     clean = sanitize_html(content)
     for name, seen in html_seen(clean).items():
         assert not any(map(_find_evil, seen)), name
@@ -63,13 +63,11 @@ LINK = 'rel="noopener noreferrer nofollow"'
                     '<img src="http://t.test/i.gif"><img src="cid:1" alt="a"><font color="red">f</font>'),
     ],
 )  # fmt: skip
-def test_levels(level: Level, html: str) -> None:
-    """Each level keeps what it says; none keeps what acts."""
+def test_each_level_keeps_its_allowed_markup(level: Level, html: str) -> None:
     assert body_of(sanitize_html(html_message(PAGE.encode()), level)).decode() == html
 
 
-def test_basic_is_the_default_and_anchors_stay() -> None:
-    """Links within the page stay, links relative to nothing go."""
+def test_default_level_keeps_anchors_and_drops_relative_links() -> None:
     html = b'<a href="#top">a</a><a href="//x.test/">b</a><a href="x.html">c</a>'
     assert body_of(sanitize_html(html_message(html))).count(b"href") == 1
 
@@ -103,8 +101,7 @@ epilogue\r
 """
 
 
-def test_html_parts_and_nothing_else_change() -> None:
-    """All octets around the HTML stay: fields, delimiters, other parts, preamble and epilogue."""
+def test_only_html_parts_are_changed() -> None:
     clean = sanitize_html(MIXED.replace(b"HTML", EVIL))
     assert clean == MIXED.replace(b"HTML", b"<p>hello</p>")
 
@@ -123,19 +120,16 @@ def test_html_parts_and_nothing_else_change() -> None:
         b"From nobody\r\nSubject: x\r\nno field\r\n\r\nbody",
     ],
 )
-def test_content_without_html_is_the_same_object(content: bytes) -> None:
-    """Mail without HTML is not copied, broken or not."""
+def test_content_without_html_is_not_copied(content: bytes) -> None:
     assert sanitize_html(content) is content
 
 
-def test_lf_only() -> None:
-    """Content with LF line ends keeps them."""
+def test_lf_line_endings_are_preserved() -> None:
     content = MIXED.replace(b"HTML", EVIL).replace(b"\r\n", b"\n")
     assert sanitize_html(content) == MIXED.replace(b"HTML", b"<p>hello</p>").replace(b"\r\n", b"\n")
 
 
-def test_lengths_and_digests_that_are_no_longer_true_go() -> None:
-    """`Content-Length`, `Lines` and `Content-MD5` of what was changed do not stay behind; others do."""
+def test_stale_length_and_digest_headers_are_removed() -> None:
     fields = b"Content-Length: 5\r\nLines: 1\r\nContent-MD5: x\r\nContent-Type: text/html; charset=utf-8\r\n"
     assert sanitize_html(html_message(EVIL, fields)).startswith(b"Subject: x\r\nContent-Type")
     untouched = b"Content-Length: 5\r\nLines: 1\r\nContent-MD5: x\r\n\r\ntext"
@@ -143,8 +137,7 @@ def test_lengths_and_digests_that_are_no_longer_true_go() -> None:
 
 
 @pytest.mark.parametrize("encoding", ["base64", "quoted-printable", "7bit", "8bit", "binary", "BASE64", "", None])
-def test_transfer_encodings(encoding: str | None) -> None:
-    """The part keeps its encoding, and its text: it is decoded, made harmless, encoded."""
+def test_part_keeps_its_transfer_encoding(encoding: str | None) -> None:
     html = "<p>grün €</p>".encode() + EVIL
     encoded = html
     if encoding and encoding.lower() == "base64":
@@ -155,7 +148,7 @@ def test_transfer_encodings(encoding: str | None) -> None:
     if encoding is not None:
         fields += f"Content-Transfer-Encoding: {encoding}\r\n".encode()
     if encoding == "7bit":
-        encoded = html  # 8-bit octets where none may be
+        encoded = html  # 8-bit bytes in a 7-bit encoding
     clean = assert_harmless(html_message(encoded, fields))
     assert body_of(clean).decode().rstrip() == "<p>grün €</p><p>hello</p>"
     stays = encoding is not None and encoding.lower() in ("base64", "quoted-printable", "8bit", "binary")
@@ -176,8 +169,7 @@ def test_transfer_encodings(encoding: str | None) -> None:
         ("punycode", "utf-8", b"charset=utf-8"),
     ],
 )
-def test_utf_7_utf_16_and_other_charsets(charset: str, codec: str, declared: bytes) -> None:
-    """The text is read in its charset; where ASCII might not mean ASCII, it is written in UTF-8 and says so."""
+def test_ascii_incompatible_charsets_are_converted_to_utf8(charset: str, codec: str, declared: bytes) -> None:
     fields = f"Content-Type: text/html; charset={charset}\r\nContent-Transfer-Encoding: base64\r\n".encode()
     html = base64.encodebytes(("<p>grün</p>" + EVIL.decode()).encode(codec)).replace(b"\n", b"\r\n")
     clean = assert_harmless(html_message(html, fields))
@@ -186,20 +178,19 @@ def test_utf_7_utf_16_and_other_charsets(charset: str, codec: str, declared: byt
     assert text.strip() == "<p>grün</p><p>hello</p>"
 
 
-def test_utf_7_without_saying_so() -> None:
-    """Without a charset in the field, a reader might guess UTF-7: the part says UTF-8 afterwards."""
+def test_missing_charset_is_set_to_utf8() -> None:
+    """Otherwise a mail client might guess UTF-7."""
     clean = sanitize_html(html_message(b"+ADw-script+AD4-", b"Content-Type: text/html\r\n"))
     assert b"Content-Type: text/html; charset=utf-8\r\n" in clean
 
 
-def test_characters_that_the_charset_does_not_have() -> None:
-    """References that the charset has no letter for stay references."""
+def test_characters_outside_charset_stay_character_references() -> None:
     html = b"<p>&#8364; &auml;</p>"
     clean = sanitize_html(html_message(html, b"Content-Type: text/html; charset=iso-8859-1\r\n"))
     assert body_of(clean).decode("latin-1") == "<p>&#8364; ä</p>"
 
 
-# Hiding.
+# Evasion attempts.
 
 
 @pytest.mark.parametrize(
@@ -230,8 +221,7 @@ def test_characters_that_the_charset_does_not_have() -> None:
     ],
 )
 @pytest.mark.parametrize("ending", [b"\r\n", b"\n"])
-def test_ways_to_say_html(fields: bytes, ending: bytes) -> None:
-    """However the field is spelled, what any reader takes for HTML is harmless."""
+def test_html_is_sanitized_for_any_content_type_spelling(fields: bytes, ending: bytes) -> None:
     assert_harmless((fields + b"\r\n" + EVIL).replace(b"\r\n", ending))
 
 
@@ -266,13 +256,12 @@ def test_ways_to_say_html(fields: bytes, ending: bytes) -> None:
          "after the end", "prefix in the preamble", "bare CR", "junk behind the end", "encoded multipart", "digest",
          "empty line missing", "message", "message and more", "encoded message", "partial", "external", "same twice"],
 )  # fmt: skip
-def test_structures_that_readers_see_differently(content: bytes) -> None:
-    """Whatever one reader or another makes of the structure, no HTML of it acts."""
+def test_html_in_ambiguous_mime_structure_is_sanitized(content: bytes) -> None:
     assert_harmless(content.replace(b"HTML", b"Content-Type: text/html\r\n\r\n" + EVIL).replace(b"EVIL", EVIL))
 
 
-def test_the_readers_can_be_fooled() -> None:
-    """Each reader sees HTML that acts in some message: the tests here can fail."""
+def test_simulated_clients_detect_unsanitized_html() -> None:
+    """This proves that the other tests in this module can fail."""
     structure = b"Content-Type: multipart/mixed; boundary=%b\r\n\r\n--b\r\nContent-Type: text/html\r\n\r\n" + EVIL
     for seen in html_seen(structure % b"b").values():
         assert any(map(_find_evil, seen))
@@ -287,8 +276,7 @@ def test_the_readers_can_be_fooled() -> None:
     assert any(map(_find_evil, bare["cr"]))
 
 
-def test_message_inside_of_a_message() -> None:
-    """An attached message is looked into, encoded or not, and what is around it stays."""
+def test_html_in_attached_message_is_sanitized() -> None:
     inner = b"Subject: inner\r\nContent-Type: text/html; charset=utf-8\r\n\r\n" + EVIL
     outer = (
         b"Content-Type: multipart/mixed; boundary=b\r\n\r\n--b\r\nContent-Type: message/rfc822\r\n%b\r\n%b\r\n--b--\r\n"
@@ -299,30 +287,27 @@ def test_message_inside_of_a_message() -> None:
     assert base64.b64encode(inner.replace(EVIL, b"<p>hello</p>"))[:76] in encoded
 
 
-def test_base64_behind_padding() -> None:
-    """What stands behind padding is read by some, so it is made harmless as well."""
+def test_base64_data_after_padding_is_sanitized() -> None:
     html = base64.b64encode(b"<p>a</p>") + b"\r\n" + base64.b64encode(EVIL) + b"\r\n"
     fields = b"Content-Type: text/html; charset=utf-8\r\nContent-Transfer-Encoding: base64\r\n"
     assert body_of(assert_harmless(html_message(html, fields))) == b"<p>a</p><p>hello</p>"
 
 
-def test_delimiters_in_the_html() -> None:
-    """Harmless HTML cannot bring delimiters of its own into the message."""
+def test_sanitized_html_cannot_introduce_mime_delimiters() -> None:
     html = b"<pre>\r\n--b\r\nContent-Type: text/plain\r\n\r\n-- x\r\n</pre>"
     clean = assert_harmless(html_message(html))
     assert b"\n--" not in clean
     assert b"--b\r\nContent-Type: text/plain" in body_of(clean)
 
 
-def test_part_that_is_not_there() -> None:
-    """A part without body has nothing to make harmless, and does not fail."""
+def test_html_part_without_body_is_handled() -> None:
     content = b"Content-Type: multipart/mixed; boundary=b\r\n\r\n--b\r\nContent-Type: text/html\r\n--b--\r\n"
     assert_harmless(content)
     assert_harmless(b"Content-Type: text/html")
     assert_harmless(b"Content-Type: text/html\r\n\r\n")
 
 
-# Bounds.
+# Limits.
 
 
 @pytest.mark.parametrize(
@@ -337,36 +322,32 @@ def test_part_that_is_not_there() -> None:
     ],
     ids=["tags", "references", "attributes", "attributes in quotes", "attributes without blanks", "length"],
 )  # fmt: skip
-def test_html_that_takes_too_long_is_shown_as_its_source(html: bytes) -> None:
-    """HTML that would keep the library busy is never passed on, and never given to it."""
+def test_html_over_complexity_limits_is_escaped_as_text(html: bytes) -> None:
     body = body_of(sanitize_html(html_message(html)))
     assert body.startswith(b"<pre>")
     assert body.endswith(b"</pre>")
     assert body.count(b"<") == 2
 
 
-def test_nesting_without_end() -> None:
-    """Parts in parts in parts: beyond a depth they are text."""
+def test_html_nested_beyond_depth_limit_is_neutralized() -> None:
     content = b"".join(
         b"Content-Type: multipart/mixed; boundary=b%d\r\n\r\n--b%d\r\n" % (number, number) for number in range(10_000)
     )
     assert_harmless(content + b"Content-Type: text/html\r\n\r\n" + EVIL)
 
 
-def test_parts_without_end() -> None:
-    """Beyond a number of parts they are text."""
+def test_html_beyond_part_limit_is_neutralized() -> None:
     part = b"--b\r\nContent-Type: text/html\r\n\r\n" + EVIL + b"\r\n"
     assert_harmless(b"Content-Type: multipart/mixed; boundary=b\r\n\r\n" + part * 1_500 + b"--b--\r\n")
 
 
-def test_doubts_without_end() -> None:
-    """A part full of lines that only begin like delimiters is text."""
+def test_multipart_with_many_ambiguous_delimiters_becomes_plain_text() -> None:
     content = b"Content-Type: multipart/mixed; boundary=b\r\n\r\n" + b"--bc\r\n" * 5_000
     clean = assert_harmless(content + b"Content-Type: text/html\r\n\r\n" + EVIL)
     assert clean.startswith(b"Content-Type: text/plain")
 
 
-# Everything at once.
+# Property-based tests and third-party messages.
 
 PIECES = st.sampled_from(
     [
@@ -386,14 +367,12 @@ PIECES = st.sampled_from(
 
 @settings(max_examples=200)
 @given(st.lists(PIECES, max_size=24).map(b"".join))
-def test_any_heap_of_pieces(content: bytes) -> None:
-    """Whatever the pieces of a message make together, no reader sees HTML that acts."""
+def test_random_mime_structure_never_exposes_active_html(content: bytes) -> None:
     assert_harmless(content)
 
 
 @given(st.binary(max_size=300))
-def test_any_octets(content: bytes) -> None:
-    """No content makes it fail."""
+def test_arbitrary_content_does_not_raise(content: bytes) -> None:
     sanitize_html(b"Content-Type: text/html\r\n\r\n" + content)
     sanitize_html(content)
 
@@ -402,8 +381,7 @@ VECTORS = Path(__file__).parents[3].parent / "shared" / "vectors" / "mime"
 
 
 @pytest.mark.skipif(not VECTORS.is_dir(), reason="the shared vectors are not here; their licences differ")
-def test_messages_of_other_projects() -> None:
-    """Every message that other projects test with comes out with harmless HTML, and unchanged where it has none."""
+def test_third_party_test_messages_are_sanitized() -> None:
     seen = 0
     for path in sorted(VECTORS.rglob("*.eml")):
         content = path.read_bytes()

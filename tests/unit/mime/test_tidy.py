@@ -1,4 +1,4 @@
-"""Fields that nobody is to read, and fields that are missing."""
+"""Removing private headers such as Bcc, and adding missing ones."""
 
 from __future__ import annotations
 
@@ -19,23 +19,21 @@ def missing(content: bytes) -> dict[str, bytes]:
     return build_missing_headers(content, find_special_headers(content), now=NOW, message_id="1@mx.test")
 
 
-def test_noted_names() -> None:
-    """Fields of the header section count, in any spelling; other fields and the body do not."""
+def test_special_headers_are_found_only_in_header_section() -> None:
     content = b"Received: a\r\nRECEIVED : b\r\n x\r\nX-Received: c\r\nBcC: d\r\nA: Received:\r\n\r\nReceived: e\r\n"
     assert find_special_headers(content) == [b"received", b"received", b"bcc"]
     assert find_special_headers(b"") == []
 
 
-def test_hops_are_counted_at_the_top() -> None:
-    """A loop shows at the top, where each host adds its field; what is far below it is not looked at."""
+def test_received_headers_are_counted_only_near_the_top() -> None:
     padding = b"X-Padding: " + b"x" * 100 + b"\r\n"
     hops = b"Received: from a by b\r\n" * 60
     assert find_special_headers(hops + padding * 20_000 + b"\r\n").count(b"received") == 60
     assert b"received" not in find_special_headers(padding * 20_000 + hops + b"\r\n")
 
 
-def test_what_nobody_may_forge_is_noted_in_any_disguise() -> None:
-    """Orders and results count wherever they may stand; below the top of a huge section they are taken for granted."""
+def test_mq_and_authentication_results_headers_are_always_detected() -> None:
+    """In a header section too large to scan, they are assumed to be present."""
     orders, results = b"x-mq-", b"authentication-results"
     for content in (b"X-MQ-Tag: a\r\n\r\n", b"A: b\nx-Mq-no field\n\n"):
         assert find_special_headers(content) == [orders]
@@ -45,21 +43,18 @@ def test_what_nobody_may_forge_is_noted_in_any_disguise() -> None:
 
 
 @pytest.mark.parametrize("name", [b"Bcc", b"BCC ", b"resent-bcc", b"Content-Length", b"Return-Path"])
-def test_hidden_fields_are_taken_out_whole(name: bytes) -> None:
-    """With their folded lines, wherever they stand; the rest stays byte for byte, the body too."""
+def test_hidden_headers_are_removed_with_continuation_lines(name: bytes) -> None:
     field = name + b": eve@example.net,\r\n\tmallory@example.net\r\n"
     content = field + b"To: bob\r\n" + field + b"X-Bcc: stays\r\n" + field + b"\r\n" + field
     assert remove_hidden_headers(content) == b"To: bob\r\nX-Bcc: stays\r\n\r\n" + field
 
 
 @given(st.binary(max_size=300))
-def test_any_bytes(content: bytes) -> None:
-    """Nothing hidden is left in any octets."""
+def test_no_hidden_header_remains_in_arbitrary_content(content: bytes) -> None:
     assert HIDDEN_HEADERS.isdisjoint(find_special_headers(remove_hidden_headers(content)))
 
 
-def test_missing_fields() -> None:
-    """Only what is not there, in any spelling, is written."""
+def test_date_and_message_id_are_added_only_if_missing() -> None:
     assert missing(b"Subject: x\r\n\r\nDate: body\r\n") == {
         "date": b"Date: Fri, 01 May 2026 05:59:58 +0000\r\n",
         "message-id": b"Message-ID: <1@mx.test>\r\n",
@@ -67,7 +62,7 @@ def test_missing_fields() -> None:
     assert missing(b"DATE : x\r\nmessage-Id: <y>\r\n\r\n") == {}
 
 
-def test_a_signature_over_a_missing_field_stays_whole() -> None:
-    """A field that is signed as not being there is not written."""
+def test_header_signed_as_absent_is_not_added() -> None:
+    """Adding it would break the DKIM signature."""
     signed = b"DKIM-Signature: v=1; bh=x; h=From:\r\n\tMessage-ID : To; b=x\r\nFrom: a\r\n\r\n"
     assert list(missing(signed)) == ["date"]

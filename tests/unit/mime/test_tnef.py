@@ -1,4 +1,4 @@
-"""Attachments in `winmail.dat`; containers are made here, since those of the world hold other people's mail."""
+"""TNEF (`winmail.dat`) containers. They are generated here, because real samples contain other people's mail."""
 
 from __future__ import annotations
 
@@ -32,17 +32,17 @@ def item(name: int, data: bytes, level: int = 2, kind: int = 6) -> bytes:
 
 
 def text_property(name: int, text: str) -> bytes:
-    octets = text.encode("utf-16-le") + b"\0\0"
-    return number(0x001F, 2) + number(name, 2) + number(1) + number(len(octets)) + octets + b"\0" * (-len(octets) % 4)
+    raw = text.encode("utf-16-le") + b"\0\0"
+    return number(0x001F, 2) + number(name, 2) + number(1) + number(len(raw)) + raw + b"\0" * (-len(raw) % 4)
 
 
-def data_property(name: int, octets: bytes) -> bytes:
-    return number(0x0102, 2) + number(name, 2) + number(1) + number(len(octets)) + octets + b"\0" * (-len(octets) % 4)
+def data_property(name: int, raw: bytes) -> bytes:
+    return number(0x0102, 2) + number(name, 2) + number(1) + number(len(raw)) + raw + b"\0" * (-len(raw) % 4)
 
 
-def attachment(title: bytes, octets: bytes, *properties: bytes) -> bytes:
+def attachment(title: bytes, raw: bytes, *properties: bytes) -> bytes:
     found = item(TNEF.ATTATTACHRENDDATA, b"\0" * 14)
-    found += item(TNEF.ATTATTACHTITLE, title + b"\0", kind=1) + item(TNEF.ATTATTACHDATA, octets)
+    found += item(TNEF.ATTATTACHTITLE, title + b"\0", kind=1) + item(TNEF.ATTATTACHDATA, raw)
     if properties:
         found += item(TNEF.ATTATTACHMENT, number(len(properties)) + b"".join(properties))
     return found
@@ -62,8 +62,7 @@ TWO = (
 )
 
 
-def test_attachments_are_unpacked() -> None:
-    """Names, types and octets come out as they went in; the long name wins over the short one."""
+def test_attachments_are_unpacked_with_long_names_and_types() -> None:
     found, complete = unpack(TWO)
     assert complete
     assert [tuple(one) for one in found] == [
@@ -72,8 +71,7 @@ def test_attachments_are_unpacked() -> None:
     ]
 
 
-def test_they_are_described_behind_their_container() -> None:
-    """In `extracted`, what a container holds follows it and names it."""
+def test_unpacked_attachments_are_listed_after_their_container() -> None:
     message = (
         b"Content-Type: multipart/mixed; boundary=b\r\n\r\n--b\r\n\r\ntext\r\n--b\r\n"
         b"Content-Type: application/ms-tnef; name=winmail.dat\r\nContent-Transfer-Encoding: base64\r\n\r\n"
@@ -93,8 +91,7 @@ def embedded(inner: bytes) -> bytes:
     return attachment(b"message", b"", data_property(mapi.MAPI_ATTACH_DATA_OBJ, IMESSAGE_SIG + inner))
 
 
-def test_embedded_messages_are_opened_to_a_depth() -> None:
-    """A message in a container is itself one; without end is too deep."""
+def test_embedded_messages_are_unpacked_up_to_depth_limit() -> None:
     found, complete = unpack(SIGNATURE + CODEPAGE + embedded(TWO))
     assert complete
     assert [one.name for one in found] == ["message", "grün.txt", "long name €.pdf"]
@@ -123,30 +120,26 @@ def test_embedded_messages_are_opened_to_a_depth() -> None:
     ids=["2^32 properties", "2^32 values", "2^32 strings", "zeros", "too short", "empty", "ones", "100,000 objects",
          "cut off", "length beyond the end"],
 )  # fmt: skip
-def test_counts_that_lie(hostile: bytes) -> None:
-    """Counts of billions in a few octets, on which the library would loop for hours, are bounded here."""
+def test_forged_huge_counts_do_not_hang_parser(hostile: bytes) -> None:
     found, _ = unpack(SIGNATURE + CODEPAGE + attachment(b"a", b"one") + hostile)
     assert len(found) <= 1
 
 
-def test_attachments_without_end() -> None:
-    """More attachments than any message has are left out, and it says so."""
+def test_attachments_beyond_limit_are_omitted_and_flagged() -> None:
     found, complete = unpack(SIGNATURE + attachment(b"a", b"b") * (MAX_ATTACHMENTS + 1))
     assert len(found) <= MAX_ATTACHMENTS
     assert not complete
 
 
 @given(st.binary(max_size=200), st.integers(0, len(TWO)))
-def test_any_octets(octets: bytes, place: int) -> None:
-    """Damaged containers never fail."""
-    unpack(SIGNATURE + octets)
-    unpack(TWO[:place] + octets + TWO[place:])
+def test_corrupt_container_does_not_raise(raw: bytes, place: int) -> None:
+    unpack(SIGNATURE + raw)
+    unpack(TWO[:place] + raw + TWO[place:])
     unpack(TWO[:place])
-    read_body(SIGNATURE + item(TNEF.ATTMAPIPROPS, octets, level=1))
+    read_body(SIGNATURE + item(TNEF.ATTMAPIPROPS, raw, level=1))
 
 
-def test_nothing_of_the_content_is_logged(caplog: pytest.LogCaptureFixture) -> None:
-    """The library tells of what it stumbles over; not here, where that is somebody's mail."""
+def test_parser_does_not_log_message_content(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.DEBUG):
         unpack(SIGNATURE + CODEPAGE + attachment(b"a", b"one") + item(TNEF.ATTATTACHMENT, b"\x01\0\0\0secret" * 9))
     assert caplog.records == []

@@ -1,4 +1,4 @@
-"""Content transfer encodings, there and back."""
+"""Content transfer encodings."""
 
 from __future__ import annotations
 
@@ -11,19 +11,17 @@ from mtaq.mime.transfer import decode_body, fits_unencoded, to_base64, to_quoted
 
 
 @given(st.binary(max_size=300))
-def test_base64_there_and_back(octets: bytes) -> None:
-    """Any octets come back, in lines of mail."""
-    body = to_base64(octets, b"\r\n")
-    assert decode_body(body, "base64") == octets
+def test_base64_round_trips(raw: bytes) -> None:
+    body = to_base64(raw, b"\r\n")
+    assert decode_body(body, "base64") == raw
     assert all(len(line) <= 76 for line in body.split(b"\r\n"))
 
 
 @given(st.text(alphabet="a-. =ä\t\n", max_size=300))
-def test_quoted_printable_there_and_back(text: str) -> None:
-    """Any text comes back; no line is too long, none begins with two dashes, none ends in a blank."""
-    octets = text.replace("\n", "\r\n").encode()
-    body = to_quoted_printable(octets, b"\r\n")
-    assert decode_body(body, "quoted-printable") == octets
+def test_quoted_printable_round_trips_with_safe_lines(text: str) -> None:
+    raw = text.replace("\n", "\r\n").encode()
+    body = to_quoted_printable(raw, b"\r\n")
+    assert decode_body(body, "quoted-printable") == raw
     for line in body.split(b"\r\n"):
         assert len(line) <= 76
         assert not line.startswith(b"--")
@@ -31,7 +29,7 @@ def test_quoted_printable_there_and_back(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("body", "octets"),
+    ("body", "raw"),
     [
         (b"YQ==", b"a"),
         (b"YQ", b"a"),
@@ -43,13 +41,12 @@ def test_quoted_printable_there_and_back(text: str) -> None:
         (b"", b""),
     ],
 )
-def test_broken_base64(body: bytes, octets: bytes) -> None:
-    """Letters that are none are passed over, and padding ends nothing."""
-    assert decode_body(body, "base64") == octets
+def test_base64_decoder_skips_invalid_characters_and_inner_padding(body: bytes, raw: bytes) -> None:
+    assert decode_body(body, "base64") == raw
 
 
 @pytest.mark.parametrize(
-    ("octets", "eight_bit", "fits"),
+    ("raw", "eight_bit", "fits"),
     [
         (b"a\r\nb", False, True),
         (b"\xe4", False, False),
@@ -60,9 +57,8 @@ def test_broken_base64(body: bytes, octets: bytes) -> None:
         (b"a --b", True, True),
     ],
 )
-def test_what_needs_no_encoding(octets: bytes, eight_bit: bool, fits: bool) -> None:
-    """Octets stand as they are only where they are taken for nothing else."""
-    assert fits_unencoded(octets, eight_bit=eight_bit) is fits
+def test_fits_unencoded_accepts_only_safe_content(raw: bytes, eight_bit: bool, fits: bool) -> None:
+    assert fits_unencoded(raw, eight_bit=eight_bit) is fits
 
 
 @pytest.mark.parametrize(
@@ -70,14 +66,12 @@ def test_what_needs_no_encoding(octets: bytes, eight_bit: bool, fits: bool) -> N
     [("UTF-8", "utf-8"), ("latin1", "iso8859-1"), ("idna", None), ("unicode_escape", None), ("zlib", None),
      ("rot13", None), ("", None), ("a\x00b", None), ("x" * 500, None), ("undefined", None)],
 )  # fmt: skip
-def test_charsets(charset: str, codec: str | None) -> None:
-    """Names of charsets are known, names of other codecs are not."""
+def test_find_codec_accepts_only_real_charsets(charset: str, codec: str | None) -> None:
     assert find_codec(charset) == codec
 
 
 @given(
     st.binary(max_size=100), st.sampled_from([None, "utf-8", "utf-7", "utf-16", "us-ascii", "x", "iso2022_kr", "hz"])
 )
-def test_any_octets_are_text(octets: bytes, charset: str | None) -> None:
-    """Text always comes out, and never a lone surrogate."""
-    decode(octets, charset).encode("utf-8")
+def test_arbitrary_bytes_decode_to_valid_unicode(raw: bytes, charset: str | None) -> None:
+    decode(raw, charset).encode("utf-8")

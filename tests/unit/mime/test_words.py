@@ -1,4 +1,4 @@
-"""Encoded-words, both ways."""
+"""Encoding and decoding of RFC 2047 encoded-words."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from mtaq.mime.words import decode_header_bytes, decode_words, encode_words
         ("=?utf-8?Q?a?= =?utf-8?Q?b?= c =?utf-8?Q?d?=", "ab c d"),
         ("=?utf-8?B?w7w=?==?utf-8?B?w58=?=", "üß"),
         ("=?utf-8?B?w?= =?utf-8?Q?=C3?= =?utf-8?Q?=BC?=", "=?utf-8?B?w?=ü"),
-        ("=?utf-8?Q?=C3?= =?utf-8?Q?=BC?=", "ü"),  # a character cut in two
+        ("=?utf-8?Q?=C3?= =?utf-8?Q?=BC?=", "ü"),  # a character split across two words
         ("=?utf-8?Q?Grüße_=C3=A0_tous?=", "Grüße à tous"),  # raw 8-bit text
         ("=?iso-8859-1?Q?Grüße_=E0_tous?=", "Grüße à tous"),
         ("=?koi8-r?Q?да_=C4=C1?=", "да да"),
@@ -39,14 +39,12 @@ from mtaq.mime.words import decode_header_bytes, decode_words, encode_words
         ("=?utf-8?Q?unfinished", "=?utf-8?Q?unfinished"),
     ],
 )
-def test_decode(text: str, decoded: str) -> None:
-    """Encoded-words are decoded, and what is none stays."""
+def test_decodes_encoded_words_and_leaves_other_text(text: str, decoded: str) -> None:
     assert decode_words(text) == decoded
 
 
 @given(st.text())
-def test_round_trip(text: str) -> None:
-    """What is encoded is ASCII, of words of 75 characters at most, and comes back by this decoder and by Python's."""
+def test_encoded_words_round_trip(text: str) -> None:
     encoded = encode_words(text)
     assert encoded.isascii()
     assert all(len(word) <= 75 for word in encoded.split(" "))
@@ -55,24 +53,20 @@ def test_round_trip(text: str) -> None:
 
 
 @given(st.text(st.sampled_from("=?utf-8BQ_ \tAa0*\u00fc\ud800")))
-def test_anything_decodes_to_unicode(text: str) -> None:
-    """No input makes it fail."""
+def test_arbitrary_text_decodes_without_error(text: str) -> None:
     decode_words(text)
 
 
 @given(st.binary(), st.sampled_from(["utf-8", "utf-16", "utf-7", "latin-1", "gb18030", "iso-2022-jp", "cp1252"]))
-def test_decoded_text_fits_into_json(octets: bytes, charset: str) -> None:
-    """Whatever a charset makes of the octets, the text can be written as UTF-8."""
-    quoted = "".join(f"={octet:02X}" for octet in octets)
+def test_decoded_text_is_valid_unicode(raw: bytes, charset: str) -> None:
+    quoted = "".join(f"={octet:02X}" for octet in raw)
     decode_words(f"=?{charset}?Q?{quoted}?=").encode("utf-8")
 
 
-def test_raw_octets() -> None:
-    """8-bit values are UTF-8, or else Latin-1."""
+def test_raw_header_bytes_are_utf8_with_latin1_fallback() -> None:
     assert decode_header_bytes("grün".encode()) == decode_header_bytes("grün".encode("latin-1")) == "grün"
 
 
 @pytest.mark.parametrize("piece", ["=?", "=?a?q?", "=?utf-8?Q?a?= ", "?= ", "=?utf-8?B?"])
-def test_hostile_text_takes_linear_time(piece: str) -> None:
-    """A quarter of a megabyte of anything is decoded in one pass."""
+def test_pathological_text_is_decoded_in_linear_time(piece: str) -> None:
     decode_words(piece * (250_000 // len(piece)))
