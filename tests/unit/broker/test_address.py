@@ -1,4 +1,4 @@
-"""Reading rabbitmq-address."""
+"""Parsing of ``rabbitmq-address``."""
 
 from __future__ import annotations
 
@@ -21,15 +21,13 @@ def _rabbitmq(text: str) -> RabbitMQAddress:
     return address
 
 
-def test_default() -> None:
-    """The default of the setting is guest on the local host."""
+def test_parses_default_address() -> None:
     assert _rabbitmq("amqp://guest:guest@localhost/") == RabbitMQAddress(
         nodes=(("localhost", 5672),), tls=False, user="guest", password="guest", vhost="/"
     )
 
 
-def test_everything() -> None:
-    """Scheme, login, port, vhost and parameters are read, percent-decoded."""
+def test_all_url_components_are_parsed_and_percent_decoded() -> None:
     address = _rabbitmq("amqps://m%40il:p%2Fw%2C%3A%20@mq.example.test:5999/a%2Fb?cafile=/etc/ca.pem")
     assert (address.tls, address.nodes) == (True, (("mq.example.test", 5999),))
     assert (address.user, address.password, address.vhost) == ("m@il", "p/w,: ", "a/b")
@@ -47,20 +45,17 @@ def test_everything() -> None:
         ("AMQP://HOST/Mail", ("host", 5672), "Mail"),
     ],
 )
-def test_forms(text: str, node: tuple[str, int], vhost: str) -> None:
-    """Port and vhost have defaults; addresses stand in brackets."""
+def test_port_and_vhost_have_defaults(text: str, node: tuple[str, int], vhost: str) -> None:
     address = _rabbitmq(text)
     assert (address.nodes, address.vhost) == ((node,), vhost)
 
 
-def test_several_nodes() -> None:
-    """Commas separate the nodes of one cluster."""
+def test_comma_separates_cluster_nodes() -> None:
     address = _rabbitmq("amqp://u:p@a/v, amqp://u:p@b:2/v,amqp://u:p@c/v")
     assert address.nodes == (("a", 5672), ("b", 2), ("c", 5672))
 
 
-def test_embedded() -> None:
-    """embedded:// names a folder."""
+def test_embedded_url_names_a_directory() -> None:
     assert parse_addresses("embedded:///var/lib/m%20q") == EmbeddedAddress(Path("/var/lib/m q"))
 
 
@@ -88,31 +83,27 @@ def test_embedded() -> None:
         "embedded:///a,amqp://u:s3cret@h/",
     ],
 )
-def test_mistakes(text: str) -> None:
-    """Anything else is a ConfigError that names the key and tells no password."""
+def test_invalid_address_is_a_config_error_without_password(text: str) -> None:
     with pytest.raises(ConfigError) as refused:
         parse_addresses(text)
     assert refused.value.key == "rabbitmq-address"
     assert "s3" not in str(refused.value)
 
 
-def test_password_is_not_shown() -> None:
-    """Neither str nor repr of an address contains its password."""
+def test_str_and_repr_do_not_contain_password() -> None:
     address = _rabbitmq("amqp://user:s3cret@h/v")
     assert "s3cret" not in repr(address) + str(address)
     assert str(address) == "amqp://h:5672/v"
 
 
 @given(st.text(max_size=60))
-def test_any_text(text: str) -> None:
-    """Any text is an address or a ConfigError."""
+def test_arbitrary_text_parses_or_raises_config_error(text: str) -> None:
     with contextlib.suppress(ConfigError):
         parse_addresses(text)
 
 
 @pytest.mark.parametrize("odd", ["pässword", "a b%/:@?#[]&=+,", "%2F", "/", "x"])
-def test_connection_url(odd: str) -> None:
-    """User, password and vhost reach the client library as they are meant, whatever characters they have."""
+def test_connection_url_escapes_credentials_and_vhost(odd: str) -> None:
     address = RabbitMQAddress(
         nodes=(("::1", 5672),), tls=True, user=odd, password=odd, vhost=f"v{odd.replace('%', '')}"
     )

@@ -1,4 +1,4 @@
-"""Ids, headers and gzip of what is published."""
+"""Message IDs, headers and compression of published messages."""
 
 from __future__ import annotations
 
@@ -11,15 +11,13 @@ import pytest
 from mtaq.broker.rabbitmq.content import application_headers, deflate, generate_message_ids, inflate
 
 
-def test_fresh_ids() -> None:
-    """Ids are UUIDs, and no two are alike, from one source or from two."""
+def test_message_ids_are_unique_uuids() -> None:
     ids = [*itertools.islice(generate_message_ids(), 1000), *itertools.islice(generate_message_ids(), 1000)]
     assert len(set(ids)) == 2000
     assert {uuid.UUID(each).version for each in ids} == {4}
 
 
-def test_headers_of() -> None:
-    """Only the publisher's own headers of the plain types come back."""
+def test_application_headers_exclude_broker_headers() -> None:
     table = {
         "traceparent": "t",
         "attempt": 3,
@@ -38,8 +36,7 @@ def test_headers_of() -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"{}", b"\xff" * 100_000])
-def test_gzip(body: bytes) -> None:
-    """What was deflated inflates to the same; the same body always deflates to the same."""
+def test_compression_round_trips_and_is_deterministic(body: bytes) -> None:
     assert inflate(deflate(body), limit_bytes=len(body)) == body
     assert deflate(body) == deflate(body)
 
@@ -49,6 +46,5 @@ def test_gzip(body: bytes) -> None:
     [b"", b"{}", gzip.compress(b"abc")[:-1], gzip.compress(b"a" * 1001), b"\x1f\x8b" + b"\0" * 30],
     ids=["empty", "plain", "cut", "beyond the limit", "broken"],
 )
-def test_not_to_be_inflated(body: bytes) -> None:
-    """What is no gzip, not whole, or larger than allowed stays as it is."""
+def test_invalid_or_oversized_gzip_is_returned_unchanged(body: bytes) -> None:
     assert inflate(body, limit_bytes=1000) == body

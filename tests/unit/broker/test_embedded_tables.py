@@ -1,4 +1,4 @@
-"""The embedded queue's file gives its space back."""
+"""The SQLite tables of the embedded queue."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ from mtaq.localdb.sqlite_file import SqliteFile
 from mtaq.model.queue_message import QueueSpec
 
 
-def test_a_file_that_was_emptied_shrinks(tmp_path: Path) -> None:
-    """30 MB of mail come and go; less than 9 MB stay."""
+def test_vacuum_shrinks_emptied_database(tmp_path: Path) -> None:
     file = SqliteFile(tmp_path / "q.db", RangeLocks(tmp_path / "l"), schema=tables.SCHEMA, format_version=1)
     file.open()
     body = os.urandom(30_000)
@@ -32,8 +31,7 @@ def test_a_file_that_was_emptied_shrinks(tmp_path: Path) -> None:
     assert (tmp_path / "q.db").stat().st_size < 9 << 20
 
 
-def test_only_its_owner_settles_a_message(tmp_path: Path) -> None:
-    """Forgetting or giving back what another process has changes nothing."""
+def test_only_owner_can_ack_or_requeue_a_message(tmp_path: Path) -> None:
     file = SqliteFile(tmp_path / "q.db", RangeLocks(tmp_path / "l"), schema=tables.SCHEMA, format_version=1)
     file.open()
     with file.transaction() as connection:

@@ -1,4 +1,4 @@
-"""Properties and headers of other programs: what is kept of them, octet for octet."""
+"""Preserving the AMQP properties and headers that other programs set."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from mtaq.broker.rabbitmq.frames import content_header, read_properties
 from mtaq.model.queue_message import QueueMessage
 
 
-def long(octets: bytes) -> bytes:
-    return struct.pack(">I", len(octets)) + octets
+def long(raw: bytes) -> bytes:
+    return struct.pack(">I", len(raw)) + raw
 
 
 #: A value of each type that RabbitMQ knows, with the letter of the type.
@@ -34,7 +34,7 @@ def table(values: dict[bytes, bytes]) -> bytes:
 
 
 def foreign(values: dict[bytes, bytes]) -> bytes:
-    """The content header of a message of another program: all fourteen properties, but the encoding gzip."""
+    """Return another program's content header, with all fourteen properties and an encoding other than gzip."""
     texts = [bytes((len(text),)) + text for text in (b"text/x", b"utf-8", b"corr", b"answers", b"60000", b"id")]
     content_type, encoding, correlation_id, reply_to, expiration, message_id = texts
     parts = (
@@ -44,52 +44,51 @@ def foreign(values: dict[bytes, bytes]) -> bytes:
     return struct.pack(">HHQH", 60, 0, 3, 0xFFFC) + b"".join(parts)
 
 
-def written(others: bytes, *, delayed: bool = False, **changes: object) -> bytes:
-    """What mtaq publishes of that message after reading it."""
+def republished(others: bytes, *, delayed: bool = False, **changes: object) -> bytes:
+    """Return the content header that mtaq publishes after reading that message."""
     headers = {**application_headers(read_properties(foreign(VALUES)).headers), **changes}
-    parcel = QueueMessage(body=b"abc", type="order", correlation_id="corr", priority=7, headers=headers)  # type: ignore[arg-type]  # plain values
-    header = content_header(parcel, 3, message_id="id", timestamp=1, persistent=True, encoding=None)
+    queue_message = QueueMessage(body=b"abc", type="order", correlation_id="corr", priority=7, headers=headers)  # type: ignore[arg-type]  # plain values
+    header = content_header(queue_message, 3, message_id="id", timestamp=1, persistent=True, encoding=None)
     return merge_extra_properties(header, others, delayed=delayed)
 
 
-def test_everything_is_kept() -> None:
-    """Only the name of the user is not, which RabbitMQ does not take from others."""
+def test_all_properties_except_user_id_are_preserved() -> None:
+    """RabbitMQ rejects a user ID that is not the publisher's."""
     came = foreign(VALUES)
-    again = written(extract_extra_properties(read_properties(came)))
+    again = republished(extract_extra_properties(read_properties(came)))
     assert again == struct.pack(">HHQH", 60, 0, 3, 0xFFFC - 16) + came[14:].replace(b"\x05guest", b"")
 
 
-def test_what_has_changed_since() -> None:
-    """A header that was set anew stands, and the times of a delayed message begin anew."""
+def test_new_headers_override_and_delay_resets_timestamp_and_expiration() -> None:
     others = extract_extra_properties(read_properties(foreign(VALUES)))
-    assert read_properties(written(others, int64=6)).headers["int64"] == 6
-    delayed = written(others, delayed=True)
+    assert read_properties(republished(others, int64=6)).headers["int64"] == 6
+    delayed = republished(others, delayed=True)
     assert read_properties(delayed).timestamp == 1
     assert b"60000" not in delayed
 
 
-def test_nothing_is_kept_of_our_own() -> None:
-    """What mtaq would write itself, and what a broker added, costs nothing."""
-    parcel = QueueMessage(body=b"", type="t", priority=9, headers={"a": "b", "n": 5, "x-delivery-count": 1})
-    header = content_header(parcel, 0, message_id="i", timestamp=1, persistent=True, encoding="gzip", amqp_priority=0)
+def test_own_and_broker_properties_are_not_stored_as_extras() -> None:
+    queue_message = QueueMessage(body=b"", type="t", priority=9, headers={"a": "b", "n": 5, "x-delivery-count": 1})
+    header = content_header(
+        queue_message, 0, message_id="i", timestamp=1, persistent=True, encoding="gzip", amqp_priority=0
+    )
     assert extract_extra_properties(read_properties(header)) == b""
 
 
-@given(octets=st.binary(max_size=60), at=st.integers(14, 200), cut=st.integers(14, 250))
-def test_what_is_no_header(octets: bytes, at: int, cut: int) -> None:
-    """Reading never fails, and writing says what is wrong."""
+@given(raw=st.binary(max_size=60), at=st.integers(14, 200), cut=st.integers(14, 250))
+def test_corrupt_header_raises_only_value_error_on_write(raw: bytes, at: int, cut: int) -> None:
     came = foreign(VALUES)
-    broken = (came[:at] + octets + came[at + len(octets) :])[:cut]
+    broken = (came[:at] + raw + came[at + len(raw) :])[:cut]
     extract_extra_properties(read_properties(came)._replace(payload=broken))
-    for each in (broken, octets):
+    for each in (broken, raw):
         try:
-            written(each)
+            republished(each)
         except ValueError:
             continue
 
 
 @pytest.mark.parametrize("others", [b"x", foreign({})[:-1], foreign({}) + b"x", foreign({b"a": b"?"})])
-def test_what_is_refused(others: bytes) -> None:
-    """A header that RabbitMQ would close the connection for."""
+def test_malformed_header_is_rejected_before_publishing(others: bytes) -> None:
+    """RabbitMQ would close the connection."""
     with pytest.raises(ValueError, match=r"AMQP|not"):
-        written(others)
+        republished(others)

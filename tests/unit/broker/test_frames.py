@@ -1,4 +1,4 @@
-"""The bytes of publishes, deliveries and what settles them are those that pamqp writes and reads."""
+"""The AMQP frame codec, compared with pamqp."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ TIME_S = 1_777_777_777
 CHANNEL = 7
 SHORT = st.text(st.characters(codec="utf-8"), max_size=60)
 TAGS = st.integers(0, 2**63 - 1)
-NAMES = st.text(st.characters(codec="utf-8"), max_size=30)  # of a table: pamqp cuts those off that have over 128 bytes
+NAMES = st.text(st.characters(codec="utf-8"), max_size=30)  # table keys: pamqp truncates those over 128 bytes
 TABLES = st.dictionaries(NAMES, SHORT | st.booleans() | st.integers(-(2**31), 2**31 - 1), max_size=3)
-PARCELS = st.builds(
+QUEUE_MESSAGES = st.builds(
     QueueMessage,
     body=st.binary(max_size=40),
     type=SHORT.filter(bool),
@@ -46,7 +46,7 @@ PARCELS = st.builds(
 
 
 def payload(marshalled: Any) -> bytes:
-    """Return what is between the head of a frame and its end."""
+    """Return a frame's payload."""
     return frame.marshal(marshalled, CHANNEL)[7:-1]
 
 
@@ -54,19 +54,20 @@ def marshal(*frames: Any) -> bytes:
     return b"".join(frame.marshal(each, CHANNEL) for each in frames)
 
 
-def by_pamqp(parcel: QueueMessage, method: Basic.Publish, message_id: str, *, persistent: bool, encoding: str | None,
+def by_pamqp(queue_message: QueueMessage, method: Basic.Publish, message_id: str, *, persistent: bool,
+             encoding: str | None,
              piece_bytes: int) -> bytes:  # fmt: skip
-    body = parcel.body
+    body = queue_message.body
     properties = Basic.Properties(
         content_type="application/json",
         content_encoding=encoding,
-        headers=dict(parcel.headers) or None,
+        headers=dict(queue_message.headers) or None,
         delivery_mode=2 if persistent else 1,
-        priority=parcel.priority or None,
-        correlation_id=parcel.correlation_id or None,
+        priority=queue_message.priority or None,
+        correlation_id=queue_message.correlation_id or None,
         message_id=message_id,
         timestamp=datetime.fromtimestamp(TIME_S, UTC),
-        message_type=parcel.type,
+        message_type=queue_message.type,
         app_id="mtaq",
     )
     pieces = (body[start : start + piece_bytes] for start in range(0, len(body), piece_bytes))
@@ -74,7 +75,7 @@ def by_pamqp(parcel: QueueMessage, method: Basic.Publish, message_id: str, *, pe
 
 
 @given(
-    parcel=PARCELS,
+    queue_message=QUEUE_MESSAGES,
     exchange=st.text("abc.-", max_size=10),
     key=st.text("abcé.", max_size=10),
     message_id=SHORT.filter(bool),
@@ -82,8 +83,8 @@ def by_pamqp(parcel: QueueMessage, method: Basic.Publish, message_id: str, *, pe
     encoding=st.none() | st.just("gzip"),
     piece_bytes=st.integers(1, 50),
 )
-def test_publish(
-    parcel: QueueMessage,
+def test_publish_frames_match_pamqp(
+    queue_message: QueueMessage,
     exchange: str,
     key: str,
     message_id: str,
@@ -91,23 +92,28 @@ def test_publish(
     encoding: str | None,
     piece_bytes: int,
 ) -> None:
-    """Whatever is published, wherever to and however it is cut."""
     header = content_header(
-        parcel, len(parcel.body), message_id=message_id, timestamp=TIME_S, persistent=persistent, encoding=encoding
+        queue_message,
+        len(queue_message.body),
+        message_id=message_id,
+        timestamp=TIME_S,
+        persistent=persistent,
+        encoding=encoding,
     )
-    made = publish_frames(CHANNEL, publish_method(exchange, key), header, parcel.body, chunk_bytes=piece_bytes)
+    encoded = publish_frames(
+        CHANNEL, publish_method(exchange, key), header, queue_message.body, chunk_bytes=piece_bytes
+    )
     method = Basic.Publish(exchange=exchange, routing_key=key, mandatory=True)
-    assert b"".join(made) == by_pamqp(
-        parcel, method, message_id, persistent=persistent, encoding=encoding, piece_bytes=piece_bytes
+    assert b"".join(encoded) == by_pamqp(
+        queue_message, method, message_id, persistent=persistent, encoding=encoding, piece_bytes=piece_bytes
     )
 
 
 @pytest.mark.parametrize("amqp_priority", [0, 4])
-def test_priority_aside(amqp_priority: int) -> None:
-    """What the broker shall not order by its priority keeps it all the same, and nobody sees where."""
-    parcel = QueueMessage(body=b"", type=INBOX_TYPE, priority=9, headers={"a": "b"})
+def test_message_priority_is_preserved_when_amqp_priority_differs(amqp_priority: int) -> None:
+    queue_message = QueueMessage(body=b"", type=INBOX_TYPE, priority=9, headers={"a": "b"})
     header = content_header(
-        parcel, 0, message_id="m", timestamp=TIME_S, persistent=True, encoding=None, amqp_priority=amqp_priority
+        queue_message, 0, message_id="m", timestamp=TIME_S, persistent=True, encoding=None, amqp_priority=amqp_priority
     )
     found = read_properties(header)
     assert (found.amqp_priority, found.priority, application_headers(found.headers)) == (amqp_priority, 9, {"a": "b"})
@@ -116,16 +122,14 @@ def test_priority_aside(amqp_priority: int) -> None:
 @pytest.mark.parametrize(
     "changes", [{"correlation_id": "é" * 128}, {"type": "t" * 256}, {"priority": 256}, {"headers": {"n" * 256: "v"}}]
 )
-def test_what_amqp_cannot_say(changes: dict[str, Any]) -> None:
-    """Short strings end at 255 bytes, priorities at 255."""
-    parcel = QueueMessage(**{"body": b"", "type": INBOX_TYPE, "correlation_id": "c", **changes})
+def test_values_beyond_amqp_limits_raise(changes: dict[str, Any]) -> None:
+    queue_message = QueueMessage(**{"body": b"", "type": INBOX_TYPE, "correlation_id": "c", **changes})
     with pytest.raises(ValueError, match="256"):
-        content_header(parcel, 0, message_id="m", timestamp=TIME_S, persistent=True, encoding=None)
+        content_header(queue_message, 0, message_id="m", timestamp=TIME_S, persistent=True, encoding=None)
 
 
 @given(tag=TAGS, multiple=st.booleans())
-def test_settlements(tag: int, multiple: bool) -> None:
-    """Acks and returns to the queue; and confirms, which are the same frames the other way."""
+def test_ack_nack_and_confirm_frames_match_pamqp(tag: int, multiple: bool) -> None:
     ack = Basic.Ack(delivery_tag=tag, multiple=multiple)
     assert ack_frame(CHANNEL, tag, multiple=multiple) == frame.marshal(ack, CHANNEL)
     assert requeue_frame(CHANNEL, tag) == frame.marshal(Basic.Nack(delivery_tag=tag, requeue=True), CHANNEL)
@@ -134,8 +138,7 @@ def test_settlements(tag: int, multiple: bool) -> None:
 
 
 @given(consumer_tag=SHORT, tag=TAGS, redelivered=st.booleans())
-def test_deliver(consumer_tag: str, tag: int, redelivered: bool) -> None:
-    """Delivery tag and ``redelivered``, whatever the consumer is called."""
+def test_reads_delivery_tag_and_redelivered_flag(consumer_tag: str, tag: int, redelivered: bool) -> None:
     method = Basic.Deliver(
         consumer_tag=consumer_tag, delivery_tag=tag, redelivered=redelivered, exchange="e", routing_key="k"
     )
@@ -168,8 +171,7 @@ def test_deliver(consumer_tag: str, tag: int, redelivered: bool) -> None:
         },
     ),
 )
-def test_properties(size_bytes: int, known: dict[str, Any], others: dict[str, Any]) -> None:
-    """Whatever the publisher set, and whatever not."""
+def test_reads_any_combination_of_properties(size_bytes: int, known: dict[str, Any], others: dict[str, Any]) -> None:
     header = ContentHeader(body_size=size_bytes, properties=Basic.Properties(**known, **others))
     found = read_properties(payload(header))
     assert found.headers == known.pop("headers", {})
@@ -183,14 +185,12 @@ def test_properties(size_bytes: int, known: dict[str, Any], others: dict[str, An
 
 
 @given(consumer=SHORT, exchange=st.sampled_from(["", "outbox.delay.3"]), key=SHORT, tag=TAGS)
-def test_routing_keys(consumer: str, exchange: str, key: str, tag: int) -> None:
-    """The routing key stands behind whatever else a delivery says."""
+def test_reads_routing_key_of_delivery(consumer: str, exchange: str, key: str, tag: int) -> None:
     deliver = Basic.Deliver(consumer_tag=consumer, delivery_tag=tag, exchange=exchange, routing_key=key)
     assert read_routing_key(payload(deliver)) == key
 
 
-def test_booleans_stay_booleans() -> None:
-    """``True == 1``, so only their types tell them apart."""
+def test_boolean_headers_are_not_converted_to_integers() -> None:
     found = application_headers(
         ContentProperties(0, table=encode_headers({"no": False, "one": 1, "yes": True})).headers
     )

@@ -1,4 +1,4 @@
-"""The delay ladder: every delay is a trip over the right rungs."""
+"""The delay ladder: a chain of queues (rungs) whose TTLs are powers of two."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def _matches(binding_key: str, routing_key: str) -> bool:
 
 
 def _travel(exchange: str, key: str) -> tuple[int, list[str]]:
-    """Follow a message as RabbitMQ would: total wait in ms and the rungs on which it waited."""
+    """Route a message as RabbitMQ would, and return the total delay in ms and the rungs visited."""
     ladder: dict[str, Rung] = {rung.name: rung for rung in build_rungs("outbox")}
     waited_ms, visited = 0, []
     at: str | None = exchange
@@ -40,16 +40,14 @@ def _travel(exchange: str, key: str) -> tuple[int, list[str]]:
 
 
 @given(st.integers(min_value=1, max_value=MAX_DELAY_UNITS))
-def test_trip_takes_its_time(delay_s: int) -> None:
-    """The rungs of a trip add up to the delay, and none is visited twice."""
+def test_queue_ttls_along_route_add_up_to_delay(delay_s: int) -> None:
     waited_ms, visited = _travel(*delay_route("outbox", delay_s))
     assert waited_ms == delay_s * 1000
     assert len(visited) == len(set(visited))
 
 
 @given(st.integers(min_value=1, max_value=MAX_DELAY_UNITS))
-def test_urgent_trip(delay_s: int) -> None:
-    """It takes a second more at most, and leaves by the exchange of rung 0 for a queue of its own."""
+def test_urgent_route_adds_at_most_one_second(delay_s: int) -> None:
     exchange, key = delay_route("outbox", delay_s, urgent=True)
     ladder = {rung.name: rung for rung in build_rungs("outbox")}
     waited_s, at = 0, exchange
@@ -66,32 +64,27 @@ def test_urgent_trip(delay_s: int) -> None:
 
 
 @given(st.floats(min_value=0, max_value=1e9, exclude_min=True))
-def test_never_early(delay_s: float) -> None:
-    """Fractions are rounded up to whole seconds; what is longer than the ladder comes out at its end."""
+def test_delay_is_rounded_up_and_capped_at_maximum(delay_s: float) -> None:
     waited_ms, _ = _travel(*delay_route("outbox", delay_s))
     assert waited_ms >= min(delay_s, MAX_DELAY_UNITS) * 1000
     assert waited_ms <= (delay_s + 1) * 1000
 
 
-def test_enters_at_its_highest_bit() -> None:
-    """A short delay does not pass through the long rungs."""
+def test_short_delay_skips_longer_delay_queues() -> None:
     assert delay_route("outbox", 5) == ("outbox.delay.2", ".".join("0" * (RUNGS - 3) + "101"))
 
 
-def test_longest_rung_fits() -> None:
-    """RabbitMQ refuses an x-message-ttl of 2^32 ms or more."""
+def test_longest_ttl_is_within_rabbitmq_limit() -> None:
     assert max(rung.ttl_ms for rung in build_rungs("q")) < 2**32
     assert MAX_DELAY_UNITS > 90 * 86400
 
 
-def test_lengths() -> None:
-    """Routing keys stay within AMQP's 255 bytes."""
+def test_routing_keys_fit_in_255_bytes() -> None:
     assert all(len(key) <= 255 for rung in build_rungs("q") for key in (rung.wait_key, rung.skip_key))
 
 
 @pytest.mark.parametrize("unit_s", [0.01, 2.0**-23])
-def test_other_units(unit_s: float) -> None:
-    """The smallest step may be shorter; a rung lives a millisecond at least."""
+def test_delay_unit_can_be_less_than_a_second(unit_s: float) -> None:
     lowest, *_, highest = build_rungs("q", unit_s)
     assert lowest.ttl_ms >= 1
     assert highest.ttl_ms == round(2 ** (RUNGS - 1) * unit_s * 1000)
@@ -99,14 +92,12 @@ def test_other_units(unit_s: float) -> None:
 
 
 @given(delay_s=st.integers(1, MAX_DELAY_UNITS), rung=st.integers(0, RUNGS - 1))
-def test_when_it_leaves_a_rung(delay_s: int, rung: int) -> None:
-    """On its way down a message has spent the higher bits of its delay when it leaves a rung, and then all of it."""
+def test_schedule_is_derived_from_routing_key(delay_s: int, rung: int) -> None:
     _, key = delay_route("outbox", delay_s)
     leaves = delay_schedule(rung, key, 1000.0)
     assert leaves == (1000.0 + delay_s // 2**rung * 2**rung, 1000.0 + delay_s)
 
 
 @pytest.mark.parametrize("key", ["", "outbox", "1.0", ".".join("2" * RUNGS), "1" * (RUNGS + 1)])
-def test_keys_of_others(key: str) -> None:
-    """A key that is none of ours says nothing."""
+def test_unrecognized_routing_key_has_no_schedule(key: str) -> None:
     assert delay_schedule(3, key, 0.0) is None

@@ -1,4 +1,4 @@
-"""Settling in batches: the broker must end up knowing exactly what the consumer decided."""
+"""Batching of acknowledgements and requeues."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from mtaq.broker.rabbitmq.ledger import AckLedger, Settlement
 
 
 class _Channel:
-    """What RabbitMQ makes of the frames: open deliveries, acknowledged, returned; refuses unknown tags."""
+    """A model of a RabbitMQ channel that tracks open, acknowledged and requeued deliveries."""
 
     def __init__(self, handed_out: int) -> None:
         self.open = set(range(1, handed_out + 1))
@@ -24,8 +24,7 @@ class _Channel:
 
 
 @given(st.data(), st.integers(min_value=1, max_value=30))
-def test_broker_learns_the_truth(data: st.DataObject, count: int) -> None:
-    """In whatever order, with whatever pauses: acked is acked, requeued is returned, open stays open."""
+def test_broker_state_matches_acks_and_requeues_in_any_order(data: st.DataObject, count: int) -> None:
     order = data.draw(st.permutations(range(1, count + 1)))
     settled = order[: data.draw(st.integers(min_value=0, max_value=count))]
     ledger, channel = AckLedger(), _Channel(count)
@@ -42,8 +41,7 @@ def test_broker_learns_the_truth(data: st.DataObject, count: int) -> None:
     assert (channel.acked, channel.returned) == (expected[False], expected[True])
 
 
-def test_one_frame_for_many() -> None:
-    """Acks without a gap go out as one."""
+def test_consecutive_acks_are_sent_as_one_frame() -> None:
     ledger = AckLedger()
     for tag in range(1, 101):
         ledger.settle(tag, requeue=False)
@@ -51,16 +49,14 @@ def test_one_frame_for_many() -> None:
     assert ledger.drain() == []
 
 
-def test_not_over_an_open_one() -> None:
-    """Acks above a delivery that is still open go out one by one."""
+def test_acks_after_an_open_delivery_are_sent_individually() -> None:
     ledger = AckLedger()
     for tag in (1, 2, 4, 5):
         ledger.settle(tag, requeue=False)
     assert ledger.drain() == [Settlement(2, multiple=True), Settlement(4), Settlement(5)]
 
 
-def test_returned_before_acked() -> None:
-    """A return goes out before an ack for many that would swallow it."""
+def test_requeue_is_sent_before_multiple_ack_that_covers_it() -> None:
     ledger = AckLedger()
     ledger.settle(1, requeue=False)
     ledger.settle(2, requeue=True)
@@ -68,8 +64,7 @@ def test_returned_before_acked() -> None:
     assert ledger.drain() == [Settlement(2, requeue=True), Settlement(3, multiple=True)]
 
 
-def test_twice() -> None:
-    """Settling twice is noticed and changes nothing, sent already or not."""
+def test_settling_a_delivery_twice_is_ignored() -> None:
     ledger = AckLedger()
     assert ledger.settle(1, requeue=False)
     assert not ledger.settle(1, requeue=True)

@@ -1,4 +1,4 @@
-"""What an outage of the broker leaves in the log."""
+"""Filtering of the AMQP libraries' log messages during a broker outage."""
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ def clock() -> Clock:
 
 
 @pytest.fixture
-def said(clock: Clock) -> list[str]:
-    """What comes through."""
+def logged(clock: Clock) -> list[str]:
+    """The messages that pass the filter."""
     return []
 
 
 @pytest.fixture
-def logger(clock: Clock, said: list[str]) -> logging.Logger:
+def logger(clock: Clock, logged: list[str]) -> logging.Logger:
     class Keep(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
-            said.append(record.getMessage() + (" with traceback" if record.exc_info else ""))
+            logged.append(record.getMessage() + (" with traceback" if record.exc_info else ""))
 
     logger = logging.Logger("library")
     logger.addFilter(OutageFilter(clock))
@@ -41,58 +41,58 @@ def logger(clock: Clock, said: list[str]) -> logging.Logger:
     return logger
 
 
-def attempt(logger: logging.Logger, why: str = "refused") -> None:
-    """Say what the libraries say at every attempt."""
-    logger.error("error when creating transport: %r", ConnectionRefusedError(why))
-    logger.warning('Connection attempt to "%s" failed: %s. Reconnecting after %r seconds.', "amqp://b", why, 1)
+def attempt(logger: logging.Logger, reason: str = "refused") -> None:
+    """Log what the libraries log on every connection attempt."""
+    logger.error("error when creating transport: %r", ConnectionRefusedError(reason))
+    logger.warning('Connection attempt to "%s" failed: %s. Reconnecting after %r seconds.', "amqp://b", reason, 1)
 
 
-def test_an_outage_is_one_line(logger: logging.Logger, said: list[str], clock: Clock) -> None:
-    """However long it takes; a reason that changes is a line of its own, and it is said again after a while."""
+def test_repeated_connection_errors_are_logged_once_per_interval(
+    logger: logging.Logger, logged: list[str], clock: Clock
+) -> None:
     for _ in range(60):
         attempt(logger)
         clock.now += 1
-    assert said == ['Connection attempt to "amqp://b" failed: refused. Reconnecting after 1 seconds.']
+    assert logged == ['Connection attempt to "amqp://b" failed: refused. Reconnecting after 1 seconds.']
     attempt(logger, "login refused")
-    assert len(said) == 2
+    assert len(logged) == 2
     clock.now += SUPPRESS_REPEATS_S
     attempt(logger)
-    assert len(said) == 3
+    assert len(logged) == 3
 
 
-def test_a_lost_connection_is_one_line_without_traceback(logger: logging.Logger, said: list[str]) -> None:
-    """Its cause is kept."""
+def test_lost_connection_is_logged_once_without_traceback(logger: logging.Logger, logged: list[str]) -> None:
     for _ in range(2):
         try:
             raise AMQPConnectionError("Server connection reset")
         except AMQPConnectionError:
             logger.warning("Cancelling cause reader exited abnormally", exc_info=sys.exc_info())
-    assert said == ["connection lost: Server connection reset"]
+    assert logged == ["connection lost: Server connection reset"]
 
 
-def test_what_the_broker_said_is_told_once(logger: logging.Logger, said: list[str]) -> None:
-    """Not a second time as an exception."""
+def test_close_by_broker_is_logged_once(logger: logging.Logger, logged: list[str]) -> None:
     logger.error('Unexpected connection close from remote "%s", %s', "amqp://b", "CONNECTION_FORCED")
     logger.warning(
         "Cancelling cause reader exited abnormally", exc_info=(ConnectionClosed, ConnectionClosed(320, "x"), None)
     )
-    assert said == ['Unexpected connection close from remote "amqp://b", CONNECTION_FORCED']
+    assert logged == ['Unexpected connection close from remote "amqp://b", CONNECTION_FORCED']
 
 
-def test_an_operator_understands_it(logger: logging.Logger, said: list[str], clock: Clock) -> None:
-    """No objects by their address in memory, no logins, no lines; what others say better is left out."""
+def test_library_messages_are_rewritten_without_reprs_or_credentials(
+    logger: logging.Logger, logged: list[str], clock: Clock
+) -> None:
     connection = "amqp://guest:******@rabbit2:5672/%2F?heartbeat=30"
     logger.error(
         'Unexpected connection close from remote "%s", Connection.Close(reply_code=%r, reply_text=%r)',
         connection, 541, "INTERNAL_ERROR - a\nb",
     )  # fmt: skip
-    for _ in range(2):  # each connection of the process
+    for _ in range(2):  # once for each connection of the process
         logger.warning("Connection %r was blocked by: %r", connection, "low on memory")
     logger.warning("Connection %r was unblocked", connection)
     logger.warning("Server connection %r was stuck. No frames were received in %d seconds.", connection, 90)
     logger.warning("Closing channel %r because RPC call %s cancelled", "1", "Queue.Declare")
     logger.warning("Consumer %r cancelled by the broker on %r", "c", "1")
-    assert said == [
+    assert logged == [
         "connection lost: amqp://rabbit2:5672 closed it: INTERNAL_ERROR - a b",
         "amqp://rabbit2:5672 is blocking publishers: low on memory",
         "amqp://rabbit2:5672 is accepting messages again",
@@ -100,23 +100,21 @@ def test_an_operator_understands_it(logger: logging.Logger, said: list[str], clo
     ]
     clock.now += 60
     logger.warning("Connection %r was blocked by: %r", connection, "low on memory")
-    assert len(said) == 5
+    assert len(logged) == 5
 
 
-def test_surprises_pass(logger: logging.Logger, said: list[str]) -> None:
-    """Each time, with their tracebacks."""
+def test_unexpected_errors_are_always_logged_with_traceback(logger: logging.Logger, logged: list[str]) -> None:
     for _ in range(2):
         logger.error("Unexpected frame %r", "x")
         try:
             raise KeyError("x")
         except KeyError:
             logger.exception("Unhandled return callback exception")
-    assert said == ["Unexpected frame 'x'", "Unhandled return callback exception with traceback"] * 2
+    assert logged == ["Unexpected frame 'x'", "Unhandled return callback exception with traceback"] * 2
 
 
-def test_the_memory_is_bounded(logger: logging.Logger, said: list[str]) -> None:
-    """A thousand different reasons are a thousand lines, and forgotten."""
+def test_deduplication_cache_is_bounded(logger: logging.Logger, logged: list[str]) -> None:
     for number in range(1000):
         attempt(logger, str(number))
-    assert len(said) == 1000
+    assert len(logged) == 1000
     assert len(logger.filters[0]._logged_at) <= 100  # type: ignore[union-attr]  # it is our filter

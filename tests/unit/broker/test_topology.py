@@ -1,4 +1,4 @@
-"""What must exist at the broker, and how a difference is explained."""
+"""The planned RabbitMQ topology, and error messages about mismatches."""
 
 from __future__ import annotations
 
@@ -18,8 +18,7 @@ def _plan(**options: object) -> TopologyPlan:
     return plan_topology(_SPECS, BrokerOptions(addresses=_ADDRESS, **options))  # type: ignore[arg-type]  # passed on
 
 
-def test_quorum_queues() -> None:
-    """Quorum queues are durable, practically without a delivery limit, and dead-letter without loss."""
+def test_quorum_queues_are_durable_with_at_least_once_dead_lettering() -> None:
     outbox, dead = _plan(durable=False).queues[:2]
     assert (outbox.name, outbox.durable, dict(outbox.arguments)) == (
         "outbox",
@@ -36,8 +35,7 @@ def test_quorum_queues() -> None:
     assert (dead.name, dict(dead.arguments)) == ("dead", {"x-queue-type": "quorum", "x-delivery-limit": 1_000_000})
 
 
-def test_classic_queues() -> None:
-    """Classic queues take durability and priorities; the ladder stays quorum."""
+def test_classic_queue_options_do_not_affect_delay_queues() -> None:
     outbox, dead, _, *rest = _plan(type="classic", durable=False, max_priority=9).queues
     assert dict(outbox.arguments) == {
         "x-queue-type": "classic",
@@ -50,26 +48,26 @@ def test_classic_queues() -> None:
     assert all(rung.durable for rung in rest)
 
 
-def test_priorities_of_quorum_queues() -> None:
-    """No version of RabbitMQ takes x-max-priority for a quorum queue."""
+def test_quorum_queues_have_no_max_priority_argument() -> None:
     assert not [queue for queue in _plan(max_priority=9).queues if "x-max-priority" in queue.arguments]
 
 
 @pytest.mark.parametrize("kind", ["quorum", "classic"])
-def test_urgent_queue(kind: str) -> None:
-    """The outbox has a queue for urgent messages, like itself; nobody has to have it."""
-    made = _plan(type=kind, max_priority=9, exchange="mail")
-    outbox, urgent = (queue for queue in made.queues if queue.name in ("outbox", "outbox.urgent"))
+def test_outbox_has_optional_urgent_queue_with_same_arguments(kind: str) -> None:
+    topology = _plan(type=kind, max_priority=9, exchange="mail")
+    outbox, urgent = (queue for queue in topology.queues if queue.name in ("outbox", "outbox.urgent"))
     assert (urgent.arguments, urgent.durable, urgent.optional) == (outbox.arguments, outbox.durable, True)
-    assert {one.exchange for one in made.bindings if one.destination == "outbox.urgent"} == {"mail", "outbox.delay.0"}
+    assert {one.exchange for one in topology.bindings if one.destination == "outbox.urgent"} == {
+        "mail",
+        "outbox.delay.0",
+    }
 
 
-def test_ladder() -> None:
-    """Each rung dead-letters to the exchange below, the lowest to the queue itself."""
-    made = _plan()
-    by_name = {queue.name: queue.arguments for queue in made.queues}
-    assert len(made.queues) == 3 + RUNGS
-    assert len(made.exchanges) == RUNGS
+def test_each_delay_queue_dead_letters_to_the_next_shorter_one() -> None:
+    topology = _plan()
+    by_name = {queue.name: queue.arguments for queue in topology.queues}
+    assert len(topology.queues) == 3 + RUNGS
+    assert len(topology.exchanges) == RUNGS
     assert by_name["outbox.delay.3"]["x-dead-letter-exchange"] == "outbox.delay.2"
     assert "x-dead-letter-routing-key" not in by_name["outbox.delay.3"]
     lowest = by_name["outbox.delay.0"]
@@ -77,11 +75,10 @@ def test_ladder() -> None:
     assert all(arguments["x-delivery-limit"] == 1_000_000 for arguments in by_name.values())
 
 
-def test_named_exchange() -> None:
-    """A named exchange is direct and leads to every queue under its own name."""
-    made = _plan(exchange="mail")
-    assert [(each.name, each.type) for each in made.exchanges[:1]] == [("mail", "direct")]
-    assert [(each.routing_key, each.destination) for each in made.bindings if each.exchange == "mail"] == [
+def test_named_exchange_binds_each_queue_by_name() -> None:
+    topology = _plan(exchange="mail")
+    assert [(each.name, each.type) for each in topology.exchanges[:1]] == [("mail", "direct")]
+    assert [(each.routing_key, each.destination) for each in topology.bindings if each.exchange == "mail"] == [
         ("outbox", "outbox"),
         ("dead", "dead"),
         ("outbox.urgent", "outbox.urgent"),
@@ -89,7 +86,7 @@ def test_named_exchange() -> None:
 
 
 @pytest.mark.parametrize(
-    ("reply_text", "told"),
+    ("reply_text", "expected_text"),
     [
         (
             "PRECONDITION_FAILED - inequivalent arg 'x-queue-type' for queue 'q' in vhost '/': "
@@ -103,16 +100,14 @@ def test_named_exchange() -> None:
         ),
     ],
 )
-def test_explain(reply_text: str, told: str) -> None:
-    """An explanation names queue, argument, both values and what can be done."""
+def test_mismatch_message_names_queue_values_and_fix(reply_text: str, expected_text: str) -> None:
     text = describe_mismatch("queue 'q'", reply_text)
     assert text.startswith("queue 'q'")
-    assert told in text
+    assert expected_text in text
     assert "drain" in text
 
 
-def test_explain_an_argument_that_the_broker_does_not_know() -> None:
-    """Such a refusal says nothing of a queue that exists, so nobody is told to drain one."""
+def test_unsupported_argument_message_does_not_suggest_draining() -> None:
     refusal = "PRECONDITION_FAILED - invalid arg 'x-max-priority' for queue 'q' in vhost '/' of queue type x"
     text = describe_mismatch("queue 'q'", refusal)
     assert "invalid arg 'x-max-priority'" in text

@@ -1,4 +1,4 @@
-"""What goes past the library, and what does not: frames whole, in pieces and byte by byte."""
+"""The AMQP fast path: which frames mtaq handles itself and which it passes to the client library."""
 
 from __future__ import annotations
 
@@ -28,18 +28,18 @@ CHANNEL = 3
 
 
 class Library(asyncio.Protocol):
-    """Keeps what comes."""
+    """Stands in for the client library and records the bytes it receives."""
 
     def __init__(self) -> None:
         self.data = b""
 
     def data_received(self, data: bytes) -> None:
-        """Keep it."""
+        """Record the data."""
         self.data += data
 
 
 class Transport(asyncio.Transport):
-    """Keeps what is sent, and which protocol it has."""
+    """A transport that records writes."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -48,24 +48,24 @@ class Transport(asyncio.Transport):
         self.closing = False
 
     def get_protocol(self) -> asyncio.BaseProtocol:
-        """Return it."""
+        """Return the current protocol."""
         return self.protocol
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
-        """Replace it."""
+        """Replace the protocol."""
         self.protocol = protocol
 
     def is_closing(self) -> bool:
-        """As the test says."""
+        """Return the flag that the test set."""
         return self.closing
 
     def writelines(self, list_of_data: Iterable[Any]) -> None:
-        """Keep it; one entry for each call."""
+        """Record one entry for each call."""
         self.sent.append(b"".join(list_of_data))
 
 
 class Wired:
-    """A wire, and what is at both of its ends."""
+    """A wire connected to a fake transport and a fake library."""
 
     def __init__(self) -> None:
         self.transport = Transport()
@@ -73,11 +73,11 @@ class Wired:
         self.wire = Wire(self.transport)
 
     def hear(self, *marshalled: Any, cut: int = 0) -> None:
-        """Have frames of the channel come in, in pieces of *cut* bytes."""
+        """Receive frames on the channel, in chunks of *cut* bytes."""
         self.hear_bytes(b"".join(frame.marshal(each, CHANNEL) for each in marshalled), cut=cut)
 
     def hear_bytes(self, data: bytes, cut: int = 0) -> None:
-        """Have bytes come in, in pieces of *cut* bytes."""
+        """Receive bytes in chunks of *cut* bytes."""
         for start in range(0, len(data), cut or len(data)):
             self.wire.data_received(data[start : start + (cut or len(data))])
 
@@ -93,8 +93,7 @@ def delivery(tag: int, *pieces: bytes, redelivered: bool = False) -> list[Any]:
 
 
 @pytest.mark.parametrize("cut", [0, 1, 2, 7, 8, 11])
-async def test_deliveries(cut: int) -> None:
-    """Deliveries come out in order, without a body, with one and with a body in pieces; the library sees none."""
+async def test_deliveries_are_assembled_in_order_and_bypass_library(cut: int) -> None:
     wired = Wired()
     found: list[tuple[int, bool, ContentProperties, bytes]] = []
     wired.wire.set_handler(CHANNEL, DeliveryAssembler(lambda *delivered: found.append(delivered)).handle_frame)
@@ -108,8 +107,7 @@ async def test_deliveries(cut: int) -> None:
 
 
 @pytest.mark.parametrize("cut", [0, 1])
-async def test_other_channels(cut: int) -> None:
-    """Without a tap on its channel, everything is the library's."""
+async def test_frames_of_channels_without_handler_go_to_library(cut: int) -> None:
     wired = Wired()
     wired.wire.set_handler(CHANNEL + 1, lambda kind, payload: pytest.fail("another channel"))
     frames: list[Frame | Heartbeat] = [*delivery(1, b"one"), Heartbeat()]
@@ -119,8 +117,7 @@ async def test_other_channels(cut: int) -> None:
 
 @pytest.mark.parametrize("cut", [0, 1])
 @pytest.mark.parametrize("noise", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"AMQP\x00\x00\x09\x01", b"\x01" + bytes(40)])
-async def test_no_amqp(noise: bytes, cut: int) -> None:
-    """What does not look like frames goes on as it is, with everything behind it."""
+async def test_non_amqp_data_is_passed_to_library(noise: bytes, cut: int) -> None:
     wired = Wired()
     wired.wire.set_handler(CHANNEL, lambda kind, payload: kind == 8)
     wired.hear_bytes(frame.marshal(Basic.ConsumeOk("c"), CHANNEL) + noise + HEARTBEAT_FRAME, cut=cut)
@@ -128,8 +125,8 @@ async def test_no_amqp(noise: bytes, cut: int) -> None:
     assert wired.library.data == expected
 
 
-async def test_the_library_hears_that_a_busy_connection_is_alive(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It would end one on which nothing but tapped frames comes."""
+async def test_library_gets_heartbeats_while_frames_bypass_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise it would close a busy connection as idle."""
     wired = Wired()
     wired.wire.set_handler(CHANNEL, lambda kind, payload: True)
     wired.hear(*delivery(1, b"one"))
@@ -143,21 +140,19 @@ async def test_the_library_hears_that_a_busy_connection_is_alive(monkeypatch: py
     assert wired.library.data == HEARTBEAT_FRAME
 
 
-async def test_blocked() -> None:
-    """What RabbitMQ says of the whole connection is noted, and the library hears it too."""
+async def test_connection_blocked_is_tracked_and_forwarded() -> None:
     wired = Wired()
-    said: list[Frame] = [commands.Connection.Blocked("memory"), commands.Connection.Unblocked()]
-    for each, blocked in zip(said, (True, False), strict=True):
+    notifications: list[Frame] = [commands.Connection.Blocked("memory"), commands.Connection.Unblocked()]
+    for each, blocked in zip(notifications, (True, False), strict=True):
         wired.hear_bytes(frame.marshal(each, 0))
         assert wired.wire.is_blocked is blocked
-    assert wired.library.data == b"".join(frame.marshal(each, 0) for each in said)
-    wired.hear_bytes(frame.marshal(said[0], 0))
+    assert wired.library.data == b"".join(frame.marshal(each, 0) for each in notifications)
+    wired.hear_bytes(frame.marshal(notifications[0], 0))
     wired.wire.connection_lost(None)
     assert not wired.wire.is_blocked
 
 
-async def test_writes_go_out_together() -> None:
-    """What is written in one turn of the loop is sent at once, in order; on a closing connection nothing is."""
+async def test_writes_in_one_loop_iteration_are_coalesced() -> None:
     wired = Wired()
     wired.wire.write(b"a", b"b")
     wired.wire.write(b"c")
@@ -175,7 +170,7 @@ async def test_writes_go_out_together() -> None:
 
 
 class LibraryChannel:
-    """What a confirm channel asks of the library's."""
+    """The parts of the library's channel that a confirm channel uses."""
 
     def __init__(self) -> None:
         self.number = CHANNEL
@@ -198,19 +193,19 @@ def acks(sent: Iterable[bytes]) -> list[int]:
 
 
 def consuming(wire: Wire, channel: Channel) -> Callable[[int], None]:
-    """Return what acks on a channel that consumes."""
+    """Return the ack function of a consumer channel."""
     settlements = AckBatcher(channel, wire, prefetch=10, settle_within_s=0.0)
     return lambda tag: settlements.settle(tag, requeue=False)
 
 
 def sweeping(wire: Wire, channel: Channel) -> Callable[[int], None]:
-    """Return what acks on a channel of a sweep."""
+    """Return the ack function of a queue scan channel."""
     return ScanChannel(channel, wire, 1, lambda *_: None, lambda: None, is_last=False).ack
 
 
 @pytest.mark.parametrize("writer", [consuming, sweeping])
-async def test_no_ack_behind_the_end_of_a_channel(writer: Callable[[Wire, Channel], Callable[[int], None]]) -> None:
-    """It would end the connection, or settle a message of the next channel with that number."""
+async def test_no_ack_is_sent_after_channel_closes(writer: Callable[[Wire, Channel], Callable[[int], None]]) -> None:
+    """It would close the connection, or acknowledge a message on a channel that reuses the number."""
     wired = Wired()
     ack = writer(wired.wire, cast(Channel, LibraryChannel()))
     ack(1)
@@ -227,8 +222,7 @@ async def test_no_ack_behind_the_end_of_a_channel(writer: Callable[[Wire, Channe
 
 
 @pytest.mark.parametrize("cut", [0, 1])
-async def test_what_comes_behind_the_end_of_a_channel(cut: int) -> None:
-    """Nobody gets it: not the old tap, not the library, and not the next channel with that number."""
+async def test_frames_after_channel_close_are_discarded(cut: int) -> None:
     wired = Wired()
     wired.wire.set_handler(CHANNEL, lambda kind, payload: False)
     opened, consuming = commands.Channel.OpenOk(), Basic.ConsumeOk("c")
@@ -236,8 +230,7 @@ async def test_what_comes_behind_the_end_of_a_channel(cut: int) -> None:
     assert wired.library.data == b"".join(frame.marshal(each, CHANNEL) for each in (CLOSE, opened, consuming))
 
 
-async def test_no_answer() -> None:
-    """The library gives up a channel on which it had no answer, so nothing is written there any more."""
+async def test_nothing_is_written_to_channel_after_rpc_timeout() -> None:
     wired = Wired()
     channel = wired.wire.for_channel(cast(Channel, LibraryChannel()))
     with pytest.raises(TimeoutError):
@@ -250,7 +243,7 @@ async def test_no_answer() -> None:
 
 
 class Publishing:
-    """A confirm channel, and what is at its ends."""
+    """A confirm channel on a fake connection."""
 
     def __init__(self) -> None:
         self.wired = Wired()
@@ -263,12 +256,12 @@ class Publishing:
 
     @staticmethod
     def _header(message_id: str) -> bytes:
-        parcel = QueueMessage(body=b"body", type=INBOX_TYPE, correlation_id="c")
-        return content_header(parcel, 4, message_id=message_id, timestamp=0, persistent=True, encoding=None)
+        queue_message = QueueMessage(body=b"body", type=INBOX_TYPE, correlation_id="c")
+        return content_header(queue_message, 4, message_id=message_id, timestamp=0, persistent=True, encoding=None)
 
 
 def returned(message_id: str, *pieces: bytes) -> list[Any]:
-    """Return the frames of a message that comes back."""
+    """Return the frames of a returned (unroutable) message."""
     size = sum(map(len, pieces))
     method = Basic.Return(reply_code=312, reply_text="NO_ROUTE", exchange="", routing_key="q")
     header = ContentHeader(body_size=size, properties=Basic.Properties(message_id=message_id))
@@ -276,13 +269,12 @@ def returned(message_id: str, *pieces: bytes) -> list[Any]:
 
 
 def outcomes(confirms: Iterable[asyncio.Future[Any]]) -> list[Any]:
-    """Return what is known."""
+    """Return each confirm's result, or ``None`` if it is pending."""
     return [confirm.result() if confirm.done() else None for confirm in confirms]
 
 
 @pytest.mark.parametrize("cut", [0, 1])
-async def test_confirms(cut: int) -> None:
-    """Publishes are confirmed or refused one by one, or many at once."""
+async def test_single_and_multiple_confirms_resolve_publishes(cut: int) -> None:
     publishing = Publishing()
     confirms = publishing.publish("a", "b", "c", "d", "e")
     publishing.wired.hear(Basic.Ack(delivery_tag=2), cut=cut)
@@ -296,16 +288,14 @@ async def test_confirms(cut: int) -> None:
 
 @pytest.mark.parametrize("cut", [0, 1])
 @pytest.mark.parametrize("pieces", [(), (b"body",), (b"bo", b"dy")])
-async def test_returned(pieces: tuple[bytes, ...], cut: int) -> None:
-    """A message that no queue took comes back, and is confirmed after that; its neighbours are not touched."""
+async def test_returned_message_does_not_affect_other_publishes(pieces: tuple[bytes, ...], cut: int) -> None:
     publishing = Publishing()
     confirms = publishing.publish("a", "b", "c")
     publishing.wired.hear(*returned("b", *pieces), Basic.Ack(delivery_tag=3, multiple=True), cut=cut)
     assert outcomes(confirms) == ["stored", "returned", "stored"]
 
 
-async def test_nobody_waits_any_more() -> None:
-    """The confirm, or the return, of a publish that was given up changes nothing for the others."""
+async def test_confirm_for_cancelled_publish_is_ignored() -> None:
     publishing = Publishing()
     first, second, third = publishing.publish("a", "b", "c")
     first.cancel()
@@ -315,8 +305,7 @@ async def test_nobody_waits_any_more() -> None:
     assert third.result() == "stored"
 
 
-async def test_published_again_under_its_id() -> None:
-    """After a time-out a message may be published again while the first confirm is still under way."""
+async def test_message_can_be_republished_while_first_confirm_is_pending() -> None:
     publishing = Publishing()
     (first,) = publishing.publish("a")
     first.cancel()
@@ -326,31 +315,31 @@ async def test_published_again_under_its_id() -> None:
 
 
 def lost(closing: asyncio.Future[None]) -> None:
-    """End as the library does when a connection is lost."""
+    """Close as the library does when the connection is lost."""
     closing.cancel()
 
 
 def closed(closing: asyncio.Future[None]) -> None:
-    """End as the library does when the broker closes a channel."""
+    """Close as the library does when the broker closes the channel."""
     closing.set_exception(ChannelPreconditionFailed("too large"))
 
 
-@pytest.mark.parametrize(("how", "error"), [(lost, ConnectionError), (closed, ChannelPreconditionFailed)])
-async def test_end(how: Callable[[asyncio.Future[None]], None], error: type[Exception]) -> None:
-    """What is not confirmed when the channel ends fails with the reason."""
+@pytest.mark.parametrize(("close_channel", "error"), [(lost, ConnectionError), (closed, ChannelPreconditionFailed)])
+async def test_unconfirmed_publishes_fail_when_channel_closes(
+    close_channel: Callable[[asyncio.Future[None]], None], error: type[Exception]
+) -> None:
     publishing = Publishing()
     first, second, third = publishing.publish("a", "b", "c")
     publishing.wired.hear(Basic.Ack(delivery_tag=1))
     second.cancel()
-    how(publishing.library.closing)
+    close_channel(publishing.library.closing)
     await asyncio.sleep(0)
     assert first.result() == "stored"
     with pytest.raises(error):
         await third
 
 
-async def test_closed_by_the_broker() -> None:
-    """From the broker's word on nothing is published there, though the library hears it as well, and a little later."""
+async def test_channel_is_closed_as_soon_as_broker_close_arrives() -> None:
     publishing = Publishing()
     close = commands.Channel.Close(reply_code=406, reply_text="PRECONDITION_FAILED", class_id=60, method_id=40)
     publishing.wired.hear(close)
@@ -359,7 +348,6 @@ async def test_closed_by_the_broker() -> None:
 
 
 async def test_each_publish_has_its_own_deadline() -> None:
-    """One that is confirmed in time does not save the next, nor does one that is late end those with more time."""
     publishing, now = Publishing(), asyncio.get_running_loop().time()
     prompt, patient, late = (
         publishing.channel.publish(publish_method("", "q"), publishing._header(name), b"body", name, now + wait_s)
