@@ -1,4 +1,4 @@
-"""Claims on attempts: held by one at a time, freed with their holder."""
+"""Cross-process claims on delivery attempts."""
 
 from __future__ import annotations
 
@@ -29,8 +29,7 @@ def claims(path: Path) -> Iterator[Claims]:
     claims.close()
 
 
-def test_a_key_is_taken_once(claims: Claims) -> None:
-    """Not even its holder gets it again before it is released; other keys are free."""
+def test_key_cannot_be_claimed_again_until_released(claims: Claims) -> None:
     assert claims.try_claim(ONE)
     assert not claims.try_claim(ONE)
     assert claims.try_claim(OTHER)
@@ -38,8 +37,7 @@ def test_a_key_is_taken_once(claims: Claims) -> None:
     assert claims.try_claim(ONE)
 
 
-def test_equal_messages_are_counted(claims: Claims, path: Path) -> None:
-    """For all processes; a place is given to whoever came last."""
+def test_duplicate_counts_are_shared_and_collisions_replace_older_key(claims: Claims, path: Path) -> None:
     same_place = ONE[:24] + b"\2\2\2\2" + ONE[28:]
     for _ in range(2):
         claims.increment_count(ONE)
@@ -51,8 +49,7 @@ def test_equal_messages_are_counted(claims: Claims, path: Path) -> None:
     other.close()
 
 
-def test_two_holders_of_one_process_exclude_each_other(claims: Claims, path: Path) -> None:
-    """And closing one does not free what the other holds."""
+def test_instances_in_one_process_exclude_each_other(claims: Claims, path: Path) -> None:
     assert claims.try_claim(ONE)
     second, third = Claims(path), Claims(path)
     assert not second.try_claim(ONE)
@@ -64,8 +61,7 @@ def test_two_holders_of_one_process_exclude_each_other(claims: Claims, path: Pat
     assert claims.try_claim(ONE)
 
 
-def test_a_killed_process_frees_its_claims(claims: Claims, path: Path) -> None:
-    """The kernel does it, at once."""
+def test_claims_are_released_when_process_is_killed(claims: Claims, path: Path) -> None:
     code = f"""
 from mtaq.localdb.claims import *
 claims = Claims(Path({str(path)!r}))
@@ -83,16 +79,14 @@ input()
     assert claims.try_claim(ONE)
 
 
-def test_keys_that_meet_at_one_offset_wait_for_each_other(claims: Claims) -> None:
-    """Only the first 62 bits count."""
+def test_keys_with_same_lock_offset_exclude_each_other(claims: Claims) -> None:
     assert claims.try_claim(bytes(32))
     assert not claims.try_claim(bytes(31) + b"\x01")
     claims.release(bytes(32))
     assert claims.try_claim(bytes(31) + b"\x01")
 
 
-def test_the_file_stays_empty_and_private(claims: Claims, path: Path) -> None:
-    """Locks cost no space, and others may not look."""
+def test_lock_file_stays_empty_and_private(claims: Claims, path: Path) -> None:
     old = os.umask(0)
     try:
         fresh = Claims(path.with_name("fresh"))
@@ -104,8 +98,7 @@ def test_the_file_stays_empty_and_private(claims: Claims, path: Path) -> None:
     assert path.with_name("fresh").stat().st_mode & 0o777 == 0o600
 
 
-def test_an_expected_twin_is_remembered_by_all_and_for_good(path: Path, claims: Claims) -> None:
-    """Another process knows it, and so does one that comes later; other keys are not expected."""
+def test_possible_duplicate_mark_is_shared_and_persistent(path: Path, claims: Claims) -> None:
     other = Claims(path)
     assert not claims.may_have_duplicate(ONE)
     claims.mark_possible_duplicate(ONE)
@@ -117,8 +110,8 @@ def test_an_expected_twin_is_remembered_by_all_and_for_good(path: Path, claims: 
     later.close()
 
 
-def test_a_table_with_too_many_marks_is_begun_anew(claims: Claims, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It must not end with everything marked: every message would have the journal asked."""
+def test_duplicate_table_is_reset_when_too_full(claims: Claims, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise every message would eventually need a journal lookup."""
     monkeypatch.setattr("mtaq.localdb.claims._MAX_DUPLICATE_MARKS", 3)
     keys = [bytes([number]) * 32 for number in range(1, 5)]
     for key in keys:
@@ -127,8 +120,7 @@ def test_a_table_with_too_many_marks_is_begun_anew(claims: Claims, monkeypatch: 
     assert [claims.may_have_duplicate(key) for key in keys] == [False, False, False, True]
 
 
-def test_what_is_going_out_is_seen_by_others_and_after_a_crash(tmp_path: Path) -> None:
-    """Until its outcome is noted."""
+def test_sending_mark_is_shared_and_survives_crash(tmp_path: Path) -> None:
     claims, other = Claims(tmp_path / "claims"), Claims(tmp_path / "claims")
     claims.mark_sending(ONE)
     claims.close()
@@ -138,8 +130,8 @@ def test_what_is_going_out_is_seen_by_others_and_after_a_crash(tmp_path: Path) -
     other.close()
 
 
-def test_the_tables_have_their_place_on_the_disk(claims: Claims, path: Path) -> None:
-    """A store into a mapped page that the disk has no room for would end the process."""
+def test_mapped_tables_are_preallocated_on_disk(claims: Claims, path: Path) -> None:
+    """Writing to a sparse mapped page on a full disk would kill the process."""
     for name in ("claims.twins", "claims.sending"):
         found = path.with_name(name).stat()
         assert found.st_blocks * 512 >= found.st_size >= 1 << 20

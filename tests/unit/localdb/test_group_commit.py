@@ -1,4 +1,4 @@
-"""Batches of the group commit: what is written together, who hears of it, what survives a failure."""
+"""Group commit: batching, results and recovery from failures."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.patience import PATIENCE_S
 
 
 class MemoryStore:
-    """Writes into a list; waits at a gate before each batch, and fails on request."""
+    """An in-memory store that waits at a gate before each batch and can be made to fail."""
 
     idle_timeout_s = 0.001
 
@@ -74,8 +74,9 @@ async def until_down(engine: GroupCommit[str, str], store: MemoryStore) -> None:
     assert engine.state is BrokerState.DOWN
 
 
-async def test_what_gathers_during_a_batch_is_the_next_batch(engine: GroupCommit[str, str], store: MemoryStore) -> None:
-    """One sync serves everybody who came while the one before was under way."""
+async def test_operations_submitted_during_a_batch_form_the_next_batch(
+    engine: GroupCommit[str, str], store: MemoryStore
+) -> None:
     store.gate.clear()
     first = engine.submit("first")
     await asyncio.to_thread(store.reached.wait, PATIENCE_S)
@@ -85,8 +86,7 @@ async def test_what_gathers_during_a_batch_is_the_next_batch(engine: GroupCommit
     assert store.batches == [["first"], ["a", "b", "c"]]
 
 
-async def test_a_batch_has_bounds(engine: GroupCommit[str, str], store: MemoryStore) -> None:
-    """Ten operations, or a hundred bytes."""
+async def test_batch_is_limited_by_operation_count_and_size(engine: GroupCommit[str, str], store: MemoryStore) -> None:
     store.gate.clear()
     first = engine.submit("first")
     await asyncio.to_thread(store.reached.wait, PATIENCE_S)
@@ -97,14 +97,14 @@ async def test_a_batch_has_bounds(engine: GroupCommit[str, str], store: MemorySt
     assert [len(batch) for batch in store.batches] == [1, 10, 4, 1]
 
 
-async def test_one_failed_operation_fails_alone(engine: GroupCommit[str, str]) -> None:
-    """Its neighbours in the batch are stored."""
+async def test_failed_operation_does_not_fail_its_batch(engine: GroupCommit[str, str]) -> None:
     results = await asyncio.gather(engine.submit("a"), engine.submit("bad"), engine.submit("b"), return_exceptions=True)
     assert [results[0], type(results[1]), results[2]] == ["A", ValueError, "B"]
 
 
-async def test_an_operation_taken_back_is_not_written(engine: GroupCommit[str, str], store: MemoryStore) -> None:
-    """Who stops waiting before the batch begins leaves no trace."""
+async def test_operation_cancelled_before_its_batch_is_not_written(
+    engine: GroupCommit[str, str], store: MemoryStore
+) -> None:
     store.gate.clear()
     first = engine.submit("first")
     await asyncio.to_thread(store.reached.wait, PATIENCE_S)
@@ -115,8 +115,8 @@ async def test_an_operation_taken_back_is_not_written(engine: GroupCommit[str, s
     assert store.batches == [["first"], ["last"]]
 
 
-async def test_what_is_owed_survives_a_failure_in_order(engine: GroupCommit[str, str], store: MemoryStore) -> None:
-    """Posts made before and during an outage are written, once, when it ends; what was waited for is not."""
+async def test_posted_operations_survive_outage_in_order(engine: GroupCommit[str, str], store: MemoryStore) -> None:
+    """Operations that a caller awaits fail instead."""
     store.gate.clear()
     engine.post("one")
     failing = asyncio.ensure_future(engine.submit("lost"))
@@ -127,11 +127,11 @@ async def test_what_is_owed_survives_a_failure_in_order(engine: GroupCommit[str,
         await failing
     engine.post("two")
     store.broken = None
-    await healed(engine)
+    await wait_for_recovery(engine)
     assert [one for batch in store.batches for one in batch if one != "?"] == ["one", "two"]
 
 
-async def healed(engine: GroupCommit[str, str]) -> None:
+async def wait_for_recovery(engine: GroupCommit[str, str]) -> None:
     async with asyncio.timeout(PATIENCE_S):
         while True:
             try:
@@ -141,18 +141,19 @@ async def healed(engine: GroupCommit[str, str]) -> None:
                 await asyncio.sleep(0.001)
 
 
-async def test_an_outage_is_told_and_ends_by_itself(store: MemoryStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    """DOWN with the reason, then UP, without anybody asking for anything."""
+async def test_outage_is_reported_and_recovers_automatically(
+    store: MemoryStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(group_commit, "_RETRY_INTERVAL_S", 0.01)
-    told: asyncio.Queue[tuple[BrokerState, str]] = asyncio.Queue()
+    state_changes: asyncio.Queue[tuple[BrokerState, str]] = asyncio.Queue()
     engine: GroupCommit[str, str] = GroupCommit(
-        store, name="memory", on_state=lambda state, reason: told.put_nowait((state, reason))
+        store, name="memory", on_state=lambda state, reason: state_changes.put_nowait((state, reason))
     )
     await engine.start()
     await until_down(engine, store)
-    assert await told.get() == (BrokerState.DOWN, "OSError: disk full")
+    assert await state_changes.get() == (BrokerState.DOWN, "OSError: disk full")
     store.broken = None
-    assert await told.get() == (BrokerState.UP, "")
+    assert await state_changes.get() == (BrokerState.UP, "")
     assert engine.state is BrokerState.UP
     assert store.calls[:2] == ["open", "close"]
     await engine.close()
@@ -160,8 +161,7 @@ async def test_an_outage_is_told_and_ends_by_itself(store: MemoryStore, monkeypa
     assert engine.state is BrokerState.DOWN
 
 
-async def test_close_carries_out_what_came_before(store: MemoryStore) -> None:
-    """Everything posted is written, nothing is taken afterwards, closing twice is harmless."""
+async def test_close_flushes_pending_operations_and_rejects_new_ones(store: MemoryStore) -> None:
     engine: GroupCommit[str, str] = GroupCommit(store, name="memory", max_operations=10)
     await engine.start()
     for number in range(25):
@@ -173,8 +173,7 @@ async def test_close_carries_out_what_came_before(store: MemoryStore) -> None:
         engine.submit("late")
 
 
-async def test_without_work_the_store_is_told_so(engine: GroupCommit[str, str], store: MemoryStore) -> None:
-    """``idle`` is called when its patience is over."""
+async def test_store_is_notified_when_idle(engine: GroupCommit[str, str], store: MemoryStore) -> None:
     store.idled.clear()
     assert await asyncio.to_thread(store.idled.wait, 20)
 
@@ -183,8 +182,9 @@ async def test_without_work_the_store_is_told_so(engine: GroupCommit[str, str], 
     ("broken", "raised"),
     [(OSError("no"), BrokerUnavailable), (ConfigError("newer"), ConfigError), (KeyError("a bug"), BrokerUnavailable)],
 )
-async def test_a_store_that_does_not_open(store: MemoryStore, broken: Exception, raised: type[Exception]) -> None:
-    """Start raises why, and closing afterwards is harmless."""
+async def test_start_raises_if_store_cannot_be_opened(
+    store: MemoryStore, broken: Exception, raised: type[Exception]
+) -> None:
     store.broken = broken
     engine: GroupCommit[str, str] = GroupCommit(store, name="memory")
     with pytest.raises(raised):

@@ -1,4 +1,4 @@
-"""Whose is an idempotency key? The first one's, in every process of the host, also after a crash."""
+"""Idempotency keys shared by the processes of one host."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.patience import until
 PROJECT = Path(__file__).parents[3]
 KEY = b"k" * 32
 
-#: Claims a hundred keys as one owner, says which are its own, and stands still to be killed.
+#: Claims a hundred keys, prints the ones that it won, and waits to be killed.
 _CLAIMANT = """
 import asyncio, sys
 from pathlib import Path
@@ -39,52 +39,47 @@ asyncio.run(main(*sys.argv[1:]))
 
 
 @asynccontextmanager
-async def opened(folder: Path, now: float = 1e9) -> AsyncIterator[IdempotencyKeys]:
-    """Keys at a time that stands still."""
-    keys = IdempotencyKeys(folder, clock=lambda: now)
+async def open_keys(directory: Path, now: float = 1e9) -> AsyncIterator[IdempotencyKeys]:
+    """Open the key store with a frozen clock."""
+    keys = IdempotencyKeys(directory, clock=lambda: now)
     yield keys
     await keys.close()
 
 
-async def test_the_first_has_it(tmp_path: Path) -> None:
-    """However often anybody asks, and after a restart."""
-    async with opened(tmp_path) as keys:
+async def test_first_claimant_owns_key_across_restarts(tmp_path: Path) -> None:
+    async with open_keys(tmp_path) as keys:
         assert [await keys.claim(KEY, owner, ttl_s=100) for owner in ("a", "b", "a")] == ["a", "a", "a"]
         assert await keys.claim(b"o" * 32, "b", ttl_s=100) == "b"
-    async with opened(tmp_path) as keys:
+    async with open_keys(tmp_path) as keys:
         assert await keys.claim(KEY, "b", ttl_s=100) == "a"
 
 
-async def test_a_claim_ends_when_its_claimant_said(tmp_path: Path) -> None:
-    """Whoever asks later says nothing about it."""
-    async with opened(tmp_path) as keys:
+async def test_claim_expires_after_its_original_ttl(tmp_path: Path) -> None:
+    async with open_keys(tmp_path) as keys:
         await keys.claim(KEY, "a", ttl_s=100)
         await keys.claim(KEY, "b", ttl_s=10_000)
-    async with opened(tmp_path, 1e9 + 99) as keys:
+    async with open_keys(tmp_path, 1e9 + 99) as keys:
         assert await keys.claim(KEY, "b", ttl_s=100) == "a"
-    async with opened(tmp_path, 1e9 + 100) as keys:
+    async with open_keys(tmp_path, 1e9 + 100) as keys:
         assert await keys.claim(KEY, "b", ttl_s=100) == "b"
 
 
-async def test_of_many_at_once_one_has_it(tmp_path: Path) -> None:
-    """Also of those whose claims are written together."""
-    async with opened(tmp_path) as keys:
+async def test_concurrent_claims_have_one_winner(tmp_path: Path) -> None:
+    async with open_keys(tmp_path) as keys:
         whose = await asyncio.gather(*(keys.claim(KEY, f"owner {number}", ttl_s=9) for number in range(50)))
         assert len(set(whose)) == 1
 
 
-async def test_claims_that_are_over_are_forgotten(tmp_path: Path) -> None:
-    """So the file does not grow for ever."""
-    async with opened(tmp_path) as keys:
+async def test_expired_claims_are_pruned(tmp_path: Path) -> None:
+    async with open_keys(tmp_path) as keys:
         for number in range(20):
             await keys.claim(b"%032d" % number, "a", ttl_s=100)
-    async with opened(tmp_path, 1e9 + 101) as keys:
+    async with open_keys(tmp_path, 1e9 + 101) as keys:
         await keys.claim(KEY, "b", ttl_s=100)
     assert sqlite3.connect(tmp_path / "claims.db").execute("SELECT owner FROM claims").fetchall() == [("b",)]
 
 
-def test_of_processes_that_are_killed_one_has_each(tmp_path: Path) -> None:
-    """Exactly one, and what it was told still holds when it is dead."""
+def test_each_key_has_one_owner_after_processes_are_killed(tmp_path: Path) -> None:
     tmp_path.chmod(0o700)
     claimants = [
         subprocess.Popen(
@@ -103,49 +98,46 @@ def test_of_processes_that_are_killed_one_has_each(tmp_path: Path) -> None:
     assert sorted(number for numbers in had for number in numbers) == list(range(100))
 
     async def whose() -> list[str]:
-        async with opened(tmp_path, 0) as keys:
+        async with open_keys(tmp_path, 0) as keys:
             return [await keys.claim(b"%032d" % number, "late", ttl_s=100) for number in range(100)]
 
     for number, owner in enumerate(asyncio.run(whose())):
         assert number in had[int(owner.removeprefix("owner "))]
 
 
-async def test_a_folder_that_cannot_be_used_is_tried_again(tmp_path: Path) -> None:
-    """It is not known then whose a key is."""
-    folder = tmp_path / "file"
-    folder.write_text("no folder")
-    async with opened(folder) as keys:
+async def test_unusable_directory_fails_claims_until_fixed(tmp_path: Path) -> None:
+    directory = tmp_path / "file"
+    directory.write_text("no folder")
+    async with open_keys(directory) as keys:
         for _ in range(2):
             with pytest.raises(BrokerUnavailable):
                 await keys.claim(KEY, "a", ttl_s=9)
-        folder.unlink()
+        directory.unlink()
         assert await keys.claim(KEY, "a", ttl_s=9) == "a"
 
 
-async def test_a_file_of_a_newer_program_is_not_touched(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It says so."""
+async def test_newer_file_format_is_a_config_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "FORMAT_VERSION", 2)
-    async with opened(tmp_path) as keys:
+    async with open_keys(tmp_path) as keys:
         await keys.claim(KEY, "a", ttl_s=9)
     monkeypatch.undo()
-    async with opened(tmp_path) as keys:
+    async with open_keys(tmp_path) as keys:
         for opening in (keys.start, lambda: keys.claim(KEY, "a", ttl_s=9)):
             with pytest.raises(ConfigError, match="newer"):
                 await opening()
 
 
-async def test_closing_what_was_never_asked_does_nothing(tmp_path: Path) -> None:
-    """No file, no thread."""
-    async with opened(tmp_path / "keys") as keys:
+async def test_unused_store_creates_no_files(tmp_path: Path) -> None:
+    async with open_keys(tmp_path / "keys") as keys:
         await keys.start()
     assert not (tmp_path / "keys").exists()
 
 
 async def test_backlog_of_expired_keys_is_pruned_without_waiting_for_the_interval(tmp_path, monkeypatch):
     monkeypatch.setattr(module, "StoreSpec", lambda **spec: StoreSpec(**spec | {"prune_interval_s": 86400}))
-    async with opened(tmp_path) as keys:
+    async with open_keys(tmp_path) as keys:
         await asyncio.gather(*(keys.claim(b"%032d" % number, "owner", ttl_s=1) for number in range(3500)))
-    async with opened(tmp_path, now=2e9) as keys:
+    async with open_keys(tmp_path, now=2e9) as keys:
         await keys.start()
         with closing(sqlite3.connect(tmp_path / "claims.db")) as connection:
             await until(lambda: connection.execute("SELECT count(*) FROM claims").fetchall() == [(0,)])

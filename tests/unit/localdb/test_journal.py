@@ -1,4 +1,4 @@
-"""The delivery journal: what was recorded is known to everybody, also after a crash, for seven days."""
+"""The delivery journal: durability, sharing between processes, and retention."""
 
 from __future__ import annotations
 
@@ -23,62 +23,56 @@ ENTRY = {"reply": {"code": 250, "text": "größer"}, "at": "2026-01-02 03:04:05"
 
 
 @asynccontextmanager
-async def opened(folder: Path, now: float = 1e9) -> AsyncIterator[Journal]:
-    journal = Journal(folder, clock=lambda: now)
+async def open_journal(directory: Path, now: float = 1e9) -> AsyncIterator[Journal]:
+    journal = Journal(directory, clock=lambda: now)
     await journal.start()
     yield journal
     await journal.close()
 
 
-async def test_an_entry_is_found_until_it_is_settled_and_after(tmp_path: Path) -> None:
-    """Nothing, then recorded, then settled; each survives a restart."""
-    async with opened(tmp_path) as journal:
+async def test_recorded_and_settled_states_survive_restart(tmp_path: Path) -> None:
+    async with open_journal(tmp_path) as journal:
         assert await journal.look_up(KEY) is None
         await journal.record(KEY, ENTRY)
         assert await journal.look_up(KEY) == JournalEntry(ENTRY, settled=False)
         assert await journal.look_up(OTHER) is None
-    async with opened(tmp_path) as journal:
+    async with open_journal(tmp_path) as journal:
         assert await journal.look_up(KEY) == JournalEntry(ENTRY, settled=False)
         journal.settle(KEY)
-    async with opened(tmp_path) as journal:
+    async with open_journal(tmp_path) as journal:
         assert await journal.look_up(KEY) == JournalEntry(ENTRY, settled=True)
 
 
-async def test_an_entry_that_nothing_follows_from(tmp_path: Path) -> None:
-    """Is settled as soon as it is recorded."""
-    async with opened(tmp_path) as journal:
+async def test_entry_can_be_recorded_as_already_settled(tmp_path: Path) -> None:
+    async with open_journal(tmp_path) as journal:
         await journal.record(KEY, ENTRY, settled=True)
         assert await journal.look_up(KEY) == JournalEntry(ENTRY, settled=True)
 
 
-async def test_a_second_record_replaces_the_first(tmp_path: Path) -> None:
-    """And is not settled."""
-    async with opened(tmp_path) as journal:
+async def test_second_record_replaces_first_and_is_unsettled(tmp_path: Path) -> None:
+    async with open_journal(tmp_path) as journal:
         await journal.record(KEY, ENTRY)
         journal.settle(KEY)
         await journal.record(KEY, {})
         assert await journal.look_up(KEY) == JournalEntry({}, settled=False)
 
 
-async def test_processes_see_each_others_records_at_once(tmp_path: Path) -> None:
-    """What one has recorded the other finds."""
-    async with opened(tmp_path) as one, opened(tmp_path) as two:
+async def test_records_are_immediately_visible_to_other_instances(tmp_path: Path) -> None:
+    async with open_journal(tmp_path) as one, open_journal(tmp_path) as two:
         for number in range(20):
             key = bytes([number]) * 32
             await one.record(key, {"number": number})
             assert await two.look_up(key) == JournalEntry({"number": number}, settled=False)
 
 
-async def test_many_at_once_are_all_recorded(tmp_path: Path) -> None:
-    """Two processes, two hundred records."""
+async def test_concurrent_records_are_all_stored(tmp_path: Path) -> None:
     keys = [bytes([number]) * 32 for number in range(200)]
-    async with opened(tmp_path) as one, opened(tmp_path) as two:
+    async with open_journal(tmp_path) as one, open_journal(tmp_path) as two:
         await asyncio.gather(*((one if key[0] % 2 else two).record(key, {}) for key in keys))
         assert None not in await asyncio.gather(*(one.look_up(key) for key in keys))
 
 
-async def test_what_was_recorded_survives_a_kill(tmp_path: Path) -> None:
-    """``record`` returned, the process died: the entry is there."""
+async def test_record_survives_sigkill(tmp_path: Path) -> None:
     code = f"""
 import asyncio, os
 from pathlib import Path
@@ -91,7 +85,7 @@ async def main():
 asyncio.run(main())
 """
     assert (await asyncio.to_thread(subprocess.run, [sys.executable, "-c", code], cwd=PROJECT)).returncode == -9
-    async with opened(tmp_path) as journal:
+    async with open_journal(tmp_path) as journal:
         assert await journal.look_up(KEY) == JournalEntry({"done": True}, settled=False)
 
 
@@ -99,37 +93,37 @@ DAY_S = 86400
 
 
 @pytest.mark.parametrize(("settled", "days"), [(True, 7), (False, 60)])
-async def test_entries_are_forgotten(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settled: bool, days: int) -> None:
-    """After seven days; what is not settled, after sixty. A later record sweeps them out."""
+async def test_entries_are_pruned_after_7_days_or_60_if_unsettled(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settled: bool, days: int
+) -> None:
     monkeypatch.setattr(journal_module, "_FIRST_PRUNE_DELAY_S", 0.0)
     monkeypatch.setattr(journal_module, "_PRUNE_INTERVAL_S", 0.0)
-    async with opened(tmp_path, now=1e9) as journal:
+    async with open_journal(tmp_path, now=1e9) as journal:
         await journal.record(KEY, ENTRY)
         if settled:
             journal.settle(KEY)
-    async with opened(tmp_path, now=1e9 + days * DAY_S) as journal:
+    async with open_journal(tmp_path, now=1e9 + days * DAY_S) as journal:
         await journal.record(OTHER, ENTRY)
         assert await journal.look_up(KEY) is not None
-    async with opened(tmp_path, now=1e9 + days * DAY_S + 1) as journal:
+    async with open_journal(tmp_path, now=1e9 + days * DAY_S + 1) as journal:
         await journal.record(OTHER, ENTRY)
         assert await journal.look_up(KEY) is None
         assert await journal.look_up(OTHER) is not None
 
 
-async def test_a_host_that_was_off_for_weeks_still_knows_what_it_had_in_hand(tmp_path: Path) -> None:
-    """Nothing is forgotten right after a start: the broker hands out again what was under way when the power went."""
-    async with opened(tmp_path, now=1e9) as journal:
+async def test_entries_are_not_pruned_right_after_startup(tmp_path: Path) -> None:
+    """After long downtime, the broker still redelivers the messages that were in flight."""
+    async with open_journal(tmp_path, now=1e9) as journal:
         await journal.record(KEY, ENTRY)
         journal.settle(KEY)
-    async with opened(tmp_path, now=1e9 + 300 * DAY_S) as journal:
+    async with open_journal(tmp_path, now=1e9 + 300 * DAY_S) as journal:
         for number in range(3):
             await journal.record(bytes([number]) * 32, ENTRY)
         assert await journal.look_up(KEY) == JournalEntry(ENTRY, settled=True)
 
 
-async def test_a_settled_entry_is_not_another_ones(tmp_path: Path) -> None:
-    """Settling touches its own entry alone."""
-    async with opened(tmp_path) as journal:
+async def test_settling_affects_only_its_own_entry(tmp_path: Path) -> None:
+    async with open_journal(tmp_path) as journal:
         await journal.record(KEY, ENTRY)
         await journal.record(OTHER, ENTRY)
         journal.settle(OTHER)
@@ -138,12 +132,11 @@ async def test_a_settled_entry_is_not_another_ones(tmp_path: Path) -> None:
         assert await journal.look_up(OTHER) == JournalEntry(ENTRY, settled=True)
 
 
-async def test_a_journal_that_cannot_be_used_says_so(tmp_path: Path) -> None:
-    """No folder is unavailable, a newer format is a configuration error, a closed one is unavailable."""
+async def test_unusable_journal_raises_unavailable_or_config_error(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(BrokerUnavailable):
         await Journal(tmp_path / "file" / "j").start()
-    async with opened(tmp_path) as journal:
+    async with open_journal(tmp_path) as journal:
         assert journal.state is BrokerState.UP
     assert journal.state is BrokerState.DOWN
     with pytest.raises(BrokerUnavailable):
@@ -154,7 +147,7 @@ async def test_a_journal_that_cannot_be_used_says_so(tmp_path: Path) -> None:
         await Journal(tmp_path).start()
 
 
-#: As the first release made it.
+#: The schema of the first release.
 WITHOUT_ROWID = """
 CREATE TABLE entries (key BLOB PRIMARY KEY, data BLOB NOT NULL, settled INTEGER NOT NULL, recorded_at INTEGER NOT NULL)
 WITHOUT ROWID;
@@ -167,12 +160,11 @@ MANY_KEYS = [number.to_bytes(32, "big") for number in range(2500)]
 
 
 @pytest.mark.parametrize("schema", ["", WITHOUT_ROWID], ids=["new", "without rowid"])
-async def test_many_at_once_keep_their_order(tmp_path: Path, schema: str) -> None:
-    """Of two records of a key the later one holds, and settling touches the named entries alone."""
+async def test_concurrent_writes_are_applied_in_order(tmp_path: Path, schema: str) -> None:
     with closing(sqlite3.connect(tmp_path / "journal.db")) as database:
         database.executescript(schema)
     keys = MANY_KEYS[:333]
-    async with opened(tmp_path) as journal:
+    async with open_journal(tmp_path) as journal:
         await asyncio.gather(*(journal.record(key, {key.hex(): turn}) for key in keys for turn in (1, 2)))
         for key in keys[:222]:
             journal.settle(key)
@@ -180,13 +172,12 @@ async def test_many_at_once_keep_their_order(tmp_path: Path, schema: str) -> Non
     assert found == [JournalEntry({key.hex(): 2}, settled=number < 222) for number, key in enumerate(keys)]
 
 
-async def test_forgetting_keeps_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """More old entries than go at a time do not wait for the next round."""
+async def test_pruning_backlog_does_not_wait_for_next_interval(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal_module, "_FIRST_PRUNE_DELAY_S", 0.0)
     monkeypatch.setattr("mtaq.localdb.local_store.PRUNE_BACKLOG_INTERVAL_S", 0.0)
-    async with opened(tmp_path, now=1e9) as journal:
+    async with open_journal(tmp_path, now=1e9) as journal:
         await asyncio.gather(*(journal.record(key, ENTRY, settled=True) for key in MANY_KEYS))
-    async with opened(tmp_path, now=1e9 + 8 * DAY_S) as journal:
+    async with open_journal(tmp_path, now=1e9 + 8 * DAY_S) as journal:
         for _ in range(3):
             await journal.record(KEY, ENTRY)
         assert not any(await asyncio.gather(*map(journal.look_up, MANY_KEYS)))

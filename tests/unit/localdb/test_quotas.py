@@ -32,8 +32,7 @@ asyncio.run(main())
 """
 
 
-async def test_windows_slide(tmp_path: Path) -> None:
-    """A charge counts for the whole hour and day, all or nothing, and is released within a minute after that."""
+async def test_charges_expire_from_hourly_and_daily_windows(tmp_path: Path) -> None:
     now = start = 1_000_000 * 60 + 59
     store = QuotaStore(tmp_path, clock=lambda: now)
     await store.charge(ADA, 2)

@@ -1,4 +1,4 @@
-"""A file with several writers: what is durable, who is next, and what a failed block leaves."""
+"""An SQLite file with several writers: durability, fairness and rollback."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from tests.support.patience import PATIENCE_S
 SCHEMA = "CREATE TABLE t (x INTEGER)"
 
 
-def opened(folder: Path, wait_s: float = 10.0) -> SqliteFile:
+def open_file(directory: Path, wait_s: float = 10.0) -> SqliteFile:
     file = SqliteFile(
-        folder / "t.db", RangeLocks(folder / "locks"), schema=SCHEMA, format_version=1, lock_timeout_s=wait_s
+        directory / "t.db", RangeLocks(directory / "locks"), schema=SCHEMA, format_version=1, lock_timeout_s=wait_s
     )
     file.open()
     return file
@@ -27,18 +27,16 @@ def rows(file: SqliteFile) -> list[int]:
     return [x for (x,) in file.connection.execute("SELECT x FROM t ORDER BY x")]
 
 
-def test_every_commit_is_synced(tmp_path: Path) -> None:
-    """A write-ahead log, synced at each commit, in a file that can shrink."""
-    connection = opened(tmp_path).connection
+def test_uses_wal_full_sync_and_incremental_vacuum(tmp_path: Path) -> None:
+    connection = open_file(tmp_path).connection
     found = [
         connection.execute(f"PRAGMA {name}").fetchone()[0] for name in ("journal_mode", "synchronous", "auto_vacuum")
     ]
     assert found == ["wal", 2, 2]
 
 
-def test_a_block_that_raises_never_happened(tmp_path: Path) -> None:
-    """The next one starts afresh."""
-    file = opened(tmp_path)
+def test_exception_rolls_back_transaction(tmp_path: Path) -> None:
+    file = open_file(tmp_path)
 
     def fail_halfway(connection: sqlite3.Connection) -> None:
         connection.execute("INSERT INTO t VALUES (1)")
@@ -51,9 +49,8 @@ def test_a_block_that_raises_never_happened(tmp_path: Path) -> None:
     assert rows(file) == [2]
 
 
-def test_a_writer_waits_for_the_other_and_not_for_ever(tmp_path: Path) -> None:
-    """Too long a wait is an error, and the turn goes on to the next."""
-    one, two = opened(tmp_path), opened(tmp_path, wait_s=0.01)
+def test_writer_times_out_waiting_for_lock(tmp_path: Path) -> None:
+    one, two = open_file(tmp_path), open_file(tmp_path, wait_s=0.01)
     with one.transaction(), pytest.raises(TimeoutError), two.transaction():
         pytest.fail("two writers at once")
     with two.transaction() as connection:
@@ -61,14 +58,13 @@ def test_a_writer_waits_for_the_other_and_not_for_ever(tmp_path: Path) -> None:
     assert rows(one) == [1]
 
 
-def test_who_waits_is_next(tmp_path: Path) -> None:
-    """A writer that comes back at once does not overtake the one that is waiting."""
-    one = opened(tmp_path)
+def test_waiting_writer_is_not_overtaken(tmp_path: Path) -> None:
+    one = open_file(tmp_path)
     order: list[str] = []
     is_open, begin = threading.Event(), threading.Event()
 
     def second() -> None:
-        two = opened(tmp_path)
+        two = open_file(tmp_path)
         is_open.set()
         begin.wait(PATIENCE_S)
         with two.transaction():
@@ -81,7 +77,7 @@ def test_who_waits_is_next(tmp_path: Path) -> None:
     is_open.wait(PATIENCE_S)
     with one.transaction():
         begin.set()
-        while not turn.is_locked(1):  # it has the turn, and waits for the pen
+        while not turn.is_locked(1):  # the second writer is first in line for the write lock
             pass
         order.append("one")
     with one.transaction():
@@ -90,9 +86,8 @@ def test_who_waits_is_next(tmp_path: Path) -> None:
     assert order == ["one", "two", "one again"]
 
 
-def test_closing_leaves_one_file(tmp_path: Path) -> None:
-    """The last one out folds the log into the file."""
-    file = opened(tmp_path)
+def test_close_checkpoints_and_removes_wal(tmp_path: Path) -> None:
+    file = open_file(tmp_path)
     with file.transaction() as connection:
         connection.execute("INSERT INTO t VALUES (1)")
     file.close()
