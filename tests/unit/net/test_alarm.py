@@ -8,23 +8,21 @@ from mtaq.net.alarm import DeadlineTimer
 from tests.support.patience import PATIENCE_S
 
 
-async def test_the_earliest_time_counts() -> None:
-    """Whether it was set before a later one or behind it; and it can be set again when it has rung."""
-    rung: asyncio.Queue[float] = asyncio.Queue()
-    alarm = DeadlineTimer(rung.put_nowait)
+async def test_timer_fires_at_earliest_deadline_and_can_be_reused() -> None:
+    fired: asyncio.Queue[float] = asyncio.Queue()
+    alarm = DeadlineTimer(fired.put_nowait)
     for _ in range(2):
         soon = asyncio.get_running_loop().time() + 0.01
         for at in (soon + 86400, soon, soon + 86400):
             alarm.set(at)
-        assert await asyncio.wait_for(rung.get(), PATIENCE_S) >= soon
-        assert rung.empty()
+        assert await asyncio.wait_for(fired.get(), PATIENCE_S) >= soon
+        assert fired.empty()
 
 
-async def test_a_cancelled_alarm_is_silent() -> None:
-    """Also when its time has come already."""
-    rung: list[float] = []
-    alarm = DeadlineTimer(rung.append)
+async def test_cancelled_timer_does_not_fire() -> None:
+    fired: list[float] = []
+    alarm = DeadlineTimer(fired.append)
     alarm.set(0.0)
     alarm.cancel()
     await asyncio.sleep(0.01)
-    assert rung == []
+    assert fired == []

@@ -1,4 +1,4 @@
-"""Certificates that change on disk, and the names of clients' certificates; handshakes in memory."""
+"""Reloading of TLS certificates, and client certificate authentication."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from mtaq.telemetry.event_types import CERTIFICATE_RENEWED, Event
 
 
 class Clock:
-    """A clock moved by hand."""
+    """A manually advanced clock."""
 
     now = 1000.0
 
@@ -24,15 +24,15 @@ class Clock:
         return self.now
 
 
-class Told:
-    """Notes what is told."""
+class RecordedEvents:
+    """Records certificate events."""
 
     def __init__(self) -> None:
         self.renewed: list[str] = []
         self.refused: list[str] = []
 
     def write(self, event: Event, *, file: str, error: str = "") -> None:
-        """Note it."""
+        """Record the event."""
         if event is CERTIFICATE_RENEWED:
             self.renewed.append(file)
         else:
@@ -40,22 +40,22 @@ class Told:
 
 
 class Files:
-    """A certificate and its key in two files, and what serves them."""
+    """A certificate file and a key file."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.folder = directory
         self.authority = trustme.CA()
-        self.certificate, self.key = folder / "cert.pem", folder / "key.pem"
-        self.clock, self.told = Clock(), Told()
+        self.certificate, self.key = directory / "cert.pem", directory / "key.pem"
+        self.clock, self.told = Clock(), RecordedEvents()
         self.write(*self.issue())
 
     def issue(self) -> tuple[bytes, bytes]:
-        """Return a new pair."""
+        """Return a new certificate and key."""
         issued = self.authority.issue_cert("relay.test")
         return issued.cert_chain_pems[0].bytes(), issued.private_key_pem.bytes()
 
     def write(self, certificate: bytes | None = None, key: bytes | None = None) -> None:
-        """Replace what is given, as careful programs do: a new file under the old name."""
+        """Atomically replace the given files."""
         for path, content in ((self.certificate, certificate), (self.key, key)):
             if content is not None:
                 beside = path.with_suffix(".new")
@@ -63,9 +63,9 @@ class Files:
                 beside.replace(path)
 
     def serve(self, **options: object) -> ServerTls:
-        """Return what serves them."""
-        made = TlsOptions(certificate=self.certificate, key=self.key, **options)  # type: ignore[arg-type]  # passed on as they are
-        return ServerTls(made, events=self.told, clock=self.clock)
+        """Return the server TLS configuration for the files."""
+        tls_config = TlsOptions(certificate=self.certificate, key=self.key, **options)  # type: ignore[arg-type]  # passed on as they are
+        return ServerTls(tls_config, events=self.told, clock=self.clock)
 
     def served(self, tls: ServerTls) -> bytes:
         """Return the certificate that a client sees now, in PEM."""
@@ -75,7 +75,7 @@ class Files:
         return ssl.DER_cert_to_PEM_cert(found).encode()
 
     def serves(self, tls: ServerTls, certificate: bytes) -> bool:
-        """Is *certificate* what a client sees now?"""
+        """Return whether a client now sees *certificate*."""
         return self.served(tls).split() == certificate.split()
 
 
@@ -86,7 +86,7 @@ def files(tmp_path: Path) -> Files:
 
 
 def trusting(authority: trustme.CA, client: trustme.LeafCert | None = None) -> ssl.SSLContext:
-    """Return a client's context that shows *client*."""
+    """Return a client context that presents the certificate *client*."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     authority.configure_trust(context)
     if client is not None:
@@ -95,7 +95,7 @@ def trusting(authority: trustme.CA, client: trustme.LeafCert | None = None) -> s
 
 
 def handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[ssl.SSLObject, ssl.SSLObject]:
-    """Carry a handshake out in memory; return both ends."""
+    """Perform a handshake in memory and return both ends."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = (
         client.wrap_bio(to_client, to_server, server_hostname="relay.test"),
@@ -110,8 +110,7 @@ def handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[ssl.SSLOb
     return ends[1], ends[0]
 
 
-def test_a_renewed_pair_is_served_within_a_second(files: Files) -> None:
-    """Files are looked at once a second, when somebody asks, and a change is told once."""
+def test_renewed_certificate_is_served_within_a_second(files: Files) -> None:
     tls = files.serve()
     certificate, key = files.issue()
     files.write(certificate, key)
@@ -124,16 +123,14 @@ def test_a_renewed_pair_is_served_within_a_second(files: Files) -> None:
     assert files.told.renewed == [str(files.certificate)]
 
 
-def test_the_context_stays_while_nothing_changes(files: Files) -> None:
-    """A look without a change costs no reading: the context is the same object, and so are session tickets."""
+def test_context_is_reused_while_files_are_unchanged(files: Files) -> None:
     tls = files.serve()
     before = tls.context
     files.clock.now += 3600
     assert tls.context is before
 
 
-def test_half_a_renewal_serves_the_old_pair(files: Files) -> None:
-    """A new certificate whose key is not there yet: the old pair goes on, told once; with the key the new one comes."""
+def test_old_certificate_is_served_until_new_key_arrives(files: Files) -> None:
     tls = files.serve()
     old = files.certificate.read_bytes()
     certificate, key = files.issue()
@@ -149,8 +146,7 @@ def test_half_a_renewal_serves_the_old_pair(files: Files) -> None:
     assert len(files.told.renewed) == 1
 
 
-def test_files_that_vanish_or_break_serve_the_old_pair(files: Files) -> None:
-    """A removed file, and one full of nonsense, are told of, each once; the old pair goes on."""
+def test_old_certificate_is_served_if_file_is_missing_or_corrupt(files: Files) -> None:
     tls = files.serve()
     old = files.certificate.read_bytes()
     files.certificate.unlink()
@@ -167,11 +163,11 @@ def test_files_that_vanish_or_break_serve_the_old_pair(files: Files) -> None:
     assert files.serves(tls, old)
 
 
-def test_a_link_that_is_switched_over_counts(tmp_path: Path) -> None:
-    """Kubernetes and certbot switch a link above the files: that is a change of both at once."""
+def test_symlink_swap_reloads_certificate(tmp_path: Path) -> None:
+    """Kubernetes and certbot renew certificates this way."""
     first, second, link = tmp_path / "first", tmp_path / "second", tmp_path / "data"
-    for folder in (first, second):
-        folder.mkdir()
+    for directory in (first, second):
+        directory.mkdir()
     files = Files(first)
     link.symlink_to(first)
     files.certificate, files.key = link / "cert.pem", link / "key.pem"
@@ -187,15 +183,13 @@ def test_a_link_that_is_switched_over_counts(tmp_path: Path) -> None:
     assert files.told.refused == []
 
 
-def test_what_cannot_be_used_at_the_start_is_an_error(files: Files) -> None:
-    """There is no old pair to go on with."""
+def test_mismatched_key_at_startup_is_a_config_error(files: Files) -> None:
     files.write(key=files.issue()[1])
     with pytest.raises(ConfigError, match=r"key\.pem"):
         files.serve()
 
 
-def test_versions_and_ciphers(files: Files) -> None:
-    """``floor`` and ``ciphers`` hold for every context, the renewed ones included."""
+def test_min_version_and_ciphers_apply_after_reload(files: Files) -> None:
     tls = files.serve(min_version="1.3", ciphers="ECDHE+AESGCM")
     old_client = trusting(files.authority)
     old_client.maximum_version = ssl.TLSVersion.TLSv1_2
@@ -218,10 +212,9 @@ def test_versions_and_ciphers(files: Files) -> None:
         (["host.test"], "two\nlines", "host.test", ""),
     ],
 )
-def test_who_a_client_certificate_logs_in(
+def test_client_certificate_user_is_email_then_common_name_then_dns_name(
     files: Files, names: list[str], common_name: str | None, user: str, subject: str
 ) -> None:
-    """An e-mail address goes before the common name, that before a DNS name; a name with a line end is none."""
     clients = trustme.CA()
     clients.cert_pem.write_to_path(files.folder / "clients.pem")
     tls = files.serve(client_ca_file=files.folder / "clients.pem")
@@ -235,8 +228,7 @@ def test_who_a_client_certificate_logs_in(
     assert found.subject.isprintable()
 
 
-def test_without_a_client_certificate_nobody_logs_in(files: Files) -> None:
-    """Clients are asked, and may have none; on ports that do not ask, one that is there does not count."""
+def test_no_user_unless_client_certificate_is_requested_and_presented(files: Files) -> None:
     clients = trustme.CA()
     clients.cert_pem.write_to_path(files.folder / "clients.pem")
     asking = files.serve(client_ca_file=files.folder / "clients.pem")
@@ -249,8 +241,7 @@ def test_without_a_client_certificate_nobody_logs_in(files: Files) -> None:
     assert silent.session_info(session).version == "TLSv1.3"
 
 
-def test_a_certificate_of_another_authority_ends_the_handshake(files: Files) -> None:
-    """Nobody gets in with a certificate that those authorities did not sign."""
+def test_client_certificate_from_unknown_ca_fails_handshake(files: Files) -> None:
     clients, others = trustme.CA(), trustme.CA()
     clients.cert_pem.write_to_path(files.folder / "clients.pem")
     tls = files.serve(client_ca_file=files.folder / "clients.pem")
@@ -258,8 +249,7 @@ def test_a_certificate_of_another_authority_ends_the_handshake(files: Files) -> 
         handshake(tls.context, trusting(files.authority, others.issue_cert("ada@example.org")))
 
 
-def test_a_replaced_client_authority_counts_at_once(files: Files) -> None:
-    """The authorities are files like the others: who was signed by the old ones is refused within a second."""
+def test_replaced_client_ca_is_reloaded(files: Files) -> None:
     old, new = trustme.CA(), trustme.CA()
     path = files.folder / "clients.pem"
     old.cert_pem.write_to_path(path)
@@ -272,8 +262,7 @@ def test_a_replaced_client_authority_counts_at_once(files: Files) -> None:
         handshake(tls.context, client)
 
 
-def test_the_options_of_a_port(tmp_path: Path) -> None:
-    """A port without a certificate has no TLS; else everything that its options say is there."""
+def test_tls_options_are_built_from_port_settings(tmp_path: Path) -> None:
     assert tls_options(load(path=os.devnull, environ={}, overrides=[]).receive(25)) is None
     files = Files(tmp_path)
     files.authority.cert_pem.write_to_path(tmp_path / "ca.pem")

@@ -1,4 +1,4 @@
-"""Files in memory and descriptors of processes, on a Python that can open them and on one that cannot."""
+"""memfd and pidfd support, with and without the functions in `os`."""
 
 import os
 import select
@@ -18,8 +18,7 @@ def built_for(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
             monkeypatch.delattr(os, name, raising=False)
 
 
-def test_a_file_that_a_program_reads() -> None:
-    """It is no file of a disk, and programs that we start otherwise do not get it."""
+def test_memfd_can_be_passed_to_a_child_but_is_not_inherited() -> None:
     with create_memfd("given") as file:
         file.write(b"hello")
         file.seek(0)
@@ -34,8 +33,7 @@ def is_readable(descriptor: int, timeout_s: float) -> bool:
     return bool(poller.poll(timeout_s * 1000))
 
 
-def test_a_process_that_ends() -> None:
-    """Its descriptor says so, and leaves the status to whoever asks for it."""
+def test_pidfd_becomes_readable_on_exit_without_reaping() -> None:
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as process:
         descriptor = open_pidfd(process.pid)
         try:
@@ -47,8 +45,7 @@ def test_a_process_that_ends() -> None:
             os.close(descriptor)
 
 
-def test_a_process_that_is_not_there() -> None:
-    """The error is the system's."""
+def test_pidfd_of_missing_process_raises() -> None:
     with subprocess.Popen(["true"]) as process:
         process.wait()
     with pytest.raises(ProcessLookupError):

@@ -1,4 +1,4 @@
-"""Responses of HTTP, right ones and hostile ones."""
+"""Parsing of valid and malicious HTTP responses."""
 
 from __future__ import annotations
 
@@ -44,22 +44,19 @@ async def read(data: bytes, *, method: str = "GET", max_bytes: int = 100, bytewi
         (b"HTTP/1.1 100 Go\r\n\r\nHTTP/1.1 103 Hints\r\nA: b\r\n\r\n" + OK + b"Content-Length: 0\r\n\r\n", 200, b""),
     ],
 )  # fmt: skip
-async def test_responses(data, status, body, bytewise):
-    """However a body is delimited and the response arrives, it is read right."""
+async def test_body_is_read_with_any_framing(data, status, body, bytewise):
     response = await read(data, bytewise=bytewise)
     assert (response.status, response.body) == (status, body)
 
 
-async def test_header_fields():
-    """Names are in lower case, values without blanks around; those of a repeated field are joined."""
+async def test_header_names_are_lowercased_and_repeats_joined():
     response = await read(
         OK + b"X-A: 1 \r\nx-a:2\r\nX-\xc3: ok\r\n".replace(b"X-\xc3", b"X-B") + b"Content-Length: 0\r\n\r\n"
     )
     assert response.headers == {"x-a": "1, 2", "x-b": "ok", "content-length": "0"}
 
 
-async def test_head_has_no_body():
-    """The response to HEAD has no body, whatever its length says."""
+async def test_head_response_has_no_body():
     assert (await read(OK + b"Content-Length: 5\r\n\r\n", method="HEAD")).body == b""
 
 
@@ -101,20 +98,18 @@ async def test_head_has_no_body():
         b"HTTP/1.1 100 Continue\r\n\r\n" * 11,
     ],
 )
-async def test_bad_responses(data, bytewise):
-    """What is not HTTP, contradicts itself, ends early or is too large is a ``BadResponse``, and nothing else."""
+async def test_malformed_truncated_or_oversized_response_is_rejected(data, bytewise):
     with pytest.raises(BadResponse):
         await read(data, bytewise=bytewise)
 
 
 @pytest.mark.parametrize("data", [b"x" * 200_000, OK + b"A: " + b"x" * 200_000, OK + b"A: b\r\n" * 20_000])
-async def test_endless_headers(data):
-    """A line or a header section without an end is not taken into memory."""
+async def test_oversized_headers_are_rejected(data):
     with pytest.raises(BadResponse):
         await read(data)
 
 
-def test_basic_credentials():
-    """The example of RFC 7617 §2.1, and its second one in UTF-8."""
+def test_basic_auth_header_matches_rfc_examples():
+    """See RFC 7617 §2.1."""
     assert basic_auth_header("Aladdin", "open sesame") == "Basic QWxhZGRpbjpvcGVuIHNlc2FtZQ=="
     assert basic_auth_header("test", "123£") == "Basic dGVzdDoxMjPCow=="
