@@ -24,7 +24,9 @@ DAY = timedelta(days=1)
         (99, [-1], False, "mark"),  # rewritten after it was marked
     ],
 )
-def test_decision(day: int, marked_on: list[int], referenced: bool, action: str):
+def test_retention_decision_depends_on_age_markers_and_references(
+    day: int, marked_on: list[int], referenced: bool, action: str
+):
     released_note = f"{NAME}~{'0' * 16}~of~1"
     names = [NAME, released_note, *(make_marker_name(NAME, WRITTEN + each * DAY) for each in marked_on)]
     [entry] = group_entries(StoredObject(name, 1, WRITTEN) for name in names)
