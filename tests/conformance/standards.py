@@ -29,7 +29,7 @@ The tests in `tests/conformance/` also run the test cases of other projects.
 
 
 class Standard(NamedTuple):
-    """A row of ``rfcs.json``. *extent* is ``followed``, ``partly`` or ``cited`` (in part of its matter only)."""
+    """A row of ``rfcs.json``. *extent* is ``followed``, ``partly`` or ``cited`` (only some sections apply)."""
 
     number: int
     title: str

@@ -1,4 +1,4 @@
-"""Addresses of email-validator's and is_email()'s tests, against the grammar and through a session."""
+"""Address test vectors from email-validator and is_email(), run against the parser and an SMTP session."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def is_mailbox(text: str, *, strict: bool, smtputf8: bool) -> bool:
 
 
 def verdict(text: str, *, strict: bool) -> str:
-    """Return the verdict in the vectors' words."""
+    """Return the verdict in the terms that the vectors use."""
     if is_mailbox(text, strict=strict, smtputf8=False):
         return "valid"
     return "valid-utf8" if is_mailbox(text, strict=strict, smtputf8=True) else "invalid"
@@ -38,22 +38,20 @@ def wanted(case: dict[str, Any]) -> tuple[str, ...]:
 
 
 @each_case
-def test_strict_follows_the_verdict(suite: str, case: dict[str, Any]) -> None:
-    """Strict takes what RFC 5321 or RFC 6531 takes and nothing else, or the case is a listed departure."""
+def test_strict_mode_matches_test_vectors(suite: str, case: dict[str, Any]) -> None:
+    """See RFC 5321 and RFC 6531."""
     assert (verdict(case["address"], strict=True) in wanted(case)) is not departs(suite, case["id"])
 
 
 @each_case
-def test_loose_takes_what_strict_takes(suite: str, case: dict[str, Any]) -> None:
-    """Whatever strict takes loose takes too."""
+def test_loose_mode_accepts_everything_strict_mode_does(suite: str, case: dict[str, Any]) -> None:
     strict = verdict(case["address"], strict=True)
     if strict != "invalid":
         assert verdict(case["address"], strict=False) == strict
 
 
 @pytest.mark.parametrize("case", [case for _, case in CASES if "ascii_domain" in case], ids=lambda case: case["id"])
-def test_domains_are_normalised(case: dict[str, Any]) -> None:
-    """The domain comes out with U-labels, and its A-labels are those of the vector."""
+def test_domain_normalization_matches_test_vectors(case: dict[str, Any]) -> None:
     address = parse_mailbox(case["address"], strict=True, smtputf8=True)
     assert address.domain == case["domain"]
     assert to_a_label_domain(address.domain) == case["ascii_domain"]
@@ -61,10 +59,9 @@ def test_domains_are_normalised(case: dict[str, Any]) -> None:
 
 @each_case
 @pytest.mark.parametrize("strict", [True, False])
-async def test_a_session_agrees_with_the_grammar(suite: str, case: dict[str, Any], strict: bool) -> None:
-    """RCPT with the address gets 250 or 5yz as the grammar says; nothing in it becomes a second command."""
+async def test_rcpt_reply_agrees_with_address_parser(suite: str, case: dict[str, Any], strict: bool) -> None:
     text = case["address"]
-    # A lone surrogate has no UTF-8; what some programs send for it is no UTF-8 either.
+    # A lone surrogate cannot be encoded; the bytes that some programs send for it are invalid UTF-8.
     line = f"RCPT TO:<{text}>\r\n".encode("utf-8", "surrogatepass")
     transport = SessionTransport(replace(DEFAULT_OPTIONS, strict_addresses=strict, lenient=not strict))
     await transport.send(b"EHLO c.test\r\nMAIL FROM:<> SMTPUTF8\r\n")

@@ -1,4 +1,4 @@
-"""The ARC test suite: from a dictionary, and through the resolver."""
+"""The ARC test suite, run with fake DNS and through the resolver."""
 
 from __future__ import annotations
 
@@ -32,28 +32,25 @@ def steps(case: dict[str, Any]) -> DnsSteps[ArcResult]:
     return check_arc(find_chain(SignedMessage(content)), now=NOW)
 
 
-def settle(case: dict[str, Any], result: ArcResult) -> None:
-    """Fail unless the case is met, or is listed as not met and is not."""
+def assert_conforms(case: dict[str, Any], result: ArcResult) -> None:
+    """Assert that the case passes, or that it fails if it is a listed departure."""
     assert (result.result in case["accept"]) is not departs(SUITE, case["id"]), result
 
 
 @pytest.mark.parametrize("case", params(SUITE))
-def test_case(case: dict[str, Any]) -> None:
-    """Every chain comes to what the suite takes for right."""
-    settle(case, driven(steps(case), split_zones(case["scenario"]["zone"])))
+def test_verification_matches_arc_suite(case: dict[str, Any]) -> None:
+    assert_conforms(case, driven(steps(case), split_zones(case["scenario"]["zone"])))
 
 
 @pytest.mark.parametrize("case", params(SUITE))
-async def test_case_through_the_resolver(case: dict[str, Any]) -> None:
-    """The same with a resolver in between and a name server that is asked over UDP and TCP."""
+async def test_verification_matches_arc_suite_with_real_resolver(case: dict[str, Any]) -> None:
     async with DnsServer(split_zones(case["scenario"]["zone"])) as server:
         resolver = Resolver(ResolverOptions(nameservers=(server.address,), hosts=Path("/nonexistent"), min_ttl_s=0))
-        settle(case, await run_dns_steps(steps(case), resolver.lookup))
+        assert_conforms(case, await run_dns_steps(steps(case), resolver.lookup))
 
 
 @pytest.mark.parametrize("case", params(SEALING))
-def test_sealing(case: dict[str, Any]) -> None:
-    """Every set that is added is the one of the suite, signatures included."""
+def test_sealing_matches_arc_suite(case: dict[str, Any]) -> None:
     scenario, content = case["scenario"], case["message"].replace("\n", "\r\n").encode()
     message = SignedMessage(content)
     found = driven(check_arc(find_chain(message), now=NOW), split_zones(scenario["zone"])).result
@@ -75,6 +72,6 @@ def test_sealing(case: dict[str, Any]) -> None:
     assert is_met is not departs(SEALING, case["id"]), added
 
 
-def tags(octets: bytes) -> dict[str, str]:
-    """Return a tag list, blanks in its values left out."""
-    return {name: "".join(value.split()) for name, value in parse_tags(octets).items()}
+def tags(raw: bytes) -> dict[str, str]:
+    """Parse a tag list and remove the whitespace from its values."""
+    return {name: "".join(value.split()) for name, value in parse_tags(raw).items()}

@@ -1,4 +1,4 @@
-"""Authentication-Results fields of authres's and go-msgauth's tests, and forged ones."""
+"""Authentication-Results test vectors from authres and go-msgauth, and forged headers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ READABLE = [param for param in params("authres/authres") if "error" not in param
 
 
 def parsed(field: str) -> dict[str, Any]:
-    """Return a field as the vectors have it."""
+    """Parse a header into the format of the vectors."""
     try:
         read = parse_authres(field.partition(":")[2].encode())
     except AuthresSyntaxError:
@@ -36,22 +36,19 @@ def parsed(field: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("case", params("authres/authres"))
-def test_parse(case: dict[str, Any]) -> None:
-    """Every field comes out as the vector has it."""
+def test_parsing_matches_test_vectors(case: dict[str, Any]) -> None:
     assert (parsed(case["header"]) == case["parsed"]) is not departs("authres/authres", case["id"])
 
 
 @pytest.mark.parametrize("case", READABLE)
-def test_what_was_read_is_written(case: dict[str, Any]) -> None:
-    """What is read of a field and written anew is read the same."""
+def test_parsed_header_round_trips(case: dict[str, Any]) -> None:
     read = parse_authres(case["header"].partition(":")[2].encode())
     again = parse_authres(format_authres(read.authserv_id, read.verdicts).partition(b":")[2])
     assert (again.authserv_id, again.verdicts) == (read.authserv_id, read.verdicts)
 
 
 @pytest.mark.parametrize("case", params("authres/forged"))
-def test_forged(case: dict[str, Any]) -> None:
-    """Fields that claim to be ours go, others stay octet for octet."""
+def test_forged_headers_are_removed_and_others_kept(case: dict[str, Any]) -> None:
     before, field, after = b"Subject: a\r\n", case["header"].encode() + b"\r\n", b"To: b\r\n\r\nbody\r\n"
     kept = field if case["expect"] == "keep" else b""
     is_met = remove_forged_results(before + field + after, OURS) == before + kept + after

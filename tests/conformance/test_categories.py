@@ -1,6 +1,6 @@
-"""Words for failures, measured against bounces that others collected and sorted (Sisimai).
+"""Failure categories, compared with Sisimai's classification of real bounces.
 
-Its reasons are finer in some places and coarser in others, so each is held against the words that it may be here.
+The two sets of categories differ, so each Sisimai reason maps to several acceptable ones.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ WORDS = {
     "onhold": {"other", "policy"},
 }
 
-#: Where we say something else, and why.
+#: Cases that we classify differently, with the reason.
 DEPARTURES = {
     "lhost-postfix-13.eml": "its text says User Unknown: the other recipient's",
     "lhost-postfix-80.eml": "the sender's domain is listed: reputation",
@@ -53,7 +53,7 @@ DEPARTURES = {
 
 
 class Diagnostic(NamedTuple):
-    """A reply that a bounce reports, and what Sisimai calls it."""
+    """An SMTP reply quoted in a bounce, and Sisimai's classification of it."""
 
     reason: str
     code: int
@@ -62,7 +62,7 @@ class Diagnostic(NamedTuple):
 
 
 def diagnostics(case: dict[str, Any]) -> Iterator[Diagnostic]:
-    """Yield the replies that the notice *case* quotes."""
+    """Yield the SMTP replies that the bounce *case* quotes."""
     report = parse_report((home("reports/sisimai") / case["file"]).read_bytes(), envelope="")
     recipients = report.to_json().get("recipients", []) if report is not None else []
     for number, verdict in enumerate(case["sisimai"]):
@@ -76,8 +76,7 @@ def diagnostics(case: dict[str, Any]) -> Iterator[Diagnostic]:
                 yield Diagnostic(verdict["reason"], int(code[1]), status and status[1], text)
 
 
-def test_replies_in_bounces_are_called_what_others_call_them() -> None:
-    """Of 148 replies all but those listed; one that is listed and agrees is a mistake as well."""
+def test_reply_categories_agree_with_sisimai_except_listed_cases() -> None:
     replies = [(case["file"].rpartition("/")[2], one) for case in cases("reports/sisimai") for one in diagnostics(case)]
     assert len(replies) > 130
     differing = {

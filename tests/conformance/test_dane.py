@@ -22,8 +22,7 @@ NOW = datetime(2026, 1, 2, tzinfo=UTC)
 
 
 @pytest.mark.parametrize("case", params(SUITE))
-def test_case(case: dict[str, Any]) -> None:
-    """A host is the one that the records are about, or is not; without records nothing is asked."""
+def test_dane_verification_matches_test_vectors(case: dict[str, Any]) -> None:
     pem = (home(SUITE) / case["server"]["chain"]).read_text("ascii")
     ends = pem.split("-----BEGIN")[1:]
     chain = [ssl.PEM_cert_to_DER_cert("-----BEGIN" + each) for each in ends]
@@ -33,8 +32,8 @@ def test_case(case: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("case", params(SUITE))
-async def test_case_in_delivery(case: dict[str, Any]) -> None:
-    """A message to a domain whose one mail host is like that arrives, or waits; the AD bit stands for DNSSEC."""
+async def test_dane_delivery_outcome_matches_test_vectors(case: dict[str, Any]) -> None:
+    """The AD bit stands in for DNSSEC validation."""
     host, tls = about(SUITE)["mx"], ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(home(SUITE) / case["server"]["chain"], home(SUITE) / case["server"]["key"])
     async with FakeMx(Script(tls=tls)) as mx:

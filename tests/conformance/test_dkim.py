@@ -1,4 +1,4 @@
-"""Messages that other projects' verifiers are tested with: through the resolver, and against dkimpy."""
+"""DKIM test vectors from other projects."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ CASES = [
     for suite in SUITES
     for one in params(suite)
 ]
-#: After the suites were collected, and before their signatures expire that do not have to.
+#: After the suites were collected, and before their valid signatures expire.
 NOW = datetime(2026, 12, 1, tzinfo=UTC)
 
 
@@ -32,29 +32,27 @@ def steps(suite: str, case: dict[str, Any]) -> DnsSteps[DkimResult]:
 
 
 def overall(result: DkimResult) -> str:
-    """The suites have one verdict for a message: that of its best signature."""
+    """Return the result of the best signature, because the suites give one verdict per message."""
     words = [item["dkim"] for item in result.to_json()]
     return "pass" if "pass" in words else words[0]
 
 
-def settle(suite: str, case: dict[str, Any], result: DkimResult) -> None:
-    """Fail unless the case is met, or is listed as not met and is not."""
+def assert_conforms(suite: str, case: dict[str, Any], result: DkimResult) -> None:
+    """Assert that the case passes, or that it fails if it is a listed departure."""
     assert (overall(result) in case["accept"]) is not departs(suite, case["id"]), result
 
 
 @pytest.mark.parametrize(("suite", "case"), CASES)
-def test_case(suite: str, case: dict[str, Any]) -> None:
-    """Every message comes to what its suite takes for right."""
-    settle(suite, case, driven(steps(suite, case), split_zones(case["zone"])))
+def test_verification_matches_dkim_suites(suite: str, case: dict[str, Any]) -> None:
+    assert_conforms(suite, case, driven(steps(suite, case), split_zones(case["zone"])))
 
 
 @pytest.mark.parametrize(("suite", "case"), CASES)
-async def test_case_through_the_resolver(suite: str, case: dict[str, Any]) -> None:
-    """The same with a resolver in between and a name server that is asked over UDP and TCP."""
+async def test_verification_matches_dkim_suites_with_real_resolver(suite: str, case: dict[str, Any]) -> None:
     async with DnsServer(split_zones(case["zone"])) as server:
         resolver = Resolver(
             ResolverOptions(
                 nameservers=(server.address,), hosts=Path("/nonexistent"), min_ttl_s=0, interval_s=0.2, attempts=1
             )
         )
-        settle(suite, case, await run_dns_steps(steps(suite, case), resolver.lookup))
+        assert_conforms(suite, case, await run_dns_steps(steps(suite, case), resolver.lookup))

@@ -1,4 +1,4 @@
-"""mailauth's DMARC tests, with those it has for RFC 9989: from a dictionary, and through the resolver."""
+"""mailauth's DMARC test vectors, run with fake DNS and through the resolver."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ SUITE = "dmarc/mailauth"
 def steps(case: dict[str, Any]) -> DnsSteps[DmarcResult]:
     addresses = [case["from"]] if isinstance(case["from"], str) else case["from"]
     content = f"From: {', '.join(addresses)}\r\n\r\n".encode()
-    # All cases name one MAIL FROM domain at most, as a message has.
+    # Like a real message, each case has at most one MAIL FROM domain.
     (spf,) = [(domain, "pass") for domain in case["spf_pass"]] or [None]
     return check_dmarc(content, spf=spf, dkim=[(domain, "pass") for domain in case["dkim_pass"]])
 
 
 def zones(case: dict[str, Any]) -> dict[str, Any]:
-    """Return the zone's TXT records; one case has them under all types, where they are no records."""
+    """Return the zone's TXT records. One case also lists them under other types, where they are invalid."""
     return {name: {kind: value for kind, value in types.items() if kind == "TXT" or "v=" not in str(value)}
             for name, types in case["zone"].items()}  # fmt: skip
 
 
-def settle(case: dict[str, Any], result: DmarcResult) -> None:
-    """Fail unless the case is met, or is listed as not met and is not."""
+def assert_conforms(case: dict[str, Any], result: DmarcResult) -> None:
+    """Assert that the case passes, or that it fails if it is a listed departure."""
     expected = case["expect"]
     met = [
         result.result == expected.get("result", result.result),
@@ -45,14 +45,12 @@ def settle(case: dict[str, Any], result: DmarcResult) -> None:
 
 
 @pytest.mark.parametrize("case", params(SUITE))
-def test_case(case: dict[str, Any]) -> None:
-    """Every case of the suite has its result and the policy that applies."""
-    settle(case, driven(steps(case), zones(case)))
+def test_result_and_policy_match_dmarc_suite(case: dict[str, Any]) -> None:
+    assert_conforms(case, driven(steps(case), zones(case)))
 
 
 @pytest.mark.parametrize("case", params(SUITE))
-async def test_case_through_the_resolver(case: dict[str, Any]) -> None:
-    """The same with a resolver in between and a name server."""
+async def test_result_and_policy_match_dmarc_suite_with_real_resolver(case: dict[str, Any]) -> None:
     async with DnsServer(zones(case)) as server:
         resolver = Resolver(ResolverOptions(nameservers=(server.address,), hosts=Path("/nonexistent"), min_ttl_s=0))
-        settle(case, await run_dns_steps(steps(case), resolver.lookup))
+        assert_conforms(case, await run_dns_steps(steps(case), resolver.lookup))

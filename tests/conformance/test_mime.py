@@ -1,6 +1,6 @@
-"""Odd messages of other projects: what goes in by SMTP comes out of the JSON byte for byte; their parts are found.
+"""Unusual messages from other projects' test suites.
 
-A file with bare CR or NUL may be refused instead; it is never changed.
+A message with a bare CR or NUL may be rejected, but no message is ever modified.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ Json = dict[str, Any]
 
 
 def on_the_wire(suite: str, case: Json) -> bytes:
-    """Return the file as it is sent: line ends are CRLF, a bare CR stays."""
+    """Return the file as sent over SMTP: LF becomes CRLF, and a bare CR is kept."""
     return re.sub(rb"\r?\n", b"\r\n", (home(suite) / case["file"]).read_bytes())
 
 
@@ -40,8 +40,9 @@ def dot_stuffed(content: bytes) -> bytes:
 
 @each_case
 @pytest.mark.parametrize("block_bytes", [0, 7])
-async def test_what_is_sent_is_what_the_json_holds(suite: str, case: Json, block_bytes: int) -> None:
-    """DATA, our ``Received:`` in front, JSON and back: the octets are those of the vector; or it is refused."""
+async def test_message_round_trips_through_smtp_and_json_or_is_rejected(
+    suite: str, case: Json, block_bytes: int
+) -> None:
     sent = on_the_wire(suite, case)
     transport = SessionTransport(DEFAULT_OPTIONS, block_bytes=block_bytes)
     await transport.send(b"EHLO a.test\r\nMAIL FROM:<a@b.test> BODY=8BITMIME\r\nRCPT TO:<x@local.example>\r\nDATA\r\n")
@@ -59,13 +60,12 @@ async def test_what_is_sent_is_what_the_json_holds(suite: str, case: Json, block
     out = decode_content(orjson.loads(body)).removeprefix(received)
     without_last_line_end = sent if sent.endswith(b"\r\n") or not sent else sent + b"\r\n"
     assert out == without_last_line_end
-    digests = {hashlib.sha256(octets).hexdigest() for octets in (out, out.removesuffix(b"\r\n"))}
+    digests = {hashlib.sha256(raw).hexdigest() for raw in (out, out.removesuffix(b"\r\n"))}
     assert case["wire_sha256"] in digests
 
 
 @each_case
-def test_parts(suite: str, case: Json) -> None:
-    """Type and number of parts are those that CPython finds, but for listed departures."""
+def test_content_type_and_part_count_match_cpython(suite: str, case: Json) -> None:
     content = on_the_wire(suite, case)
     found = parse_entity(content, 0, len(content)).media_type, number_of_parts(content, 0, len(content))
     wanted = case["content_type"], case["parts"]
@@ -73,7 +73,7 @@ def test_parts(suite: str, case: Json) -> None:
 
 
 def number_of_parts(content: bytes, start: int, end: int, default: str = "text/plain") -> int:
-    """Count a part and those inside of it, messages and groups of fields included, as CPython does."""
+    """Count a part and its descendants as CPython does, including attached messages and header blocks."""
     entity = parse_entity(content, start, end)
     media_type = entity.media_type if entity.values(b"content-type") else default
     if media_type in ("message/delivery-status", "message/global-delivery-status"):
@@ -86,11 +86,10 @@ def number_of_parts(content: bytes, start: int, end: int, default: str = "text/p
 
 
 @each_case
-def test_nothing_in_it_is_too_odd(suite: str, case: Json) -> None:
-    """Whatever it is, it is described in JSON, whole and cut off anywhere, and looked at for a report."""
+def test_whole_and_truncated_messages_are_parsed_without_error(suite: str, case: Json) -> None:
     content = on_the_wire(suite, case)
-    for octets in [content, *(content[: len(content) * part // 7] for part in range(7))]:
-        orjson.dumps([extracted(octets, "", "x@local.example"), parse_full(octets)])
-        may_be_report(octets, "")
-        found = parse_report(octets, envelope="")
+    for raw in [content, *(content[: len(content) * part // 7] for part in range(7))]:
+        orjson.dumps([extracted(raw, "", "x@local.example"), parse_full(raw)])
+        may_be_report(raw, "")
+        found = parse_report(raw, envelope="")
         orjson.dumps(found and found.to_json())

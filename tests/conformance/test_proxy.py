@@ -1,4 +1,4 @@
-"""Headers of the PROXY protocol from other projects' tests and from its own text."""
+"""PROXY protocol headers from the specification and from other projects' tests."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def parse(data: bytes, block_bytes: int) -> ProxyHeader | None:
 
 
 def accepted(case: dict[str, Any]) -> ProxyHeader:
-    """Return what an accepted case says."""
+    """Return the header that a valid case expects."""
     expect = case["expect"]
     if expect["src"] is None:
         return ProxyHeader(is_local=case["id"].startswith("v2-local"))
@@ -35,8 +35,7 @@ def accepted(case: dict[str, Any]) -> ProxyHeader:
 
 @pytest.mark.parametrize("whole", [True, False])
 @pytest.mark.parametrize("case", cases(SUITE), ids=lambda case: str(case["id"]))
-def test_header(case: dict[str, Any], whole: bool) -> None:
-    """A header says what the vector says, or is refused as the vector wants it, whole and byte by byte."""
+def test_proxy_header_parsing_matches_test_vectors(case: dict[str, Any], whole: bool) -> None:
     data = bytes.fromhex(case["hex"])
     block_bytes = len(data) if whole else 1
     assert not departs(SUITE, case["id"])
@@ -46,6 +45,6 @@ def test_header(case: dict[str, Any], whole: bool) -> None:
         return
     header = parse(data, block_bytes)
     assert header is not None
-    said, wanted = header, accepted(case)
-    assert (said.is_local, said.source, said.destination) == (wanted.is_local, wanted.source, wanted.destination)
-    assert (said.tls is not None) is (case["id"] == "v2-tcp4-tlvs")
+    actual, wanted = header, accepted(case)
+    assert (actual.is_local, actual.source, actual.destination) == (wanted.is_local, wanted.source, wanted.destination)
+    assert (actual.tls is not None) is (case["id"] == "v2-tcp4-tlvs")

@@ -1,7 +1,7 @@
-"""Reports that others collected: which kind each is, and what it says.
+"""Real bounces and reports collected by other projects.
 
-Bounces of no standard are given to us as they travel: with the null reverse-path. What others find in a
-machine-readable part is compared without comments, brackets, and runs of blanks where lines were folded.
+Nonstandard bounces are parsed with a null sender, as they would arrive. Machine-readable fields are compared
+ignoring comments, brackets and folding whitespace.
 """
 
 from __future__ import annotations
@@ -22,14 +22,17 @@ from tests.conformance.vectors import HERE, departs, home, params
 
 SCHEMA = Draft202012Validator(schema("report")["properties"]["report"])
 TYPES = {"dmarc-aggregate": "dmarc", "dmarc-aggregate-invalid": "dmarc", "dmarc-failure": "arf"}
-#: What others call a bounce and is none: answers of absent people.
+#: Out-of-office replies that the other projects count as bounces.
 ANSWERS = {"vacation"}
 
 Json = dict[str, Any]
 
 
 def read(content: bytes, envelope: str = "") -> Json:
-    """Return the report in *content*, or an empty one; CRLF and LF give the same, and the quick look agrees."""
+    """Return the parsed report, or an empty one.
+
+    Also assert that line endings don't matter and that the pre-check agrees.
+    """
     report = parse_report(content, envelope=envelope)
     assert report is None or may_be_report(content, envelope)
     found = {} if report is None else report.to_json()
@@ -45,16 +48,15 @@ def message(suite: str, case: Json) -> bytes:
     return (home(suite) / case["file"]).read_bytes()
 
 
-def settle(suite: str, case: Json, got: object, wanted: object) -> None:
-    """Fail unless the case is met, or is listed as not met and is not."""
+def assert_conforms(suite: str, case: Json, got: object, wanted: object) -> None:
+    """Assert that the case passes, or that it fails if it is a listed departure."""
     assert (got == wanted) is not departs(suite, case["id"]), f"{got} for {wanted}"
 
 
 @pytest.mark.parametrize("case", params("reports/own"))
-def test_own(case: Json) -> None:
-    """Each kind of report is read; what only looks like one, and one that is cut off, is ordinary mail."""
+def test_each_report_type_is_recognized_and_lookalikes_are_not(case: Json) -> None:
     found = read(message("reports/own", case), "someone@reporter.example")
-    settle("reports/own", case, found.get("type"), case["type"])
+    assert_conforms("reports/own", case, found.get("type"), case["type"])
     for name, value in case["expect"].items():
         if name == "recipients":
             names = ("final-recipient", "action", "status")
@@ -66,30 +68,29 @@ def test_own(case: Json) -> None:
 
 
 @pytest.mark.parametrize("case", params("reports/aggregate"))
-def test_aggregate(case: Json) -> None:
-    """One DMARC report in four carriers says the same."""
+def test_dmarc_aggregate_report_parses_in_every_container_format(case: Json) -> None:
     found = read(message("reports/aggregate", case), "a@b.example")
-    settle("reports/aggregate", case, found.get("type"), "dmarc")
+    assert_conforms("reports/aggregate", case, found.get("type"), "dmarc")
     assert found["feedback"]["report_metadata"]["date_range"].keys() == {"begin", "end"}
     assert [record["row"]["count"] for record in found["feedback"]["record"]] == [1]
 
 
-def zipped(octets: bytes) -> bytes:
+def zipped(raw: bytes) -> bytes:
     held = io.BytesIO()
     with zipfile.ZipFile(held, "w", zipfile.ZIP_DEFLATED) as archive:
-        archive.writestr("report.xml", octets)
+        archive.writestr("report.xml", raw)
     return held.getvalue()
 
 
 CARRIERS = {
-    "application/octet-stream": lambda octets: octets,
+    "application/octet-stream": lambda raw: raw,
     "application/gzip": gzip.compress,
     "application/zip": zipped,
 }
 
 
 def mails(suite: str, case: Json) -> list[bytes]:
-    """Return the case's mail, or mails that carry its document."""
+    """Return the case's message, or messages with its document attached."""
     content = message(suite, case)
     if case["form"] == "mail":
         return [content]
@@ -98,21 +99,19 @@ def mails(suite: str, case: Json) -> list[bytes]:
 
 
 @pytest.mark.parametrize("case", params("reports/parsedmarc"))
-def test_parsedmarc(case: Json) -> None:
-    """Reports of all sorts of reporters are recognised, whatever carries them."""
+def test_parsedmarc_sample_reports_are_recognized(case: Json) -> None:
     wanted = TYPES.get(case["type"], case["type"])
     found = [read(mail, "a@b.example") for mail in mails("reports/parsedmarc", case)]
-    settle("reports/parsedmarc", case, {one.get("type") for one in found}, {wanted})
+    assert_conforms("reports/parsedmarc", case, {one.get("type") for one in found}, {wanted})
     assert all(one == found[0] for one in found)
 
 
 @pytest.mark.parametrize("case", params("reports/mail-auth"))
-def test_mail_auth(case: Json) -> None:
-    """Every value that another reader found is there, by the standard's own name for it."""
+def test_parsed_reports_contain_every_value_that_mail_auth_finds(case: Json) -> None:
     theirs = orjson.loads((home("reports/mail-auth") / case["parsed"]).read_bytes())
     for mail in mails("reports/mail-auth", case):
         found = read(mail, "a@b.example")
-        settle("reports/mail-auth", case, found.get("type"), TYPES.get(case["type"], case["type"]))
+        assert_conforms("reports/mail-auth", case, found.get("type"), TYPES.get(case["type"], case["type"]))
         if found["type"] == "tlsrpt":
             assert found["tls-report"] == theirs
         elif found["type"] == "dmarc":
@@ -121,14 +120,14 @@ def test_mail_auth(case: Json) -> None:
             assert missing({name.replace("_", "-"): value for name, value in theirs.items()}, found) == []
 
 
-#: Theirs to the standard's.
+#: Maps their field names to the standard ones.
 WORDS = {"relaxed": "r", "strict": "s", "authfailure": "auth-failure", "mailfrom": "mfrom", "other": "sampled_out"}
-#: Derived by that reader, or given a value when the report has none.
+#: Fields that their parser derives, or fills with a default.
 THEIR_OWN = {"version", "testing", "arrival-date", "message", "headers", "incidents", "source-port", "extensions"}
 
 
 def missing(theirs: Any, ours: Any, name: str = "") -> list[str]:
-    """Return what is in theirs and not in ours."""
+    """Return the values that their result has and ours lacks."""
     if isinstance(theirs, dict):
         inner = ours if isinstance(ours, dict) else {}
         return [
@@ -154,39 +153,36 @@ def plain(value: Any) -> str:
 
 
 @pytest.mark.parametrize("suite", ["reports/flufl", "reports/sisimai"])
-def test_both_are_run(suite: str) -> None:
-    """The cases of the two large collections are parametrised below."""
+def test_flufl_and_sisimai_collections_are_loaded(suite: str) -> None:
     assert len(params(suite)) > 50
 
 
 @pytest.mark.parametrize("case", params("reports/flufl"))
-def test_flufl(case: Json) -> None:
-    """What a machine-readable part says is read; of other bounces the recipients are those of flufl.bounce."""
+def test_bounce_parsing_agrees_with_flufl_bounce(case: Json) -> None:
     found = read(message("reports/flufl", case))
     if case["mime"]["type"]:
-        settle("reports/flufl", case, summary(found), wanted_summary(case["mime"], found))
+        assert_conforms("reports/flufl", case, summary(found), wanted_summary(case["mime"], found))
     else:
         wanted = {(address, "failed") for address in case["flufl"]["permanent"]}
         wanted |= {(address, "delayed") for address in case["flufl"]["temporary"]}
         got = {(one["final-recipient"], one["action"]) for one in found.get("recipients", ())}
-        settle("reports/flufl", case, got, wanted)
+        assert_conforms("reports/flufl", case, got, wanted)
 
 
 @pytest.mark.parametrize("case", params("reports/sisimai"))
-def test_sisimai(case: Json) -> None:
-    """What a machine-readable part says is read; of other bounces the recipients are found that Sisimai finds."""
+def test_bounce_parsing_agrees_with_sisimai(case: Json) -> None:
     found = read(message("reports/sisimai", case))
     if case["mime"]["type"]:
-        settle("reports/sisimai", case, summary(found), wanted_summary(case["mime"], found))
+        assert_conforms("reports/sisimai", case, summary(found), wanted_summary(case["mime"], found))
     else:
         bounces = [one for one in case["sisimai"] if one["reason"] not in ANSWERS]
         wanted = {one["recipient"].lower() for one in bounces}
         got = {one["final-recipient"].lower() for one in found.get("recipients", ())}
-        settle("reports/sisimai", case, (found.get("type"), got), ("dsn" if wanted else None, wanted))
+        assert_conforms("reports/sisimai", case, (found.get("type"), got), ("dsn" if wanted else None, wanted))
 
 
 def summary(found: Json) -> tuple[Any, ...]:
-    """Return of a report what the vectors say of it."""
+    """Return the fields of a report that the vectors cover."""
     if found.get("type") == "arf":
         return "arf", found["feedback-type"]
     rows = [
@@ -214,8 +210,7 @@ def wanted_summary(mime: Json, found: Json) -> tuple[Any, ...]:
 
 
 @pytest.mark.parametrize("name", sorted(path.name for path in (HERE / "reports" / "sisimai-not").iterdir()))
-def test_sisimai_not(name: str) -> None:
-    """Mails that Sisimai takes for no bounces are none, also with the null reverse-path."""
+def test_sisimai_non_bounce_samples_are_not_reports(name: str) -> None:
     content = (HERE / "reports" / "sisimai-not" / name).read_bytes()
     assert read(content, "shironeko@example.com") == {}
     assert read(content) == {}

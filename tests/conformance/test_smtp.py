@@ -1,6 +1,6 @@
-"""Recorded dialogs of other servers, and the classic attacks, against the session.
+"""Recorded dialogs of other SMTP servers, and classic attacks, replayed against the session.
 
-Classes of replies are compared, not their texts. The peers take any address, so their dialogs are played with
+Only reply classes are compared. Those servers accept any address, so their dialogs run with
 ``smtp-validate-address: loose``.
 """
 
@@ -18,7 +18,7 @@ from tests.conformance.vectors import cases, departs
 from tests.support.dialog import DEFAULT_OPTIONS, SessionTransport
 
 LOOSE = replace(DEFAULT_OPTIONS, strict_addresses=False)
-#: Limits that the peer had in that test.
+#: The limits that the original server had in each test.
 CASE_OPTIONS = {
     "SMTPDChannelWithDataSizeLimitTest.test_data_limit_dialog_too_much_data": {"max_size_bytes": 32},
     "SMTPDChannelTest.test_MAIL_size_parameter_larger_than_default_data_size_limit": {"max_size_bytes": 2048},
@@ -33,7 +33,7 @@ def options(case: dict[str, Any]) -> SessionOptions:
 
 
 class Player:
-    """Sends, and tells the code of each reply; the last one again while there is no new one."""
+    """Sends commands and returns reply codes, repeating the last code if there is no new reply."""
 
     def __init__(self, session_options: SessionOptions) -> None:
         self.transport = SessionTransport(session_options)
@@ -65,14 +65,13 @@ def params(suite: str) -> Any:
     return pytest.mark.parametrize("case", cases(suite), ids=lambda case: str(case["id"]))
 
 
-def settle(suite: str, case: dict[str, Any], differences: list[str]) -> None:
-    """Fail unless the case is met, or is listed as not met and is not."""
+def assert_conforms(suite: str, case: dict[str, Any], differences: list[str]) -> None:
+    """Assert that the case passes, or that it fails if it is a listed departure."""
     assert bool(differences) is departs(suite, case["id"]), differences or "listed as a departure, and met"
 
 
 @params("smtp/aiosmtpd")
-async def test_aiosmtpd(case: dict[str, Any]) -> None:
-    """A dialog of aiosmtpd goes the same way here, but for listed departures."""
+async def test_replies_match_aiosmtpd_dialogs(case: dict[str, Any]) -> None:
     player = Player(options(case))
     differences: list[str] = []
     before: dict[str, Any] = {}
@@ -85,12 +84,11 @@ async def test_aiosmtpd(case: dict[str, Any]) -> None:
             if not same_class(got, wanted):
                 differences.append(f"{got} for {wanted}")
         before = step
-    settle("smtp/aiosmtpd", case, differences)
+    assert_conforms("smtp/aiosmtpd", case, differences)
 
 
 @params("smtp/cpython-smtpd")
-async def test_cpython_smtpd(case: dict[str, Any]) -> None:
-    """A dialog of CPython's smtpd goes the same way here, but for listed departures."""
+async def test_replies_match_cpython_smtpd_dialogs(case: dict[str, Any]) -> None:
     player = Player(options(case))
     differences = []
     for step in case["steps"]:
@@ -98,12 +96,11 @@ async def test_cpython_smtpd(case: dict[str, Any]) -> None:
         got = await player.last_code()
         if not same_class(got, step["s"]):
             differences.append(f"{got} for {step['s']} after {step['c'][:40]}")
-    settle("smtp/cpython-smtpd", case, differences)
+    assert_conforms("smtp/cpython-smtpd", case, differences)
 
 
 @params("smtp/chasquid")
-async def test_chasquid(case: dict[str, Any]) -> None:
-    """A dialog of chasquid's integration tests goes the same way here, but for listed departures."""
+async def test_replies_match_chasquid_dialogs(case: dict[str, Any]) -> None:
     player = Player(LOOSE)
     differences = []
     for step in case["steps"]:
@@ -119,13 +116,12 @@ async def test_chasquid(case: dict[str, Any]) -> None:
             got = await player.code()
             if not same_class(got, wanted):
                 differences.append(f"{got} for {wanted}")
-    settle("smtp/chasquid", case, differences)
+    assert_conforms("smtp/chasquid", case, differences)
 
 
 @params("smtp/state")
 @pytest.mark.parametrize("strict", [True, False])
-async def test_state(case: dict[str, Any], strict: bool) -> None:
-    """Order, parameters and limits are as the RFCs have them."""
+async def test_command_order_parameters_and_limits_follow_rfcs(case: dict[str, Any], strict: bool) -> None:
     player = Player(replace(LOOSE, strict_addresses=strict))
     assert await player.code() == "220"
     differences = []
@@ -134,13 +130,12 @@ async def test_state(case: dict[str, Any], strict: bool) -> None:
         got = await player.code()
         if not re.search(rf"\b(?:{got}|{got[0]}xx)\b", wanted):
             differences.append(f"{got} for {wanted}")
-    settle("smtp/state", case, differences)
+    assert_conforms("smtp/state", case, differences)
 
 
 @params("smtp/smuggling")
 @pytest.mark.parametrize("block_bytes", [0, 1, 3])
-async def test_smuggling(case: dict[str, Any], block_bytes: int) -> None:
-    """A message with a false end inside is refused whole, and no second one exists."""
+async def test_smtp_smuggling_attempt_is_rejected(case: dict[str, Any], block_bytes: int) -> None:
     transport = SessionTransport(LOOSE, block_bytes=block_bytes)
     await transport.send(b"EHLO a.test\r\nMAIL FROM:<a@b.test>\r\nRCPT TO:<x@local.example>\r\nDATA\r\n")
     await transport.send(
@@ -153,7 +148,7 @@ async def test_smuggling(case: dict[str, Any], block_bytes: int) -> None:
     assert not departs("smtp/smuggling", case["id"])
 
 
-#: Replies in the clear, then inside TLS, to what each case writes and then ``RCPT``.
+#: The expected replies, before and after TLS, to each case's input followed by ``RCPT``.
 STARTTLS = {
     "starttls-then-noop": ["220", "250", "220", "503"],
     "starttls-then-mail": ["220", "250", "220", "503"],
@@ -163,8 +158,7 @@ STARTTLS = {
 
 
 @params("smtp/starttls")
-async def test_starttls(case: dict[str, Any]) -> None:
-    """Nothing said before TLS, in its own packet or behind STARTTLS, is known inside."""
+async def test_starttls_discards_plaintext_state_and_injected_commands(case: dict[str, Any]) -> None:
     player = Player(LOOSE)
     got = [await player.code()]
     for write in [*case["write"].split(" | "), "RCPT TO:<b@local.example>"]:

@@ -1,4 +1,4 @@
-"""The openspf suite for RFC 7208: from a dictionary, through the resolver, and against pyspf."""
+"""The openspf suite for RFC 7208, run with fake DNS, through the resolver, and against pyspf."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.replay import LookUp, replayed
 from tests.support.zones import driven, openspf_zones
 
 SUITE = "spf/rfc7208"
-#: pyspf takes a failed address look-up of a client's name for a failure of the check (RFC 7208 §5.5: it is skipped).
+#: pyspf fails the check when the address lookup of a PTR name fails; RFC 7208 §5.5 says to skip the name.
 PYSPF_FAILS = {"PTR mechanism syntax/ptr-cname-loop"}
 
 
@@ -29,8 +29,8 @@ def steps(case: dict[str, Any]) -> DnsSteps[SpfResult]:
     return check_spf(client_ip=case["host"], helo=case["helo"], envelope=envelope, receiver="mx.test")
 
 
-def settle(case: dict[str, Any], result: SpfResult) -> None:
-    """Fail unless the case is met, or is listed as not met and is not."""
+def assert_conforms(case: dict[str, Any], result: SpfResult) -> None:
+    """Assert that the case passes, or that it fails if it is a listed departure."""
     is_met = result.result in case["result"]
     if "explanation" in case:
         wanted = None if case["explanation"] == "DEFAULT" else case["explanation"]
@@ -39,22 +39,19 @@ def settle(case: dict[str, Any], result: SpfResult) -> None:
 
 
 @pytest.mark.parametrize("case", params(SUITE))
-def test_case(case: dict[str, Any]) -> None:
-    """Every case of the suite has its result and its explanation."""
-    settle(case, driven(steps(case), openspf_zones(case["scenario"]["zonedata"])))
+def test_result_and_explanation_match_openspf_suite(case: dict[str, Any]) -> None:
+    assert_conforms(case, driven(steps(case), openspf_zones(case["scenario"]["zonedata"])))
 
 
 @pytest.mark.parametrize("case", params(SUITE))
-async def test_case_through_the_resolver(case: dict[str, Any]) -> None:
-    """The same with a resolver in between and a name server that is asked over UDP and TCP."""
+async def test_result_and_explanation_match_openspf_suite_with_real_resolver(case: dict[str, Any]) -> None:
     async with DnsServer(openspf_zones(case["scenario"]["zonedata"])) as server:
         resolver = Resolver(ResolverOptions(nameservers=(server.address,), hosts=Path("/nonexistent"), min_ttl_s=0))
-        settle(case, await run_dns_steps(steps(case), resolver.lookup))
+        assert_conforms(case, await run_dns_steps(steps(case), resolver.lookup))
 
 
 @pytest.mark.parametrize("case", params(SUITE))
-def test_pyspf_says_the_same(case: dict[str, Any]) -> None:
-    """Where the suite allows one result only, pyspf comes to the same; where it allows several, to one of them."""
+def test_pyspf_agrees_with_openspf_suite(case: dict[str, Any]) -> None:
     word, _, explanation = driven(replayed(with_pyspf(case)), openspf_zones(case["scenario"]["zonedata"]))
     assert (word in case["result"]) is (case["id"] not in PYSPF_FAILS)
     if case.get("explanation", "DEFAULT") != "DEFAULT":
@@ -62,7 +59,7 @@ def test_pyspf_says_the_same(case: dict[str, Any]) -> None:
 
 
 def with_pyspf(case: dict[str, Any]) -> Any:
-    """Return pyspf's check of *case*, looking up by the function that it is given."""
+    """Return a function that checks *case* with pyspf, using the DNS lookup that it is given."""
 
     def check(look_up: LookUp) -> Any:
         def dns_lookup(name: str, kind: Any, strict: bool = True, timeout: int = 0) -> list[Any]:

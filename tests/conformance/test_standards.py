@@ -1,4 +1,4 @@
-"""docs/reference/standards.md, and the table of departures from the cases of other projects."""
+"""docs/reference/standards.md, and the list of known departures from other projects' test vectors."""
 
 from __future__ import annotations
 
@@ -8,13 +8,11 @@ from tests.conformance.standards import main
 from tests.conformance.vectors import SUITES, case_ids, cases, departures, is_here
 
 
-def test_the_page_is_fresh() -> None:
-    """The committed page is what ``scripts/standards`` writes."""
+def test_standards_page_is_up_to_date() -> None:
     assert main(["--check"]) == 0, "run scripts/standards"
 
 
-def test_departures_name_cases_that_exist() -> None:
-    """Every departure is of a known case, listed once, with what we do and why."""
+def test_each_listed_departure_names_an_existing_case_and_a_reason() -> None:
     seen: set[tuple[str, str]] = set()
     for row in departures():
         assert row.suite in SUITES
@@ -28,8 +26,7 @@ def test_departures_name_cases_that_exist() -> None:
 
 
 @pytest.mark.parametrize("suite", SUITES)
-def test_every_case_has_a_name_of_its_own(suite: str) -> None:
-    """No two cases of a suite share an id, and a suite kept elsewhere has the cases that are listed here."""
+def test_case_ids_are_unique_and_match_external_suites(suite: str) -> None:
     ids = case_ids(suite)
     assert "None" not in ids
     assert len(set(ids)) == len(ids)

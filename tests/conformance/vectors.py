@@ -29,14 +29,14 @@ from typing import Any, NamedTuple
 import pytest
 
 HERE = Path(__file__).parent
-#: Where suites are that may not be copied; without the variable they are skipped.
+#: The location of suites that we may not redistribute. They are skipped if the variable is unset.
 ELSEWHERE = Path(os.environ.get("CONFORMANCE_VECTORS", "/nonexistent"))
 ABSENT = "its licence forbids a copy; CONFORMANCE_VECTORS can name a folder that has it"
 
 FOLDERS = (
     "address", "arc", "authres", "crypt", "dane", "dkim", "dmarc", "mime", "mta-sts", "proxy", "reports", "smtp", "spf",
 )  # fmt: skip
-#: The vector files, by suite name as ``departures.json`` has it.
+#: The vector files, by the suite names used in ``departures.json``.
 SUITES = {f"{folder}/{path.stem}": path for folder in FOLDERS for path in sorted((HERE / folder).glob("*.json"))}
 
 
@@ -45,7 +45,7 @@ KINDS = ("policies", "txt", "mx_match")
 
 
 class Departure(NamedTuple):
-    """Cases of a suite that we do not meet: what we do instead, and why."""
+    """Cases of a suite that mtaq does not pass, with its behaviour and the reason."""
 
     suite: str
     ids: tuple[str, ...]
@@ -61,30 +61,30 @@ def departures() -> tuple[Departure, ...]:
 
 
 def departs(suite: str, case_id: object) -> bool:
-    """Is this case listed as one that we do not meet?"""
+    """Return whether this case is a listed departure."""
     return any(row.suite == suite and str(case_id) in row.ids for row in departures())
 
 
 @cache
 def about(suite: str) -> dict[str, Any]:
-    """Return the file that stands here for a suite."""
+    """Return the contents of a suite's JSON file in this repository."""
     loaded: dict[str, Any] = json.loads(SUITES[suite].read_text("utf-8"))
     return loaded
 
 
 def home(suite: str) -> Path:
-    """Return the folder that the paths of a suite's message files start from."""
+    """Return the base directory of a suite's message files."""
     return (ELSEWHERE / about(suite)["elsewhere"]).parent if "elsewhere" in about(suite) else SUITES[suite].parent
 
 
 def is_here(suite: str) -> bool:
-    """Can the suite be run? One that may not be copied is not everywhere."""
+    """Return whether the suite is available; those that we may not redistribute can be missing."""
     return "elsewhere" not in about(suite) or (ELSEWHERE / about(suite)["elsewhere"]).exists()
 
 
 @cache
 def cases(suite: str) -> list[dict[str, Any]]:
-    """Return the cases of a suite, each with its ``id``; none when it is not here."""
+    """Return the cases of a suite, each with its ``id``, or none if the suite is unavailable."""
     if not is_here(suite):
         return []
     loaded = about(suite)
@@ -94,7 +94,7 @@ def cases(suite: str) -> list[dict[str, Any]]:
 
 
 def identified(loaded: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Yield the cases of a vector file, whichever its form is, each with its ``id``."""
+    """Yield the cases of a vector file in any of its formats, each with its ``id``."""
     for case in loaded.get("cases", ()):
         yield {"id": case.get("file") or case.get("about"), **case}
     for scenario in loaded.get("scenarios", ()):
@@ -106,13 +106,13 @@ def identified(loaded: dict[str, Any]) -> Iterator[dict[str, Any]]:
 
 
 def case_ids(suite: str) -> list[str]:
-    """Return the ids of a suite's cases, whether it is here or not."""
+    """Return the IDs of a suite's cases, even if the suite is unavailable."""
     ids = about(suite).get("ids") or [case["id"] for case in cases(suite)]
     return [str(case_id) for case_id in ids]
 
 
 def params(suite: str) -> list[Any]:
-    """Return the cases of a suite for ``pytest.mark.parametrize``; skipped, with the reason, when it is not here."""
+    """Return a suite's cases for ``pytest.mark.parametrize``, marked as skipped if it is unavailable."""
     if is_here(suite):
         return [pytest.param(case, id=str(case["id"])) for case in cases(suite)]
     absent = pytest.mark.skip(reason=ABSENT)
