@@ -1,4 +1,4 @@
-"""The SMTP dialogs of ``dialogs/`` against the session object."""
+"""The SMTP dialogs in ``dialogs/``, run against the session object."""
 
 from __future__ import annotations
 
@@ -17,39 +17,35 @@ DIALOGS = [path for path in FILES if read_dialog(path).only != "direct"]
 
 @pytest.mark.parametrize("path", DIALOGS, ids=lambda path: path.stem)
 @pytest.mark.parametrize("block_bytes", [0, 1, 7])
-async def test_dialog(path: Path, block_bytes: int) -> None:
-    """A session answers a dialog the same however its octets are cut into blocks."""
+async def test_dialog_passes_with_any_input_block_size(path: Path, block_bytes: int) -> None:
     dialog = read_dialog(path)
     await run_dialog(path, SessionTransport(dialog.options, block_bytes=block_bytes, secure=dialog.tls == "always"))
 
 
-async def test_every_verb_and_every_reply_of_a_session_has_its_dialog() -> None:
-    """No command and no ready-made reply is left out of ``dialogs/``."""
-    said, heard = b"", set()
+async def test_dialogs_cover_every_command_and_predefined_reply() -> None:
+    replies_seen, commands_seen = b"", set()
     for path in DIALOGS:
         dialog = read_dialog(path)
         transport = SessionTransport(dialog.options, secure=dialog.tls == "always")
         await run_dialog(path, transport)
-        said += transport.said
-        heard |= {step.text.partition(" ")[0].upper().encode() for step in dialog.steps if step.kind == "C:"}
+        replies_seen += transport.said
+        commands_seen |= {step.text.partition(" ")[0].upper().encode() for step in dialog.steps if step.kind == "C:"}
     names = ("server_session", "server_auth", "data", "sasl", "extensions")
     sources = "".join((SMTP / f"{name}.py").read_text() for name in names)
     wanted = set(re.findall(r"\bcodes\.([A-Z][A-Z_0-9]+)", sources))
     assert len(wanted) > 40
-    assert [name for name in sorted(wanted) if getattr(codes, name).wire not in said] == []
-    assert server_session._COMMANDS.keys() - heard == set()
+    assert [name for name in sorted(wanted) if getattr(codes, name).wire not in replies_seen] == []
+    assert server_session._COMMANDS.keys() - commands_seen == set()
 
 
-async def test_a_wrong_reply_is_reported_with_its_place(tmp_path: Path) -> None:
-    """A dialog that departs fails, and says in which line."""
+async def test_dialog_runner_reports_line_of_wrong_reply(tmp_path: Path) -> None:
     path = tmp_path / "wrong.txt"
     path.write_text("S: 220 *\nC: NOOP\nS: 550 *\n")
     with pytest.raises(AssertionError, match=r"wrong\.txt:3: expected 550"):
         await run_dialog(path, SessionTransport(read_dialog(path).options))
 
 
-async def test_a_session_that_goes_on_is_not_closed(tmp_path: Path) -> None:
-    """``<closed>`` fails while the server still listens."""
+async def test_dialog_runner_fails_if_expected_close_does_not_happen(tmp_path: Path) -> None:
     path = tmp_path / "open.txt"
     path.write_text("S: 220 *\nS: <closed>\n")
     with pytest.raises(AssertionError):

@@ -1,4 +1,4 @@
-"""The SMTP dialogs of ``dialogs/`` again, over real connections: in clear, after STARTTLS, inside TLS, and proxied."""
+"""The SMTP dialogs in ``dialogs/``, run over sockets: plaintext, STARTTLS, implicit TLS and PROXY protocol."""
 
 from __future__ import annotations
 
@@ -31,38 +31,38 @@ from tests.support.patience import PATIENCE_S
 from tests.unit.receive.fakes import Counts, Names, State, event_log, facilities, settings
 
 FILES = sorted((Path(__file__).parent / "dialogs").glob("*.txt"))
-#: Those that say of themselves that a refused sender cannot be arranged over a socket are left to the session's tests.
+#: Dialogs that need a rejected sender cannot be set up over a socket; only the session tests run them.
 DIALOGS = [path for path in FILES if not read_dialog(path).only]
 PLAIN_DIALOGS = [path for path in DIALOGS if read_dialog(path).tls != "always"]
 DIRECT_DIALOGS = [path for path in FILES if read_dialog(path).only == "direct"]
 TLS_DIALOGS = [path for path in DIALOGS if read_dialog(path).tls != "never"]
-#: What a proxy says of a client at 127.0.0.9, in both versions.
+#: PROXY v1 and v2 headers for a client at 127.0.0.9.
 HEADERS = {
     "v1": b"PROXY TCP4 127.0.0.9 127.0.0.8 40112 25\r\n",
     "v2": bytes.fromhex("0d0a0d0a000d0a515549540a2111000c 7f000009 7f000008 9cb0 0019"),
 }
 
 
-class Taker:
-    """A broker that confirms at once and counts."""
+class CountingBroker:
+    """A broker that confirms immediately and counts the messages."""
 
     state = BrokerState.UP
 
     def __init__(self) -> None:
         self.taken: set[str] = set()
 
-    async def publish(self, queue: str, parcel: QueueMessage, *, timeout_s: float) -> None:
+    async def publish(self, queue: str, queue_message: QueueMessage, *, timeout_s: float) -> None:
         """Confirm."""
-        self.taken.add(parcel.correlation_id.rpartition(".")[0])
+        self.taken.add(queue_message.correlation_id.rpartition(".")[0])
 
 
 class DialogHook:
-    """Refuses recipients by their local-part."""
+    """Rejects recipients according to their local part."""
 
     needs_body = False
 
     def for_session(self) -> DialogHook:
-        """Remember nothing."""
+        """Return this stateless hook."""
         return self
 
     async def sender(self, session: dict[str, Any]) -> Decision:
@@ -70,7 +70,7 @@ class DialogHook:
         return accept()
 
     async def recipient(self, session: dict[str, Any]) -> Decision:
-        """``refused`` never, ``later`` not now."""
+        """Reject ``refused`` and defer ``later``."""
         local_part = session["recipient"].partition("@")[0]
         refused, later = codes.RELAY_DENIED, codes.TRY_LATER
         return {
@@ -84,23 +84,23 @@ class DialogHook:
 
 
 class DialogLogins:
-    """The users of dialogs; ``away`` is a back end that is down."""
+    """The users in the dialogs. ``away`` simulates an unavailable backend."""
 
     supports_scram = True
 
     async def check(self, user: str, password: str, *, client_ip: str) -> AuthVerdict:
-        """Compare."""
+        """Compare the password."""
         if user == "away":
             return AuthVerdict.UNAVAILABLE
         return AuthVerdict.ACCEPTED if USERS.get(user) == password else AuthVerdict.REFUSED
 
     async def scram_keys(self, user: str) -> ScramKeys | None:
-        """Look up."""
+        """Return the user's SCRAM keys."""
         return SCRAM_KEYS.get(user)
 
 
 class DialogPolicy(PortPolicy):
-    """What a dialog may rely on: everybody may connect, its options hold, ``refused`` and ``later`` are refused."""
+    """The policy that dialogs assume: anyone may connect, ``refused`` is rejected and ``later`` is deferred."""
 
     def __init__(self, dialog: Dialog, proxy: str) -> None:
         given = settings(
@@ -114,7 +114,7 @@ class DialogPolicy(PortPolicy):
         self._dialog = dialog.options
 
     def session_options(self, local_ip: str, remote_ip: str, *, authenticated: bool) -> SessionOptions:
-        """The dialog's."""
+        """Return the dialog's options."""
         return self._dialog
 
 
@@ -122,7 +122,7 @@ class SocketTransport:
     """One connection to the service."""
 
     def __init__(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, trust: ssl.SSLContext, taker: Taker
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, trust: ssl.SSLContext, taker: CountingBroker
     ) -> None:
         self._reader, self._writer, self._trust, self._taker = reader, writer, trust, taker
         self._greeting: list[str] | None = None
@@ -149,11 +149,11 @@ class SocketTransport:
                 return lines
 
     async def start_tls(self) -> None:
-        """Shake hands."""
+        """Perform the TLS handshake."""
         await self._writer.start_tls(self._trust, server_hostname="mx.test")
 
     async def begin_inside_tls(self) -> None:
-        """Go through STARTTLS before the dialog, which is then told the greeting."""
+        """Complete STARTTLS before the dialog starts, and keep the greeting for it."""
         greeting = await self.read_reply()
         for command in (b"EHLO client.test\r\n", b"STARTTLS\r\n"):
             await self.send(command)
@@ -162,11 +162,11 @@ class SocketTransport:
         self._greeting = greeting
 
     async def accepted(self) -> int:
-        """Messages taken."""
+        """Return the number of accepted messages."""
         return len(self._taker.taken)
 
     async def asked(self) -> None:
-        """Not seen from here."""
+        """Return ``None``: events are not visible over a socket."""
         return
 
 
@@ -183,14 +183,14 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, ssl.SSLCo
 
 @asynccontextmanager
 async def connected(
-    dialog: Dialog, authority: tuple[Path, ssl.SSLContext], folder: Path, *, implicit_tls: bool, header: bytes = b""
+    dialog: Dialog, authority: tuple[Path, ssl.SSLContext], directory: Path, *, implicit_tls: bool, header: bytes = b""
 ) -> AsyncIterator[SocketTransport]:
     """Run a service for one dialog, and connect to it, beginning with a PROXY header if there is one."""
     pem, trust = authority
-    taker, [listener] = Taker(), listen(["127.0.0.1"], [0], implicit_tls=implicit_tls)
+    taker, [listener] = CountingBroker(), listen(["127.0.0.1"], [0], implicit_tls=implicit_tls)
     service = SmtpServer(
         IntakeOptions(inbox="inbox", server_id="test", broker_max_bytes=None),
-        facilities(taker, ConnectionSlots(folder / "slots", 10), event_log()[0]), slot_wait_s=1,
+        facilities(taker, ConnectionSlots(directory / "slots", 10), event_log()[0]), slot_wait_s=1,
     )  # fmt: skip
     misdeeds = AbuseTracker(counts=Counts(), state=State(), now=lambda: 0.0)
     service.logins = AuthHandler(abuse_tracker=misdeeds, events=event_log()[0], failure_delay_s=0)
@@ -210,18 +210,16 @@ async def connected(
 
 
 @pytest.mark.parametrize("path", PLAIN_DIALOGS + DIRECT_DIALOGS, ids=lambda path: path.stem)
-async def test_dialog_over_a_plain_connection(
+async def test_dialog_passes_over_plaintext_connection(
     path: Path, authority: tuple[Path, ssl.SSLContext], tmp_path: Path
 ) -> None:
-    """A dialog goes the same over a socket, STARTTLS included."""
     dialog = read_dialog(path)
     async with connected(dialog, authority, tmp_path, implicit_tls=False) as transport:
         await run_dialog(path, transport)
 
 
 @pytest.mark.parametrize("path", TLS_DIALOGS, ids=lambda path: path.stem)
-async def test_dialog_after_starttls(path: Path, authority: tuple[Path, ssl.SSLContext], tmp_path: Path) -> None:
-    """A dialog goes the same once STARTTLS has been gone through."""
+async def test_dialog_passes_after_starttls(path: Path, authority: tuple[Path, ssl.SSLContext], tmp_path: Path) -> None:
     dialog = read_dialog(path)
     async with connected(dialog, authority, tmp_path, implicit_tls=False) as transport:
         await transport.begin_inside_tls()
@@ -229,8 +227,9 @@ async def test_dialog_after_starttls(path: Path, authority: tuple[Path, ssl.SSLC
 
 
 @pytest.mark.parametrize("path", TLS_DIALOGS, ids=lambda path: path.stem)
-async def test_dialog_inside_tls(path: Path, authority: tuple[Path, ssl.SSLContext], tmp_path: Path) -> None:
-    """A dialog goes the same where TLS is spoken from the first byte."""
+async def test_dialog_inside_tls_from_first_byte_passes(
+    path: Path, authority: tuple[Path, ssl.SSLContext], tmp_path: Path
+) -> None:
     dialog = read_dialog(path)
     async with connected(dialog, authority, tmp_path, implicit_tls=True) as transport:
         await run_dialog(path, transport)
@@ -238,10 +237,9 @@ async def test_dialog_inside_tls(path: Path, authority: tuple[Path, ssl.SSLConte
 
 @pytest.mark.parametrize("header", HEADERS.values(), ids=HEADERS)
 @pytest.mark.parametrize("path", PLAIN_DIALOGS, ids=lambda path: path.stem)
-async def test_dialog_behind_a_proxy(
+async def test_dialog_behind_proxy_protocol_passes(
     path: Path, header: bytes, authority: tuple[Path, ssl.SSLContext], tmp_path: Path
 ) -> None:
-    """A dialog goes the same behind a proxy's header, STARTTLS included."""
     dialog = read_dialog(path)
     async with connected(dialog, authority, tmp_path, implicit_tls=False, header=header) as transport:
         await run_dialog(path, transport)
@@ -249,10 +247,9 @@ async def test_dialog_behind_a_proxy(
 
 @pytest.mark.parametrize("header", HEADERS.values(), ids=HEADERS)
 @pytest.mark.parametrize("path", TLS_DIALOGS, ids=lambda path: path.stem)
-async def test_dialog_behind_a_proxy_inside_tls(
+async def test_dialog_behind_proxy_protocol_passes_with_implicit_tls(
     path: Path, header: bytes, authority: tuple[Path, ssl.SSLContext], tmp_path: Path
 ) -> None:
-    """Content and pipelining go the same where TLS begins right behind the header."""
     dialog = read_dialog(path)
     async with connected(dialog, authority, tmp_path, implicit_tls=True, header=header) as transport:
         await run_dialog(path, transport)
