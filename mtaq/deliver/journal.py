@@ -161,7 +161,10 @@ class Claim:
         if not claimed.delivery.publish_id:
             handled_count = get_copy_number(entry.data)
             copies = max(known_copies, self._claims.get_count(claimed.key))
-            if is_first_delivery(claimed.delivery) or handled_count < copies:
+            # A count below the number handled is incomplete: a queue scan makes mail look redelivered, for example.
+            if is_first_delivery(claimed.delivery) or handled_count != copies:
+                if copies < handled_count and claimed.delivery.redelivered:
+                    risk = risk or "elsewhere"
                 claimed.copy_number = handled_count + 1
                 return EarlierAttempt(entry, False, risk)
         self._claims.clear_sending(claimed.key)

@@ -170,3 +170,10 @@ async def test_returned_failure_result_is_attempted_again_but_not_forever():
             message = world.queues.stored["results"][-1].json
         assert len(world.queues.stored["results"]) == 10
         assert "rejected 10 times" in world.queues.stored["dead"][-1].queue_message.headers["reason"]
+
+
+async def test_identical_messages_without_an_id_are_both_sent_after_a_queue_scan():
+    async with relay() as (world, mx):
+        for _ in range(2):
+            await world.deliver(MAIL, publish_id="", redelivered=True)
+        assert (len(mx.mail), len(world.lines.of("delivery.uncertain"))) == (2, 1)
