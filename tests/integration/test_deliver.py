@@ -99,6 +99,7 @@ async def test_a_message_arrives_and_its_result_says_all():
         assert success.json["extracted"]["subject"] == "hi"
         [result] = success.json["results"]
         assert result == {
+            "recipient": "bob@example.com",
             "attempt": 1,
             "time": "2026-01-02 03:04:05",
             "state": "message",

@@ -34,6 +34,12 @@ async def relay(*scripts: Script, **changes) -> AsyncIterator[tuple[World, FakeM
         yield world, mx
 
 
+def published(stored):
+    """Return a published message without its ``arrived`` header, which has the time at which it was consumed."""
+    headers = {name: value for name, value in stored.queue_message.headers.items() if name != "arrived"}
+    return replace(stored.queue_message, headers=headers)
+
+
 TRANSIENT = Script(replies={"RCPT": b"450 4.2.0 later\r\n"})
 PERMANENT = Script(replies={"RCPT": b"550 5.1.1 no\r\n"})
 
@@ -150,9 +156,9 @@ async def test_what_follows_is_done_again_exactly_so(script):
         world.clock.forward(60)
         del world.history[:]
         assert await world.deliver(message, publish_id="m1", redelivered=True) == "ack"
-        assert {
-            queue: [stored.queue_message for stored in queued] for queue, queued in world.queues.stored.items()
-        } == {queue: [stored.queue_message for stored in queued] for queue, queued in first.items()}
+        assert {queue: [published(stored) for stored in queued] for queue, queued in world.queues.stored.items()} == {
+            queue: [published(stored) for stored in queued] for queue, queued in first.items()
+        }
         assert "record" not in world.history
         assert world.history[-2:] == ["settle", "ack"]
         assert [dialog for dialog in mx.dialogs if "DATA" in dialog] == [d for d in dialogs if "DATA" in d]
@@ -316,7 +322,7 @@ async def test_a_deferred_message_goes_back_with_its_history():
         [retry] = world.queues.stored["outbox"]
         assert retry.delay_s == 600
         assert retry.queue_message.type == "mtaq.outbox.v1"
-        assert retry.queue_message.headers == {"traceparent": "00-1-2-03", "parked-site": "mx.example.com"}
+        assert published(retry).headers == {"traceparent": "00-1-2-03", "parked-site": "mx.example.com"}
         assert (retry.queue_message.priority, retry.queue_message.correlation_id) == (3, "test.1")
         body = retry.json
         assert body.pop("copy-id") == world.queues.stored["retry"][0].json["copy-id"]
@@ -458,7 +464,7 @@ async def test_a_parked_message_without_identity_whose_process_died():
         entry.settled = False
         await world.deliver(SCHEDULED, publish_id="", redelivered=True)
         one, other = world.queues.stored["outbox"]
-        assert one.queue_message == other.queue_message
+        assert published(one) == published(other)
         world.clock.forward(100)
         await deliver_parked(world, 2)
         assert len(mx.mail) == 1
