@@ -1,4 +1,4 @@
-"""What shells complete, asked of the shells themselves."""
+"""Shell completion, tested in real shells."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ import pytest
 
 from mtaq.cli.main import main
 
-#: Shell → a program that prints, a line each, what follows ``$line``; the completion's script is its first argument.
+#: For each shell, a program that prints the completions of ``$line``, one per line. Its first argument is the
+#: completion script.
 SHELLS = {
     "bash": """
         compopt() { :; }
@@ -49,8 +50,7 @@ SHELLS = {
         ("mtaq completion ''", {"bash", "zsh", "fish"}, {"--config"}),
     ],
 )
-def test_completion(capsys, tmp_path, shell, line, some, none):
-    """Verbs, then their own verbs, then options, whatever settings stand before them."""
+def test_shell_completes_commands_subcommands_and_options(capsys, tmp_path, shell, line, some, none):
     program = shutil.which(shell)
     if program is None:
         pytest.skip(f"there is no {shell}")

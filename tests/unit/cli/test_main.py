@@ -1,4 +1,4 @@
-"""The command line as a whole: verbs, exit statuses, what is imported."""
+"""The command-line entry point: commands, exit statuses and imports."""
 
 from __future__ import annotations
 
@@ -18,8 +18,7 @@ from mtaq.version import __version__
 
 
 @pytest.mark.parametrize("arguments", [["version"], ["--version"]])
-def test_version(capsys, arguments):
-    """``mtaq version`` and ``mtaq --version`` say what is installed."""
+def test_version_is_printed(capsys, arguments):
     assert main.main(arguments) == 0
     assert capsys.readouterr().out.startswith(f"mtaq {__version__}")
 
@@ -39,42 +38,37 @@ def test_version(capsys, arguments):
         ["config", "example", "--smtp-port=25"],
     ],
 )
-def test_wrong_usage_exits_with_64(capsys, arguments):
-    """Wrong usage is said on standard error, with exit status 64."""
+def test_usage_error_exits_64(capsys, arguments):
     assert main.main(arguments) == exits.USAGE == 64
     assert "usage:" in capsys.readouterr().err
 
 
-def test_values_on_the_command_line_are_not_repeated(capsys):
-    """A value that may be a password does not come back in the message about its option."""
+def test_usage_error_does_not_echo_option_values(capsys):
+    """A value might be a password."""
     assert main.main(["version", "--rabbitmq-address=amqp://u:hunter2@h/"]) == exits.USAGE
     assert "hunter2" not in capsys.readouterr().err
 
 
-def test_help_exits_with_0(capsys):
-    """Help is what was asked for."""
+def test_help_lists_all_commands_and_exits_0(capsys):
     assert main.main(["--help"]) == 0
-    shown = capsys.readouterr().out
-    assert all(verb in shown for verb in COMMANDS)
+    output = capsys.readouterr().out
+    assert all(command in output for command in COMMANDS)
 
 
-def test_every_verb_is_where_the_table_says():
-    """Each verb of the table is added by its module, and no module adds a verb that is not in the table."""
+def test_command_table_matches_parser():
     actions = [action for action in build_full_parser()._actions if action.choices]
     assert set(actions[0].choices) == set(COMMANDS)
 
 
-def test_list_of_verbs_says_what_their_parsers_say():
-    """``mtaq help``, which imports no verb, has the same line for each as its parser."""
+def test_command_summaries_match_parser_help():
     action = next(action for action in build_full_parser()._actions if action.choices)
     assert {choice.dest: choice.help for choice in action._choices_actions} == {
-        name: verb.summary for name, verb in COMMANDS.items()
+        name: command.summary for name, command in COMMANDS.items()
     }
 
 
 @pytest.mark.parametrize("arguments", [["--help"], ["help"], ["--version"], ["supress", "list"], ["completion", "zsh"]])
-def test_no_verb_is_imported_for_help(arguments):
-    """What only names verbs imports none of them, nor the configuration."""
+def test_help_does_not_import_commands_or_configuration(arguments):
     program = (
         "import sys; from mtaq.cli.main import main; main(sys.argv[1:]);"
         "print([name for name in sys.modules if name in ('mtaq.config', 'mtaq.cli.run', 'mtaq.state', 'asyncio')])"
@@ -100,8 +94,7 @@ def test_no_verb_is_imported_for_help(arguments):
         ("help supress", "'supress'", "suppress"),
     ],
 )
-def test_what_does_not_exist_is_named(capsys, typed, named, meant):
-    """A wrong verb or option is called by its name, with the nearest one; nothing else is said to be missing."""
+def test_unknown_command_or_option_gets_a_suggestion(capsys, typed, named, meant):
     assert main.main(typed.split()) == exits.USAGE
     last = capsys.readouterr().err.splitlines()[-1]
     assert f"unknown {'option' if named.startswith('-') else 'command'} {named}" in last
@@ -118,34 +111,30 @@ def test_what_does_not_exist_is_named(capsys, typed, named, meant):
         "config show --smtp-port=2526 --config {}",
     ],
 )
-def test_settings_stand_before_the_verb_or_behind_it(capsys, tmp_path, typed):
-    """``mtaq --config PATH VERB`` is ``mtaq VERB --config PATH``, and so with every key."""
+def test_settings_are_accepted_before_or_after_command(capsys, tmp_path, typed):
     path = tmp_path / "mtaq.conf"
     path.write_text("smtp-timeout: 77\n")
     assert main.main(typed.format(path).split()) == 0
-    shown = capsys.readouterr().out
-    assert "smtp-port: 2526" in shown
-    assert "smtp-timeout: 77" in shown
+    output = capsys.readouterr().out
+    assert "smtp-port: 2526" in output
+    assert "smtp-timeout: 77" in output
 
 
-def test_a_change_without_configuration_names_its_folder():
-    """Whoever forgets ``--config`` learns that his instance gets nothing."""
-    doubt = get_missing_config_warning(load(path=os.devnull, environ={}, overrides=()))
-    assert doubt is not None
-    assert "/var/lib/mtaq" in doubt
+def test_missing_configuration_warning_names_data_directory():
+    warning = get_missing_config_warning(load(path=os.devnull, environ={}, overrides=()))
+    assert warning is not None
+    assert "/var/lib/mtaq" in warning
     assert get_missing_config_warning(load(path=os.devnull, environ={"MTAQ_SMTP_PORT": "2525"}, overrides=())) is None
 
 
-def test_status_promises_no_more_than_it_knows(capsys, tmp_path):
-    """A supervisor that is still starting has no report yet."""
+def test_status_refers_to_doctor_while_supervisor_is_starting(capsys, tmp_path):
     with register_supervisor(tmp_path, "run"):
         options = [f"--{name}-directory={tmp_path}" for name in ("run", "data")]
         assert main.main(["status", *options, f"--rabbitmq-address=embedded://{tmp_path}/queue"]) == exits.OK
     assert "mtaq doctor" in capsys.readouterr().out
 
 
-def test_the_environment_names_the_file(capsys, tmp_path, monkeypatch):
-    """``MTAQ_CONFIG`` counts where ``--config`` is not given."""
+def test_mtaq_config_variable_applies_without_config_option(capsys, tmp_path, monkeypatch):
     for name in ("one", "two"):
         (tmp_path / name).write_text(f"smtp-hostname: {name}.example.com\n")
     monkeypatch.setenv("MTAQ_CONFIG", str(tmp_path / "one"))
@@ -155,8 +144,7 @@ def test_the_environment_names_the_file(capsys, tmp_path, monkeypatch):
     assert "smtp-hostname: two.example.com" in capsys.readouterr().out
 
 
-def test_what_people_type_by_habit(capsys, tmp_path):
-    """``delete`` and ``rm`` are ``remove``, ``ls`` is ``list``."""
+def test_ls_rm_and_delete_aliases_are_accepted(capsys, tmp_path):
     settings = [f"--database-address=sqlite:///{tmp_path}/state", f"--data-directory={tmp_path}"]
     assert main.main(["pool", "add", "news", "192.0.2.1", *settings]) == 0
     assert main.main(["pool", "ls", *settings]) == 0
@@ -165,17 +153,15 @@ def test_what_people_type_by_habit(capsys, tmp_path):
     assert main.main(["pool", "rm", "news", *settings]) == exits.FAILURE
 
 
-def test_help_of_a_verb(capsys):
-    """``mtaq help pool add`` is ``mtaq pool add --help``."""
+def test_help_command_matches_help_option(capsys):
     assert main.main(["help", "pool", "add"]) == 0
-    shown = capsys.readouterr().out
+    output = capsys.readouterr().out
     assert main.main(["pool", "add", "--help"]) == 0
-    assert shown == capsys.readouterr().out
-    assert "IP[=WEIGHT]" in shown
+    assert output == capsys.readouterr().out
+    assert "IP[=WEIGHT]" in output
 
 
-def test_version_imports_nothing_it_does_not_need():
-    """``mtaq version`` does not load the option table, the event loop or the metrics."""
+def test_version_does_not_import_heavy_modules():
     program = (
         "import sys; from mtaq.cli.main import main; main(['version']);"
         "print([name for name in ('mtaq.config', 'asyncio', 'prometheus_client', 'ssl') if name in sys.modules])"
@@ -184,14 +170,12 @@ def test_version_imports_nothing_it_does_not_need():
     assert done.stdout.splitlines()[-1] == "[]"
 
 
-def test_module_and_script_are_the_same():
-    """``python -m mtaq`` is ``mtaq``."""
+def test_python_dash_m_runs_the_cli():
     done = subprocess.run([sys.executable, "-m", "mtaq", "nosuchverb"], capture_output=True, check=False)
     assert done.returncode == exits.USAGE
 
 
-def test_reader_that_goes_away_is_no_error():
-    """``mtaq config docs | head -1`` ends quietly."""
+def test_closed_output_pipe_is_not_an_error():
     command = f"{sys.executable} -m mtaq config docs | head -1; echo ${{PIPESTATUS[0]}}"
     done = subprocess.run(["bash", "-c", command], capture_output=True, text=True, check=True)
     assert done.stderr == ""

@@ -1,4 +1,4 @@
-"""Waiting messages as people read them."""
+"""Human-readable display of queued messages."""
 
 from __future__ import annotations
 
@@ -10,13 +10,12 @@ from mtaq.broker.embedded.scan import EmbeddedScannedMessage
 from mtaq.cli.queue.command import format_message
 
 
-def shown(body: object, *, whole: bool = False, delay_s: float = 0.0, **headers: str) -> str:
-    octets = body if isinstance(body, bytes) else json.dumps(body).encode()
-    return format_message(EmbeddedScannedMessage("outbox", 0, octets, "", "", "", headers, delay_s), full=whole)
+def render(body: object, *, whole: bool = False, delay_s: float = 0.0, **headers: str) -> str:
+    raw = body if isinstance(body, bytes) else json.dumps(body).encode()
+    return format_message(EmbeddedScannedMessage("outbox", 0, raw, "", "", "", headers, delay_s), full=whole)
 
 
-def test_decoded() -> None:
-    """Subject and text are decoded, and who, when and why are there."""
+def test_shows_decoded_subject_text_and_delivery_state() -> None:
     content = (
         "From: =?utf-8?q?J=C3=BCrgen?= <j@example.org>\r\nSubject: =?utf-8?b?R3LDvMOfZQ==?=\r\n"
         "Content-Type: text/html; charset=utf-8\r\nContent-Transfer-Encoding: quoted-printable\r\n\r\n"
@@ -26,7 +25,7 @@ def test_decoded() -> None:
         "recipient": "bob@example.com", "received": "2026-03-01 12:00:00", "mime": content,
         "results": [{"code": 451, "description": "greylisted"}],
     }  # fmt: skip
-    found = shown(message, delay_s=600, reason="no route")
+    found = render(message, delay_s=600, reason="no route")
     for words in (
         "Grüße",
         "Jürgen",
@@ -54,15 +53,13 @@ def test_decoded() -> None:
         {"recipient": "\x1b[31m", "mime": "Content-Type: text/plain; charset=nothing\r\n\r\n\x1b"},
     ],
 )
-def test_strange(body: object) -> None:
-    """Whatever it is, something is shown, and nothing that a terminal would obey."""
-    found = shown(body)
+def test_malformed_message_is_shown_without_control_characters(body: object) -> None:
+    found = render(body)
     assert found
     assert found.replace("\n", "").isprintable()
 
 
-def test_long() -> None:
-    """A long text is cut unless all of it is asked for."""
+def test_long_text_is_truncated_unless_full_is_requested() -> None:
     body = {"mime": "Subject: x\r\n\r\n" + "a word\r\n" * 50}
-    assert shown(body).count("a word") < 20
-    assert shown(body, whole=True).count("a word") == 50
+    assert render(body).count("a word") < 20
+    assert render(body, whole=True).count("a word") == 50

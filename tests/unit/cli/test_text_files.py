@@ -1,4 +1,4 @@
-"""Files for verbs, as editors on other systems save them."""
+"""Input files in the encodings that other systems' editors use."""
 
 from __future__ import annotations
 
@@ -13,18 +13,17 @@ ENCODINGS = ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"]
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
-def test_sink_scripts(tmp_path, capsys, encoding):
-    """The lines of a script are read; the mistake in the last one shows that they were."""
+def test_sink_script_is_read_in_any_encoding(tmp_path, capsys, encoding):
+    """The error reported for the last line shows that the whole file was parsed."""
     script = tmp_path / "trial.sink"
     script.write_text("# trial\nsize: 10MB\nmail: drop\nmial: drop\n", encoding)
     assert main(["sink", "--listen", "127.0.0.1:0", "--script", str(script)]) == exits.CONFIG
-    (told,) = capsys.readouterr().err.splitlines()
-    assert f"{script}:4: 'mial'" in told
+    (error_line,) = capsys.readouterr().err.splitlines()
+    assert f"{script}:4: 'mial'" in error_line
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
-def test_messages_to_inject(tmp_path, capsys, encoding):
-    """The JSON of a message is read in all encodings of Unicode."""
+def test_inject_reads_json_in_any_unicode_encoding(tmp_path, capsys, encoding):
     file = tmp_path / "message.json"
     message = {"envelope": "ada@example.com", "recipient": "jürgen@example.org", "mime": "Subject: Grüße\r\n\r\n"}
     file.write_text(json.dumps(message, ensure_ascii=False), encoding)

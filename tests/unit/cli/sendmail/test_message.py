@@ -1,4 +1,4 @@
-"""What `mtaq send` makes of the text it reads."""
+"""How `mtaq send` reads and completes a message."""
 
 from __future__ import annotations
 
@@ -41,8 +41,7 @@ NOW = datetime(2026, 11, 21, 9, 0, tzinfo=UTC)
         (b"a\r.\rb\r", True, b"a\r\n"),
     ],
 )
-def test_reading(text: bytes, dot_ends: bool, content: bytes) -> None:
-    """Line ends become CRLF, and a lone dot ends the message unless told otherwise."""
+def test_input_is_normalized_to_crlf_and_ends_at_lone_dot(text: bytes, dot_ends: bool, content: bytes) -> None:
     assert read_message(io.BytesIO(text), stop_at_dot=dot_ends) == content
 
 
@@ -64,8 +63,7 @@ SEPARATOR = b"From a@x.test Fri Dec 18 02:10:07 2026\n"
         ("\ufeff" + MESSAGE.decode() + ".\nrest").encode("utf-16-be"),
     ],
 )
-def test_what_stands_above_is_passed_over(text: bytes) -> None:
-    """The message begins with its header section, whatever program wrote the file."""
+def test_bom_blank_lines_and_mbox_separator_are_skipped(text: bytes) -> None:
     assert read_message(io.BytesIO(text), stop_at_dot=True) == MESSAGE
 
 
@@ -77,8 +75,7 @@ def test_what_stands_above_is_passed_over(text: bytes) -> None:
         (SEPARATOR + b"\r\ntext\r\n", b"\r\ntext\r\n"),
     ],
 )
-def test_text_is_no_header(text: bytes, kept: bytes) -> None:
-    """A report without a header section keeps its first lines, though they look like something else."""
+def test_text_without_headers_keeps_its_first_lines(text: bytes, kept: bytes) -> None:
     assert read_message(io.BytesIO(text), stop_at_dot=True) == kept
 
 
@@ -86,8 +83,7 @@ def completed(content: bytes) -> bytes:
     return add_missing_headers(content, author=AUTHOR, hostname="host.test", now=NOW)
 
 
-def test_complete_messages_stay() -> None:
-    """A message with all fields is not touched."""
+def test_complete_message_is_unchanged() -> None:
     content = b"DATE: x\r\nfrom: y\r\nMessage-Id: z\r\n\r\nbody\r\n"
     assert completed(content) == content
 
@@ -106,8 +102,7 @@ def test_complete_messages_stay() -> None:
         (b"", b"\r\n"),
     ],
 )
-def test_missing_parts_are_added(content: bytes, body: bytes) -> None:
-    """`Date`, `From` and `Message-ID` are added, and the empty line where it was forgotten."""
+def test_missing_date_from_and_message_id_are_added(content: bytes, body: bytes) -> None:
     message = completed(content)
     names = [field.name for field in iter_fields(message)]
     assert names[-3:] == [b"Date", b"From", b"Message-ID"]
@@ -128,8 +123,7 @@ def test_missing_parts_are_added(content: bytes, body: bytes) -> None:
         (" ", "ada@example.org"),
     ],
 )
-def test_full_name(name: str, mailbox: str) -> None:
-    """The full name stands in `From`, quoted where it must be."""
+def test_full_name_is_added_to_from_and_quoted_if_needed(name: str, mailbox: str) -> None:
     content = add_missing_headers(b"\r\nx\r\n", author=AUTHOR, full_name=name, hostname="host.test", now=NOW)
     assert next(field.value.decode() for field in iter_fields(content) if field.name == b"From") == mailbox
 
@@ -151,8 +145,7 @@ def test_full_name(name: str, mailbox: str) -> None:
         ("gr\xfcn <a@x.test>", "gr\xfcn <a@x.test>"),
     ],
 )
-def test_names_without_a_domain(value: str, qualified: str) -> None:
-    """They are users of this host, for whoever reads or answers the message elsewhere; all else stays as written."""
+def test_bare_user_names_are_qualified_with_hostname(value: str, qualified: str) -> None:
     content = "To: {}\r\nSubject: root\r\n\r\nTo: root\r\n"
     assert qualify_addresses(content.format(value).encode("latin-1"), "host.test") == content.format(qualified).encode(
         "latin-1"
@@ -160,23 +153,20 @@ def test_names_without_a_domain(value: str, qualified: str) -> None:
 
 
 @given(st.binary(max_size=200), st.booleans())
-def test_any_text_becomes_a_message(text: bytes, dot_ends: bool) -> None:
-    """Whatever is read, the message has the fields it must have, CRLF line ends only, and an end of its header."""
+def test_arbitrary_input_becomes_a_valid_message(text: bytes, dot_ends: bool) -> None:
     message = completed(read_message(io.BytesIO(text), stop_at_dot=dot_ends))
     assert {b"date", b"from", b"message-id"} <= {field.name.lower() for field in iter_fields(message)}
     assert message.replace(b"\r\n", b"").count(b"\r") == message.replace(b"\r\n", b"").count(b"\n") == 0
     assert header_end(message) < len(message)
 
 
-def test_recipients_of_fields() -> None:
-    """The recipients stand in `To`, `Cc` and `Bcc`; `Bcc` goes."""
+def test_recipients_come_from_to_cc_and_bcc_and_bcc_is_removed() -> None:
     content = b"To: A <a@x.test>, b@x.test\r\nBcc: s@x.test\r\n\tt@x.test\r\ncc: a@x.test\r\nFrom: f@x.test\r\n\r\n"
     assert extract_recipients(content) == ["a@x.test", "b@x.test", "s@x.test\tt@x.test", "a@x.test"]
     assert remove_bcc(content) == b"To: A <a@x.test>, b@x.test\r\ncc: a@x.test\r\nFrom: f@x.test\r\n\r\n"
 
 
-def test_recipients_of_resent_message() -> None:
-    """Who resends a message means the new recipients, and the hidden ones stay hidden."""
+def test_resent_headers_take_precedence_for_recipients() -> None:
     content = b"Resent-To: new@x.test\r\nResent-Bcc: s@x.test\r\nTo: old@x.test\r\nBcc: t@x.test\r\n\r\n"
     assert extract_recipients(content) == ["new@x.test", "s@x.test"]
     assert remove_bcc(content) == b"Resent-To: new@x.test\r\nTo: old@x.test\r\n\r\n"
@@ -193,8 +183,8 @@ def test_recipients_of_resent_message() -> None:
         ('"a,b"@x.test', True, ['"a,b"@x.test']),
     ],
 )
-def test_several_in_one_argument(text: str, always: bool, recipients: list[str]) -> None:
-    """Commas separate recipients, as in MAILTO of a crontab."""
+def test_comma_separated_recipients_are_split(text: str, always: bool, recipients: list[str]) -> None:
+    """As in a crontab's MAILTO."""
     assert split_recipients(text, allow_unqualified=always) == recipients
 
 
@@ -209,20 +199,17 @@ def test_several_in_one_argument(text: str, always: bool, recipients: list[str])
         ("jörg@x.test", Address("jörg", "x.test")),
     ],
 )
-def test_addresses(text: str, address: Address) -> None:
-    """Addresses are taken as people write them; a name alone is one of this host."""
+def test_common_address_forms_are_parsed(text: str, address: Address) -> None:
     assert parse_address(text, "host.test") == address
 
 
 @pytest.mark.parametrize(
     "text", ["", "a@", "@b", "a@b\r\nRCPT TO:<c@d>", "<a@b>, <c@d>", "<>", "a@b c", "x\x00@b.test"]
 )
-def test_bad_addresses(text: str) -> None:
-    """What is no address is refused, with its text in the words."""
+def test_invalid_address_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="is not an address"):
         parse_address(text, "host.test")
 
 
-def test_unique() -> None:
-    """Each recipient gets the message once."""
+def test_duplicate_recipients_are_removed() -> None:
     assert deduplicate([AUTHOR, Address("b", "c"), AUTHOR]) == [AUTHOR, Address("b", "c")]

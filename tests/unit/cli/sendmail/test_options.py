@@ -1,4 +1,4 @@
-"""Command lines of sendmail, as programs write them, in the words of `mtaq send`."""
+"""Translation of sendmail command lines into `mtaq send` arguments."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from mtaq.cli.sendmail.options import normalize_arguments
 
 
 @pytest.mark.parametrize(
-    ("written", "meant"),
+    ("command_line", "expected"),
     [
         ("-FCronDaemon -i -odi -oem -oi -t -f root", "-F=CronDaemon -i -i -t -f=root --"),  # cronie
-        ("-i -FCronDaemon -B8BITMIME -oem bob", "-i -F=CronDaemon -- bob"),  # cron of Debian
+        ("-i -FCronDaemon -B8BITMIME -oem bob", "-i -F=CronDaemon -- bob"),  # Debian's cron
         ("-oem -oi -f a@x.test -N never -R hdrs -- b@x.test", "-i -f=a@x.test -N=never -R=hdrs -- b@x.test"),  # mutt
         ("-ti -F 'Web Shop' -fa@x.test", "-t -i '-F=Web Shop' -f=a@x.test --"),
         ("-itr a@x.test", "-i -t -f=a@x.test --"),
@@ -30,13 +30,11 @@ from mtaq.cli.sendmail.options import normalize_arguments
         ("-h", "--help"),
     ],
 )
-def test_spellings(written: str, meant: str) -> None:
-    """Values are found wherever getopt finds them, recipients too, and what has no meaning here is left out."""
-    assert normalize_arguments(shlex.split(written)) == shlex.split(meant)
+def test_sendmail_options_are_translated_or_ignored(command_line: str, expected: str) -> None:
+    assert normalize_arguments(shlex.split(command_line)) == shlex.split(expected)
 
 
-@pytest.mark.parametrize("written", ["-Z a@x.test", "-t -f", "-iF", "--server"])
-def test_mistakes(written: str) -> None:
-    """An option that nobody has, or one whose value is missing, is named."""
+@pytest.mark.parametrize("command_line", ["-Z a@x.test", "-t -f", "-iF", "--server"])
+def test_unknown_option_or_missing_value_is_an_error(command_line: str) -> None:
     with pytest.raises(ValueError, match=r"^-"):
-        normalize_arguments(written.split())
+        normalize_arguments(command_line.split())

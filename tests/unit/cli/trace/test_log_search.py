@@ -20,7 +20,7 @@ def write(path: Path, *records: object, age_s: int = 0) -> None:
 
 
 @pytest.mark.parametrize(
-    ("named", "asked", "is_found"),
+    ("named", "search_id", "is_found"),
     [
         ("t.1", "t.1", True),
         ("t.1", "t", True),
@@ -33,13 +33,11 @@ def write(path: Path, *records: object, age_s: int = 0) -> None:
         (5, "5", False),
     ],
 )
-def test_ids(named: object, asked: str, is_found: bool) -> None:
-    """A line about a transaction is about each of its messages, and the other way round."""
-    assert belongs_to({"message_id": named}, [asked]) is is_found
+def test_log_line_matches_by_message_id_or_transaction_id(named: object, search_id: str, is_found: bool) -> None:
+    assert belongs_to({"message_id": named}, [search_id]) is is_found
 
 
-def test_rotated_files(tmp_path: Path) -> None:
-    """Lines are found in the file and in what rotation made of it, in the order of their times."""
+def test_rotated_logs_are_searched_in_time_order(tmp_path: Path) -> None:
     log = tmp_path / "mtaq.log"
     write(log, {"at": "3", "message_id": "t.1"}, "no json t.1", '["t.1"]', {"at": "9", "message_id": "other"})
     write(tmp_path / "mtaq.log.1", {"at": "2", "message_id": "t"}, age_s=10)
@@ -50,8 +48,7 @@ def test_rotated_files(tmp_path: Path) -> None:
     assert not found.problems
 
 
-def test_broken_files(tmp_path: Path) -> None:
-    """A file that cannot be read is told, and the others are read all the same."""
+def test_unreadable_log_is_reported_and_others_are_searched(tmp_path: Path) -> None:
     write(tmp_path / "a.log", {"at": "1", "message_id": "t"})
     (tmp_path / "a.log.1.gz").write_bytes(b"no gzip")
     (tmp_path / "a.log.2.gz").write_bytes(gzip.compress(bytes(range(256)) * 4)[:40])
@@ -61,8 +58,7 @@ def test_broken_files(tmp_path: Path) -> None:
     assert list_rotated_files(tmp_path / "missing" / "a.log") == []
 
 
-def test_bounds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """No more is read than the bounds allow, and that is told."""
+def test_search_stops_at_match_and_line_size_limits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_search, "MAX_MATCHES", 3)
     write(tmp_path / "a.log", *({"at": str(number), "message_id": "t"} for number in range(10)))
     found = search(list_rotated_files(tmp_path / "a.log"), ["t"])

@@ -1,4 +1,4 @@
-"""``mtaq config`` as the operator sees it."""
+"""The ``mtaq config`` command."""
 
 from __future__ import annotations
 
@@ -13,22 +13,20 @@ from mtaq.runtime import exits
 
 
 @pytest.fixture(autouse=True)
-def no_settings_of_the_operator(monkeypatch, tmp_path):
-    """The environment of whoever runs the tests does not count."""
+def clean_environment(monkeypatch, tmp_path):
+    """Remove the ``MTAQ_*`` variables from the environment."""
     for name in [name for name in os.environ if name.startswith("MTAQ_")]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("MTAQ_DATA_DIRECTORY", str(tmp_path))
     monkeypatch.setenv("MTAQ_RUN_DIRECTORY", str(tmp_path / "run"))
 
 
-def test_check_of_a_right_configuration(capsys):
-    """A configuration without mistakes exits with 0."""
+def test_check_exits_0_for_valid_configuration(capsys):
     assert main(["config", "check", "--config", os.devnull]) == exits.OK
     assert capsys.readouterr().err == ""
 
 
-def test_check_prints_every_mistake_and_exits_with_78(capsys, tmp_path):
-    """Mistakes of file, environment and command line are printed together, one per line, below the warnings."""
+def test_check_prints_every_error_and_exits_78(capsys, tmp_path):
     path = tmp_path / "mtaq.conf"
     path.write_text("smtp-prot: 25\nsmtp-timeout: x\nlicense: x\n")
     status = main(["config", "check", "--config", str(path), "--smtp-rnge=10.0.0.0/8", "--smtp-maxsize"])
@@ -40,15 +38,13 @@ def test_check_prints_every_mistake_and_exits_with_78(capsys, tmp_path):
     assert "did you mean smtp-range" in "".join(lines)
 
 
-def test_warnings_are_printed(capsys, monkeypatch):
-    """What is accepted but should be changed is said on standard error."""
+def test_check_prints_warnings_to_stderr(capsys, monkeypatch):
     monkeypatch.setenv("MTAQ_LICENSE", "x")
     assert main(["config", "check", "--config", os.devnull]) == exits.OK
     assert "warning: environment: MTAQ_LICENSE: has no effect" in capsys.readouterr().err
 
 
-def test_show(capsys):
-    """Effective values are printed with their origins, passwords masked, overrides of ports included."""
+def test_show_prints_effective_values_and_masks_passwords(capsys):
     arguments = ["--rabbitmq-address=amqp://u:hunter2@h/", "--smtp-range@25=10.0.0.0/8", "--delivery-allow-private"]
     assert main(["config", "show", "--config", os.devnull, *arguments]) == exits.OK
     out = capsys.readouterr().out
@@ -58,16 +54,15 @@ def test_show(capsys):
     assert "delivery-allow-private: true" in out
 
 
-def test_example_and_docs(capsys):
-    """The generated files can be printed."""
+def test_example_and_docs_print_generated_files(capsys):
     assert main(["config", "example"]) == exits.OK
     assert capsys.readouterr().out == render_example()
     assert main(["config", "docs"]) == exits.OK
     assert capsys.readouterr().out == render_reference()
 
 
-def test_check_names_the_signature_that_reports_lack(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Reports on TLS without one are ignored by whoever gets them."""
+def test_check_warns_if_tls_reports_have_no_dkim_key(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """Receivers ignore unsigned TLS reports."""
     where = f"--data-directory={tmp_path}"
     reports = ["--rabbitmq-tls-reports=outbox", "--tls-report-from=tls@example.com"]
     check = ["config", "check", "--config", os.devnull, where, *reports]
