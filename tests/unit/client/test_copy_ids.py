@@ -43,8 +43,8 @@ def test_publishing_the_same_mail_twice_makes_two_copies():
 
 def test_skipping_a_publish_does_not_change_the_other_copies():
     first_try = consume()
-    notice, original = publish(first_try, mime=NOTICE), publish(first_try)
-    assert publish(consume(), tags=["second try"]) == original != notice
+    notification, original = publish(first_try, mime=NOTICE), publish(first_try)
+    assert publish(consume(), tags=["second try"]) == original != notification
 
 
 def test_messages_that_share_an_amqp_id_have_different_copies():
@@ -54,5 +54,5 @@ def test_messages_that_share_an_amqp_id_have_different_copies():
 
 
 @pytest.mark.parametrize(("amqp_id", "headers"), [("uuid-1", {}), ("uuid-2", {"origin": "uuid-1"})])
-def test_mail_received_by_0_2_gets_the_id_that_its_client_gave(amqp_id, headers):
+def test_copy_id_of_mail_received_by_version_0_2_matches_old_client(amqp_id, headers):
     assert consume(amqp_id, **headers).next_message_id("outbox") == "mtaq-copy-969bae75b41d713f6be7f083261f447f"

@@ -1,4 +1,4 @@
-"""What the outbox gets for a plain message."""
+"""Building outbox messages from Python email objects."""
 
 from __future__ import annotations
 
@@ -15,8 +15,7 @@ from mtaq.client.mail import build_outbox_messages
 from mtaq.client.testing import make_message
 
 
-def test_messages_of_pythons_older_classes() -> None:
-    """Names beyond ASCII leave the addresses beside them readable, however the field was written."""
+def test_legacy_mimetext_with_non_ascii_names_keeps_addresses_readable() -> None:
     mail = MIMEText("hello")
     mail["Subject"] = "Grüße"
     mail["From"] = "Jörg Müller <a@example.org>"

@@ -14,14 +14,14 @@ MAIL = b"From: Ann <ann@example.org>\nTo: bob@example.net\nSubject: hi\n\nbody\n
 
 
 @pytest.mark.parametrize("prefix", [b"", b"\xef\xbb\xbf", b"From ann Mon Mar 1 12:00:00 2026\n"])
-def test_a_message_from_a_file(tmp_path: Path, prefix: bytes) -> None:
+def test_make_message_reads_eml_file(tmp_path: Path, prefix: bytes) -> None:
     (tmp_path / "a.eml").write_bytes(prefix + MAIL)
     message = make_message(tmp_path / "a.eml", idempotency_key="k")
     assert (message.envelope, message.recipient) == ("ann@example.org", "bob@example.net")
     assert (message.content, message["idempotency-key"]) == (MAIL.replace(b"\n", b"\r\n"), "k")
 
 
-def test_a_script_that_connects_by_itself() -> None:
+def test_run_script_supports_script_that_opens_its_own_connection() -> None:
     def main() -> None:
         with sync.connect("amqp://127.0.0.1:1/") as queues:
             queues.stop_on_signals()
@@ -36,7 +36,7 @@ def test_a_script_that_connects_by_itself() -> None:
     assert [message.delay for message in published["outbox"]] == [timedelta(minutes=1)]
 
 
-async def test_an_async_function_sends_copies() -> None:
+async def test_run_script_supports_async_function_that_sends_copies() -> None:
     async def archive(queues: Queues) -> None:
         async for message in queues.consume("inbox"):
             async with message:
