@@ -69,7 +69,7 @@ async def test_a_connection_that_was_closed_while_idle_is_replaced(database, pos
     assert await database.query("SELECT 1") == [(1,)]
 
 
-async def test_a_query_that_fails_while_it_is_cancelled_stays_cancelled(database):
+async def test_query_error_during_cancellation_does_not_swallow_cancellation(database):
     """Otherwise background tasks carry on, and shutdown waits for them for ever."""
     stubborn = """DO $$ BEGIN PERFORM pg_sleep(3600);
         EXCEPTION WHEN query_canceled THEN RAISE EXCEPTION 'another error'; END $$"""

@@ -82,7 +82,7 @@ async def until(condition):
 
 
 @pytest.mark.peers("pgbouncer")
-async def test_every_host_gets_every_line_once(open_host, address, monkeypatch):
+async def test_every_host_gets_every_history_line_once(open_host, address, monkeypatch):
     """Two containers share a directory, file names collide, and a new host needs several batches to catch up."""
     monkeypatch.setattr(history_directory, "BATCH_BYTES", 500)
     with running_pgbouncer(address) as pooled:
@@ -98,7 +98,7 @@ async def test_every_host_gets_every_line_once(open_host, address, monkeypatch):
     assert a.ids() == b.ids() == new.ids() == sorted(expected)
 
 
-async def test_an_incomplete_line_waits_for_its_end(open_host):
+async def test_incomplete_history_line_is_shared_only_once_complete(open_host):
     a, b = open_host("a"), open_host("b")
     path = a.write("first", "second")
     data = path.read_bytes()
@@ -120,7 +120,7 @@ async def test_lines_from_an_outage_are_sent_afterwards(open_host):
     assert b.ids() == cut_off.ids() == ["1", "2"]
 
 
-async def test_a_crash_before_the_progress_is_saved_repeats_nothing(open_host):
+async def test_crash_before_progress_is_saved_causes_no_duplicate_lines(open_host):
     a, b = open_host("a"), open_host("b")
     a.write("1")
     await sync_all(a, b)
@@ -170,7 +170,7 @@ async def test_sharing_continues_after_the_tables_or_the_progress_are_lost(open_
     assert a.ids() == b.ids() == ["1", "2", "3"]
 
 
-async def test_the_table_and_the_copies_keep_to_the_size_limit(open_host):
+async def test_shared_table_and_local_copies_respect_history_size_limit(open_host):
     """A flood of rejections does not displace mail."""
     a, b = (open_host(name, history_size="20KB") for name in "ab")
     a.write("mail")
@@ -185,7 +185,7 @@ async def test_the_table_and_the_copies_keep_to_the_size_limit(open_host):
         assert len(host.ids()) < 50
 
 
-async def test_old_lines_expire_without_taking_newer_ones_along(open_host, monkeypatch):
+async def test_expiring_old_history_lines_keeps_newer_ones(open_host, monkeypatch):
     monkeypatch.setattr(sharing, "PRUNE_INTERVAL_S", 0)
     a = open_host("a")
     a.write("old", age=timedelta(days=3))
@@ -213,7 +213,7 @@ def start_sharing(host, **options):
     return thread
 
 
-async def test_one_console_watches_and_hands_over_after_sending_its_last_lines(open_host, monkeypatch):
+async def test_watcher_role_is_handed_over_after_final_lines_are_shared(open_host, monkeypatch):
     monkeypatch.setattr(sharing, "SETTLE_S", 1.0)
     monkeypatch.setattr(sharing, "SYNC_INTERVAL_S", 0.1)
     monkeypatch.setattr(sharing, "WATCH_RENEWAL_S", 0)

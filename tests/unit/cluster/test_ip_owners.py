@@ -18,7 +18,7 @@ from mtaq.cluster.ip_owners import IpHolder, IpSet, choose_number
         ("not an IP", None),
     ],
 )
-def test_an_ip_is_found_by_itself_or_by_its_network(ip: str, entry: str | None) -> None:
+def test_ip_set_matches_exact_address_or_containing_network(ip: str, entry: str | None) -> None:
     assert IpSet(["192.0.2.1", "198.51.100.0/24", "2001:db8::1"]).find(ip) == entry
 
 
@@ -26,7 +26,7 @@ def holder(process_id: int, host_id: str, number: int, *, is_alive: bool = True)
     return IpHolder(process_id, host_id, number, IpSet(), "", is_alive)
 
 
-def test_workers_of_one_host_share_a_number_and_a_new_host_reuses_that_of_a_dead_one() -> None:
+def test_workers_share_host_number_and_new_host_reuses_dead_hosts_number() -> None:
     holders = [holder(1, "a", 1), holder(2, "b", 2, is_alive=False), holder(3, "c", 3)]
     assert choose_number(holders, 9, "c") == 3
     assert choose_number(holders, 9, "d") == 2

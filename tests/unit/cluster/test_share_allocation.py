@@ -11,7 +11,7 @@ from mtaq.cluster.shares.records import Holder, Roster
 
 @pytest.mark.parametrize("instances", [1, 2, 3, 5, 7])
 @pytest.mark.parametrize("permits", [1, 3, 20, 119, 121, 10**9])
-def test_home_shares_add_up_to_the_limit(instances, permits):
+def test_default_shares_of_instances_add_up_to_the_limit(instances, permits):
     roster = Roster({str(number): 0 for number in range(instances)})
     for site in range(20):
         limit = connection_limit(b"site %d" % site, permits)
@@ -39,7 +39,7 @@ def test_fractions_and_bursts_keep_the_average_rate(amount, burst, permits):
     ],
     ids=["one busy", "fair", "idle", "turns", "whole messages", "oversized message"],
 )
-def test_allocation(permits, holders, expected):
+def test_permits_are_allocated_by_need_and_home_share(permits, holders, expected):
     assert list(allocate(permits, dict(zip("abc", holders, strict=False))).values()) == expected
 
 
@@ -47,7 +47,7 @@ COUNTS = st.integers(0, 50)
 
 
 @given(COUNTS, st.lists(st.builds(Holder, need=COUNTS, home=COUNTS, step=COUNTS), min_size=1, max_size=4), COUNTS)
-def test_never_more_than_the_permits(permits, holders, floor):
+def test_allocation_never_exceeds_available_permits(permits, holders, floor):
     targets = allocate(permits, dict(zip("abcd", holders, strict=False)), floor=floor)
     assert min(targets.values()) >= 0
     assert sum(targets.values()) <= permits

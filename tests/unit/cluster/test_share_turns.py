@@ -165,7 +165,7 @@ async def send_backlog(directory, limits, count, names, settings):
     ],
 )
 @pytest.mark.parametrize("limited_by", ["throttle", "configuration"])
-def test_instances_that_take_turns_with_connections_use_the_rate(
+def test_instances_sharing_connections_reach_but_do_not_exceed_rate_limit(
     tmp_path, monkeypatch, unit, per_minute, connections, names, limited_by
 ):
     monkeypatch.setattr(agent, "random", random.Random(1))

@@ -98,7 +98,7 @@ async def test_charges_are_all_or_nothing_and_can_be_refunded(hosts):
         await hosts[0].charge(ADA, 30)
 
 
-async def test_usage_leaves_the_windows_and_is_deleted(hosts, links):
+async def test_old_usage_expires_from_quota_windows_and_is_deleted(hosts, links):
     database = links[0].database
     await hosts[0].charge(ADA, 15)
     await database.query("UPDATE mtaq_quota_usage SET minute = minute - 61")
@@ -121,7 +121,7 @@ async def test_local_counts_are_added_once(hosts, links, tmp_path):
         assert await count_accepted(hosts[1]) == 18
 
 
-async def test_hosts_share_half_of_the_rest_during_outages(hosts, links):
+async def test_hosts_share_half_of_remaining_quota_during_database_outage(hosts, links):
     await hosts[0].charge(ADA, 6)
     for tries, expected in ((1, 1), (40, 2)):  # the share is 4 at first, and 3 once the others' usage is known
         await sync(*hosts)
@@ -167,7 +167,7 @@ async def test_usage_that_is_uploaded_while_a_charge_waits_is_counted(hosts, lin
         await hosts[0].charge(ADA, 25)
 
 
-async def test_a_charge_stops_waiting_for_a_host_that_falls_silent(hosts, links):
+async def test_quota_charge_stops_waiting_for_unresponsive_host(hosts, links):
     await sync(*hosts)
     charge = asyncio.create_task(hosts[0].charge(ADA, 16))
     await until(lambda: hosts[0]._get_snapshot(ADA).total.day == 16)
@@ -177,7 +177,7 @@ async def test_a_charge_stops_waiting_for_a_host_that_falls_silent(hosts, links)
     await hosts[0].charge(ADA, 15)
 
 
-async def test_connected_hosts_keep_the_shares_free_while_a_host_is_silent(hosts, links):
+async def test_quota_share_stays_reserved_for_unreachable_host(hosts, links):
     await hosts[0].charge(ADA, 6)
     await backdate(links[0], 6)
     await sync(*hosts)
@@ -234,7 +234,7 @@ async def test_a_dead_host_loses_its_share_but_not_because_of_a_long_outage(host
         assert await count_accepted(hosts[0]) == 15
 
 
-async def test_a_host_of_the_previous_release_has_a_share(hosts, links):
+async def test_host_running_previous_release_gets_a_quota_share(hosts, links):
     await sync(hosts[0])
     await links[0].database.query("INSERT INTO mtaq_quota_hosts VALUES (1, now())")
     await backdate(links[0], 501)
@@ -246,7 +246,7 @@ async def test_a_host_of_the_previous_release_has_a_share(hosts, links):
     assert await count_accepted(hosts[0]) == 15 // 2 // 2
 
 
-async def test_a_hung_database_does_not_hang_a_charge_and_the_usage_follows(hosts, links, tmp_path, monkeypatch):
+async def test_charge_does_not_hang_with_database_and_usage_is_uploaded_later(hosts, links, tmp_path, monkeypatch):
     monkeypatch.setattr("mtaq.cluster.quotas.TIMEOUT_S", 0.1)
     monkeypatch.setattr("mtaq.cluster.quotas.SYNC_INTERVAL_S", 0.02)
     store = SharedQuotaStore(tmp_path / "impatient", links[0].database, has_quotas=lambda: True)
@@ -261,7 +261,7 @@ async def test_a_hung_database_does_not_hang_a_charge_and_the_usage_follows(host
     await store.close()
 
 
-async def test_a_host_that_never_read_the_usage_accepts_nothing(hosts, links):
+async def test_host_that_never_read_quota_usage_accepts_nothing_during_outage(hosts, links):
     links[0].cut()
     with pytest.raises(BrokerUnavailable):
         await hosts[0].charge(ADA, 1)
@@ -271,7 +271,7 @@ async def test_a_host_that_never_read_the_usage_accepts_nothing(hosts, links):
     ("total", "uploaded", "minute", "available"),
     [(0, 0, 0, 5), (25, 0, 0, 0), (17, 5, 60, 3), (40, 5, 0, 0), (30, 0, 61, 5)],
 )
-def test_the_local_counts_may_reach_a_share_of_what_the_others_have_left(total, uploaded, minute, available):
+def test_outage_allowance_is_a_share_of_remaining_quota(total, uploaded, minute, available):
     snapshot = UsageSnapshot(QuotaUsage(total, total), QuotaUsage(uploaded, uploaded), minute=0).at(minute)
     assert 30 - reserve_for_other_hosts(Quota("user ada", 30, 0), snapshot, 3).hour == available
 

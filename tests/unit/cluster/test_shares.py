@@ -174,7 +174,7 @@ def backlog(instances, *args, **keywords):
 
 
 @pytest.mark.parametrize(("amount", "busy_count"), [(10, 3), (60, 1), *([(10, 1), (60, 3)] if LONG else [])])
-async def test_a_backlog_uses_the_rate_without_exceeding_it(cluster, amount, busy_count):
+async def test_backlog_reaches_shared_rate_limit_without_exceeding_it(cluster, amount, busy_count):
     busy = (await cluster.start())[:busy_count]
     start = cluster.now
     await cluster.run(120, backlog(busy, per_minute(amount)), round_s=0.5)
@@ -183,8 +183,8 @@ async def test_a_backlog_uses_the_rate_without_exceeding_it(cluster, amount, bus
     assert min(len(instance.sent) for instance in busy) >= 0.5 * 2 * amount / busy_count
 
 
-async def test_an_instance_that_sends_in_short_bursts_lends_the_rest_of_its_rate(cluster):
-    """It has to wait for its pace in every burst, although it is short of mail or of CPU time."""
+async def test_bursty_instance_lends_its_unused_rate(cluster):
+    """It hits its pacing limit in every burst, although it is really short of mail or CPU time."""
     everyone = slow, *busy = await cluster.start()
     limits, ticks, minutes = per_minute(1200), itertools.count(1), 2 if LONG else 1
 
@@ -200,7 +200,7 @@ async def test_an_instance_that_sends_in_short_bursts_lends_the_rest_of_its_rate
 
 
 @pytest.mark.long
-async def test_a_late_instance_gets_its_part_of_a_rate_that_is_in_use(cluster):
+async def test_late_instance_gets_its_share_of_a_saturated_rate_limit(cluster):
     a, b = await cluster.start("ab")
     await cluster.run(60, backlog([a], per_minute(30)), round_s=1)
     start = cluster.now
@@ -282,7 +282,7 @@ async def test_an_outage_during_a_handover_leaves_the_connection_usable(cluster)
     assert (a.try_connect(1), b.held) == (0, [])
 
 
-async def test_a_turn_ends_even_if_its_holder_keeps_reconnecting(cluster):
+async def test_connection_is_handed_over_even_if_holder_keeps_reconnecting(cluster):
     limit = connection_limit(SITE, 1)
     a, b = sorted(await cluster.start("ab"), key=lambda each: each.shares.allowed_connections(limit))
     await cluster.run(2, lambda: a.fill_connections(1))
@@ -421,8 +421,8 @@ async def test_the_console_shows_the_usage_of_all_instances(cluster):
         assert instance.try_connect(20) == 0
     await cluster.run(20, round_s=5)  # usage is reported less often on a slow machine
     usage = await everyone[0].agent.store.read_usage()
-    shown = get_limit_usage(rules, usage, "mx", [], 20, is_held=True)
-    assert [(use.used, use.full) for use in shown] == [(3, False), (sent_since(everyone, 0), True)]
+    reported = get_limit_usage(rules, usage, "mx", [], 20, is_held=True)
+    assert [(use.used, use.full) for use in reported] == [(3, False), (sent_since(everyone, 0), True)]
 
 
 # The rest runs in real time.
@@ -462,7 +462,7 @@ async def test_dispatchers_pass_one_connection_around_behind_pgbouncer(cluster, 
     assert [record for each in everyone for record in each.log.records] == []
 
 
-async def test_mail_without_a_share_goes_back_to_the_queue(cluster):
+async def test_mail_is_requeued_while_instance_has_no_share_of_rate_limit(cluster):
     """Mail that missed its reservation gets a new one, so that it returns no faster than it can be sent."""
     bench = make_bench(await cluster.add("a"), FakeOpener())  # its agent never runs
     limits = per_minute(10)
