@@ -1,4 +1,4 @@
-"""Values that name places."""
+"""Parsing of configuration values for ports, hosts, networks and URLs."""
 
 from __future__ import annotations
 
@@ -42,8 +42,7 @@ from mtaq.config.addresses import HostPort
         ),
     ],
 )
-def test_accepts(parser, text, value):
-    """A place written in any documented form is understood."""
+def test_documented_address_forms_are_accepted(parser, text, value):
     assert parser(text) == value
 
 
@@ -74,8 +73,7 @@ def test_accepts(parser, text, value):
         (addresses.listen_address, ":9100"),
     ],
 )
-def test_refuses_and_says_what_is_expected(parser, text):
-    """A place of the wrong form is refused with words that say what is expected."""
+def test_invalid_address_error_says_what_is_expected(parser, text):
     with pytest.raises(ValueError, match="expected"):
         parser(text)
 
@@ -106,21 +104,19 @@ def test_refuses_and_says_what_is_expected(parser, text):
         "embedded:///hunter2,amqp://host/",
     ],
 )
-def test_broker_address_of_the_wrong_form_is_refused_without_repeating_it(text):
-    """What is wrong with a broker's address is said without printing what may be its password."""
+def test_invalid_broker_address_error_does_not_leak_password(text):
     with pytest.raises(ValueError, match="expected") as caught:
         addresses.parse_broker_addresses(text)
     assert "hunter2" not in str(caught.value)
 
 
-def test_host_bits_are_refused_with_the_network_that_was_meant():
-    """A network with bits behind its prefix is refused, and the message names the right one."""
+def test_network_with_host_bits_is_rejected_with_suggestion():
     with pytest.raises(ValueError, match=r"192\.0\.2\.0/24"):
         addresses.parse_ranges("192.0.2.7/24")
 
 
 @pytest.mark.parametrize(
-    ("text", "shown"),
+    ("text", "masked"),
     [
         ("amqp://mtaq:hunter2@host/vhost", "amqp://mtaq:***@host/vhost"),
         ("amqp://mtaq@host/", "amqp://mtaq@host/"),
@@ -130,6 +126,5 @@ def test_host_bits_are_refused_with_the_network_that_was_meant():
         ("hunter2", "***"),
     ],
 )
-def test_masks_passwords(text, shown):
-    """Passwords in URLs are masked, user and place stay."""
-    assert addresses.mask_urls(text) == shown
+def test_passwords_in_urls_are_masked(text, masked):
+    assert addresses.mask_urls(text) == masked

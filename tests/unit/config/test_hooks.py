@@ -1,4 +1,4 @@
-"""How the operator's own code is named."""
+"""Parsing of ``smtp-hook`` and ``smtp-pipeline``."""
 
 from __future__ import annotations
 
@@ -23,14 +23,12 @@ from mtaq.config.render import render_effective
         ("https://host", HttpTarget("https://host")),
     ],
 )
-def test_hooks(text, value):
-    """Each form of a hook is understood, and is a step of a pipeline as well."""
+def test_each_hook_form_is_valid_as_hook_and_pipeline_step(text, value):
     assert hooks.parse_hook(text) == value
     assert hooks.parse_pipeline(text) == (value,)
 
 
-def test_pipelines():
-    """Steps stand in their order, the same one as often as it is written."""
+def test_pipeline_keeps_order_and_repeated_steps():
     assert hooks.parse_pipeline("") == ()
     assert hooks.parse_pipeline("sanitize-html, parse-full ,sanitize-html=strict,exec:///a,sanitize-html") == (
         SanitizeHtml("basic"),
@@ -75,8 +73,7 @@ def test_pipelines():
         "http:hunter2",
     ],
 )
-def test_what_is_no_hook(text):
-    """A hook of the wrong form is refused with what is expected, and never repeated: it may hold a password."""
+def test_invalid_hook_error_does_not_echo_value(text):
     with pytest.raises(ValueError, match="expected") as caught:
         hooks.parse_hook(text)
     assert "hunter2" not in str(caught.value)
@@ -85,15 +82,14 @@ def test_what_is_no_hook(text):
 @pytest.mark.parametrize(
     "text", ["sanitize-html=", "sanitize-html=all", "parse-full=1", "hunter2", "exec:///a,hunter2"]
 )
-def test_what_is_no_step(text):
-    """A step that does not exist is refused with those that do."""
+def test_invalid_pipeline_step_error_does_not_echo_value(text):
     with pytest.raises(ValueError, match="expected") as caught:
         hooks.parse_pipeline(text)
     assert "hunter2" not in str(caught.value)
 
 
 @pytest.mark.parametrize(
-    ("text", "shown"),
+    ("text", "masked"),
     [
         ("http://user:hunter2@host/hook", "http://user:***@host/hook"),
         ("https://user:hun@ter2@host/hook", "https://user:***@host/hook"),
@@ -106,38 +102,34 @@ def test_what_is_no_step(text):
         ("HTTP://user:hunter2@host", "***"),
     ],
 )
-def test_masks_what_is_secret(text, shown):
-    """Passwords and queries are masked, the rest can be read."""
-    assert hooks.mask_hooks(text) == shown
+def test_passwords_and_query_strings_are_masked(text, masked):
+    assert hooks.mask_hooks(text) == masked
 
 
-def test_a_password_is_in_no_repr():
-    """What holds a password does not print it."""
+def test_repr_does_not_contain_password():
     service = hooks.parse_hook("http://user:hunter2@host/hook?key=hunter2")
     assert "hunter2" not in repr(service)
     assert service.label == "http://user:***@host/hook?***"
 
 
 def loaded(*overrides: str) -> Settings:
-    """Load defaults and a command line."""
+    """Load the defaults with command-line overrides."""
     return load(path=os.devnull, environ={}, overrides=[f"--{override}" for override in overrides])
 
 
 @pytest.mark.parametrize(("text", "value"), [("10", 10), ("0.5", 0.5), ("5m", 300)])
-def test_timeouts(text, value):
-    """Fractions of a second are fine."""
+def test_timeout_accepts_fractions_and_units(text, value):
     assert hooks.parse_hook_timeout(text) == value
 
 
 @pytest.mark.parametrize("text", ["0", "301", "6m", "-1", "", "x"])
-def test_timeouts_that_no_client_would_wait_for(text):
-    """Nobody waits longer than five minutes for an answer (RFC 5321 §4.5.3.2), or not at all."""
+def test_timeout_must_be_positive_and_at_most_five_minutes(text):
+    """See RFC 5321 §4.5.3.2."""
     with pytest.raises(ValueError, match="expected"):
         hooks.parse_hook_timeout(text)
 
 
-def test_a_port_of_its_own():
-    """Hook, pipeline and time-out may differ from port to port."""
+def test_hook_and_pipeline_can_be_set_per_port():
     settings = loaded(
         "smtp-port=25,587", "smtp-hook@587=python://a:b", "smtp-pipeline=parse-full", "smtp-hook-timeout=2"
     )
@@ -147,17 +139,15 @@ def test_a_port_of_its_own():
     assert settings.receive(587).smtp_hook_timeout == 2
 
 
-def test_config_show_hides_secrets():
-    """``mtaq config show`` prints neither passwords nor queries."""
+def test_config_show_masks_hook_secrets():
     secret = "http://user:hunter2@host/?key=hunter3"
-    shown = render_effective(loaded(f"smtp-hook={secret}", f"smtp-pipeline=parse-full,{secret}"))
-    assert "hunter" not in shown
-    assert "smtp-pipeline: parse-full,http://user:***@host/?***" in shown
+    masked = render_effective(loaded(f"smtp-hook={secret}", f"smtp-pipeline=parse-full,{secret}"))
+    assert "hunter" not in masked
+    assert "smtp-pipeline: parse-full,http://user:***@host/?***" in masked
 
 
 @pytest.mark.parametrize("key", ["smtp-hook", "smtp-pipeline", "smtp-hook@25"])
-def test_programs_must_be_there(key, tmp_path):
-    """A program that is missing, a folder or not executable is found when the configuration is read."""
+def test_missing_or_non_executable_program_is_a_config_error(key, tmp_path):
     program = tmp_path / "program"
     for prepare in (lambda: None, program.mkdir, lambda: (program.rmdir(), program.write_text("#!/bin/sh\n"))):
         prepare()
@@ -167,6 +157,5 @@ def test_programs_must_be_there(key, tmp_path):
     assert loaded(f"{key}=exec://{program}")
 
 
-def test_programs_of_a_closed_port_need_not_be_there():
-    """What a port that is switched off would ask is not looked at."""
+def test_program_for_disabled_port_is_not_checked():
     assert loaded("smtp-port=25,26", "smtp-hook@26=exec:///nothing/there", "smtp-enabled@26=false")

@@ -8,7 +8,7 @@ import pytest
 
 from mtaq.broker.address import parse_addresses
 from mtaq.config import load
-from tests.unit.config.test_checks import loaded, mistakes
+from tests.unit.config.test_checks import load_errors, loaded
 
 EMBEDDED = "rabbitmq-address=embedded:///var/lib/mtaq/queue"
 STORE = "storage-address=dir:///var/lib/mtaq/store"
@@ -67,4 +67,4 @@ def test_mailerq_cluster_syntax_names_several_nodes() -> None:
     short, full = "amqp://u:p;q@one;two:5673;[::1]/v", "amqp://u:p;q@one/v,amqp://u:p;q@two:5673/v,amqp://u:p;q@[::1]/v"
     assert loaded(f"rabbitmq-address={short}").queues.rabbitmq_address == tuple(full.split(","))
     assert parse_addresses(short) == parse_addresses(full)
-    assert mistakes("rabbitmq-address=amqp://one;/v")
+    assert load_errors("rabbitmq-address=amqp://one;/v")

@@ -1,4 +1,4 @@
-"""The forms of ``smtp-auth``: what they mean, what is wrong, what may be printed."""
+"""Parsing and masking of ``smtp-auth`` backends."""
 
 from __future__ import annotations
 
@@ -37,13 +37,11 @@ SECRETS = "hardcoded://ada:hunter2,bob:hun%40ter2 radius://mtaq:hunter2@r.exampl
         ("exec:///usr/local/bin/login", ExecAuthConfig("/usr/local/bin/login")),
     ],
 )  # fmt: skip
-def test_a_form(text, wanted):
-    """Each form is parsed into a value, its escapes decoded."""
+def test_each_backend_url_is_parsed(text, wanted):
     assert parse_auth_backends(text) == (wanted,)
 
 
-def test_several_forms_keep_their_order():
-    """Forms are separated by blanks and asked in the order written; nothing is nobody."""
+def test_multiple_backends_keep_their_order():
     assert parse_auth_backends("file:///a  exec:///b file:///c") == (
         FileAuthConfig("/a"),
         ExecAuthConfig("/b"),
@@ -66,8 +64,7 @@ def test_several_forms_keep_their_order():
         "ftp://h/", "/etc/mtaq/users", "hardcoded", "FILE:///x", "file:///x,file:///y x",
     ],
 )  # fmt: skip
-def test_what_is_wrong(text):
-    """What is no form is refused, with what is expected."""
+def test_invalid_backend_error_says_what_is_expected(text):
     with pytest.raises(ValueError, match="expected"):
         parse_auth_backends(text)
 
@@ -77,22 +74,20 @@ def test_what_is_wrong(text):
     ["hunter2", "hardcoded://a:hunter2,", "hardcoded://a:hunter2%zz", "radius://x:hunter2/@h", "http://a:hunter2@h/",
      "ldap://a:hunter2@h/dc=x", "ldap://h:hunter2/dc=x", "hardcoded://a:b:hunter2", "x://hunter2"],
 )  # fmt: skip
-def test_mistakes_do_not_repeat_the_text(text):
-    """What stands on a wrong line may be a password, so the mistake does not quote it."""
+def test_error_does_not_echo_value(text):
+    """It might contain a password."""
     with pytest.raises(ValueError, match="expected") as caught:
         parse_auth_backends(text)
     assert "hunter2" not in str(caught.value)
 
 
-def test_the_wrong_one_is_named():
-    """Of several forms the number of the wrong one is told, and no secret of any."""
+def test_error_identifies_invalid_backend_by_position():
     with pytest.raises(ValueError, match="backend 2 of 2") as caught:
         parse_auth_backends("hardcoded://ada:hunter2 radius://mtaq:hunter2")
     assert "hunter2" not in str(caught.value)
 
 
-def test_secrets_are_masked():
-    """What is printed keeps names and places, and no password, secret or query."""
+def test_passwords_secrets_and_query_strings_are_masked():
     assert (
         mask_auth_backends(SECRETS) == "hardcoded://ada:***,bob:*** radius://mtaq:***@r.example https://h.example/x?***"
     )
@@ -100,11 +95,9 @@ def test_secrets_are_masked():
 
 
 @pytest.mark.parametrize("text", ["hunter2", "http://ada:hunter2@h/", "radius://x:a@hunter2@h", "x://hunter2"])
-def test_what_has_no_form_is_masked(text):
-    """A text that is no form shows nothing that might be a secret."""
+def test_unparsable_value_is_masked(text):
     assert "hunter2" not in mask_auth_backends(text)
 
 
-def test_values_do_not_show_secrets():
-    """The representation of a value, as an exception or a debugger prints it, has no secret."""
+def test_repr_does_not_contain_secrets():
     assert "hunter2" not in repr(parse_auth_backends(SECRETS.rpartition(" ")[0]))

@@ -1,4 +1,4 @@
-"""Which keys take ``@port``, and that each of them is that port's own then."""
+"""Per-port overrides (``key@port``)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from mtaq.config.reader import read_environment
 from mtaq.config.settings import RawValue, build_settings
 from mtaq.config.table import OPTIONS
 
-#: Keys of reception that are promised to take ``@port``; those that the table does not have yet are waited for.
+#: SMTP server keys documented as accepting ``@port``. Keys that don't exist yet are skipped.
 PROMISED = """
     smtp-archive smtp-auth smtp-auth-results smtp-certificate smtp-check smtp-check-reject smtp-ciphers
     smtp-connections-per-ip smtp-enabled smtp-extract smtp-extract-range smtp-hook smtp-hostname smtp-key
@@ -22,7 +22,7 @@ PROMISED = """
     smtp-tls-min smtp-validate-address
 """
 
-#: Keys of reception that hold for all ports: what counts over the instance, or must not depend on the port.
+#: SMTP server keys that apply to all ports.
 COMMON = """
     dsn-advertise rspamd-address smtp-auth-failures smtp-authserv-id smtp-mappable-ips smtp-max-hops
     smtp-probe-senders smtp-proxy smtp-recipient-delimiter smtp-unmappable-ips spamassassin-host spamassassin-port
@@ -30,7 +30,7 @@ COMMON = """
 
 PER_PORT = [row for row in list_section_options(ReceiveOptions) if row.per_port]
 
-#: A value that is not the default, where the row has no example.
+#: Non-default values for options that have no example.
 VALUES = {
     "smtp-auth-required": "true",
     "smtp-connections-per-ip": "7", "smtp-enabled": "false", "smtp-hook-timeout": "7", "smtp-max-recipients": "7",
@@ -42,20 +42,17 @@ VALUES = {
 
 
 @pytest.mark.parametrize("key", PROMISED.split())
-def test_what_is_promised_takes_a_port(key: str) -> None:
-    """A key marked @ can be given for one port."""
+def test_documented_keys_accept_port_suffix(key: str) -> None:
     if key in OPTIONS:
         assert OPTIONS[key].per_port
 
 
-def test_everything_else_of_reception_is_told_apart_on_purpose() -> None:
-    """A new key of reception takes ``@port``, unless it is listed here as one that cannot."""
+def test_only_listed_smtp_keys_lack_per_port_support() -> None:
     assert sorted(row.key for row in list_section_options(ReceiveOptions) if not row.per_port) == COMMON.split()
 
 
 @pytest.mark.parametrize("row", PER_PORT, ids=lambda row: row.key)
-def test_a_value_of_one_port_is_that_ports_alone(row: Any) -> None:
-    """With ``key@587`` port 587 has the value, and all others have what they had."""
+def test_per_port_value_affects_only_that_port(row: Any) -> None:
     text = row.example or VALUES[row.key]
     settings = build_settings({f"{row.key}@587": RawValue(text, "command line")})
     plain = build_settings({})
@@ -65,8 +62,7 @@ def test_a_value_of_one_port_is_that_ports_alone(row: Any) -> None:
 
 
 @pytest.mark.parametrize("row", PER_PORT, ids=lambda row: row.key)
-def test_the_environment_spells_it_with_two_underscores(row: Any) -> None:
-    """``MTAQ_SMTP_RANGE__587`` is ``smtp-range@587``, for each of them."""
+def test_per_port_keys_can_be_set_from_environment(row: Any) -> None:
     text = row.example or VALUES[row.key]
     findings = ConfigProblems()
     [entry] = read_environment({f"MTAQ_{row.attribute.upper()}__587": text}, findings)

@@ -10,21 +10,18 @@ from mtaq.config.render import render_effective, render_example, render_referenc
 from mtaq.config.table import IGNORED_KEYS, OPTIONS
 
 
-def test_example_names_every_key_that_has_an_effect():
-    """The example file has one commented-out line for each key that has an effect."""
+def test_example_file_lists_every_effective_key():
     keys = re.findall(r"^#([a-z0-9-]+):", render_example(), re.MULTILINE)
     assert keys == [row.key for row in OPTIONS.values() if not row.obsolete]
 
 
-def test_example_as_it_stands_changes_nothing(tmp_path):
-    """The example file installed as it is gives the defaults."""
+def test_unedited_example_file_yields_defaults(tmp_path):
     path = tmp_path / "mtaq.conf"
     path.write_text(render_example())
     assert load(path=str(path), environ={}, overrides=()).raw_values == {}
 
 
-def test_example_is_right_in_every_line(tmp_path):
-    """Every line of the example can be switched on, but for files and users that exist elsewhere."""
+def test_example_file_is_valid_when_uncommented(tmp_path):
     text = re.sub(r"^#(?=[a-z0-9-]+:)", "", render_example(), flags=re.MULTILINE)
     elsewhere = (
         "smtp-cert", "smtp-key", "smtp-secure", "user", "smtp-tls-client-ca", "smtp-auth:", "smtp-hook:", "spool-dir",
@@ -37,8 +34,7 @@ def test_example_is_right_in_every_line(tmp_path):
     assert settings.reception.smtp_range.contains("192.168.1.1")
 
 
-def test_reference_names_every_key():
-    """The reference has a row for each key, each deprecated spelling and each key without effect."""
+def test_reference_lists_every_key_and_alias():
     text = render_reference()
     for row in OPTIONS.values():
         assert re.search(rf"^\| (@ )?`{row.key}` \|", text, re.MULTILINE)
@@ -46,16 +42,14 @@ def test_reference_names_every_key():
     assert all(f"| `{key}` |" in text for key in IGNORED_KEYS)
 
 
-def test_reference_is_the_same_on_every_machine(monkeypatch):
-    """Defaults that the machine decides are described in words."""
+def test_reference_is_machine_independent(monkeypatch):
     before = render_reference(), render_example()
     monkeypatch.setattr("mtaq.config.process.cpu_count", lambda: 128)
     monkeypatch.setattr("os.uname", lambda: type("Uname", (), {"nodename": "another"}))
     assert (render_reference(), render_example()) == before
 
 
-def test_effective_values_mask_passwords_and_name_origins():
-    """``config show`` never prints a password, and says where each value came from."""
+def test_effective_values_mask_passwords_and_show_origins():
     settings = load(
         path=os.devnull,
         environ={"MTAQ_RABBITMQ_ADDRESS": "amqp://mtaq:hunter2@host/"},
@@ -69,8 +63,7 @@ def test_effective_values_mask_passwords_and_name_origins():
     assert re.search(r"^smtp-threads: [0-9]+ +# default$", text, re.MULTILINE)
 
 
-def test_effective_values_can_be_read_again(tmp_path):
-    """What ``config show`` prints is a configuration file with the same meaning, passwords aside."""
+def test_effective_values_can_be_loaded_as_configuration(tmp_path):
     settings = load(path=os.devnull, environ={}, overrides=["--rabbitmq-inbox=", "--smtp-range@25=10.0.0.0/8"])
     path = tmp_path / "mtaq.conf"
     path.write_text(render_effective(settings).replace("***", "guest"))

@@ -1,4 +1,4 @@
-"""Settings as the program uses them: per port, across processes, across a reload."""
+"""Settings per port, across processes and across a reload."""
 
 from __future__ import annotations
 
@@ -12,12 +12,11 @@ from mtaq.config.table import SECTION_OPTIONS
 
 
 def loaded(*overrides: str) -> Settings:
-    """Load defaults and a command line."""
+    """Load the defaults with command-line overrides."""
     return load(path=os.devnull, environ={}, overrides=[f"--{override}" for override in overrides])
 
 
-def test_a_port_without_overrides_has_the_plain_options():
-    """Any port can be asked for; what is not overridden is the plain value."""
+def test_port_inherits_values_that_it_does_not_override():
     settings = loaded("smtp-port=25,587", "smtp-maxsize=1MB", "smtp-maxsize@587=2MB", "smtp-timeout@587=9")
     assert settings.receive(25) is settings.reception
     assert settings.receive(587).smtp_maxsize == 2 * 1024 * 1024
@@ -25,8 +24,7 @@ def test_a_port_without_overrides_has_the_plain_options():
     assert settings.receive(587).smtp_max_recipients == settings.reception.smtp_max_recipients
 
 
-def test_worker_processes_get_the_same_settings_through_json():
-    """What is handed down a pipe as JSON is equal on the other side, origins, secrets and warnings included."""
+def test_settings_round_trip_through_json():
     settings = loaded(
         "smtp-port=25,587", "smtp-range@587=10.0.0.0/8", "rabbitmq-address=amqp://u:p@h/", "delivery-timeouts=dot=9",
         "smtp-defaultips=192.0.2.1",
@@ -37,27 +35,23 @@ def test_worker_processes_get_the_same_settings_through_json():
     assert again.warnings
 
 
-def test_no_change_is_no_change():
-    """Two readings of the same configuration differ in nothing, wherever the values stand."""
+def test_equivalent_configurations_have_no_changed_keys():
     assert changed_keys(loaded(), loaded("smtp-timeout=300", "smtp-port=25")) == ((), ())
     assert changed_keys(loaded(), loaded("smtp-timeout@25=300")) == ((), ())
 
 
-def test_changed_keys_are_split_by_what_they_need():
-    """Keys that take effect at once are told apart from those that need a restart."""
+def test_changed_keys_are_split_into_live_and_restart():
     new = loaded("smtp-range=10.0.0.0/8", "smtp-port=26", "smtp-timeout@26=5", "log-level=debug", "max-attempts=3")
     changed = changed_keys(loaded(), new)
     assert changed.live == ("smtp-range", "max-attempts", "log-level", "smtp-timeout@26")
     assert changed.restart == ("smtp-port",)
 
 
-def test_an_override_taken_away_is_a_change():
-    """A port's own value that is gone is named."""
+def test_removed_port_override_is_a_change():
     assert changed_keys(loaded("smtp-timeout@25=5"), loaded()).live == ("smtp-timeout@25",)
 
 
-def test_a_running_instance_takes_what_it_can():
-    """After a reload live keys have their new values, the others keep what is running until the restart."""
+def test_reload_applies_live_keys_and_keeps_restart_keys():
     running = loaded("smtp-port=25,26", "smtp-timeout@26=5", "smtp-timeout=10", "data-directory=/srv/old")
     new = loaded("smtp-port=25,27", "smtp-timeout=20", "smtp-range=10.0.0.0/8", "data-directory=/srv/new")
     merged = merge_live(running, new)
@@ -79,24 +73,21 @@ def test_a_running_instance_takes_what_it_can():
     ],
     ids=["another inbox", "another port", "a closed port"],
 )  # fmt: skip
-def test_a_reload_makes_no_open_relay(before, after):
-    """Both files are right; what is live of the second must not open what only a restart would close."""
+def test_partial_reload_cannot_create_open_relay(before, after):
     merged = merge_live(loaded(*before), loaded(*after))
     with pytest.raises(ConfigErrors, match="open relay on port 25"):
         check_merged(merged)
     check_merged(merge_live(loaded(*before), loaded(*before)))
 
 
-def test_reception_and_delivery_change_live():
-    """All options of reception and delivery change at once, but for certificates' paths, closed ports, new queues."""
+def test_only_listed_smtp_and_delivery_keys_need_restart():
     rows = (*SECTION_OPTIONS["reception"], *SECTION_OPTIONS["deliver"])
     assert {row.key for row in rows if not row.reload} == {
         "smtp-certificate", "smtp-key", "smtp-enabled", "smtp-archive", "smtp-ip",
     }  # fmt: skip
 
 
-def test_an_instance_that_does_both_shares_the_processors(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each role has half of them, and at least one process; what somebody has said counts as it is."""
+def test_cpus_are_split_between_receive_and_deliver_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("mtaq.config.settings.limit_workers", lambda count: count)
     for processors, each in ((1, 1), (2, 1), (5, 2), (16, 8)):
         monkeypatch.setattr("mtaq.config.settings.cpu_count", lambda processors=processors: processors)

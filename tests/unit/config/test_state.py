@@ -1,4 +1,4 @@
-"""Where the runtime state is."""
+"""Parsing of ``database-address``."""
 
 from __future__ import annotations
 
@@ -20,8 +20,7 @@ from mtaq.config.state import mask_database, validate_database_address
         "postgres:///mtaq?host=/var/run/postgresql",
     ],
 )
-def test_addresses(text):
-    """SQLite's and PostgreSQL's addresses stay as they were written."""
+def test_sqlite_and_postgresql_addresses_are_accepted(text):
     assert validate_database_address(text) == text
 
 
@@ -42,15 +41,14 @@ def test_addresses(text):
         "postgresql://[secret/mtaq",
     ],
 )
-def test_bad_addresses(text):
-    """Anything else is refused with what is expected, and a password in it is not repeated."""
+def test_invalid_address_error_does_not_leak_password(text):
     with pytest.raises(ValueError, match="expected") as refused:
         validate_database_address(text)
     assert "secret" not in str(refused.value)
 
 
 @pytest.mark.parametrize(
-    ("text", "shown"),
+    ("text", "masked"),
     [
         ("postgresql://mtaq:secret@db/mtaq", "postgresql://mtaq:***@db/mtaq"),
         ("postgresql://mtaq:se@cret@db1,db2/mtaq", "postgresql://mtaq:***@db1,db2/mtaq"),
@@ -62,13 +60,11 @@ def test_bad_addresses(text):
         ("", ""),
     ],
 )
-def test_passwords_are_hidden(text, shown):
-    """Whatever is printed of an address, no password is."""
-    assert mask_database(text) == shown
+def test_password_is_masked(text, masked):
+    assert mask_database(text) == masked
 
 
-def test_the_default_lies_in_the_data_directory():
-    """Unless it is said otherwise, the state is a file in ``data-directory``."""
+def test_default_database_is_in_data_directory():
     settings = load(path=os.devnull, environ={}, overrides=["--data-directory=/srv/a b"])
     assert settings.database_address == "sqlite:///srv/a%20b/mtaq.db"
     settings = load(path=os.devnull, environ={}, overrides=["--database-address=postgresql:///mtaq"])

@@ -34,8 +34,7 @@ from mtaq.config.storage import StorageAddress, mask_storage, parse_storage_addr
         ),
     ],
 )
-def test_addresses(text: str, address: StorageAddress):
-    """MailerQ's forms, and those of the other clouds."""
+def test_storage_addresses_are_parsed(text: str, address: StorageAddress):
     assert parse_storage_address(text) == address
 
 
@@ -56,8 +55,7 @@ def test_addresses(text: str, address: StorageAddress):
         ("azure://mail", "account:key"),
     ],
 )
-def test_what_is_no_address_is_told_with_what_to_write(text: str, expected: str):
-    """Without the value, which may hold a password."""
+def test_invalid_address_error_suggests_format_without_echoing_value(text: str, expected: str):
     with pytest.raises(ValueError, match=expected) as caught:
         parse_storage_address(text)
     assert "hunter2" not in str(caught.value)
@@ -66,8 +64,7 @@ def test_what_is_no_address_is_told_with_what_to_write(text: str, expected: str)
 @pytest.mark.parametrize(
     "text", ["s3://AKIA:se/cr,et@eu-west-1/mail", "azure://shop:secret@mail", "https://mtaq:secret@files.example.com/m"]
 )
-def test_secrets_are_not_shown(text: str):
-    """What is printed still names the place."""
-    shown = mask_storage(text)
-    assert "cr" not in shown
-    assert shown.endswith(text.rpartition("@")[2])
+def test_secrets_are_masked(text: str):
+    masked = mask_storage(text)
+    assert "cr" not in masked
+    assert masked.endswith(text.rpartition("@")[2])

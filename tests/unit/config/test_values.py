@@ -1,4 +1,4 @@
-"""Each value type: what operators write, what it means, what is refused."""
+"""Parsers for each type of configuration value."""
 
 from __future__ import annotations
 
@@ -44,8 +44,7 @@ from mtaq.config.values import DeliveryTimeouts
         (values.parse_delivery_timeouts, "connect=5, dot=10m", DeliveryTimeouts(connect=5, dot=600)),
     ],
 )
-def test_accepts(parser, text, value):
-    """A value written in any documented form is understood."""
+def test_documented_value_forms_are_accepted(parser, text, value):
     assert parser(text) == value
 
 
@@ -87,15 +86,13 @@ def test_accepts(parser, text, value):
         (values.parse_delivery_timeouts, "connect=5,connect=6"),
     ],
 )
-def test_refuses_and_says_what_is_expected(parser, text):
-    """A value of the wrong form is refused with words that say what is expected."""
+def test_invalid_value_error_says_what_is_expected(parser, text):
     with pytest.raises(ValueError, match="expected"):
         parser(text)
 
 
 @pytest.mark.parametrize("row", OPTIONS.values(), ids=lambda row: row.key)
-def test_default_and_example_are_values_themselves(row):
-    """What the documents show as default or example is understood by the option's own parser."""
+def test_defaults_and_examples_are_valid_values(row):
     row.parser(row.default_text)
     if row.example:
         row.parser(row.example)
@@ -103,8 +100,7 @@ def test_default_and_example_are_values_themselves(row):
 
 @settings(max_examples=200)
 @given(text=st.text(max_size=40))
-def test_any_text_is_a_value_or_refused(text):
-    """No text whatsoever makes a parser fail in another way than by refusing it."""
+def test_arbitrary_text_parses_or_raises_value_error(text):
     for row in OPTIONS.values():
         with suppress(ValueError):
             hash(row.parser(text))
