@@ -1,4 +1,4 @@
-"""The web application without its process, on a database of its own."""
+"""The console web application, in process and with its own database."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from tests.unit.receive.fakes import event_log
 
 @pytest.fixture
 def client(tmp_path: Path) -> Iterator[TestClient]:
-    """Ask pages and API as somebody at this machine."""
-    folders = [f"--{name}-directory={tmp_path}" for name in ("data", "run")]
-    settings = load(path=None, environ={}, overrides=[*folders, f"--rabbitmq-address=embedded://{tmp_path}/queue"])
+    """Return a client that connects from localhost."""
+    directories = [f"--{name}-directory={tmp_path}" for name in ("data", "run")]
+    settings = load(path=None, environ={}, overrides=[*directories, f"--rabbitmq-address=embedded://{tmp_path}/queue"])
     events, _ = event_log()
     with TestClient(create_app(Console(settings, events), events), base_url="http://localhost") as opened:
         yield opened

@@ -1,4 +1,4 @@
-"""Numbers in words, and lines with gaps where nothing is known."""
+"""Number formatting and chart drawing."""
 
 from __future__ import annotations
 
@@ -11,13 +11,11 @@ from mtaq.console.pages.charts import build_area_path, build_line_path, round_up
 @pytest.mark.parametrize(
     ("part", "text"), [(None, "–"), (1, "100 %"), (0.9999, "99.9 %"), (0.0001, "0.1 %"), (0.31, "31 %")]
 )
-def test_nearly_all_is_never_all(part: float | None, text: str) -> None:
-    """One message in ten thousand that failed is seen."""
+def test_percentage_is_never_rounded_to_0_or_100(part: float | None, text: str) -> None:
     assert formatting.format_percent(part) == text
 
 
-def test_what_is_not_known_is_a_gap() -> None:
-    """A line ends there and begins again; one number alone is a dash."""
+def test_missing_values_leave_a_gap_in_the_line() -> None:
     line = build_line_path([1, 1, None, 1, 1], 2, width=100, height=100)
     assert line.count("M") == 2
     assert "h" in build_line_path([None, 1, None], 2, width=100, height=100)
@@ -25,6 +23,5 @@ def test_what_is_not_known_is_a_gap() -> None:
 
 
 @pytest.mark.parametrize(("value", "top"), [(0, 2), (3, 3), (18_400, 20_000), (61, 80)])
-def test_the_top_of_an_axis_is_round(value: float, top: float) -> None:
-    """And never below the largest number."""
+def test_axis_maximum_is_rounded_up(value: float, top: float) -> None:
     assert round_up(value) == top

@@ -11,7 +11,7 @@ from tests.unit.console.mail.test_cancel import relay  # noqa: F401
 
 
 @pytest.mark.parametrize("text", ["KeyError: 'order'", "<a b>; $(id)"])
-async def test_arguments_are_quoted(relay, text):  # noqa: F811
+async def test_equivalent_command_arguments_are_shell_quoted(relay, text):  # noqa: F811
     effect = await requeue(relay.state, text, 5, dry_run=True)
     assert shlex.split(effect.command) == ["mtaq", "requeue", "--match", f"reason={text}", "--limit", "5"]
     effect = await flush(relay.state, site="", ids=[text], dry_run=True)

@@ -114,20 +114,19 @@ def test_former_urls_reach_the_same_rules(client: TestClient, url: str, name: st
     ("path", "name", "identity"),
     [("dns-overrides", "dns_overrides", "example.com"), ("sources", "pools", "bulk"), ("routes", "routes", "bulk")],
 )
-def test_lists_show_the_name_of_a_rule(client: TestClient, path: str, name: str, identity: str) -> None:
-    """For these types it is the ID, which has no cell of its own."""
+def test_rule_list_shows_name_of_rules_identified_by_name(
+    client: TestClient, path: str, name: str, identity: str
+) -> None:
     page = client.post(f"/{path}?kind={name}", data=TYPED[name][0] | {"do": "save"}).text
     assert f"data-row>{identity}</a>" in page
 
 
-def test_plurals() -> None:
-    """Not every noun just takes an s."""
+def test_pluralize_handles_irregular_endings() -> None:
     nouns = ("message", "local address", "entry", "key", "mailbox")
     assert [pluralize(2, noun)[2:] for noun in nouns] == ["messages", "local addresses", "entries", "keys", "mailboxes"]
 
 
-def test_a_route_password_is_never_sent_back(client: TestClient) -> None:
-    """Not with an error, a preview or the editor; and the masked value can be saved again."""
+def test_route_password_never_appears_in_form_responses(client: TestClient) -> None:
     form = {"name": "bulk", "hosts": "smtp.example.com:587", "username": "shop", "password": "hunter2"}
     responses = [
         client.post("/routes?new=1", data=form | {"do": "save", "fallback": "bulk"}),

@@ -1,4 +1,4 @@
-"""Numbers on their way from the log of a process to the console's rings."""
+"""Event counts, from a worker's log to the console's ring buffers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NOW = 1_800_000_000
 
 class _Nowhere:
     def write(self, level: int, record: Record) -> None:
-        """Drop it."""
+        """Discard the record."""
 
 
 def log() -> EventLog:
@@ -29,8 +29,7 @@ def log() -> EventLog:
     return events
 
 
-def test_a_log_counts_whatever_its_level_is() -> None:
-    """What is not logged is counted all the same, and a transaction counts each of its recipients."""
+def test_events_are_counted_regardless_of_log_level() -> None:
     events = log()
     events.write(MESSAGE_ACCEPTED, message_id="a", recipients=3)
     for attempt in (1, 1, 2):
@@ -50,8 +49,7 @@ def test_a_log_counts_whatever_its_level_is() -> None:
     assert events.tally.drain() == {"counts": [], "notes": [], "seen": 0}
 
 
-def test_a_frame_is_bounded() -> None:
-    """More sites than fit are counted together, and none is missing."""
+def test_sites_beyond_frame_limit_are_counted_together() -> None:
     events = log()
     for number in range(MAX_COUNTS + 100):
         events.write(DELIVERY_DELIVERED, site=f"{number}.test", attempt=1)
@@ -61,8 +59,7 @@ def test_a_frame_is_bounded() -> None:
     assert sum(each[-1] for each in counts) == MAX_COUNTS + 100
 
 
-def test_counts_by_second_and_by_minute_agree() -> None:
-    """The long ring holds what the short one has forgotten, and what is too old is in neither."""
+def test_per_second_and_per_minute_counters_agree() -> None:
     counts = TimeSeriesCounters(("a", "b"), ((120, 1), (60, 60)))
     for second in range(600):
         counts.add(NOW + second, "a")
@@ -72,7 +69,7 @@ def test_counts_by_second_and_by_minute_agree() -> None:
     assert counts.series("b", now, 10, 1) == [2] * 10
     assert counts.series("a", now, 600, 60) == [60] * 10
     assert counts.total("a", now + 7200, 3600) == 0
-    counts.add(NOW, "a")  # a process that was stopped says it hours later
+    counts.add(NOW, "a")  # a suspended process reports it hours later
     assert counts.total("a", now + 7200, 3600) == 0
 
 
@@ -82,8 +79,7 @@ def frame(at: int, *counts: list[object], process: str = "deliver 1", node: str 
     }  # fmt: skip
 
 
-def test_many_sites_keep_the_busiest() -> None:
-    """The memory is bounded: of more sites than are kept those go that had the least mail."""
+def test_only_busiest_sites_are_tracked() -> None:
     traffic = TrafficStats()
     traffic.add_frame(frame(NOW, ["delivery.delivered", "busy.test", "", "first", 1000]))
     for number in range(MAX_SITES * 2):
@@ -101,23 +97,20 @@ def test_many_sites_keep_the_busiest() -> None:
     assert traffic.site("busy.test") is busy
 
 
-def test_the_oldest_message_came_when_as_many_came_since() -> None:
-    """A queue that is emptied in order tells its age by its length."""
+def test_oldest_message_age_is_estimated_from_depth_and_arrival_rate() -> None:
     assert estimate_oldest_age_s(0, [5, 5, 5], 1) == 0
     assert estimate_oldest_age_s(10, [5, 5, 5], 1) == 2
     assert estimate_oldest_age_s(100, [5, 5, 5], 1) is None
 
 
-def test_sites_have_the_names_that_people_use() -> None:
-    """The hosts of a site are said in short."""
+def test_site_names_are_shortened_to_provider_or_wildcard() -> None:
     google = "alt1.gmail-smtp-in.l.google.com,gmail-smtp-in.l.google.com"
     assert (provider_name(google), abbreviate_hosts(google)) == ("Google", "*.gmail-smtp-in.l.google.com")
     assert (provider_name("mx.example.com:2525"), abbreviate_hosts("mx.example.com:2525")) == ("", "mx.example.com")
     assert abbreviate_hosts("a.example.com,b.example.net") == "a.example.com and 1 more"
 
 
-def test_delayed_counts_are_never_scaled() -> None:
-    """A difference between the history and the broker is shown as unknown."""
+def test_mismatch_between_history_and_broker_counts_is_shown_as_unknown() -> None:
     assert reconcile({"retry": 42}, 41) == {"retry": 42}
     assert reconcile({"retry": 700, "pause": 300}, 1001) == {"retry": 700, "pause": 300, "unknown": 1}
     assert reconcile({"retry": 42, "pause": 60}, 42) == {"unknown": 42}
@@ -126,8 +119,8 @@ def test_delayed_counts_are_never_scaled() -> None:
     assert reconcile({"retry": 5}, None) == {"retry": 5}
 
 
-def test_charts_go_on_after_a_restart(tmp_path: Path) -> None:
-    """What was counted is there, and the time in between is not known; a file of another form is no trouble."""
+def test_chart_data_survives_restart(tmp_path: Path) -> None:
+    """The downtime is shown as unknown, and a file in another format is ignored."""
     path, before, after = tmp_path / "rings", TrafficStats(), TrafficStats()
     counts = ["delivery.delivered", "mx.test", "", "first", 7]
     before.add_frame(frame(NOW, counts))

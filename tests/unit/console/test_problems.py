@@ -1,4 +1,4 @@
-"""What programs are told that send something wrong: the field, and what to write instead."""
+"""API and form validation errors."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ MAIL = {"envelope": "me@example.org", "recipient": "you@example.com", "mime": "S
 
 
 @pytest.mark.parametrize(
-    ("given", "field", "said"),
+    ("given", "field", "expected_text"),
     [
         ({"json": {"domain": "a.example", "expires": "1h"}}, "expires", "expires_at"),
         ({"json": {"domain": "a.example", "all": "perhaps"}}, "all", "boolean"),
@@ -21,13 +21,12 @@ MAIL = {"envelope": "me@example.org", "recipient": "you@example.com", "mime": "S
         ({"content": b'{"domain": "a.example"}'}, "", "Content-Type: application/json"),
     ],
 )
-def test_a_wrong_request_is_answered_with_a_right_one(
-    client: TestClient, given: dict[str, Any], field: str, said: str
+def test_invalid_request_error_names_field_and_expected_form(
+    client: TestClient, given: dict[str, Any], field: str, expected_text: str
 ) -> None:
-    """Wrong types, misspelt names, no JSON, and what curl sends unless it is told otherwise."""
     answer = client.post("/api/v1/pauses", **given)
     assert answer.status_code == 422
-    assert said in answer.json()["detail"]
+    assert expected_text in answer.json()["detail"]
     assert answer.json().get("field", "") == field
 
 
@@ -39,15 +38,13 @@ def test_a_wrong_request_is_answered_with_a_right_one(
         ({"recipient": ["a@b.c", "d@b.c"]}, "recipient"),
     ],
 )
-def test_an_address_that_is_none_is_refused_at_once(client: TestClient, wrong: dict[str, Any], field: str) -> None:
-    """Not accepted first and failed later, where nobody looks."""
+def test_inject_rejects_invalid_address_immediately(client: TestClient, wrong: dict[str, Any], field: str) -> None:
     assert client.post("/api/v1/inject?dry_run=1", json=MAIL).status_code == 202
     answer = client.post("/api/v1/inject?dry_run=1", json=MAIL | wrong)
     assert (answer.status_code, answer.json()["field"]) == (422, field)
 
 
-def test_the_form_says_it_at_the_field(client: TestClient) -> None:
-    """A person who writes a message keeps what was typed."""
+def test_inject_form_shows_field_error_and_keeps_input(client: TestClient) -> None:
     answer = client.post("/inject", data={"sender": "me@example.org", "recipient": "nobody", "text": "Hello there"})
     assert answer.status_code == 422
     assert 'id="recipient-error"' in answer.text

@@ -71,7 +71,7 @@ def test_every_link_stays_below_the_sub_path(connect: Connect) -> None:
 
 
 @pytest.mark.parametrize("prefix", ["/mtaq", ""], ids=["kept", "removed"])
-def test_redirects_and_cookies(connect: Connect, prefix: str) -> None:
+def test_redirects_and_cookies_use_the_sub_path(connect: Connect, prefix: str) -> None:
     """The proxy may pass the sub-path on or remove it."""
     client = connect(*USERS)
     assert client.get(f"{prefix}/sites").headers["location"] == "/mtaq/login?then=/sites"
@@ -126,14 +126,12 @@ def test_lockout_is_per_client_behind_a_trusted_proxy(connect: Connect, proxies:
         (["192.0.2.9, unknown"], PROXY),
     ],
 )
-def test_the_client_is_the_last_untrusted_address(values: list[str], client: str) -> None:
-    """Chains of proxies, repeated headers, ports and junk."""
+def test_client_ip_is_last_untrusted_x_forwarded_for_address(values: list[str], client: str) -> None:
     scope = {"client": (PROXY, 1), "headers": [(b"x-forwarded-for", value.encode()) for value in values]}
     assert apply_forwarded_headers(scope, configure("--www-proxies=10.0.0.0/24").console)["client"][0] == client
 
 
-def test_without_authentication_only_the_public_host_is_added(connect: Connect) -> None:
-    """The proxy may authenticate users itself, but the operator is warned."""
+def test_without_auth_public_host_is_allowed_with_a_warning(connect: Connect) -> None:
     client = connect()
     assert client.get("/mtaq/pauses", headers={"Host": "admin.example.com"}).status_code == 200
     assert client.get("/mtaq/pauses", headers={"Host": "other.example.com"}).status_code == 421
@@ -141,7 +139,7 @@ def test_without_authentication_only_the_public_host_is_added(connect: Connect) 
     assert not any("www-" in warning for warning in configure(f"--www-url={URL}", *USERS).warnings)
 
 
-def test_the_url_is_normalized() -> None:
+def test_www_url_is_normalized() -> None:
     """Browsers send the host in lower case and omit the default port."""
     assert configure("--www-url=HTTPS://Example.com:443/a/B/").console.www_url == "https://example.com/a/B"
     assert configure("--www-url=http://[::1]:8080").console.public_host == "[::1]:8080"

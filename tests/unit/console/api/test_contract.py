@@ -9,7 +9,7 @@ from starlette.testclient import TestClient
 from tests.support.instance import ROOT
 
 
-def test_an_unknown_parameter_changes_nothing(client: TestClient) -> None:
+def test_unknown_query_parameter_is_rejected_without_effect(client: TestClient) -> None:
     """A mistyped dry run must not pause delivery."""
     for parameters, field in (("dry-run=true", "dry-run"), ("dry_run=true&dry_run=false", "dry_run")):
         response = client.post(f"/api/v1/pauses?{parameters}", json={"all": True})
@@ -27,8 +27,7 @@ def test_an_unpaired_surrogate_is_a_field_error(client: TestClient) -> None:
         assert (response.status_code, response.json().get("field", "reason")) == (status, "reason")
 
 
-def test_the_openapi_document_is_complete(client: TestClient) -> None:
-    """It has the token, the errors and the body of inject."""
+def test_openapi_document_covers_auth_errors_and_inject_body(client: TestClient) -> None:
     document = client.get("/api/v1/openapi.json").json()
     schemas = document["components"]["schemas"]
     [[scheme]] = document["security"]

@@ -1,4 +1,4 @@
-"""A request with an Idempotency-Key is carried out once, and what is not known is never guessed."""
+"""API requests with an Idempotency-Key run at most once."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ KEY = {"Idempotency-Key": "a"}
 
 @pytest.fixture
 def client(tmp_path: Path) -> Iterator[TestClient]:
-    """Make a program that asks."""
+    """Return an API client."""
     options = {
         "data-directory": tmp_path,
         "run-directory": tmp_path,
@@ -37,8 +37,7 @@ def client(tmp_path: Path) -> Iterator[TestClient]:
         yield client
 
 
-def test_a_token_is_made_once(client: TestClient, tmp_path: Path) -> None:
-    """The second request gets it as well: its answer may have been lost on the way. No file has it."""
+def test_repeated_token_request_returns_same_token_without_storing_it(client: TestClient, tmp_path: Path) -> None:
     first, second = (client.post("/api/v1/tokens", json={"name": "x"}, headers=KEY) for _ in range(2))
     assert first.json() == second.json()
     assert len(client.get("/api/v1/tokens").json()["rows"]) == 1
@@ -46,22 +45,19 @@ def test_a_token_is_made_once(client: TestClient, tmp_path: Path) -> None:
     assert not any(token in file.read_bytes() for file in tmp_path.iterdir() if file.is_file())
 
 
-def test_another_request_needs_another_key(client: TestClient) -> None:
-    """Else it would seem to be done."""
+def test_reusing_key_for_different_request_is_rejected(client: TestClient) -> None:
     assert client.post("/api/v1/pauses", json={"all": True}, headers=KEY).status_code == 200
     refused = client.post("/api/v1/pauses", json={"domain": "example.com"}, headers=KEY)
     assert (refused.status_code, refused.json()["field"]) == (422, "Idempotency-Key")
 
 
-def test_what_was_refused_may_be_sent_again(client: TestClient) -> None:
-    """Nothing was done, so nothing is remembered."""
+def test_key_of_rejected_request_can_be_reused(client: TestClient) -> None:
     for _ in range(2):
         assert client.post("/api/v1/throttles", json={"connections": "many"}, headers=KEY).json()["status"] == 422
     assert client.post("/api/v1/throttles", json={"connections": 5}, headers=KEY).status_code == 200
 
 
-async def test_the_answer_outlives_the_console(tmp_path: Path) -> None:
-    """What was answered is known after a restart; what was only begun may be done, and is not done again."""
+async def test_responses_survive_restart_and_interrupted_requests_are_not_rerun(tmp_path: Path) -> None:
     once = IdempotencyStore(tmp_path / "requests.db", ttl_s=60)
     for name in (b"done", b"begun"):
         assert await once.begin(name, b"x") is None
@@ -74,8 +70,8 @@ async def test_the_answer_outlives_the_console(tmp_path: Path) -> None:
         await after.begin(b"begun", b"x")
 
 
-def test_every_request_that_makes_something_takes_a_key(client: TestClient) -> None:
-    """Tests and content requests change nothing, and an import can be repeated."""
+def test_every_creating_post_endpoint_accepts_idempotency_key(client: TestClient) -> None:
+    """Tests and content requests change nothing, and imports are safe to repeat."""
     paths = client.get("/api/v1/openapi.json").json()["paths"]
     without = [
         path

@@ -143,7 +143,7 @@ async def test_quota_counts_every_recipient(start):
     assert len(await api.scan("outbox")) == 2
 
 
-async def test_inbox_script_reads_the_rendered_mail_and_the_true_client(start):
+async def test_inbox_script_gets_rendered_mail_and_real_client_details(start):
     api = await start("--www-inject-queue=inbox")
     mime = {"from": "me@example.org", "subject": "For {$recipient}", "html": "<p>{$sum}</p>"}
     message = {"recipients": ["ann@example.com", "bob@example.com"], "mime": mime, "data": {"sum": "{$x}"}}

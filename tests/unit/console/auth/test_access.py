@@ -1,4 +1,4 @@
-"""Who comes in, and what each may do: logins, roles, tokens, requests from other sites."""
+"""Console access control: logins, roles, tokens and cross-site requests."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ Open = Callable[..., TestClient]
 
 @pytest.fixture
 def console(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Open:
-    """Make clients of a console with some settings."""
+    """Return a factory for clients of a console with the given settings."""
     monkeypatch.setattr("mtaq.console.auth.login.FAILURE_DELAY_S", 0.0)
     assert FAILURE_DELAY_S > 0
 
@@ -59,12 +59,12 @@ def console(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Open:
 
 
 def log_in(client: TestClient, user: str, password: str = "", then: str = "/") -> Any:
-    """Send the form."""
+    """Submit the login form."""
     return client.post("/login", data={"user": user, "password": password or f"{user[0]}-secret", "then": then})
 
 
-def test_without_a_login_only_this_machine_gets_an_answer(console: Open) -> None:
-    """A page elsewhere must not reach the console under a name of its own."""
+def test_without_auth_only_localhost_host_header_is_accepted(console: Open) -> None:
+    """This prevents DNS rebinding."""
     assert console().get("/api/v1/settings").status_code == 200
     assert console("127.0.0.1:8485").get("/api/v1/settings").status_code == 200
     answer = console("evil.example").get("/api/v1/settings")
@@ -76,16 +76,14 @@ def test_without_a_login_only_this_machine_gets_an_answer(console: Open) -> None
     "headers",
     [{"Origin": "http://evil.example"}, {"Sec-Fetch-Site": "cross-site"}, {"Origin": "null"}],
 )
-def test_a_page_of_another_site_changes_nothing(console: Open, headers: dict[str, str]) -> None:
-    """Whatever cookies the browser sends along."""
+def test_cross_site_post_is_rejected(console: Open, headers: dict[str, str]) -> None:
     client = console()
     answer = client.post("/api/v1/pauses", json={"all": True}, headers=headers)
     assert answer.status_code == 403
     assert client.get("/api/v1/pauses").json()["rows"] == []
 
 
-def test_every_answer_forbids_what_is_not_ours(console: Open) -> None:
-    """Strangers' words stand on the pages; errors and files have the same policy."""
+def test_every_response_has_security_headers(console: Open) -> None:
     client = console(www_auth=LOGINS)
     for path in ("/login", "/api/v1/settings", "/static/console.css", "/nowhere"):
         headers = client.get(path).headers
@@ -94,8 +92,7 @@ def test_every_answer_forbids_what_is_not_ours(console: Open) -> None:
         assert headers["x-content-type-options"] == "nosniff"
 
 
-def test_who_logs_in_may_do_what_the_role_says(console: Open) -> None:
-    """Nothing without a login; then as much as www-roles has, at once."""
+def test_login_is_required_and_role_limits_access(console: Open) -> None:
     client = console("console.example.com", www_auth=LOGINS, www_roles=ROLES)
     assert client.get("/api/v1/settings").status_code == 401
     turned_away = client.get("/sites?cursor=a")
@@ -116,8 +113,7 @@ def test_who_logs_in_may_do_what_the_role_says(console: Open) -> None:
     assert client.get("/api/v1/frame").status_code == 401
 
 
-def test_who_has_no_role_does_not_get_in(console: Open) -> None:
-    """The login is right, and gives nothing."""
+def test_user_without_role_cannot_log_in(console: Open) -> None:
     client = console(www_auth=LOGINS, www_roles=ROLES)
     answer = log_in(client, "dave")
     assert answer.status_code == 403
@@ -126,23 +122,20 @@ def test_who_has_no_role_does_not_get_in(console: Open) -> None:
 
 
 @pytest.mark.parametrize("then", ["//evil.example", "https://evil.example", "/\\evil.example", "javascript:alert(1)"])
-def test_nobody_is_sent_elsewhere_after_a_login(console: Open, then: str) -> None:
-    """The address comes from the link that somebody followed."""
+def test_login_does_not_redirect_to_other_sites(console: Open, then: str) -> None:
     client = console(www_auth=LOGINS, www_roles=ROLES)
     assert log_in(client, "ann", then=then).headers["location"] == "/"
     assert "evil" not in client.get("/login", params={"then": then}).text
 
 
-def test_many_wrong_logins_have_to_wait(console: Open) -> None:
-    """The right password comes too late then."""
+def test_repeated_failed_logins_cause_lockout(console: Open) -> None:
     client = console(www_auth=LOGINS, www_roles=ROLES)
     for _ in range(MAX_FAILURES):
         assert log_in(client, "ann", "wrong").status_code == 401
     assert log_in(client, "ann").status_code == 429
 
 
-def test_who_sees_some_domains_sees_their_mail_alone(console: Open) -> None:
-    """Numbers of all mail, entries and settings are nobody's business."""
+def test_domain_restricted_user_cannot_see_global_data(console: Open) -> None:
     client = console(www_auth=LOGINS, www_roles=ROLES)
     log_in(client, "carol")
     assert client.get("/").headers["location"] == "/messages"
@@ -153,8 +146,7 @@ def test_who_sees_some_domains_sees_their_mail_alone(console: Open) -> None:
     assert client.get("/metrics").status_code == 403
 
 
-def test_nobody_is_led_to_what_is_refused(console: Open) -> None:
-    """The menu of somebody who sees some domains only has pages that open, and no news that never come."""
+def test_menu_of_restricted_user_has_only_permitted_pages(console: Open) -> None:
     client = console(www_auth=LOGINS, www_roles=ROLES)
     log_in(client, "carol")
     page = client.get("/messages").text
@@ -165,8 +157,7 @@ def test_nobody_is_led_to_what_is_refused(console: Open) -> None:
     assert 'data-live=""' in page
 
 
-def test_a_program_has_what_its_token_is_for(console: Open, tmp_path: Path) -> None:
-    """No more than its scopes, no longer than until its end, and never by a cookie."""
+def test_api_token_is_limited_by_scopes_and_expiry(console: Open, tmp_path: Path) -> None:
     client = console("relay.example.com", www_auth=LOGINS, www_roles=ROLES)
     texts = {"reader": ("view",), "sender": ("inject",), "script": ("operate",), "gone": ("admin",)}
     tokens = {name: new_token() for name in texts}
@@ -193,8 +184,7 @@ def test_a_program_has_what_its_token_is_for(console: Open, tmp_path: Path) -> N
     assert status("gone", "GET", "settings") == 401
 
 
-def test_a_session_ends_and_cannot_be_made_up(tmp_path: Path) -> None:
-    """It outlives the process, and nothing else."""
+def test_session_cookie_survives_restart_expires_and_cannot_be_forged(tmp_path: Path) -> None:
     sessions, now = Sessions(tmp_path / "key"), time.time()
     cookie = sessions.create("ann:x", now)
     assert Sessions(tmp_path / "key").authenticate(cookie, now + SESSION_TTL_S - 1) == "ann:x"
@@ -207,15 +197,13 @@ def test_a_session_ends_and_cannot_be_made_up(tmp_path: Path) -> None:
     assert (tmp_path / "key").stat().st_mode & 0o77 == 0
 
 
-def test_a_new_way_to_change_something_is_not_open_by_mistake() -> None:
-    """What no rule names takes somebody who may operate."""
+def test_unlisted_write_routes_require_operate_scope() -> None:
     assert get_required_scope("GET", "/whatever") == "view"
     assert get_required_scope("POST", "/api/v1/whatever") == "operate"
     assert get_required_scope("DELETE", "/api/v1/tokens/x") == "admin"
 
 
-def test_database_entries_hold_no_token(tmp_path: Path, console: Open) -> None:
-    """A token is said once, when it is made; what is kept does not let anybody in."""
+def test_only_token_hash_is_stored(tmp_path: Path, console: Open) -> None:
     client = console()
     token = client.post("/api/v1/tokens", json={"name": "ci", "scopes": ["view"]}).json()["token"]
     assert token.startswith("mtaq_")
@@ -231,8 +219,7 @@ def test_database_entries_hold_no_token(tmp_path: Path, console: Open) -> None:
 @pytest.mark.parametrize(
     "roles", ["ann", "ann=root", "ann=admin@example.com", "ann=view@", "=view", "ann=view@exa mple"]
 )
-def test_a_mistake_in_the_roles_is_told(roles: str) -> None:
-    """And the instance does not start with it."""
+def test_invalid_www_roles_is_a_config_error(roles: str) -> None:
     with pytest.raises(ConfigErrors, match="www-roles"):
         load(path=None, environ={}, overrides=[f"--www-roles={roles}"])
 
@@ -240,8 +227,7 @@ def test_a_mistake_in_the_roles_is_told(roles: str) -> None:
 BROWSER = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
 
 
-def test_people_read_errors_on_a_page(console: Open) -> None:
-    """A browser shows words and a way back, not JSON; programs get their problem details at the same address."""
+def test_browsers_get_html_errors_and_api_clients_get_json(console: Open) -> None:
     client = console()
     for path in ("/nowhere", "/?span=week"):
         answer = client.get(path, headers=BROWSER | {"Referer": "http://localhost/sites?cursor=a"})
@@ -254,8 +240,7 @@ def test_people_read_errors_on_a_page(console: Open) -> None:
     assert "there" not in elsewhere.text.partition("<main>")[2].replace("There is", "")
 
 
-def test_a_login_that_ended_under_an_open_form_leads_to_a_new_one(console: Open) -> None:
-    """And from there back to the form."""
+def test_form_post_after_session_expiry_links_to_login_and_back(console: Open) -> None:
     client = console("console.example.com", www_auth=LOGINS, www_roles=ROLES)
     came_from = {"Referer": "http://console.example.com/pauses?new=1"}
     answer = client.post("/pauses?new=1", data={"do": "save"}, headers=BROWSER | came_from)
@@ -263,8 +248,7 @@ def test_a_login_that_ended_under_an_open_form_leads_to_a_new_one(console: Open)
     assert 'href="/login?then=/pauses%3Fnew%3D1"' in answer.text
 
 
-def test_monitors_may_ask_for_headers_alone(console: Open) -> None:
-    """Many of them send HEAD, as ``curl -I`` does; it needs the same rights as GET, and changes nothing."""
+def test_head_requests_work_with_same_permissions_as_get(console: Open) -> None:
     client = console()
     for path in ("/", "/live", "/messages", "/api/v1/settings", "/static/console.css"):
         answer = client.head(path)
@@ -278,8 +262,7 @@ def session_status(client: TestClient, cookie: str) -> int:
     return client.get("/api/v1/frame", headers={"Cookie": f'prefs={{"a":1}}; {SESSION_COOKIE}={cookie}'}).status_code
 
 
-def test_logout_revokes_only_that_session(console: Open) -> None:
-    """Also after a restart."""
+def test_logout_revokes_only_that_session_even_after_restart(console: Open) -> None:
     client = console(www_auth=LOGINS)
     other, cookie = (log_in(client, "ann").cookies[SESSION_COOKIE] for _ in range(2))
     client.post("/logout")
@@ -288,8 +271,7 @@ def test_logout_revokes_only_that_session(console: Open) -> None:
 
 
 @pytest.mark.parametrize(("users", "status"), [("ann:a-secret", 200), ("ann:changed", 401), ("bob:b-secret", 401)])
-def test_a_session_ends_with_its_credentials(console: Open, users: str, status: int) -> None:
-    """Removing other users does not affect it."""
+def test_session_is_invalidated_when_its_credentials_change(console: Open, users: str, status: int) -> None:
     cookie = log_in(console(www_auth=LOGINS), "ann").cookies[SESSION_COOKIE]
     assert session_status(console(www_auth=f"hardcoded://{users}"), cookie) == status
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from mtaq.console.auth.domain_filter import filter_trace
 
 
-def test_a_copy_under_the_same_id_is_hidden() -> None:
+def test_copy_to_other_domain_is_hidden_from_restricted_user() -> None:
     """A script may copy a message to a foreign address. Only the sender's domain sees that copy."""
     sender = "ada@example.org"
     attempt = {"event": "delivery.delivered", "message_id": "a.1", "attempt": 1, "reverse_path": sender}

@@ -52,8 +52,7 @@ async def test_a_template_keeps_the_from_header_that_was_checked(tmp_path: Path)
     assert find_author_addresses(sent) == [("ada", "example.com")]
 
 
-async def test_a_failed_publish_is_refunded(tmp_path: Path) -> None:
-    """The quota of one is still available afterwards, but only once."""
+async def test_failed_publish_refunds_quota(tmp_path: Path) -> None:
     with pytest.raises(BrokerUnavailable):
         async with checked(tmp_path):
             raise BrokerUnavailable("down")

@@ -66,8 +66,8 @@ def scene(tmp_path: Path) -> Scene:
     return Scene(tmp_path)
 
 
-async def test_a_total_pause_is_the_headline(scene: Scene) -> None:
-    """With a Resume button and a badge; before the first assessment, nothing is claimed."""
+async def test_pause_of_all_mail_becomes_dashboard_headline(scene: Scene) -> None:
+    """It has a Resume button and a badge. Before the first assessment, the headline is neutral."""
     assert (await scene.console.dashboard()).headline.tone == "plain"
     await scene.console._health.refresh()
     assert (await scene.console.dashboard()).headline.tone == "gone"
@@ -82,8 +82,7 @@ async def test_a_total_pause_is_the_headline(scene: Scene) -> None:
     assert "pauses" in (await scene.console.frame()).badges
 
 
-def test_a_tag_pause_is_not_described_as_all_mail(scene: Scene) -> None:
-    """Neither in its preview nor on the chart."""
+def test_tag_pause_is_not_described_as_pausing_all_mail(scene: Scene) -> None:
     scene.report(["delivery.delivered", SITE, "", "", 10], at=scene.now)
     scene.add_history("deferred", 41)
     pause = Pause(scope=Scope(), tag="spring", created_at=datetime.now(UTC))
@@ -112,8 +111,7 @@ async def test_queues_page_names_unread_results_and_hides_stale_depths(scene: Sc
     assert (await scene.console.dashboard()).waiting is None
 
 
-def test_a_high_deferral_rate_is_reported(scene: Scene) -> None:
-    """Above a tenth of at least a hundred attempts."""
+def test_deferral_rate_above_ten_percent_is_reported(scene: Scene) -> None:
     scene.report(["delivery.deferred", SITE, "", "", 31], ["delivery.delivered", SITE, "", "", 69], at=scene.now - 60)
     assert scene.trends() == []  # nothing is waiting any more
     scene.add_history("deferred", 31)
@@ -132,8 +130,7 @@ def test_rejections_are_compared_with_the_last_week(scene: Scene) -> None:
     assert scene.trends() == []
 
 
-def test_connections_are_reported_before_they_run_out(scene: Scene) -> None:
-    """From 95 of 100."""
+def test_connection_usage_warns_at_95_percent(scene: Scene) -> None:
     relay = SlotProcess(scene.directory / SLOTS_FILE, 100)
     try:
         assert relay.do("take", 94) == 94
@@ -145,8 +142,7 @@ def test_connections_are_reported_before_they_run_out(scene: Scene) -> None:
     assert scene.trends() == []
 
 
-def test_disk_growth_is_extrapolated(scene: Scene) -> None:
-    """Only from a long enough trend."""
+def test_disk_growth_is_extrapolated_only_from_a_long_trend(scene: Scene) -> None:
     assert estimate_seconds_until_full(deque([(0, 100), (3600, 100)])) is None
     assert estimate_seconds_until_full(deque([(0, 100), (60, 50)])) is None
     scene.state.resources.disk_full_s = estimate_seconds_until_full(deque([(0, 100), (3600, 50)]))

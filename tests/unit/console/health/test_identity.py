@@ -1,4 +1,4 @@
-"""How others see us: what the name servers say of keys and addresses, and what they do not."""
+"""The console's DNS checks of DKIM keys and source IPs."""
 
 from __future__ import annotations
 
@@ -22,14 +22,18 @@ RECORD = build_txt_record(KEY.pem)
 
 @pytest.fixture
 async def names() -> Any:
-    """A name server of our own."""
+    """A local DNS server."""
     async with DnsServer({}) as server:
         yield server
 
 
-def console_of(folder: Any, names: DnsServer, *more: str) -> Console:
-    """Return a console that asks this name server."""
-    options = (f"--data-directory={folder}", f"--run-directory={folder}", f"--rabbitmq-address=embedded://{folder}/q")
+def console_of(directory: Any, names: DnsServer, *more: str) -> Console:
+    """Return a console that uses this DNS server."""
+    options = (
+        f"--data-directory={directory}",
+        f"--run-directory={directory}",
+        f"--rabbitmq-address=embedded://{directory}/q",
+    )
     servers = (f"--dns-nameserver=127.0.0.1:{names.port}", "--dns-attempts=1", "--dns-interval=1")
     return Console(load(path=None, environ={}, overrides=[*options, *servers, *more]), event_log()[0])
 
@@ -44,8 +48,8 @@ def console_of(folder: Any, names: DnsServer, *more: str) -> Console:
         ("SERVFAIL", "unknown"),
     ],
 )
-async def test_the_record_of_a_key_is_looked_up(names: DnsServer, tmp_path: Any, zone: Any, state: str) -> None:
-    """What is not answered is not known, and never called missing."""
+async def test_dkim_record_state_reflects_dns_answer(names: DnsServer, tmp_path: Any, zone: Any, state: str) -> None:
+    """A failed lookup gives "unknown", never "missing"."""
     names.zones = {"s1._domainkey.example.com": zone}
     console = console_of(tmp_path, names)
     console.identity._state.rules = {"dkim_keys": [KEY]}
@@ -55,9 +59,9 @@ async def test_the_record_of_a_key_is_looked_up(names: DnsServer, tmp_path: Any,
     await console.identity.refresh()
     [row] = (await console.identity.signing()).keys
     assert row.state == state
-    asked = len(names.queries)
+    query_count = len(names.queries)
     await console.identity.refresh()
-    assert len(names.queries) == asked
+    assert len(names.queries) == query_count
 
 
 @pytest.mark.parametrize(
@@ -69,10 +73,9 @@ async def test_the_record_of_a_key_is_looked_up(names: DnsServer, tmp_path: Any,
         (None, "9.9.9.10", "wrong"),
     ],
 )
-async def test_the_name_of_an_address_leads_back_and_is_said(
+async def test_source_ip_check_compares_ptr_forward_dns_and_ehlo_name(
     names: DnsServer, tmp_path: Any, pointer: str | None, forward: str, state: str
 ) -> None:
-    """It counts what receivers see: the name, its address, and EHLO."""
     names.zones = {"10.9.9.9.in-addr.arpa": {"PTR": [pointer]}, pointer: {"A": [forward]}} if pointer else {}
     console = console_of(tmp_path, names)
     source = RULE_TYPES["sources"].rule_class(ip="9.9.9.10", ehlo_name="mail.example.com", created_at=utc_now())  # type: ignore[call-arg]

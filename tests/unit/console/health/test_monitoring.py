@@ -1,4 +1,4 @@
-"""The dashboard and the alert rules of the documents ask for numbers that exist."""
+"""The Grafana dashboard and the Prometheus alert rules."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ MONITORING = Path(__file__).parents[4] / "docs" / "monitoring"
 
 
 def known() -> set[str]:
-    """Return the names of all metrics, as Prometheus has them."""
+    """Return the names of all exported metrics."""
     for package in (mtaq.receive, mtaq.deliver):
         for module in pkgutil.iter_modules(package.__path__, f"{package.__name__}."):
             importlib.import_module(module.name)
@@ -34,19 +34,17 @@ def known() -> set[str]:
 
 
 @pytest.mark.parametrize("name", ["grafana.json", "alerts.yml"])
-def test_every_metric_exists(name: str) -> None:
-    """A rule about a number that is not there never fires."""
+def test_dashboard_and_alerts_use_only_existing_metrics(name: str) -> None:
     text = (MONITORING / name).read_text()
     if name.endswith("json"):
         text = " ".join(target["expr"] for panel in json.loads(text)["panels"] for target in panel["targets"])
-    asked = set(re.findall(r"mtaq_[a-z_]+", text))
-    assert asked
-    assert asked <= known()
+    referenced = set(re.findall(r"mtaq_[a-z_]+", text))
+    assert referenced
+    assert referenced <= known()
 
 
 @pytest.mark.peers("promtool")
-def test_alert_rules_with_promtool() -> None:
-    """Prometheus itself evaluates the scenarios in ``alerts_test.yml``."""
+def test_alert_rules_pass_promtool_tests() -> None:
     command = ["promtool", "test", "rules", str(Path(__file__).with_name("alerts_test.yml"))]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr

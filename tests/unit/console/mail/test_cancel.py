@@ -133,7 +133,7 @@ async def test_mail_in_no_queue_is_not_reported_as_cancelled(relay: Relay) -> No
     )
 
 
-async def test_a_marked_message_that_a_worker_takes_first_is_not_reported(
+async def test_message_consumed_during_scan_is_not_reported_as_cancelled(
     relay: Relay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The embedded queue cannot replace a message that was consumed after the scan had listed it."""
@@ -168,7 +168,7 @@ async def test_a_history_search_selects_one_copy_without_a_message_id(relay: Rel
     assert [(each.copy_id, each.result) for each in effect.results] == [("full", "cancelled")]
 
 
-async def test_user_selects_the_mail_of_one_login(relay: Relay) -> None:
+async def test_user_filter_cancels_only_that_users_mail(relay: Relay) -> None:
     for user in ("ann", "joann"):
         await relay.publish("outbox", user, "bob@example.com", connection={"user": user})
     assert (await relay.cancel(query="user:Ann", dry_run=False)).ids == ["ann"]
@@ -191,8 +191,7 @@ async def test_a_transaction_id_selects_all_its_recipients(relay: Relay) -> None
     assert await relay.preview("a.2") == {"a.2": "cancelled"}
 
 
-async def test_a_second_cancellation_counts_nothing(relay: Relay) -> None:
-    """Not even a message that the scan still finds in the outbox."""
+async def test_already_cancelled_messages_are_not_counted_again(relay: Relay) -> None:
     await relay.receive("a")
     await relay.record(MESSAGE_INJECTED, "order", "bob@example.com")
     await relay.publish("outbox", "order", "bob@example.com")
@@ -215,8 +214,7 @@ async def test_unread_dead_letters_make_the_status_unknown(
     assert [row.status for row in (await relay.queries.search("")).rows] == [status]
 
 
-async def test_a_restricted_user_cannot_cancel_or_export_other_mail(relay: Relay) -> None:
-    """Whether it is in the history, in the outbox or a dead letter."""
+async def test_restricted_user_cannot_cancel_or_export_other_domains_mail(relay: Relay) -> None:
     await relay.receive("a", "ann@mine.example bob@other.example")
     await relay.publish("outbox", "unseen", "bob@other.example")
     await relay.publish("dead", "dead", "bob@other.example")

@@ -1,4 +1,4 @@
-"""The index of messages: what the history says in whatever order, and what queries find in it."""
+"""The message index and its search."""
 
 from __future__ import annotations
 
@@ -55,17 +55,16 @@ def index(tmp_path: Path) -> Iterator[MailIndex]:
 
 
 def find(index: MailIndex, query: str = "", **how: Any) -> MessageList:
-    """Ask as the page does."""
+    """Search as the messages page does."""
     given: dict[str, Any] = {"outcome": "all", "cursor": None, "domains": None, "now": AT + timedelta(hours=1)} | how
     return find_messages(index, query, **given)
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
 @pytest.mark.parametrize("is_one_batch", [True, False])
-def test_the_order_in_which_events_are_read_does_not_matter(
+def test_newest_event_determines_status_in_any_read_order(
     index: MailIndex, order: tuple[int, ...], is_one_batch: bool
 ) -> None:
-    """Processes write files of their own; the newest event says what became of a message."""
     events = [(ACCEPTED, DEFERRED, DELIVERED)[place] for place in order]
     for batch in [events] if is_one_batch else [[event] for event in events]:
         index.add(batch)
@@ -80,8 +79,7 @@ def test_the_order_in_which_events_are_read_does_not_matter(
     assert find(index).counts == {"all": 2, "delivered": 1, "waiting": 1, "failed": 0, "refused": 0}
 
 
-def test_a_script_may_change_the_recipient(index: MailIndex) -> None:
-    """The message that was received is the one that was sent elsewhere; a copy is a message more."""
+def test_rewritten_recipient_updates_row_and_copy_adds_one(index: MailIndex) -> None:
     index.add([ACCEPTED])
     index.add([attempt("delivered", 1, forward_path="archive@example.org")])
     assert [row.recipient for row in find(index, f"id:{ID}").rows] == ["archive@example.org"]
@@ -92,15 +90,13 @@ def test_a_script_may_change_the_recipient(index: MailIndex) -> None:
     }
 
 
-def test_a_message_that_a_program_put_into_the_outbox_has_its_subject(index: MailIndex) -> None:
-    """It was never received here, and support looks for the invoice all the same."""
+def test_injected_message_is_searchable_by_subject_and_tag(index: MailIndex) -> None:
     index.add([attempt("delivered", 1, subject="Your invoice 2026-1187", size_bytes=900, tags="invoice")])
     [row] = find(index, "invoice tag:invoice").rows
     assert (row.subject, row.size_bytes, row.tags) == ("Your invoice 2026-1187", 900, ["invoice"])
 
 
-def test_messages_without_an_id_are_told_apart(index: MailIndex) -> None:
-    """Programs may leave it out; each message has a row, and its later attempts are its own."""
+def test_messages_without_id_get_separate_rows(index: MailIndex) -> None:
     first, later = DEFERRED | {"message_id": None}, DELIVERED | {"message_id": None}
     index.add([first])
     index.add([later])
@@ -151,8 +147,7 @@ def test_messages_without_an_id_are_told_apart(index: MailIndex) -> None:
         ("to:ann@example.com to:bob@example.net", 2),
     ],
 )
-def test_queries_find_what_they_say(index: MailIndex, query: str, number: int) -> None:
-    """The words are those of the live tail and of the command line."""
+def test_search_terms_select_matching_messages(index: MailIndex, query: str, number: int) -> None:
     refused = {
         "event": "message.refused", "at": AT.isoformat(), "session_id": "s1", "reverse_path": "", "reply_code": 550,
         "enhanced_code": "5.7.1", "forward_path": "eve@example.com", "reason": "relaying denied",
@@ -161,8 +156,7 @@ def test_queries_find_what_they_say(index: MailIndex, query: str, number: int) -
     assert find(index, query).counts["all"] == number
 
 
-def test_who_may_see_some_domains_sees_their_mail_alone(index: MailIndex) -> None:
-    """Both ends of a message count, and nothing widens it."""
+def test_domain_restriction_matches_sender_or_recipient(index: MailIndex) -> None:
     index.add([ACCEPTED, DELIVERED])
     assert [row.recipient for row in find(index, domains=["example.net"]).rows] == ["bob@example.net"]
     assert len(find(index, domains=["shop.example"]).rows) == 2
@@ -170,8 +164,7 @@ def test_who_may_see_some_domains_sees_their_mail_alone(index: MailIndex) -> Non
     assert find(index, domains=[]).rows == []
 
 
-def test_pages_follow_one_another(index: MailIndex) -> None:
-    """Each message stands on one page, also when more come in meanwhile."""
+def test_pagination_is_stable_while_new_messages_arrive(index: MailIndex) -> None:
     one = ACCEPTED | {"forward_path": "ann@example.com"}
     many = [one | {"message_id": f"relay1.{number:026}"} for number in range(120)]
     index.add(many)
@@ -187,8 +180,7 @@ def test_pages_follow_one_another(index: MailIndex) -> None:
     assert ids == [f"{each['message_id']}.1" for each in reversed(many)]
 
 
-def test_later_pages_speak_of_older_messages(index: MailIndex) -> None:
-    """Their numbers are not those of all, and the end of the list is not an empty installation."""
+def test_headline_of_later_pages_says_older_messages(index: MailIndex) -> None:
     index.add([ACCEPTED | {"message_id": f"relay1.{number:026}", "forward_path": "ann@x.test"} for number in range(60)])
     first = find(index)
     assert "older" not in first.headline.text
@@ -197,8 +189,8 @@ def test_later_pages_speak_of_older_messages(index: MailIndex) -> None:
 
 
 @pytest.mark.parametrize("cursor", ["abc", "-1", "²", "9" * 30])
-def test_a_cursor_that_is_none_does_not_begin_anew(index: MailIndex, cursor: str) -> None:
-    """A program that goes on with one would never end."""
+def test_invalid_cursor_is_rejected(index: MailIndex, cursor: str) -> None:
+    """Restarting from the first page would make an API client loop forever."""
     with pytest.raises(FieldError) as caught:
         find(index, cursor=cursor)
     assert caught.value.field == "cursor"
@@ -212,14 +204,12 @@ def test_a_cursor_that_is_none_does_not_begin_anew(index: MailIndex, cursor: str
         ("sender:billing@shop.example", "billing@shop.example"),
     ],
 )
-def test_a_word_that_is_no_filter_finds_what_was_meant(index: MailIndex, typed: str, meant: str) -> None:
-    """It may be a part of a subject; when it finds nothing, the page offers the words without it."""
+def test_misspelled_filter_gets_a_suggestion(index: MailIndex, typed: str, meant: str) -> None:
     index.add([ACCEPTED, DEFERRED])
     assert meant in find(index, typed).hints
 
 
-def test_the_index_is_bounded(index: MailIndex) -> None:
-    """What is too old goes, and the oldest when there is no room."""
+def test_index_is_pruned_by_age_and_size(index: MailIndex) -> None:
     many = [
         ACCEPTED | {"message_id": f"relay1.{number:026}", "at": (AT + timedelta(seconds=number)).isoformat()}
         for number in range(5000)
@@ -233,8 +223,7 @@ def test_the_index_is_bounded(index: MailIndex) -> None:
     assert find(index).rows[0].id == f"relay1.{4999:026}.2"
 
 
-def test_the_digest_says_what_waits_and_why(index: MailIndex) -> None:
-    """Messages with the script are not among them."""
+def test_digest_groups_waiting_mail_by_cause_and_due_time(index: MailIndex) -> None:
     parked = attempt("parked", 2, reason="pause", next_attempt_at=(AT + timedelta(minutes=90)).isoformat())
     parked |= {"message_id": f"{ACCEPTED['message_id']}.2", "forward_path": "bob@example.net", "attempt": None}
     index.add([ACCEPTED, DEFERRED, parked, ACCEPTED | {"message_id": "with the script"}])
@@ -244,8 +233,7 @@ def test_the_digest_says_what_waits_and_why(index: MailIndex) -> None:
     assert digest.sites["mx1.example.com,mx2.example.com"].oldest_at == AT.timestamp()
 
 
-def test_hints_respect_the_viewers_domains(index: MailIndex) -> None:
-    """A near miss does not reveal a foreign address."""
+def test_search_suggestions_do_not_reveal_other_domains(index: MailIndex) -> None:
     index.add([ACCEPTED])
     assert find(index, "to:bobb@example.net", domains=["example.net"]).hints == ["to:bob@example.net"]
     assert find(index, "to:bobb@example.net", domains=["example.com"]).hints == []
@@ -264,7 +252,7 @@ def test_a_reused_id_does_not_overwrite_a_finished_message(index: MailIndex) -> 
     ["überweisung", "U\u0308BERWEISUNG", "subject:strasse", "tag:ÉTÉ", "<Abc@shop.example>",
      "Message-ID: <abc@shop.example>", "id:abc@shop.example", "Order-4711", "id:Order-4711"],
 )  # fmt: skip
-def test_the_console_and_mtaq_trace_find_the_same(index: MailIndex, tmp_path: Path, query: str) -> None:
+def test_console_search_and_mtaq_trace_agree(index: MailIndex, tmp_path: Path, query: str) -> None:
     """Case is folded beyond ASCII, and applications can search by the IDs that they know."""
     details = {"subject": "Überweisung Straße", "header_id": "Abc@shop.example", "tags": "Été", "outcome": "delivered"}
     events = [attempt("delivered", 1, message_id="Order-4711", **details), attempt("delivered", 2, subject="other")]
@@ -275,15 +263,15 @@ def test_the_console_and_mtaq_trace_find_the_same(index: MailIndex, tmp_path: Pa
 
 
 @pytest.mark.parametrize("query", ["code:450", "since:2h", "-site:google", "event:waiting"])
-def test_mtaq_trace_needs_no_search_text(tmp_path: Path, query: str) -> None:
-    """These terms name nothing to look for in a raw line."""
+def test_mtaq_trace_supports_queries_without_search_text(tmp_path: Path, query: str) -> None:
     (tmp_path / "mail.20260501T120000.test.jsonl").write_bytes(format_json_line(DEFERRED))
     assert len(find_traces(tmp_path, parse_query(query, now=AT)).traces) == 1
 
 
 @pytest.mark.parametrize("query", ["", "from:billing@shop.example", "from:billing"])
-def test_failures_do_not_hide_behind_newer_mail(index: MailIndex, monkeypatch: pytest.MonkeyPatch, query: str) -> None:
-    """The outcome applies before the limit, and incomplete counts say so."""
+def test_outcome_filter_is_applied_before_result_limit(
+    index: MailIndex, monkeypatch: pytest.MonkeyPatch, query: str
+) -> None:
     monkeypatch.setattr(scan, "MAX_COUNT", 100)
     monkeypatch.setattr(scan, "SCAN_BATCH_SIZE", 20)
     index.add([attempt("failed" if n < 6 else "delivered", n, message_id=f"m{n}") for n in range(300)])
@@ -353,7 +341,7 @@ def test_a_quoted_local_part_is_one_recipient(index: MailIndex) -> None:
     assert rows == [("2", "bob@example.net"), ("1", '"two words"@example.com')]
 
 
-def test_files_are_read_in_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_history_files_are_merged_in_time_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A rebuilt index is in time order, although one process wrote far more than the other."""
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 2000)
     paths = [tmp_path / "busy", tmp_path / "quiet"]

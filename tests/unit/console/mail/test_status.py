@@ -1,4 +1,4 @@
-"""What to tell whoever asks for a message: the same in a list, in its story, and by ``mtaq trace``."""
+"""The customer-facing summary of a message's status."""
 
 from __future__ import annotations
 
@@ -47,12 +47,11 @@ REFUSED = {
         *([ACCEPTED, DEFERRED, DEAD | {"event": f"message.{name}"}] for name in ("cancelled", "purged", "missing")),
     ],
 )
-def test_all_say_the_same(tmp_path: Path, events: list[dict[str, Any]]) -> None:
-    """Support reads the list, the administrator the terminal, and the customer asks both."""
+def test_message_list_and_trace_give_same_customer_reply(tmp_path: Path, events: list[dict[str, Any]]) -> None:
     index = MailIndex(tmp_path / "console.db")
     with contextlib.closing(index):
         index.add(events)
         now = datetime(2026, 12, 15, 15, tzinfo=UTC)
         [row] = find_messages(index, "", outcome="all", cursor=None, domains=None, now=now).rows
-    [story] = build_traces(events)
-    assert row.customer_reply == row.for_whoever_asks == story.answer
+    [trace] = build_traces(events)
+    assert row.customer_reply == row.for_whoever_asks == trace.answer

@@ -15,7 +15,7 @@ from mtaq.telemetry.events import format_json_line
 SITE, SOURCE = "mx.test", "192.0.2.1"
 
 
-async def test_a_killed_console_recovers_its_figures(tmp_path: Path) -> None:
+async def test_statistics_are_restored_from_history_after_console_crash(tmp_path: Path) -> None:
     """One attempt was saved, two were missed, one is reported live, and one is too old."""
     now = int(time.time())
     records = [

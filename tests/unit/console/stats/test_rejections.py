@@ -1,12 +1,11 @@
-"""Who was turned away: counted by client and reason, bounded, forgotten after an hour."""
+"""Tracking of rejected clients."""
 
 from __future__ import annotations
 
 from mtaq.console.stats.rejections import MAX_TRACKED_KEYS, RETENTION_S, RejectionTracker
 
 
-def test_those_who_come_most_go_first() -> None:
-    """A client with two reasons is there twice."""
+def test_rejections_are_grouped_by_client_and_reason_and_sorted_by_count() -> None:
     refusals = RejectionTracker()
     for client, reason, number in (("a", "blocked", 1), ("b", "blocked", 2), ("a", "blocked", 4), ("a", "busy", 1)):
         refusals.add(100, client, reason, number)
@@ -14,8 +13,7 @@ def test_those_who_come_most_go_first() -> None:
     assert found == [("a", "blocked", 5), ("b", "blocked", 2), ("a", "busy", 1)]
 
 
-def test_an_attack_fills_no_memory_and_is_forgotten() -> None:
-    """The last ones are kept, for an hour."""
+def test_tracked_clients_are_bounded_and_expire_after_an_hour() -> None:
     refusals = RejectionTracker()
     for number in range(MAX_TRACKED_KEYS + 5):
         refusals.add(100, str(number), "blocked", 1)

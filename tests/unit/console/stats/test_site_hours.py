@@ -1,4 +1,4 @@
-"""Counts of each site by hour: what reports say of them, and that an answer does not cost more with more messages."""
+"""Hourly counts per site, and the reports built from them."""
 
 from __future__ import annotations
 
@@ -36,8 +36,7 @@ def attempts(word: str, hours_ago: float, number: int, site: str = "mx.test", **
     ]  # fmt: skip
 
 
-def test_reports_say_the_same_before_and_after_old_hours_were_put_together(index: MailIndex) -> None:
-    """The last day stands beside a day of the week before it."""
+def test_reports_are_unchanged_after_old_hours_are_merged(index: MailIndex) -> None:
     refused = {"reply_code": 550, "enhanced_code": "5.1.1", "reply_text": "no such user"}
     for hours_ago in (30, 50, 75, 100, 168 + 15):  # some hours of different days
         index.add(attempts("delivered", hours_ago, 14) + attempts("failed", hours_ago, 7, **refused))
@@ -62,15 +61,14 @@ def test_failures_with_one_code_get_a_row_per_reply(index: MailIndex) -> None:
     assert [row[2:4] for row in REPORTS["failures"](index, NOW).rows] == [["no user …", 9], ["blocked", 2]]
 
 
-def test_what_a_site_usually_refuses_is_that_of_a_week(index: MailIndex) -> None:
-    """The hour that goes on is no part of it, nor is a site with little mail."""
+def test_baseline_failure_rate_excludes_current_hour_and_small_sites(index: MailIndex) -> None:
     index.add(attempts("delivered", 40, 196) + attempts("failed", 50, 4))
     index.add(attempts("failed", 0, 50) + attempts("failed", 30, 9, site="small.test"))
     assert index.baseline_failure_rates(NOW.timestamp()) == {"mx.test": 0.02}
 
 
-def work(index: MailIndex, query: str) -> int:
-    """Return what SQLite does for a question, in hundreds of its instructions."""
+def query_cost(index: MailIndex, query: str) -> int:
+    """Return the cost of a query in hundreds of SQLite instructions."""
     done = 0
 
     def step() -> None:
@@ -85,9 +83,8 @@ def work(index: MailIndex, query: str) -> int:
 
 
 @pytest.mark.parametrize("query", ["site:rare.test", "event:failed", "to:u1@example.net", "since:1h site:rare.test"])
-def test_more_messages_do_not_make_an_answer_dearer(index: MailIndex, query: str) -> None:
-    """What is asked is found by an index, and reports add up what was counted."""
+def test_query_cost_does_not_grow_with_message_count(index: MailIndex, query: str) -> None:
     index.add(attempts("failed", 30, 20, site="rare.test") + attempts("delivered", 29, 400))
-    before = work(index, query)
+    before = query_cost(index, query)
     index.add(attempts("delivered", 28, 4000))
-    assert work(index, query) < 2 * before + 20
+    assert query_cost(index, query) < 2 * before + 20

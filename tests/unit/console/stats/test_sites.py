@@ -1,4 +1,4 @@
-"""The list of sites and the page of one: true from the first message on, and with an end."""
+"""The site list and the site details page."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from tests.unit.receive.fakes import event_log
 
 @pytest.fixture
 def console(tmp_path: Path) -> Console:
-    folders = [f"--{name}-directory={tmp_path}" for name in ("data", "run")]
-    settings = load(path=None, environ={}, overrides=[*folders, f"--rabbitmq-address=embedded://{tmp_path}/queue"])
+    directories = [f"--{name}-directory={tmp_path}" for name in ("data", "run")]
+    settings = load(path=None, environ={}, overrides=[*directories, f"--rabbitmq-address=embedded://{tmp_path}/queue"])
     return Console(settings, event_log()[0])
 
 
@@ -32,7 +32,7 @@ def known(console: Console) -> ConsoleState:
 
 
 def delivered(known: ConsoleState, now: int) -> None:
-    """Have a process say that it delivered a message to mx.test."""
+    """Report one delivery to mx.test."""
     log = event_log()[0]
     log.tally = Tally()
     log.write(DELIVERY_DELIVERED, site="mx.test", attempt=1)
@@ -41,12 +41,11 @@ def delivered(known: ConsoleState, now: int) -> None:
     )
 
 
-def test_paging_ends_though_the_order_changes(known: ConsoleState) -> None:
-    """The busiest site of this moment may have been on another page a moment ago."""
+def test_pagination_terminates_while_sort_order_changes(known: ConsoleState) -> None:
     names = [f"mx{number}.test" for number in range(120)]
-    now, pages, cursor, chance = int(time.time()), 0, None, random.Random(1)
+    now, pages, cursor, rng = int(time.time()), 0, None, random.Random(1)
     while pages == 0 or cursor is not None:
-        chance.shuffle(names)
+        rng.shuffle(names)
         known.site_ranking = now, names
         cursor, pages = list_sites(known, now, cursor).next, pages + 1
         assert pages <= 3
@@ -54,8 +53,7 @@ def test_paging_ends_though_the_order_changes(known: ConsoleState) -> None:
         list_sites(known, now, "mx1.test")
 
 
-def test_a_site_is_not_said_to_have_no_mail_in_its_first_minute(known: ConsoleState) -> None:
-    """Somebody sends the first message and looks at once."""
+def test_site_shows_traffic_within_its_first_minute(known: ConsoleState) -> None:
     now = int(time.time())
     delivered(known, now)
     answer = build_site_details(known, "mx.test", [], {}, now)
@@ -64,9 +62,9 @@ def test_a_site_is_not_said_to_have_no_mail_in_its_first_minute(known: ConsoleSt
     assert answer.headline.tone == "gone"
 
 
-async def test_a_site_is_shown_while_the_database_is_away(console: Console, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its limits and pauses are not known then; what it answers is."""
-
+async def test_site_page_works_while_rule_database_is_unavailable(
+    console: Console, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def fail(*kinds: str) -> None:
         raise StateUnavailable("away")
 

@@ -1,4 +1,4 @@
-"""Charts: how far back they go, and the marks where something changed."""
+"""Markers for changes and outages on the charts."""
 
 from __future__ import annotations
 
@@ -17,12 +17,11 @@ NOW = AT.timestamp()
 
 
 def texts(timeline: Timeline, site: str | None = None) -> list[str]:
-    """Return what is marked in a day."""
+    """Return the texts of the last day's markers."""
     return [mark.text for mark in timeline.marks(NOW - 86_400, 300, 9, site)]
 
 
-def test_what_operators_change_is_marked_where_it_holds() -> None:
-    """Also what was changed before the console began, and what ends by itself."""
+def test_rule_changes_and_expiries_are_marked_on_affected_charts() -> None:
     timeline = Timeline()
     end = AT + timedelta(minutes=10)
     pause = Pause(scope=Scope(site="mx1.example.com"), created_at=AT - timedelta(hours=1), expires_at=end)
@@ -37,8 +36,7 @@ def test_what_operators_change_is_marked_where_it_holds() -> None:
     assert timeline.marks(NOW, 300, 9)[-1].at == end
 
 
-def test_the_log_marks_outages_and_their_end() -> None:
-    """And a supervisor that is another process than before."""
+def test_outages_recoveries_and_restarts_are_marked() -> None:
     traffic = TrafficStats()
     frame = {"node": "relay2", "process": "run", "pid": 1, "at": int(NOW), "counts": [], "notes": []}
     traffic.add_frame(frame | {"notes": [{"event": "broker.lost"}, {"event": "delivery.flood", "site": "mx.test"}]})
@@ -49,8 +47,7 @@ def test_the_log_marks_outages_and_their_end() -> None:
     assert texts(traffic.timeline) == ["Broker down", "mx.test throttled", "Broker restored", "relay2 restarted"]
 
 
-def test_marks_do_not_lie_over_each_other() -> None:
-    """A text without room is in the table alone; the newest has it first."""
+def test_overlapping_marker_labels_show_only_the_newest() -> None:
     marks = [Mark(at=AT + timedelta(hours=hours), text=f"change {hours}") for hours in (2, 3, 12)]
     numbers: list[int | None] = [5] * 144
     chart = charts.build_traffic_chart(
