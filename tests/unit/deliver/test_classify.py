@@ -1,4 +1,4 @@
-"""What an ending means for the message."""
+"""Classifying an attempt as delivered, deferred or failed."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def outcome(ending: AttemptResult, *, number: int = 1, life_s: float = 86400, me
     )  # fmt: skip
 
 
-def word(ending: AttemptResult, **changes) -> str:
+def outcome_name(ending: AttemptResult, **changes) -> str:
     return outcome(ending, **changes)["outcome"]
 
 
@@ -37,66 +37,58 @@ def refusal(state, code, status=None, text="") -> AttemptResult:
 
 
 @pytest.mark.parametrize("code", [250, 251, 252])
-def test_2yz_behind_the_content_is_delivered(code):
-    """And only there."""
-    assert word(refusal("message", code)) == "delivered"
+def test_2xx_means_delivered_only_after_message_content(code):
+    assert outcome_name(refusal("message", code)) == "delivered"
     for state in ("intro", "ehlo", "mailfrom", "rcptto", "data"):
-        assert word(refusal(state, code)) == "deferred"
+        assert outcome_name(refusal(state, code)) == "deferred"
 
 
 @pytest.mark.parametrize("state", ["starttls", "mailfrom", "rcptto", "data", "message"])
-def test_4yz_is_deferred_and_5yz_fails(state):
-    """Wherever it was said of a message."""
-    assert word(refusal(state, 450)) == "deferred"
-    assert word(refusal(state, 550)) == "failed"
+def test_4xx_defers_and_5xx_fails(state):
+    assert outcome_name(refusal(state, 450)) == "deferred"
+    assert outcome_name(refusal(state, 550)) == "failed"
 
 
 @pytest.mark.parametrize("state", ["intro", "ehlo", "auth"])
-def test_a_refusal_of_us_is_deferred(state):
-    """It says nothing of the message."""
-    assert word(refusal(state, 550)) == "deferred"
+def test_5xx_before_mail_from_defers(state):
+    """It concerns the connection, not the message."""
+    assert outcome_name(refusal(state, 550)) == "deferred"
 
 
 @pytest.mark.parametrize("result", ["timeout", "lost", "invalid", "error"])
-def test_without_an_answer_it_is_deferred(result):
-    """Also behind the final dot, where nobody knows."""
+def test_network_or_protocol_error_defers(result):
     for state in ("connect", "starttls", "message"):
         deferred = outcome(AttemptResult(state=state, result=result, description=""))
         assert deferred["outcome"] == "deferred"
         assert deferred["next"] == format_time(START + timedelta(seconds=600))
 
 
-def test_waits_beyond_all_time_are_no_bug():
-    """``retries`` may hold any number; the message is given up instead of being tried for ever."""
+def test_huge_retry_interval_fails_message_without_overflow():
     message = replace(MESSAGE, retries_s=(10**30,))
-    assert word(refusal("rcptto", 450), message=message, life_s=400 * 86400) == "failed"
+    assert outcome_name(refusal("rcptto", 450), message=message, life_s=400 * 86400) == "failed"
 
 
-def test_a_response_pattern_says_when_it_is_tried_again():
-    """But not beyond its life, and not when its attempts are used up."""
+def test_response_pattern_sets_retry_time_within_lifetime_and_attempt_limit():
     later = replace(refusal("rcptto", 450), retry_after_s=50)
     assert outcome(later)["next"] == format_time(START + timedelta(seconds=50))
     assert outcome(replace(later, retry_after_s=10**6))["next"] == format_time(START + timedelta(days=1))
-    assert word(later, max_attempts=1) == "failed"
+    assert outcome_name(later, max_attempts=1) == "failed"
 
 
-def test_final_endings_fail():
-    """``bind`` and what DNS says for good."""
-    assert word(AttemptResult(state="bind", result="error", description="", final=True)) == "failed"
+def test_final_result_fails_message():
+    assert outcome_name(AttemptResult(state="bind", result="error", description="", final=True)) == "failed"
 
 
-def test_the_last_attempt_fails_with_both_reasons():
-    """Why it was given up, and what was said last."""
+def test_last_attempt_reports_expiry_reason_and_last_reply():
     failed = outcome(refusal("rcptto", 450, "4.2.0", "later"), life_s=599)
     assert (failed["outcome"], failed["result"]["code"]) == ("failed", 450)
     assert "later" in failed["result"]["description"]
     assert len(failed["result"]["description"]) > len("later")
-    assert word(refusal("rcptto", 450), number=3, max_attempts=3) == "failed"
-    assert word(refusal("rcptto", 450), number=2, max_attempts=3) == "deferred"
+    assert outcome_name(refusal("rcptto", 450), number=3, max_attempts=3) == "failed"
+    assert outcome_name(refusal("rcptto", 450), number=2, max_attempts=3) == "deferred"
 
 
-def test_the_result_has_what_is_known():
-    """Facts of the connection and of the attempt."""
+def test_result_includes_connection_and_attempt_details():
     peer = PeerInfo(host="mx", mta="mx.test", source="192.0.2.1", destination="192.0.2.2", messages=3)
     result = outcome(result_from_reply("message", Reply(250, "2.0.0", ("x" * 2000,)), peer), number=4)["result"]
     assert (result["attempt"], result["duration"], result["mta"], result["messages"]) == (4, 5, "mx.test", 3)

@@ -66,7 +66,7 @@ def test_transcript_hides_the_other_recipients_final_replies() -> None:
 @pytest.mark.parametrize(
     ("text", "server"), [("Dovecot", "dovecot:24"), ("inet:[::1]:2424", "[::1]:2424"), ("unix:/run/lmtp", "/run/lmtp")]
 )
-def test_server_syntax(text: str, server: str) -> None:
+def test_lmtp_server_address_is_parsed(text: str, server: str) -> None:
     assert declared_arguments(RouteRule)["lmtp"].options["type"](text) == server
 
 
@@ -76,6 +76,6 @@ def test_invalid_server_is_rejected(text: str) -> None:
         declared_arguments(RouteRule)["lmtp"].options["type"](text)
 
 
-def test_version_without_lmtp_reads_a_smarthost_that_never_resolves() -> None:
+def test_lmtp_route_is_stored_with_unresolvable_host_for_older_versions() -> None:
     stored = to_json(RouteRule(name="mailboxes", lmtp="dovecot:24", created_at=NOW))
     assert stored["hosts"] == ["lmtp.invalid"]

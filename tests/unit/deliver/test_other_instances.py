@@ -1,4 +1,4 @@
-"""Instances that hear of each other."""
+"""Detecting other instances that deliver from the same queue."""
 
 from __future__ import annotations
 
@@ -14,41 +14,39 @@ from mtaq.deliver.other_instances import PEER_RETENTION_S, PeerInstances
 
 @pytest.fixture
 def join() -> Callable[[Path], PeerInstances]:
-    """Processes that hear what one of them says, itself included."""
+    """Return a factory for processes that all receive each other's announcements."""
     there: list[PeerInstances] = []
 
     async def announce(body: bytes) -> None:
         for one in there:
             one.handle_announcement(body)
 
-    def begin(folder: Path) -> PeerInstances:
-        folder.mkdir(exist_ok=True)
-        there.append(PeerInstances(folder, announce))
+    def begin(directory: Path) -> PeerInstances:
+        directory.mkdir(exist_ok=True)
+        there.append(PeerInstances(directory, announce))
         there[-1].handle_announcement(b"")
         return there[-1]
 
     return begin
 
 
-async def said() -> None:
-    """Let everybody say what they want to."""
+async def settle() -> None:
+    """Let pending announcements be delivered."""
     for _ in range(20):
         await asyncio.sleep(0)
 
 
-async def test_processes_of_one_journal_are_no_neighbours(join, tmp_path: Path) -> None:
-    """What one of them did the others know."""
+async def test_processes_sharing_a_journal_are_not_peers(join, tmp_path: Path) -> None:
     processes = [join(tmp_path / "a") for _ in range(2)]
-    await said()
+    await settle()
     assert not any(process.may_have_sent() for process in processes)
 
 
-async def test_both_know_of_each_other_and_remember_it(join, tmp_path: Path) -> None:
-    """Who was there first as well, and a process that is started later, for some days."""
+async def test_instances_discover_each_other_and_remember_across_restarts(join, tmp_path: Path) -> None:
     processes = []
     for name in "ab":
         processes.append(join(tmp_path / name))
-        await said()
+        await settle()
     assert all(process.may_have_sent() for process in processes)
     assert PeerInstances(tmp_path / "a", None).may_have_sent()
     note = tmp_path / "a" / "neighbours"
@@ -56,17 +54,15 @@ async def test_both_know_of_each_other_and_remember_it(join, tmp_path: Path) -> 
     assert not PeerInstances(tmp_path / "a", None).may_have_sent()
 
 
-async def test_what_comes_back_from_one_that_stops_was_not_sent(join, tmp_path: Path) -> None:
-    """Otherwise each restart of one would be an alarm at the other."""
+async def test_peer_that_announced_shutdown_is_not_assumed_to_have_sent(join, tmp_path: Path) -> None:
     one, other = (join(tmp_path / name) for name in "ab")
-    await said()
+    await settle()
     await one.announce_shutdown()
     assert not other.may_have_sent()
     assert one.may_have_sent()
 
 
-async def test_nobody_talks_without_end(tmp_path: Path) -> None:
-    """Each answers who comes new, and not the answers."""
+async def test_announcements_do_not_trigger_endless_replies(tmp_path: Path) -> None:
     there: list[PeerInstances] = []
     words: list[bytes] = []
 
@@ -79,14 +75,13 @@ async def test_nobody_talks_without_end(tmp_path: Path) -> None:
         (tmp_path / name).mkdir()
         there.append(PeerInstances(tmp_path / name, announce))
     there[0].handle_announcement(b"")
-    await said()
+    await settle()
     assert 3 <= len(words) <= 9
 
 
-async def test_other_notices_say_nothing(join, tmp_path: Path) -> None:
-    """The same exchange tells of changes of the runtime state."""
+async def test_unrelated_announcements_are_ignored(join, tmp_path: Path) -> None:
     one = join(tmp_path / "a")
     for body in (b"changed", b"delivery", b"delivery here", b" ", b"\xff here"):
         one.handle_announcement(body)
-    await said()
+    await settle()
     assert not one.may_have_sent()

@@ -1,4 +1,4 @@
-"""What operators want done about replies."""
+"""Delivery rules that react to SMTP replies."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ from tests.support.delivery import START, Lines, live_control, set_entries
 BUSY = AttemptResult(state="mailfrom", result="error", code=421, description="too many", peer=PeerInfo(host="mx"))
 
 
-def test_only_what_a_flood_changes_has_everything_looked_at_again():
-    """Reply after reply says the same, and all that waits would be routed anew for each."""
+def test_repeated_flood_replies_trigger_only_one_recheck():
     lines = Lines()
     took_effect: list[None] = []
     control = live_control(lambda: START)

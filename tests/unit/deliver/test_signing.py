@@ -1,4 +1,4 @@
-"""Who signs a message on its way out, and when it does not go out."""
+"""DKIM signing and ARC sealing at delivery."""
 
 from __future__ import annotations
 
@@ -79,9 +79,9 @@ class World:
         return NOW
 
     def _inquire(self) -> DnsLookup:
-        async def ask(question: DnsQuery) -> DnsAnswer:
-            self.asked.append(question)
-            return answer_from(self._zones, question)
+        async def ask(query: DnsQuery) -> DnsAnswer:
+            self.asked.append(query)
+            return answer_from(self._zones, query)
 
         return ask
 
@@ -99,27 +99,25 @@ class World:
 
 
 def signers(content: bytes) -> list[str]:
-    """Return who signed, from the top; every signature must verify."""
+    """Assert that every signature verifies, and return the signers from top to bottom."""
     result = driven(check_dkim(find_signatures(SignedMessage(content)), now=NOW), ZONES)
     assert {signature.result for signature in result.signatures} <= {"pass"}, result
     return [f"{signature.signature_id.selector}.{signature.signature_id.domain}" for signature in result.signatures]
 
 
-def judged(content: bytes) -> tuple[str, int]:
+def verify_chain(content: bytes) -> tuple[str, int]:
     result = driven(check_arc(find_chain(SignedMessage(content)), now=NOW), ZONES)
     return result.result, result.instances
 
 
-async def test_ordinary_mail_goes_as_it_is() -> None:
-    """Nothing is done to what nobody signs, whatever keys there are for others."""
+async def test_mail_without_matching_key_is_unchanged() -> None:
     for world in (World(), World(state_key("example.net"))):
         message = outbox()
         transaction = build_transaction(message, *parse_envelope(message, options()))
         assert await world.signing.plan(message, transaction) is transaction
 
 
-async def test_keys_of_the_message() -> None:
-    """Each of them signs, the first one topmost."""
+async def test_every_key_in_the_message_signs_in_order() -> None:
     world = World()
     transaction = await world.sent(outbox(dkim=[ED, ED | {"selector": "rsa", "key": rsa_pem(1024)}]))
     assert signers(transaction.content) == ["ed.example.com", "rsa.example.com"]
@@ -136,8 +134,7 @@ async def test_keys_of_the_message() -> None:
         ("ada@example.com, bob@sub.example.com", ["rsa.example.com", "ed.example.net"]),
     ],
 )
-async def test_keys_of_the_operator(author: str, expected: list[str]) -> None:
-    """All that were given the domain in From sign, a domain above it only where the entry says so."""
+async def test_stored_keys_sign_mail_from_their_domains(author: str, expected: list[str]) -> None:
     keys = [
         state_key(signs=["example.com", "*.example.com"]),
         state_key("example.net", "ed", ed25519_pem(), signs=["example.com"]),
@@ -149,16 +146,15 @@ async def test_keys_of_the_operator(author: str, expected: list[str]) -> None:
     assert sorted(signers(transaction.content)) == sorted(expected)
 
 
-async def test_a_domain_beyond_ascii() -> None:
-    """It is found however From spells it, and signs in A-labels (RFC 8616)."""
+async def test_internationalized_from_domain_finds_its_key() -> None:
+    """See RFC 8616."""
     world = World(state_key("mañana.example"))
     for domain in ("mañana.example", "xn--maana-pta.example"):
         transaction = await world.sent(outbox(mime=f"From: a@{domain}\r\n\r\n", smtputf8=True))
         assert signers(transaction.content) == ["rsa.xn--maana-pta.example"]
 
 
-async def test_no_signature_twice() -> None:
-    """A key of the message takes the place of the operator's key of the same name."""
+async def test_message_key_replaces_stored_key_with_same_name() -> None:
     world = World(state_key("example.com", "ed", ed25519_pem()), state_key())
     transaction = await world.sent(outbox(dkim=ED | {"headers": ["X-More"]}, mime="X-More: 1\r\n" + CONTENT))
     assert signers(transaction.content) == ["ed.example.com", "rsa.example.com"]
@@ -166,10 +162,9 @@ async def test_no_signature_twice() -> None:
     assert "x-more" in parse_tags(first.value)["h"]
 
 
-async def test_what_a_message_asks_for() -> None:
-    """Fields, canonicalisation and end are in the signature."""
-    asked = ED | {"oversign": ["reply-to"], "canonicalization": "simple/relaxed", "expire": 3600}
-    transaction = await World().sent(outbox(dkim=asked))
+async def test_message_can_set_oversigning_canonicalization_and_expiry() -> None:
+    dkim_property = ED | {"oversign": ["reply-to"], "canonicalization": "simple/relaxed", "expire": 3600}
+    transaction = await World().sent(outbox(dkim=dkim_property))
     (field,) = SignedMessage(transaction.content).get_all(b"dkim-signature")
     tags = parse_tags(field.value)
     assert (tags["c"], int(tags["x"]) - int(tags["t"]), tags["h"]) == (
@@ -177,16 +172,14 @@ async def test_what_a_message_asks_for() -> None:
     )  # fmt: skip
 
 
-async def test_fields_of_the_operator() -> None:
-    """Those that a key was given are signed as well."""
+async def test_stored_key_signs_its_extra_headers() -> None:
     world = World(state_key(headers=["feedback-id"]))
     transaction = await world.sent(outbox(mime="Feedback-ID: 1\r\n" + CONTENT))
     (field,) = SignedMessage(transaction.content).get_all(b"dkim-signature")
     assert parse_tags(field.value)["h"].endswith(":feedback-id")
 
 
-async def test_what_is_signed_is_what_is_sent() -> None:
-    """Header edits are made and bare LF has become CRLF before; octets beyond ASCII stay."""
+async def test_signing_happens_after_header_edits_and_line_ending_repair() -> None:
     message = outbox(
         mime="From: a@example.com\nSubject: é\n\nbody ü\n", headers={"replace": {"Subject": "new"}}, dkim=ED
     )
@@ -203,7 +196,7 @@ async def failure(world: World, message: OutboxMessage) -> Any:
 
 
 @pytest.mark.parametrize(
-    ("asked", "description"),
+    ("dkim_property", "description"),
     [
         (ED | {"key": "SECRET"}, "dkim.key: not a PEM private key"),
         ([ED, ED | {"key": "SECRET"}], "dkim[1].key: not a PEM private key"),
@@ -212,37 +205,34 @@ async def failure(world: World, message: OutboxMessage) -> Any:
         (ED | {"expire": "2026-01-01 00:00:00"}, "dkim: the signature's expiry time is in the past"),
     ],
 )
-async def test_a_message_that_cannot_be_signed_fails(asked: Any, description: str) -> None:
-    """For good, with the property's name and without a word of the key."""
-    ending = await failure(World(), outbox(dkim=asked))
+async def test_unusable_message_key_fails_permanently_without_leaking_key(dkim_property: Any, description: str) -> None:
+    ending = await failure(World(), outbox(dkim=dkim_property))
     assert (ending.state, ending.result, ending.final, ending.description) == ("process", "invalid", True, description)
-    assert failure_category(ending) == "other"  # the mailbox is none the worse
+    assert failure_category(ending) == "other"  # not the recipient's fault
 
 
-async def test_a_message_without_from_fails() -> None:
-    """It asked for a signature, and none can be valid."""
+async def test_signing_message_without_from_fails_permanently() -> None:
     ending = await failure(World(), outbox(dkim=ED, mime="Subject: x\r\n\r\n"))
     assert (ending.state, ending.result, ending.final) == ("process", "invalid", True)
     assert ending.description == "dkim: no From header"
 
 
-async def test_an_operators_key_that_cannot_be_used_defers() -> None:
-    """The mail waits until somebody has mended it: it was not to go unsigned."""
+async def test_unusable_stored_key_defers_mail() -> None:
+    """The mail must not go out unsigned."""
     world = World(replace(state_key(), pem="SECRET"))
     ending = await failure(world, outbox())
     assert (ending.state, ending.result, ending.final, ending.code) == ("process", "error", False, 451)
     assert ending.description == ("DKIM key rsa._domainkey.example.com cannot be used: not a PEM private key")
 
 
-async def test_nobody_can_tell_whose_it_is() -> None:
-    """Mail whose From cannot be read goes without an operator's signature, and the log says so."""
+async def test_mail_without_from_skips_stored_keys_and_is_logged() -> None:
     world = World(state_key())
     transaction = await world.plan(outbox(mime="Subject: x\r\n\r\n"))
     assert transaction.prepare_for_peer is None
     assert world.unsigned == ["cannot select a DKIM key: no From header"]
 
 
-# Seals.
+# ARC sealing.
 
 ARC = ED | {"protocols": ["arc"]}
 
@@ -256,32 +246,29 @@ def came_sealed(instances: int = 1) -> str:
     return content.decode()
 
 
-def said(content: bytes, name: bytes) -> dict[str, str]:
+def header_tags(content: bytes, name: bytes) -> dict[str, str]:
     return parse_tags(SignedMessage(content).get_all(name)[0].value)
 
 
-async def test_the_first_seal() -> None:
-    """What our checks found stands in it, under the name that took the message; DKIM signatures are made before."""
+async def test_first_arc_seal_records_checks_and_covers_dkim_signature() -> None:
     checks = [{"spf": "pass", "smtp.mailfrom": "a@example.com"}, {"arc": "none"}]
     message = outbox(dkim=ED | {"protocols": ["dkim", "arc"]}, checks=checks, hostname="mx.example.com")
     content = (await World().sent(message)).content
-    assert judged(content) == ("pass", 1)
+    assert verify_chain(content) == ("pass", 1)
     assert signers(content) == ["ed.example.com"]
     assert content.index(b"ARC-Seal") < content.index(b"DKIM-Signature")
     (results,) = SignedMessage(content).get_all(b"arc-authentication-results")
     assert results.value == b" i=1; mx.example.com;\r\n spf=pass smtp.mailfrom=a@example.com;\r\n arc=none"
-    assert "dkim-signature" in said(content, b"arc-message-signature")["h"]
+    assert "dkim-signature" in header_tags(content, b"arc-message-signature")["h"]
 
 
-async def test_a_seal_alone() -> None:
-    """No DKIM signature is made with a key that is for ARC."""
+async def test_arc_only_key_adds_no_dkim_signature() -> None:
     content = (await World().sent(outbox(dkim=[ARC, ARC | {"selector": "rsa", "key": rsa_pem(1024)}]))).content
-    assert (judged(content), signers(content)) == (("pass", 1), [])
-    assert said(content, b"arc-seal")["s"] == "ed"
+    assert (verify_chain(content), signers(content)) == (("pass", 1), [])
+    assert header_tags(content, b"arc-seal")["s"] == "ed"
 
 
-async def test_our_name_in_seals() -> None:
-    """``smtp-authserv-id`` goes before the name that took the message, and that before the name in EHLO."""
+async def test_seal_uses_authserv_id_then_receiving_hostname_then_ehlo_name() -> None:
     for names, properties, expected in (
         (replace(NAMES, authserv_id="id.test"), {"hostname": "mx.test"}, b"id.test"),
         (NAMES, {"hostname": "mx.test"}, b"mx.test"),
@@ -291,8 +278,7 @@ async def test_our_name_in_seals() -> None:
         assert SignedMessage(content).get_all(b"arc-authentication-results")[0].value.startswith(b" i=1; " + expected)
 
 
-async def test_results_that_stand_above_the_message() -> None:
-    """Where a message has no checks, fields with our authserv-id say what was found."""
+async def test_seal_uses_own_authentication_results_headers_without_checks() -> None:
     mime = "Authentication-Results: out.test; spf=fail\r\nAuthentication-Results: x.test; dkim=pass\r\n" + CONTENT
     content = (await World().sent(outbox(dkim=ARC, mime=mime))).content
     (results,) = SignedMessage(content).get_all(b"arc-authentication-results")
@@ -300,34 +286,32 @@ async def test_results_that_stand_above_the_message() -> None:
 
 
 @pytest.mark.parametrize("word", ["pass", "fail"])
-async def test_a_chain_that_reception_judged(word: str) -> None:
-    """Its verdict is taken; nothing is asked."""
+async def test_chain_verified_on_receipt_is_not_verified_again(word: str) -> None:
     world = World()
     message = outbox(dkim=ARC, mime=came_sealed(2), checks=[{"arc": word, "instances": 2}])
     content = (await world.sent(message)).content
-    assert (said(content, b"arc-seal")["cv"], said(content, b"arc-seal")["i"]) == (word, "3")
-    assert judged(content) == (word, 3)
+    assert (header_tags(content, b"arc-seal")["cv"], header_tags(content, b"arc-seal")["i"]) == (word, "3")
+    assert verify_chain(content) == (word, 3)
     assert world.asked == []
 
 
 @pytest.mark.parametrize(
     "checks", [[], [{"arc": "none"}], [{"arc": "pass", "instances": 1}], [{"arc": "fail"}], ["arc"], None]
 )
-async def test_a_chain_that_nobody_judged(checks: Any) -> None:
-    """It is verified here, where what was found is not about it, before anything is changed."""
+async def test_unverified_chain_is_verified_before_header_edits(checks: Any) -> None:
     world = World()
     edits = {"replace": {"Subject": "[list] x"}}
     content = (await world.sent(outbox(dkim=ARC, mime=came_sealed(2), checks=checks, headers=edits))).content
-    assert (said(content, b"arc-seal")["cv"], said(content, b"arc-seal")["i"]) == ("pass", "3")
+    assert (header_tags(content, b"arc-seal")["cv"], header_tags(content, b"arc-seal")["i"]) == ("pass", "3")
     assert b"arc=pass" in SignedMessage(content).get_all(b"arc-authentication-results")[0].value
     assert world.asked
 
 
-async def test_a_chain_that_is_broken() -> None:
-    """It is sealed as broken, and only once (RFC 8617 §5.1)."""
+async def test_broken_chain_is_sealed_with_cv_fail_only_once() -> None:
+    """See RFC 8617 §5.1."""
     broken = came_sealed(1).replace("hello", "hullo")
     content = (await World().sent(outbox(dkim=ARC, mime=broken))).content
-    assert said(content, b"arc-seal")["cv"] == "fail"
+    assert header_tags(content, b"arc-seal")["cv"] == "fail"
     again = World()
     assert (await again.sent(outbox(dkim=ARC, mime=content.decode()))).content == content
     assert again.unsigned == ["not sealed: an earlier hop sealed the chain as failed (cv=fail)"]
@@ -341,8 +325,9 @@ async def test_a_chain_that_is_broken() -> None:
         (lambda: World(resolves=False), []),
     ],
 )
-async def test_no_seal_on_what_cannot_be_judged(world: Callable[[], World], checks: Any) -> None:
-    """Where the keys of the chain cannot be looked up, the message goes unsealed, DKIM signatures and all."""
+async def test_message_is_sent_unsealed_if_chain_keys_cannot_be_looked_up(
+    world: Callable[[], World], checks: Any
+) -> None:
     around = world()
     message = outbox(dkim=ED | {"protocols": ["arc", "dkim"]}, mime=came_sealed(1), checks=checks)
     content = (await around.sent(message)).content
@@ -363,28 +348,25 @@ def binary(**properties: Any) -> OutboxMessage:
     return replace(outbox(body="binarymime", **properties), content=IMAGE)
 
 
-@pytest.mark.parametrize("asked", [None, ED])
-async def test_each_server_gets_its_variant(asked: Any) -> None:
-    """Binary where it is taken, else base64; signed as it goes."""
-    message = binary(dkim=asked)
+@pytest.mark.parametrize("dkim_property", [None, ED])
+async def test_binary_content_is_converted_per_server_before_signing(dkim_property: Any) -> None:
+    message = binary(dkim=dkim_property)
     whole, lines = [(await World().sent(message, peer)) for peer in (BINARY, PLAIN)]
     assert (whole.body, lines.body) == ("binarymime", "7bit")
     assert whole.content.endswith(b"\r\n\r\n\0\n\r")
     assert lines.content.endswith(b"Content-Transfer-Encoding: base64\r\n\r\nAAoN\r\n")
     for transaction in (whole, lines):
-        assert signers(transaction.content) == (["ed.example.com"] if asked else [])
+        assert signers(transaction.content) == (["ed.example.com"] if dkim_property else [])
 
 
-async def test_binary_content_that_cannot_be_converted() -> None:
-    """It stays what it is, and no such host gets it."""
+async def test_unconvertible_binary_content_is_incompatible_with_plain_server() -> None:
     message = replace(binary(dkim=ED), content=b"From: a@example.com\r\nContent-Type: multipart/mixed\r\n\r\n\0")
     transaction = await World().sent(message, PLAIN)
     assert transaction.body == "binarymime"
     assert find_incompatibility(transaction, PeerExtensions()) is not None
 
 
-async def test_nothing_goes_out_before_it_is_signed() -> None:
-    """A session takes a transaction that has been made for its server, and no other."""
+async def test_session_rejects_transaction_that_is_not_signed_yet() -> None:
     session = ClientSession("x.test")
     session.receive_data(b"220 mx\r\n")
     session.data_to_send()
@@ -394,18 +376,16 @@ async def test_nothing_goes_out_before_it_is_signed() -> None:
         session.begin(transaction)
 
 
-async def test_sizes_for_rates() -> None:
-    """What a signature adds counts, about, before it is made."""
+async def test_size_estimate_includes_future_signatures() -> None:
     world = World()
     transaction = await world.plan(outbox(dkim=[ED, ARC]))
     assert transaction.prepare_for_peer is not None
-    made = await transaction.prepare_for_peer(transaction, PLAIN)
-    assert made.size_bytes <= transaction.size_bytes <= made.size_bytes + 5_000
-    assert made.size_bytes == len(made.content)
+    prepared = await transaction.prepare_for_peer(transaction, PLAIN)
+    assert prepared.size_bytes <= transaction.size_bytes <= prepared.size_bytes + 5_000
+    assert prepared.size_bytes == len(prepared.content)
 
 
-async def test_large_content_is_left_to_a_thread() -> None:
-    """The event loop goes on while a body is hashed."""
+async def test_large_message_is_signed_in_a_thread() -> None:
     world = World()
     await world.sent(outbox(dkim=ED))
     await world.sent(outbox(dkim=ED, mime=CONTENT + "x" * 100_000))
@@ -417,8 +397,7 @@ async def test_large_content_is_left_to_a_thread() -> None:
 # Keys.
 
 
-async def test_a_key_is_read_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However many messages need it at the same time; and one that cannot be used is not read again either."""
+async def test_key_is_parsed_once_even_if_unusable(monkeypatch: pytest.MonkeyPatch) -> None:
     read: list[str] = []
     load = signing_keys.load_key
 
@@ -436,8 +415,7 @@ async def test_a_key_is_read_once(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(read) == 2
 
 
-async def test_keys_that_are_kept_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The one that was used longest ago goes first."""
+async def test_key_cache_evicts_least_recently_used(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(signing_keys, "MAX_CACHED_KEYS", 2)
     keys = SigningKeyCache()
     first = await keys.get(ed25519_pem())
@@ -448,8 +426,7 @@ async def test_keys_that_are_kept_are_bounded(monkeypatch: pytest.MonkeyPatch) -
     assert len(keys._cache) == 2
 
 
-async def test_a_message_that_was_given_up_does_not_take_the_key_along() -> None:
-    """Whoever else waits for it gets it."""
+async def test_cancelling_one_waiter_does_not_cancel_key_loading() -> None:
     keys = SigningKeyCache()
     given_up = asyncio.ensure_future(keys.get(ed25519_pem()))
     waiting = asyncio.ensure_future(keys.get(ed25519_pem()))
@@ -458,26 +435,24 @@ async def test_a_message_that_was_given_up_does_not_take_the_key_along() -> None
     assert (await waiting).algorithm == "ed25519-sha256"
 
 
-# What is told.
+# Secrecy of keys.
 
 
-@pytest.mark.parametrize("asked", [ED | {"key": "SECRET"}, [ED | {"key": "SECRET"}]])
-async def test_a_key_is_told_to_nobody(asked: Any) -> None:
-    """It is in no result and no ``repr``; the copy for the next attempt has it, because that needs it."""
-    message = outbox(dkim=asked)
+@pytest.mark.parametrize("dkim_property", [ED | {"key": "SECRET"}, [ED | {"key": "SECRET"}]])
+async def test_private_key_is_kept_for_retries_but_not_in_results_or_repr(dkim_property: Any) -> None:
+    message = outbox(dkim=dkim_property)
     result = encode_result(message, [], None)
     assert b"SECRET" not in result
     assert json.loads(result)["dkim"] == (
         [{"domain": "example.com", "selector": "ed"}]
-        if isinstance(asked, list)
+        if isinstance(dkim_property, list)
         else {"domain": "example.com", "selector": "ed"}
     )
     assert "SECRET" not in repr(message)
     assert b"SECRET" in encode_outbox(message, {})
 
 
-async def test_a_plan_shows_no_key() -> None:
-    """Nor does a transaction."""
+async def test_transaction_repr_does_not_contain_key() -> None:
     transaction = await World(state_key()).plan(outbox(dkim=ED))
     assert "PRIVATE" not in repr(transaction)
 

@@ -1,4 +1,4 @@
-"""What a parked message remembers."""
+"""The AMQP headers of a parked message."""
 
 from __future__ import annotations
 
@@ -19,10 +19,9 @@ NOW = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 LATER = NOW + timedelta(minutes=5)
 
 
-def test_what_is_written_is_read():
-    """Source, line and first pick-up; a site of any length is cut."""
-    why = Postponed(300, "throttle", reservation_key=b"12345678", site="mx." * 1000, source="192.0.2.1")
-    headers = build_parking_headers(why, LATER, NOW, None)
+def test_parking_headers_round_trip():
+    postponed = Postponed(300, "throttle", reservation_key=b"12345678", site="mx." * 1000, source="192.0.2.1")
+    headers = build_parking_headers(postponed, LATER, NOW, None)
     assert parse_parking_headers(headers) == ParkingState(
         until=LATER, source="192.0.2.1", reservation_key=b"12345678", park_count=0, seen_at=NOW
     )
@@ -30,8 +29,7 @@ def test_what_is_written_is_read():
     assert headers["parked-reason"] == "throttle"
 
 
-def test_waits_for_room_are_counted_in_a_row():
-    """Another reason begins anew."""
+def test_park_count_increments_while_queue_is_full_and_resets_otherwise():
     full = Postponed(15, "full", site="mx")
     once = parse_parking_headers(build_parking_headers(full, LATER, NOW, None))
     twice = parse_parking_headers(build_parking_headers(full, LATER, NOW, once))
@@ -43,10 +41,13 @@ def test_waits_for_room_are_counted_in_a_row():
     )
 
 
-@pytest.mark.parametrize(("said", "times"), [(2**63 - 1, 100), (-(2**63), 0), ("7", 0)])
-def test_a_count_that_is_none_is_not_gone_on_with(said, times):
-    """Anybody may write headers: a huge one could not be written again, and a negative one would make no wait."""
-    headers = {"parked-until": "2026-01-02 03:04:05", "parked-seen": "2026-01-02 03:04:05", "parked-times": said}
+@pytest.mark.parametrize(("header_value", "times"), [(2**63 - 1, 100), (-(2**63), 0), ("7", 0)])
+def test_invalid_park_count_header_is_clamped(header_value, times):
+    headers = {
+        "parked-until": "2026-01-02 03:04:05",
+        "parked-seen": "2026-01-02 03:04:05",
+        "parked-times": header_value,
+    }
     parked = parse_parking_headers(headers)
     assert parked is not None
     assert parked.park_count == times
@@ -62,12 +63,10 @@ def test_a_count_that_is_none_is_not_gone_on_with(said, times):
         {"parked-until": "2026-01-02 03:04:05", "parked-seen": "2026-01-02 03:04:05", "parked-line": "xyz"},
     ],
 )
-def test_what_is_not_ours_is_not_believed(headers):
-    """Then the message was not parked."""
+def test_malformed_parking_headers_are_ignored(headers):
     assert parse_parking_headers(headers) is None
 
 
-def test_only_these_are_carried_on():
-    """What else came with the message is not ours."""
+def test_only_parking_headers_are_copied():
     headers = build_parking_headers(Postponed(1, "pause"), LATER, NOW, None)
     assert copy_parking_headers({**headers, "x-death": "1"}) == headers

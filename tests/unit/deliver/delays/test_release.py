@@ -1,4 +1,4 @@
-"""What need not wait any more when pauses and limits change."""
+"""Releasing parked mail when pauses and limits change."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def throttle(amount: float, **changes: Any) -> Any:
 
 
 class World:
-    """A runtime state that is watched."""
+    """Delivery rules and the watcher of their changes."""
 
     def __init__(self) -> None:
         self.clock = Clock()
@@ -69,8 +69,7 @@ def world() -> World:
     return World()
 
 
-def test_pauses(world: World) -> None:
-    """A pause that ends earlier frees something, one that begins or is prolonged does not."""
+def test_shortening_or_removing_a_pause_releases_mail(world: World) -> None:
     late, later = (START + timedelta(hours=hours) for hours in (1, 2))
     assert not world.set("pauses", pause(expires_at=late))
     assert not world.set("pauses", pause(expires_at=later))
@@ -81,8 +80,7 @@ def test_pauses(world: World) -> None:
     assert not world.set("pauses")
 
 
-def test_limits(world: World) -> None:
-    """What waits in the line of a limit comes when that is another one; lowering one frees nothing."""
+def test_raising_or_removing_a_limit_releases_mail(world: World) -> None:
     world.set("throttles", throttle(10))
     line = world.line()
     assert not world.comes("throttle", **{"parked-line": line})
@@ -94,8 +92,7 @@ def test_limits(world: World) -> None:
     assert world.comes("throttle", **{"parked-line": line})
 
 
-def test_a_limit_that_ends(world: World) -> None:
-    """The end of a limit is known before, and frees what it held."""
+def test_expiry_of_a_limit_releases_mail(world: World) -> None:
     end = START + timedelta(hours=1)
     world.set("throttles", throttle(10, expires_at=end, automatic=True))
     line = world.line()
@@ -106,21 +103,18 @@ def test_a_limit_that_ends(world: World) -> None:
     assert world.freed.next_expiry() is None
 
 
-def test_automatic_limits_free_nothing(world: World) -> None:
-    """They can only lower what holds; an operator's narrower one may allow more than a wider one."""
+def test_adding_automatic_limit_releases_nothing(world: World) -> None:
     assert not world.set("throttles", throttle(10, automatic=True))
     assert world.set("throttles", throttle(10, automatic=True), throttle(7))
 
 
 @pytest.mark.parametrize("reason", ["full", "retry", "nonsense"])
-def test_other_causes(world: World, reason: str) -> None:
-    """What waits for anything else is left alone."""
+def test_mail_parked_for_other_reasons_is_not_released(world: World, reason: str) -> None:
     assert not world.comes(reason)
 
 
 @pytest.mark.parametrize("body", [b"", b"[]", b'{"recipient": 5}', b'{"recipient": "nobody", "mime": ""}'])
-def test_what_cannot_be_understood(world: World, body: bytes) -> None:
-    """A message that is none stays where it is."""
+def test_malformed_message_is_not_released(world: World, body: bytes) -> None:
     assert world.freed.select(Waits(body, {"parked-reason": "pause"})) is None
 
 

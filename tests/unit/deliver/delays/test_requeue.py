@@ -1,4 +1,4 @@
-"""Which waiting mail is meant, and how it is sent forward."""
+"""Selecting delayed mail and moving it back to the outbox."""
 
 from __future__ import annotations
 
@@ -59,17 +59,15 @@ def parked(reason: str, **message: Any) -> Waits:
         (Waits(b"[1]"), "other"),
     ],
 )
-def test_causes(waits: Waits, cause: DelayReason) -> None:
-    """Why a message waits is seen from its headers, else from its body, whatever that is."""
+def test_delay_cause_comes_from_headers_or_body(waits: Waits, cause: DelayReason) -> None:
     assert QueuedMail(waits).cause == cause
 
 
-def test_forwarded() -> None:
-    """What is sent forward is the same message, marked as one that may be there twice and that has no time to wait."""
+def test_requeued_message_is_unchanged_except_for_marker_headers() -> None:
     waits = parked("pause")
-    parcel = mark_for_requeue(waits)
-    assert (parcel.body, parcel.publish_id, parcel.priority) == (waits.body, "amqp-id", 2)
-    assert parcel.headers == {**waits.headers, REDELIVERED_HEADER: True, REQUEUE_HEADER: True}
+    queue_message = mark_for_requeue(waits)
+    assert (queue_message.body, queue_message.publish_id, queue_message.priority) == (waits.body, "amqp-id", 2)
+    assert queue_message.headers == {**waits.headers, REDELIVERED_HEADER: True, REQUEUE_HEADER: True}
 
 
 @pytest.mark.parametrize(
@@ -95,20 +93,17 @@ def test_forwarded() -> None:
         ({"site": "mx1.example.net", "domain": "other.example"}, False),
     ],
 )
-def test_wanted(conditions: dict[str, Any], is_meant: bool) -> None:
-    """A message is meant when all conditions hold."""
+def test_filter_selects_message_only_if_all_conditions_match(conditions: dict[str, Any], is_meant: bool) -> None:
     assert (RequeueFilter(**conditions).select(parked("pause")) is not None) is is_meant
 
 
-def test_scheduled_mail_is_left_alone() -> None:
-    """What its sender wants sent later is not meant by flushing everything."""
+def test_scheduled_mail_is_not_flushed_by_default() -> None:
     assert "scheduled" not in DEFAULT_DELAY_REASONS
     waits = Waits({"recipient": "a@b.example", "nextattempt": {"time": "2036-01-01 00:00:00"}})
     assert RequeueFilter().select(waits) is None
     assert RequeueFilter(causes=frozenset({"scheduled"})).select(waits) is not None
 
 
-def test_unknown_sites_have_no_name() -> None:
-    """Mail whose site was never known is not meant by any site."""
+def test_unknown_site_matches_no_site_filter() -> None:
     assert not matches_site("", "")
     assert not matches_site("*.example", "")

@@ -1,4 +1,4 @@
-"""Whose turn it is."""
+"""Deciding whether a message is attempted, parked or expired."""
 
 from __future__ import annotations
 
@@ -44,8 +44,7 @@ def turn(*, due=None, seen=None, expires=None):
         ({"seen": -86401, "due": 100}, "expire"),
     ],
 )
-def test_a_message_expires_is_parked_or_attempted(times, action):
-    """Its own time before the configured one; a retry for the last moment is made although the ladder is late."""
+def test_action_depends_on_due_time_and_expiry(times, action):
     assert turn(**times).action == action
 
 
@@ -58,8 +57,7 @@ def test_a_message_expires_is_parked_or_attempted(times, action):
         ({"due": 90000, "seen": -10}, 86390),
     ],
 )
-def test_it_is_parked_until_due_or_until_it_expires(times, until):
-    """A turn beyond the deadline waits and fails only then; waiting for the first turn uses up no life."""
+def test_message_is_parked_until_due_time_or_expiry(times, until):
     assert turn(**times).until == at(until)
 
 
@@ -67,8 +65,7 @@ def test_it_is_parked_until_due_or_until_it_expires(times, until):
     ("times", "action"),
     [({"due": -5, "expires": "never"}, "attempt"), ({"due": 50, "expires": "never"}, "park"), ({}, "attempt")],
 )
-def test_a_message_that_never_expires_is_attempted(times, action):
-    """The end of the year 9999 means never; nothing is added to it."""
+def test_expiry_in_year_9999_does_not_overflow(times, action):
     never = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
     message = OutboxMessage(
         properties={}, message_id="", envelope="", recipient="", content=b"",
@@ -77,8 +74,7 @@ def test_a_message_that_never_expires_is_attempted(times, action):
     assert schedule_message(message, now=NOW, max_delivertime=DAY).action == action
 
 
-def test_the_first_pick_up_is_remembered():
-    """``seen`` stays what it was."""
+def test_lifetime_counts_from_first_pickup():
     assert turn().seen_at == NOW
     assert turn(seen=-30).seen_at == at(-30)
     assert turn().expires_at == NOW + DAY

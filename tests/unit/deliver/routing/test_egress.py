@@ -1,4 +1,4 @@
-"""From which source address a message leaves."""
+"""Choosing the source IP."""
 
 from __future__ import annotations
 
@@ -19,40 +19,35 @@ def sources(*ips: str, local_ip: str | None = None, defaults: tuple[str, ...] = 
     return choose_sources(message, defaults, random.Random(3))
 
 
-def test_the_kernel_chooses_when_nobody_else_does():
-    """No ``ips``, no default IPs."""
+def test_kernel_chooses_source_ip_if_none_is_configured():
     assert sources() == SourceIps((None,))
 
 
-def test_default_ips_serve_messages_that_name_none():
-    """All of them, in any order."""
+def test_default_ips_apply_to_message_without_ips():
     assert set(sources(defaults=DEFAULTS).preferred) == set(DEFAULTS)
 
 
-def test_ips_go_before_and_nothing_follows_them():
-    """Of those of the message one must do."""
+def test_message_ips_override_defaults_without_fallback():
     assert sources("192.0.2.9", defaults=DEFAULTS) == SourceIps(("192.0.2.9",), is_mandatory=True)
 
 
-def test_the_mapped_address_is_a_wish():
-    """Exactly the local IP, alone: reception wrote it."""
-    chosen = sources("192.0.2.9", local_ip="192.0.2.9", defaults=DEFAULTS)
-    assert chosen.preferred == ("192.0.2.9",)
-    assert set(chosen.fallback) == set(DEFAULTS)
+def test_mapped_ip_is_preferred_but_can_fall_back_to_defaults():
+    selected = sources("192.0.2.9", local_ip="192.0.2.9", defaults=DEFAULTS)
+    assert selected.preferred == ("192.0.2.9",)
+    assert set(selected.fallback) == set(DEFAULTS)
     assert sources("192.0.2.9", local_ip="192.0.2.9").fallback == (None,)
     assert sources("192.0.2.9", "192.0.2.8", local_ip="192.0.2.9").fallback == ()
     assert sources("192.0.2.8", local_ip="192.0.2.9").fallback == ()
 
 
-def test_an_address_has_one_spelling():
-    """Or each of them would have limits of its own. What is no address is left for the attempt to refuse."""
+def test_source_ips_are_normalized():
+    """Otherwise each spelling would have its own limits."""
     assert sources("2001:DB8:0::1", "2001:db8::1").preferred == ("2001:db8::1",)
     assert sources("::ffff:192.0.2.9").preferred == ("192.0.2.9",)
     assert sources("localhost").preferred == ("localhost",)
 
 
-def test_each_address_gets_its_share():
-    """Several are used in random order."""
+def test_default_ips_are_used_evenly():
     rng = random.Random(5)
     message = OutboxMessage(properties={}, message_id="", envelope="", recipient="", content=b"", ips=DEFAULTS)
     first = [choose_sources(message, (), rng).preferred[0] for _ in range(100)]
@@ -65,22 +60,19 @@ def pooled(*members: tuple[str, int], ips: tuple[str, ...] = (), seed: int = 7) 
     return choose_sources(message, DEFAULTS, random.Random(seed), pool=pool)
 
 
-def test_a_pool_is_drawn_from_by_weight():
-    """Each member has its share, all of them are tried in the end, and the default IPs never."""
+def test_pool_members_are_chosen_by_weight():
     first = [pooled(("192.0.2.7", 3), ("192.0.2.8", 1), seed=seed).preferred[0] for seed in range(400)]
     assert 260 < first.count("192.0.2.7") < 340
     assert sorted(pooled(("192.0.2.7", 3), ("192.0.2.8", 1)).preferred) == ["192.0.2.7", "192.0.2.8"]
     assert pooled(("192.0.2.7", 3)).fallback == ()
 
 
-def test_ips_go_before_a_pool():
-    """As the message says it more exactly."""
+def test_message_ips_override_pool():
     assert pooled(("192.0.2.7", 1), ips=("192.0.2.9",)).preferred == ("192.0.2.9",)
 
 
-def test_who_waited_for_a_source_keeps_it():
-    """If it still is one of those asked for."""
-    chosen = SourceIps(("a", "b", "c"), is_mandatory=True)
-    assert chosen.prefer("b") == SourceIps(("b", "a", "c"), is_mandatory=True)
-    assert chosen.prefer("d") is chosen
-    assert chosen.prefer(None) is chosen
+def test_parked_message_keeps_its_source_ip_if_still_allowed():
+    selected = SourceIps(("a", "b", "c"), is_mandatory=True)
+    assert selected.prefer("b") == SourceIps(("b", "a", "c"), is_mandatory=True)
+    assert selected.prefer("d") is selected
+    assert selected.prefer(None) is selected

@@ -1,4 +1,4 @@
-"""A domain that DNS is slow about keeps few messages in hand."""
+"""Limiting the messages held in memory for domains with slow DNS."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Servers:
-    """Name servers that answer when told to."""
+    """DNS lookups that complete when the test allows it."""
 
     def __init__(self) -> None:
         self.answer = asyncio.Event()
@@ -38,34 +38,33 @@ class Servers:
 async def outcomes(
     look_ups: SlowLookupLimiter, domains: list[str], servers: Servers
 ) -> tuple[list[asyncio.Task[str]], Counter[str]]:
-    """Begin a look-up for each of *domains*; return them when those that are sent away have gone, and who went."""
+    """Start a lookup for each domain, and return the tasks and the count of postponed ones per domain."""
     tasks = [asyncio.create_task(look_ups.run(domain, servers.slow), name=domain) for domain in domains]
     await until(lambda: sum(task.done() for task in tasks) + look_ups._total_waiting == len(tasks))
     return tasks, Counter(task.get_name() for task in tasks if task.done() and isinstance(task.exception(), Postponed))
 
 
-async def test_a_slow_domain_keeps_a_few() -> None:
-    """The others come again later, and those that stayed get their answer."""
+async def test_excess_messages_for_slow_domain_are_postponed() -> None:
     servers = Servers()
-    tasks, away = await outcomes(SlowLookupLimiter(prefetch=1000, rng=random.Random(1)), ["slow.test"] * 100, servers)
-    assert away == {"slow.test": 100 - MAX_WAITING_PER_DOMAIN}
+    tasks, postponed = await outcomes(
+        SlowLookupLimiter(prefetch=1000, rng=random.Random(1)), ["slow.test"] * 100, servers
+    )
+    assert postponed == {"slow.test": 100 - MAX_WAITING_PER_DOMAIN}
     servers.answer.set()
     done = await asyncio.gather(*tasks, return_exceptions=True)
     assert done.count("found") == MAX_WAITING_PER_DOMAIN
 
 
-async def test_slow_domains_together_have_a_part_of_the_hands() -> None:
-    """However many of them there are."""
+async def test_slow_domains_together_hold_at_most_a_quarter_of_prefetch() -> None:
     servers = Servers()
     names = [f"{number}.test" for number in range(50) for _ in range(10)]
-    tasks, away = await outcomes(SlowLookupLimiter(prefetch=400, rng=random.Random(1)), names, servers)
-    assert len(tasks) - away.total() == 100
+    tasks, postponed = await outcomes(SlowLookupLimiter(prefetch=400, rng=random.Random(1)), names, servers)
+    assert len(tasks) - postponed.total() == 100
     servers.answer.set()
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def test_nobody_else_is_held_up_and_it_is_forgotten() -> None:
-    """Other domains pass meanwhile; once it has answered, a slow domain is one like any other."""
+async def test_slow_domain_does_not_block_others_and_recovers() -> None:
     servers = Servers()
     look_ups = SlowLookupLimiter(prefetch=40, rng=random.Random(1))
     tasks, _ = await outcomes(look_ups, ["slow.test"] * 50, servers)
@@ -76,8 +75,7 @@ async def test_nobody_else_is_held_up_and_it_is_forgotten() -> None:
     assert found == ["found"] * 100
 
 
-async def test_one_that_gives_up_ends_its_look_up() -> None:
-    """What was begun is cancelled, and cleans up after itself."""
+async def test_cancelling_caller_cancels_its_lookup() -> None:
     ended: list[str] = []
 
     async def look() -> str:
@@ -97,9 +95,7 @@ async def test_one_that_gives_up_ends_its_look_up() -> None:
     assert ended == ["cleaned up"]
 
 
-async def test_failures_are_passed_on() -> None:
-    """A time-out of the look-up's own is not taken for ours."""
-
+async def test_timeout_error_from_lookup_propagates() -> None:
     async def fail() -> str:
         raise TimeoutError("its own")
 

@@ -1,4 +1,4 @@
-"""Addresses that refuse again and again are not tried for a while."""
+"""Skipping remote addresses that fail repeatedly."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ FIRST, SECOND = Target("mx1", "192.0.2.1", 25), Target("mx2", "192.0.2.2", 25)
 
 
 class Scene:
-    """A clock and what was told."""
+    """The tracker, with a fake clock and a record of its reports."""
 
     def __init__(self) -> None:
         self.now = 1000.0
@@ -36,8 +36,7 @@ def scene() -> Scene:
     return Scene()
 
 
-def test_an_address_goes_offline_after_failures_in_a_row(scene):
-    """The others are used; it is told once; after some minutes it has another chance, and only one."""
+def test_address_goes_offline_after_consecutive_failures_and_is_retried_later(scene):
     scene.fail(FAILURE_THRESHOLD)
     assert scene.online() == [SECOND]
     assert scene.told == [(None, "mx1", "refused")]
@@ -48,29 +47,25 @@ def test_an_address_goes_offline_after_failures_in_a_row(scene):
     assert len(scene.told) == 2
 
 
-def test_a_burst_of_failures_is_one_failure(scene):
-    """What goes wrong in one moment may be over in the next."""
+def test_burst_of_failures_does_not_take_address_offline(scene):
     scene.fail(100, apart_s=0.01)
     assert scene.online() == [FIRST, SECOND]
 
 
-def test_success_forgets_failures(scene):
-    """Neither is an address dead that takes some connections and refuses others."""
+def test_success_resets_failure_count(scene):
     scene.fail(FAILURE_THRESHOLD - 1)
     scene.addresses.record_success(None, FIRST)
     scene.fail(FAILURE_THRESHOLD, apart_s=MIN_FAILURE_SPAN_S / 2)
     assert scene.online() == [FIRST, SECOND]
 
 
-def test_each_source_has_its_own_view(scene):
-    """Who is refused depends on who asks."""
+def test_offline_state_is_per_source_ip(scene):
     scene.fail(FAILURE_THRESHOLD, source="127.0.0.2")
     assert scene.online("127.0.0.2") == [SECOND]
     assert scene.online("127.0.0.3") == [FIRST, SECOND]
 
 
-def test_the_table_is_bounded(scene, monkeypatch):
-    """Who was not seen for longest is forgotten, and is online again."""
+def test_oldest_tracked_address_is_evicted_at_limit(scene, monkeypatch):
     monkeypatch.setattr(offline, "MAX_TRACKED_ADDRESSES", 10)
     scene.fail(FAILURE_THRESHOLD)
     for number in range(10):

@@ -94,7 +94,7 @@ def mapped(ip: str) -> dict[str, Any]:
     return outbox_json(ips=[ip], connection={"local-ip": ip})
 
 
-async def test_the_copy_is_confirmed_before_the_ack_and_keeps_its_identity_and_state() -> None:
+async def test_rerouted_copy_is_confirmed_before_ack_and_keeps_identity_and_state() -> None:
     waiting = {
         "parked-until": "2026-01-02T03:04:00Z", "parked-reason": "throttle", "parked-line": "abcd", "parked-source": B,
         SEEN_HEADER: "2026-01-01T00:00:00Z", REQUEUE_HEADER: True, OWNER_HEADER: "key:00:11",
@@ -112,7 +112,7 @@ async def test_the_copy_is_confirmed_before_the_ack_and_keeps_its_identity_and_s
 
 
 @pytest.mark.parametrize("publish_id", ["original", ""])
-async def test_the_owner_makes_the_first_attempt_and_records_the_message(publish_id: str) -> None:
+async def test_host_that_owns_source_ip_makes_first_attempt_and_records_message(publish_id: str) -> None:
     mx, owners = FakeMx(), {B: {2}}
     async with hosts(mx, View(1, owners), View(2, owners)) as worlds:
         assert await follow(worlds, mapped(B), publish_id=publish_id) == [1, 2]
@@ -128,7 +128,7 @@ async def test_an_ip_that_several_hosts_have_is_used_locally() -> None:
     assert [mail.client_ip for mail in mx.mail] == [A]
 
 
-async def test_the_lifetime_starts_on_the_first_host() -> None:
+async def test_message_lifetime_starts_before_rerouting() -> None:
     mx, owners = FakeMx(), {B: {2}}
     async with hosts(mx, View(1, owners), View(2, owners), max_delivertime=60) as worlds:
         worlds[1].clock.forward(61)
@@ -145,7 +145,7 @@ async def test_each_ip_is_tried_once_when_the_site_rejects_them_all() -> None:
     assert worlds[path[-1] - 1].result("retry")["attempt"] == 1
 
 
-async def test_hosts_that_each_take_the_other_for_the_owner_do_not_loop() -> None:
+async def test_hosts_with_conflicting_ip_ownership_do_not_loop() -> None:
     mx = FakeMx()
     async with hosts(mx, View(1, {B: {2}}), View(2, {B: {1}})) as worlds:
         assert await follow(worlds, mapped(B)) == [1, 2, 1]
@@ -154,7 +154,7 @@ async def test_hosts_that_each_take_the_other_for_the_owner_do_not_loop() -> Non
 
 @pytest.mark.parametrize("owners", [set(), {1}], ids=["owner down", "just removed from this host"])
 @pytest.mark.parametrize("message", [mapped(UNBINDABLE), outbox_json(ips=[UNBINDABLE])], ids=["mapped", "ips"])
-async def test_mail_waits_for_an_ip_that_has_had_an_owner(message: dict[str, Any], owners: set[int]) -> None:
+async def test_mail_is_parked_while_known_source_ip_is_unavailable(message: dict[str, Any], owners: set[int]) -> None:
     mx, view = FakeMx(), View(1, {UNBINDABLE: owners})
     async with hosts(mx, view) as [world]:
         await world.deliver(message)

@@ -1,4 +1,4 @@
-"""Where mail for a domain goes."""
+"""Routing of a domain to its MX hosts, a smarthost or an override."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ OWN = "198.51.100.1"
 
 
 def router(resolver: FakeResolver, seed: int = 1, *, control=None, **changes) -> Router:
-    # Documentation addresses stand for public ones here.
+    # Documentation addresses stand in for public ones.
     around = surroundings(is_own=lambda ip: ip == OWN, is_private=lambda ip: ip.startswith(("10.", "127.", "fd")))
     return Router(
         options(**{"delivery_allow_private": False, **changes}),
@@ -46,14 +46,13 @@ def resolver_with(*hosts: tuple[int, str, str]) -> FakeResolver:
     return resolver
 
 
-async def test_hosts_go_by_preference():
-    """Lower first, whatever the order of the answer (RFC 5321 §5.1)."""
+async def test_mx_hosts_are_tried_in_preference_order():
+    """See RFC 5321 §5.1."""
     resolver = resolver_with((20, "b", "192.0.2.2"), (10, "a", "192.0.2.1"), (30, "c", "192.0.2.3"))
     assert await hosts_tried(resolver) == ["a", "b", "c"]
 
 
-async def test_domains_with_equal_hosts_have_equal_routes():
-    """Whatever numbers stand before them in DNS, and in whatever order the equal ones come; else they differ."""
+async def test_routes_are_equal_if_mx_hosts_have_same_ranking():
     resolver = FakeResolver()
     resolver.add("one.test", (10, "a", "192.0.2.1"), (20, "b", "192.0.2.2"), (20, "c", "192.0.2.3"))
     resolver.add("same.test", (20, "c", "192.0.2.3"), (20, "b", "192.0.2.2"), (0, "a", "192.0.2.1"))
@@ -63,15 +62,13 @@ async def test_domains_with_equal_hosts_have_equal_routes():
     assert (one.site, one == other) == (other.site, False)
 
 
-async def test_equal_preference_is_shuffled():
-    """Each gets its share; another preference keeps its place."""
+async def test_mx_hosts_of_equal_preference_are_shuffled():
     resolver = resolver_with((10, "a", "192.0.2.1"), (10, "b", "192.0.2.2"), (20, "c", "192.0.2.3"))
     orders = {tuple(await hosts_tried(resolver, seed=seed)) for seed in range(20)}
     assert orders == {("a", "b", "c"), ("b", "a", "c")}
 
 
-async def test_every_address_of_a_host_is_tried_before_the_next_host():
-    """In the resolver's order."""
+async def test_all_addresses_of_a_host_are_tried_before_next_host():
     resolver = resolver_with((10, "a", ""), (20, "b", "192.0.2.9"))
     resolver.ips["a"] = ["2001:db8::1", "192.0.2.1"]
     found = router(resolver)
@@ -80,8 +77,7 @@ async def test_every_address_of_a_host_is_tried_before_the_next_host():
     assert {target.port for target in targets} == {25}
 
 
-async def test_domains_with_the_same_hosts_are_one_site():
-    """Whatever their preferences."""
+async def test_domains_with_same_mx_hosts_share_a_site():
     resolver = resolver_with((10, "a", "192.0.2.1"), (20, "b", "192.0.2.2"))
     resolver.add("example.net", (5, "b", "192.0.2.2"), (1, "a", "192.0.2.1"))
     found = router(resolver)
@@ -96,15 +92,14 @@ async def test_domains_with_the_same_hosts_are_one_site():
         (ResolverTimeout("silent"), ("dns", "timeout", 451, "4.4.3", False)),
     ],
 )
-async def test_no_mail_host(answer, expected):
-    """No is final, null MX has its code (RFC 7505 §4.2), silence is not final."""
+async def test_nxdomain_and_null_mx_are_permanent_but_dns_timeout_is_not(answer, expected):
+    """See RFC 7505 §4.2."""
     resolver = FakeResolver()
     resolver.mx["example.com"] = answer
     assert await failure(resolver) == expected
 
 
-async def test_hosts_without_addresses_are_passed_over():
-    """Only when none is left it matters, and then whether DNS was sure."""
+async def test_mx_hosts_without_addresses_are_skipped():
     resolver = resolver_with((10, "a", ""), (20, "b", "192.0.2.2"))
     resolver.ips["a"] = NoSuchDomain("a")
     assert await hosts_tried(resolver) == ["b"]
@@ -114,14 +109,13 @@ async def test_hosts_without_addresses_are_passed_over():
     assert await failure(resolver) == ("dns", "timeout", 451, "4.4.3", False)
 
 
-async def test_we_and_everybody_behind_us_are_left_out():
-    """RFC 5321 §5.1: a backup MX sends only to those it is the backup of."""
+async def test_own_host_and_less_preferred_mx_hosts_are_skipped():
+    """See RFC 5321 §5.1."""
     resolver = resolver_with((10, "a", "192.0.2.1"), (20, "us", OWN), (20, "b", "192.0.2.2"), (30, "c", "192.0.2.3"))
     assert await hosts_tried(resolver) == ["a"]
 
 
-async def test_the_best_host_being_us_is_a_loop():
-    """It is final; with a host in doubt it is not."""
+async def test_own_host_as_best_mx_is_a_mail_loop():
     resolver = resolver_with((10, "us", OWN), (20, "b", "192.0.2.2"))
     assert await failure(resolver) == ("dns", "error", 554, "5.4.6", True)
     resolver.add("example.com", (5, "a", ""), (10, "us", OWN))
@@ -129,8 +123,7 @@ async def test_the_best_host_being_us_is_a_loop():
     assert await failure(resolver) == ("dns", "timeout", 451, "4.4.3", False)
 
 
-async def test_private_addresses_are_not_connected_to():
-    """Nobody's DNS may point us into our own network."""
+async def test_private_mx_addresses_are_skipped_by_default():
     resolver = resolver_with((10, "a", "10.0.0.1"), (20, "b", "192.0.2.2"))
     assert await hosts_tried(resolver) == ["b"]
     resolver.ips["b"] = ["127.0.0.1", "fd00::1"]
@@ -139,8 +132,8 @@ async def test_private_addresses_are_not_connected_to():
 
 
 @pytest.mark.parametrize(("domain", "address"), [("[192.0.2.7]", "192.0.2.7"), ("[IPv6:2001:db8::7]", "2001:db8::7")])
-async def test_address_literals_are_their_own_host(domain, address):
-    """No MX look-up (RFC 5321 §4.1.3)."""
+async def test_address_literal_needs_no_mx_lookup(domain, address):
+    """See RFC 5321 §4.1.3."""
     resolver = FakeResolver()
     found = router(resolver)
     [target] = await found.resolve_targets(await found.route(domain))
@@ -149,20 +142,17 @@ async def test_address_literals_are_their_own_host(domain, address):
 
 
 @pytest.mark.parametrize("domain", ["[127.0.0.1]", "[10.1.2.3]", "[IPv6:fd00::1]"])
-async def test_private_address_literals_are_refused(domain):
-    """A recipient may not point us there either."""
+async def test_private_address_literal_is_rejected(domain):
     assert (await failure(FakeResolver(), domain))[3:] == ("5.4.4", True)
 
 
-async def test_u_labels_are_asked_for_as_a_labels():
-    """DNS knows only those."""
+async def test_internationalized_domain_is_looked_up_as_a_labels():
     resolver = FakeResolver()
     resolver.add("xn--bcher-kva.example", (10, "a", "192.0.2.1"))
     assert await hosts_tried(resolver, "bücher.example") == ["a"]
 
 
-async def test_a_smarthost_may_be_anywhere():
-    """The operator named it."""
+async def test_smarthost_may_have_private_address():
     resolver = FakeResolver()
     resolver.ips["relay"] = ["10.0.0.1"]
     found = router(resolver, smarthost="relay", smarthost_port=587)
@@ -170,8 +160,7 @@ async def test_a_smarthost_may_be_anywhere():
     assert (target.host, target.address, target.port) == ("relay", "10.0.0.1", 587)
 
 
-async def test_a_sink_behind_a_smarthost_takes_its_connections():
-    """Queues as for the smarthost, TCP to the sink."""
+async def test_sink_address_overrides_smarthost_connection_but_not_site():
     resolver = FakeResolver()
     found = router(resolver, smarthost="relay", smtp_sink_address="127.0.0.1", smtp_sink_port=2525)
     route = await found.route("example.com")
@@ -179,8 +168,7 @@ async def test_a_sink_behind_a_smarthost_takes_its_connections():
     assert (route.site, target.address, target.port) == ("relay", "127.0.0.1", 2525)
 
 
-async def test_monstrous_answers_are_cut():
-    """Neither a thousand hosts nor a thousand addresses keep an attempt busy."""
+async def test_number_of_mx_hosts_and_addresses_is_capped():
     resolver = FakeResolver()
     resolver.mx["example.com"] = [MxHost(number, f"h{number}") for number in range(1000)]
     resolver.ips = {f"h{number}": [f"192.0.2.{n}" for n in range(100)] for number in range(1000)}
@@ -188,8 +176,7 @@ async def test_monstrous_answers_are_cut():
     assert len(resolver.asked) == 1 + MAX_HOSTS
 
 
-async def test_an_override_goes_before_dns():
-    """Hosts in the order given, each with its port; DNS is asked for their addresses only, which may be private."""
+async def test_dns_override_replaces_mx_lookup():
     control, resolver = live_control(lambda: START), FakeResolver()
     hosts = (OverrideHost("relay.test", 2525), OverrideHost("10.0.0.7"))
     set_entries(control, "dns_overrides", DnsOverride(created_at=START, domain="*.example.com", hosts=hosts))

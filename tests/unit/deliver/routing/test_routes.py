@@ -46,7 +46,7 @@ def configure(*settings: str) -> Any:
         (["provider=ses", "=ses.example"], "ses.example:587"),
     ],
 )
-def test_addresses(settings: list[str], addresses: str) -> None:
+def test_smarthost_setting_is_parsed_into_addresses(settings: list[str], addresses: str) -> None:
     assert " ".join(map(str, default_route(configure(*settings).deliver).addresses)) == addresses
 
 
@@ -68,13 +68,13 @@ def test_addresses(settings: list[str], addresses: str) -> None:
         ["provider=gmail", *OAUTH2, "oauth2-token-url=https://ada:hunter2@login.example/"],
     ],
 )
-def test_invalid_settings(settings: list[str]) -> None:
+def test_invalid_smarthost_settings_are_rejected_without_leaking_password(settings: list[str]) -> None:
     with pytest.raises(ConfigErrors) as caught:
         configure(*settings)
     assert "hunter2" not in str(caught.value)
 
 
-def test_plaintext_auth_warns() -> None:
+def test_allowing_plaintext_auth_logs_a_config_warning() -> None:
     (warning,) = configure("=a.example", "username=a", "password=b", "allow-plaintext-auth=true").warnings
     assert "smarthost-allow-plaintext-auth" in warning
 
@@ -134,7 +134,7 @@ def test_smarthost_preset_limits_are_per_account_and_overridable() -> None:
     assert route_limits(rules, path, route, replace(options, delivery_connections_per_site=1)).connections is None
 
 
-def test_mailbox_provider_defaults() -> None:
+def test_large_mailbox_providers_have_default_limits() -> None:
     paths = [DeliveryPath("example.com", f"{name}.mail.protection.outlook.com") for name in "ab"]
     first, second = (route_limits(control(), path, Route(path.site or "", (), 25), DeliverOptions()) for path in paths)
     assert first == second
@@ -159,7 +159,7 @@ def test_mailbox_provider_defaults() -> None:
         ("To: b@x.test|", "From: o@y.test|To: b@x.test|"),
     ],
 )
-def test_replace_sender(before: str, after: str) -> None:
+def test_replace_sender_rewrites_envelope_and_from_header(before: str, after: str) -> None:
     original, expected = (f"{headers}|From: body|".replace("|", "\r\n").encode() for headers in (before, after))
     replaced = replace_sender(Transaction(reverse_path=None, forward_paths=(), content=original), "o@y.test")
     assert (str(replaced.reverse_path), replaced.content, replaced.dsn[0].notify) == ("o@y.test", expected, ("NEVER",))

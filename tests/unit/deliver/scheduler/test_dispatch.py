@@ -1,4 +1,4 @@
-"""Who goes first, and over how many connections; the connections are pretended."""
+"""The dispatcher: job order, connection counts and limits, with fake connections."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ DEAD = AttemptResult(state="connect", result="timeout", description="dead")
 
 
 class FakeConnection:
-    """Carries a job when its opener's gate is open, and ends it as told."""
+    """Delivers a job once its opener's ``gate`` is set, with a scripted result."""
 
     def __init__(self, opener: FakeOpener, endings: Callable[[FakeConnection], AttemptResult | Exception]) -> None:
         self.message_count = 0
@@ -49,7 +49,7 @@ class FakeConnection:
         self.carried.append(transaction.forward_paths[0].local_part)
         self._opener.busy.release()
         await self._opener.gate.wait()
-        await asyncio.sleep(0)  # as any answer takes a turn of the loop
+        await asyncio.sleep(0)  # a real reply takes at least one loop iteration
         ending = self._endings(self)
         if isinstance(ending, Exception):
             raise ending
@@ -69,7 +69,7 @@ class FakeConnection:
 
 
 class FakeOpener:
-    """Opens connections, or fails, when its door is open."""
+    """Opens connections, or fails, once its ``door`` event is set."""
 
     def __init__(self) -> None:
         self.gate = asyncio.Event()
@@ -144,13 +144,13 @@ class Bench:
         )
 
     async def prove(self, **terms) -> None:
-        """Have the site answer so many messages that it has earned any connection a test asks for."""
+        """Deliver enough messages that the site may have as many connections as a test needs."""
         for _ in range(10):
             assert await self.put(**terms) is ACCEPTED
         await self.settle()
 
     async def settle(self) -> None:
-        """Let everybody do what can be done now."""
+        """Let all ready tasks run."""
         for _ in range(50):
             await asyncio.sleep(0)
 
@@ -163,29 +163,27 @@ class Bench:
 
 @pytest.fixture
 async def bench():
-    made: list[Bench] = []
+    benches: list[Bench] = []
 
     def make(**changes) -> Bench:
-        made.append(Bench(**changes))
-        return made[-1]
+        benches.append(Bench(**changes))
+        return benches[-1]
 
     yield make
-    for each in made:
+    for each in benches:
         each.opener.gate.set()
         each.opener.door.set()
         await each.dispatcher.stop(1)
 
 
-async def test_one_job_needs_one_connection(bench):
-    """It is kept for the next."""
+async def test_sequential_jobs_reuse_one_connection(bench):
     b = bench()
     assert await b.put() is ACCEPTED
     assert await b.put() is ACCEPTED
     assert [connection.message_count for connection in b.opener.opened] == [2]
 
 
-async def test_until_one_host_has_answered_only_one_connection_is_tried(bench):
-    """A burst of mail for a dead site makes no burst of connections."""
+async def test_only_one_connection_is_attempted_until_site_answers(bench):
     b = bench()
     b.opener.door.clear()
     jobs = [b.put() for _ in range(100)]
@@ -197,8 +195,7 @@ async def test_until_one_host_has_answered_only_one_connection_is_tried(bench):
     assert len(b.opener.asked) == 1
 
 
-async def test_connections_double_up_to_the_cap(bench):
-    """As long as jobs wait at a site that answers."""
+async def test_connections_ramp_up_to_the_limit(bench):
     b = bench(delivery_connections_per_site=7)
     await b.prove()
     b.opener.gate.clear()
@@ -210,8 +207,7 @@ async def test_connections_double_up_to_the_cap(bench):
     assert b.opener.most_open == 7
 
 
-async def test_a_site_that_never_answered_gets_two_connections_and_two_for_each_answer(bench):
-    """A site that keeps messages without a word does not get more and more of them."""
+async def test_new_site_gets_two_connections_plus_two_per_reply(bench):
     b = bench(delivery_connections_per_site=20)
     ending = DEAD
     b.opener.endings = lambda connection: ending
@@ -234,8 +230,7 @@ async def test_a_site_that_never_answered_gets_two_connections_and_two_for_each_
     assert b.opener.most_open == 20
 
 
-async def test_when_memory_is_short_a_silent_site_gets_no_further_connection(bench, clock):
-    """Not even one that answered before; when it answers again, it does."""
+async def test_unresponsive_site_gets_no_new_connections_under_memory_pressure(bench, clock):
     b = bench(delivery_connections_per_site=8)
     await b.prove()
     b.crowded = True
@@ -249,8 +244,7 @@ async def test_when_memory_is_short_a_silent_site_gets_no_further_connection(ben
     assert b.opener.most_open > 1
 
 
-async def test_what_was_held_back_while_memory_was_short_gets_its_connections_afterwards(bench, clock, monkeypatch):
-    """Without another message that would set it to work."""
+async def test_connections_ramp_up_after_memory_pressure_ends(bench, clock, monkeypatch):
     monkeypatch.setattr(dispatch, "SWEEP_INTERVAL_S", 0.01)
     b = bench(delivery_connections_per_site=8)
     b.crowded = True
@@ -266,7 +260,6 @@ async def test_what_was_held_back_while_memory_was_short_gets_its_connections_af
 
 
 async def test_no_more_connections_than_jobs(bench):
-    """Three jobs, at most three connections."""
     b = bench()
     await b.prove()
     b.opener.gate.clear()
@@ -277,15 +270,13 @@ async def test_no_more_connections_than_jobs(bench):
     await asyncio.gather(*jobs)
 
 
-async def test_first_come_first_served(bench):
-    """On one connection the order is kept."""
+async def test_jobs_on_one_connection_are_delivered_in_order(bench):
     b = bench(delivery_connections_per_site=1)
     await asyncio.gather(*[b.put(f"user{n}") for n in range(10)])
     assert b.opener.opened[0].carried == [f"user{n}" for n in range(10)]
 
 
-async def test_a_refused_further_connection_is_not_tried_again_at_once(bench):
-    """What the site allows is enough for a while; nobody's message suffers."""
+async def test_rejected_extra_connection_is_not_retried_immediately(bench):
     b = bench()
     b.opener.gate.clear()
     b.opener.failures = [None, *[HostFailure(DEAD)] * 50]
@@ -296,8 +287,7 @@ async def test_a_refused_further_connection_is_not_tried_again_at_once(bench):
     assert len(b.opener.asked) == 2
 
 
-async def test_the_cap_is_the_sites_whatever_the_source(bench):
-    """Two queues share the connections of one site, and neither starves."""
+async def test_site_connection_limit_is_shared_fairly_between_source_ips(bench):
     b = bench(delivery_connections_per_site=2)
     b.opener.gate.clear()
     first = [b.put(source="192.0.2.1") for _ in range(10)]
@@ -327,8 +317,7 @@ SHARED = EffectiveLimits(connections=Limit(2, b"one for all sites"))
     ],
     ids=["site", "operator", "port", "order"],
 )
-async def test_what_goes_elsewhere_goes_by_other_connections(bench, one, other):
-    """Though limits are counted together: a failure there is not theirs either, nor is what an operator allowed."""
+async def test_different_routes_use_separate_connections_despite_shared_limits(bench, one, other):
     b = bench()
     assert await b.put(route=one, limits=SHARED) is ACCEPTED
     b.opener.failures = [HostFailure(DEAD)]
@@ -337,8 +326,7 @@ async def test_what_goes_elsewhere_goes_by_other_connections(bench, one, other):
     assert len(b.opener.opened) == 1
 
 
-async def test_other_sites_are_not_concerned(bench):
-    """A stuck site does not hold up another one."""
+async def test_stuck_site_does_not_block_other_sites(bench):
     b = bench(delivery_connections_per_site=1)
     b.opener.gate.clear()
     stuck = b.put(route=site("slow"))
@@ -348,8 +336,7 @@ async def test_other_sites_are_not_concerned(bench):
     await stuck
 
 
-async def test_a_stale_connection_costs_no_attempt(bench):
-    """The job goes to another connection, before those that came after it."""
+async def test_job_on_stale_connection_is_retried_first_on_a_new_one(bench):
     b = bench(delivery_connections_per_site=1)
     b.opener.endings = lambda connection: STALE if connection.message_count > 1 else ACCEPTED
     jobs = [b.put(f"user{n}") for n in range(4)]
@@ -359,16 +346,14 @@ async def test_a_stale_connection_costs_no_attempt(bench):
     ]  # fmt: skip
 
 
-async def test_a_job_that_only_meets_stale_connections_comes_to_an_end(bench):
-    """Not even a host that plays dead for ever keeps it."""
+async def test_retries_on_stale_connections_are_limited(bench):
     b = bench()
     b.opener.endings = lambda connection: STALE
     assert await b.put() is STALE
     assert len(b.opener.opened) == dispatch.MAX_STALE_RETRIES + 1
 
 
-async def test_jobs_whose_time_is_over_end_while_they_wait(bench, monkeypatch):
-    """The state tells whether there was a connection to wait for."""
+async def test_waiting_job_times_out_at_its_deadline(bench, monkeypatch):
     monkeypatch.setattr(dispatch, "SWEEP_INTERVAL_S", 0.01)
     b = bench(delivery_connections_per_site=1)
     b.opener.door.clear()
@@ -384,8 +369,7 @@ async def test_jobs_whose_time_is_over_end_while_they_wait(bench, monkeypatch):
     assert await busy is ACCEPTED
 
 
-async def test_surprises_reach_those_they_concern_and_nobody_else(bench):
-    """A bug on one connection, or while opening one, ends the jobs it met; the next one is served."""
+async def test_unexpected_exception_fails_only_affected_jobs(bench):
     b = bench()
     b.opener.failures = [ZeroDivisionError("open")]
     with pytest.raises(ZeroDivisionError):
@@ -397,8 +381,7 @@ async def test_surprises_reach_those_they_concern_and_nobody_else(bench):
     assert await b.put() is ACCEPTED
 
 
-async def test_an_abandoned_job_is_not_begun(bench):
-    """Whoever gave up waiting does not want it sent."""
+async def test_cancelled_job_is_not_delivered(bench):
     b = bench(delivery_connections_per_site=1)
     b.opener.gate.clear()
     first, second = b.put("first"), b.put("second")
@@ -410,8 +393,7 @@ async def test_an_abandoned_job_is_not_begun(bench):
     assert b.opener.opened[0].carried == ["first", "third"]
 
 
-async def test_stopping_gives_back_what_waits_and_finishes_what_runs(bench):
-    """And takes nothing more."""
+async def test_shutdown_requeues_waiting_jobs_and_finishes_running_ones(bench):
     b = bench(delivery_connections_per_site=1)
     b.opener.gate.clear()
     running = b.put()
@@ -429,8 +411,7 @@ async def test_stopping_gives_back_what_waits_and_finishes_what_runs(bench):
     assert b.opener.open_now == 0
 
 
-async def test_nothing_is_kept_of_sites_without_work(bench):
-    """A million domains are not remembered."""
+async def test_idle_site_queues_are_removed(bench):
     b = bench()
     for number in range(10):
         await b.put(route=site(f"mx{number}"))
@@ -442,13 +423,12 @@ async def test_nothing_is_kept_of_sites_without_work(bench):
 
 
 @pytest.fixture
-def quick_looks(monkeypatch):
-    """A free slot is seen after a millisecond."""
+def fast_slot_polling(monkeypatch):
+    """Poll for free slots every millisecond."""
     monkeypatch.setattr(slot_queue, "POLL_INTERVAL_S", 0.001)
 
 
-async def test_without_a_slot_of_the_instance_mail_waits(bench, quick_looks):
-    """No connection is tried; when there are slots again, those who waited longest get them; it is told once."""
+async def test_mail_waits_while_no_connection_slot_is_free(bench, fast_slot_polling):
     b = bench(slots=0)
     jobs = [b.put(route=site(f"mx{number}")) for number in range(5)]
     await asyncio.sleep(0.01)
@@ -462,8 +442,7 @@ async def test_without_a_slot_of_the_instance_mail_waits(bench, quick_looks):
     assert [connection.message_count for connection in b.opener.opened] == [1] * 5
 
 
-async def test_an_idle_connection_makes_room_for_another_site(bench, quick_looks):
-    """Nobody waits while a connection does nothing; with room, it is kept."""
+async def test_idle_connection_is_closed_to_free_slot_for_another_site(bench, fast_slot_polling):
     b = bench(slots=2)
     assert await b.put(route=site("first")) is ACCEPTED
     assert await b.put(route=site("second")) is ACCEPTED
@@ -475,8 +454,7 @@ async def test_an_idle_connection_makes_room_for_another_site(bench, quick_looks
     assert len(b.opener.opened) == 3
 
 
-async def test_slots_come_back_however_a_connection_ends(bench, quick_looks):
-    """Refused, broken by a bug, cut off in the middle, or in order."""
+async def test_slot_is_released_however_connection_ends(bench, fast_slot_polling):
     b = bench(slots=1)
     b.opener.failures = [HostFailure(DEAD), ZeroDivisionError("open")]
     assert await b.put() is DEAD
@@ -501,8 +479,7 @@ async def test_slots_come_back_however_a_connection_ends(bench, quick_looks):
     assert b.slots.held == set()
 
 
-async def test_a_connection_being_opened_when_all_ends_gives_its_slot_back(bench):
-    """Cancelled inside of the opener."""
+async def test_shutdown_during_connect_releases_slot(bench):
     b = bench()
     b.opener.door.clear()
     job = b.put()
@@ -515,8 +492,7 @@ async def test_a_connection_being_opened_when_all_ends_gives_its_slot_back(bench
     assert b.slots.held == set()
 
 
-async def test_mail_that_had_no_slot_in_its_time_goes_back_as_it_was(bench, monkeypatch):
-    """That is no attempt, and no failure; what comes free later is not taken for it."""
+async def test_job_that_times_out_waiting_for_slot_is_requeued_without_attempt(bench, monkeypatch):
     monkeypatch.setattr(dispatch, "SWEEP_INTERVAL_S", 0.01)
     b = bench(slots=0)
     with pytest.raises(ShuttingDown):
@@ -529,8 +505,7 @@ async def test_mail_that_had_no_slot_in_its_time_goes_back_as_it_was(bench, monk
     assert not b.dispatcher.queues()
 
 
-async def test_who_is_cancelled_in_the_moment_of_its_turn_keeps_no_slot(quick_looks):
-    """The slot was already granted, and goes back."""
+async def test_waiter_cancelled_as_slot_is_granted_releases_it(fast_slot_polling):
     slots = FakeSlots(0)
     queue = slot_queue.SlotQueue(slots, close_idle=lambda: None, on_full=lambda: None)
     first, second = (asyncio.create_task(queue.acquire()) for _ in range(2))
@@ -552,7 +527,7 @@ def limited(counter: str = "gmail", **amounts: float) -> EffectiveLimits:
 
 
 class Time:
-    """The loop's clock, to be moved: timers are due, and what waits on sockets takes no time."""
+    """An adjustable event loop clock."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         loop = asyncio.get_running_loop()
@@ -575,18 +550,17 @@ async def outcome(job: asyncio.Task[AttemptResult]) -> AttemptResult | Exception
     return result
 
 
-async def test_a_rate_lets_a_few_wait_and_sends_the_others_away(bench, clock):
-    """Places are one interval apart, and nothing that waits long is held."""
+async def test_rate_limit_holds_a_few_jobs_and_postpones_the_rest(bench, clock):
     b = bench()
     jobs = [b.put(f"user{n}", limits=limited(messages_per_minute=60)) for n in range(10)]
     await b.settle()
     away = [outcome.exception() for outcome in jobs if outcome.done() and outcome.exception() is not None]
-    assert [type(why) for why in away] == [Postponed] * 8
-    waits = [why.wait_s for why in away]
-    # Each is counted from its own moment, which the machine may put off.
+    assert [type(postponed) for postponed in away] == [Postponed] * 8
+    waits = [postponed.wait_s for postponed in away]
+    # Each wait is measured from its own start, which a slow machine may delay.
     assert [after - before for before, after in pairwise(waits)] == pytest.approx([61 / 60] * 7, abs=0.5)
     assert waits[0] > 1.5
-    assert {why.reservation_key for why in away} == {b.dispatcher.queues()[0].limiter.reservation_key}
+    assert {postponed.reservation_key for postponed in away} == {b.dispatcher.queues()[0].limiter.reservation_key}
     assert b.opener.opened[0].carried == ["user0"]
     for _ in range(3):
         clock.forward(0.6)
@@ -595,16 +569,17 @@ async def test_a_rate_lets_a_few_wait_and_sends_the_others_away(bench, clock):
     assert len(b.opener.opened) == 1
 
 
-async def test_who_comes_back_for_its_place_is_let_in_before_newcomers(bench, clock):
-    """A newcomer goes behind all who have a place."""
+async def test_job_with_reservation_goes_before_new_jobs(bench, clock):
     b = bench()
     limits = limited(messages_per_minute=60)
     first = [b.put(limits=limits) for _ in range(9)]
     await b.settle()
-    why = first[2].exception()
-    assert isinstance(why, Postponed)
-    clock.forward(why.wait_s)
-    parked = ParkingState(until=START, source=None, reservation_key=why.reservation_key, park_count=0, seen_at=START)
+    postponed = first[2].exception()
+    assert isinstance(postponed, Postponed)
+    clock.forward(postponed.wait_s)
+    parked = ParkingState(
+        until=START, source=None, reservation_key=postponed.reservation_key, park_count=0, seen_at=START
+    )
     back = b.put("back", limits=limits, parked=parked)
     await b.settle()
     newcomer = b.put("new", limits=limits)
@@ -616,23 +591,23 @@ async def test_who_comes_back_for_its_place_is_let_in_before_newcomers(bench, cl
     assert isinstance(newcomer.exception(), Postponed)
 
 
-async def test_who_is_sent_forward_too_early_keeps_its_place(bench):
-    """As long as the limits are what they were."""
+async def test_job_requeued_early_keeps_reservation_unless_limits_changed(bench):
     b = bench()
     limits = limited(messages_per_minute=1)
     jobs = [b.put(limits=limits) for _ in range(3)]
     await b.settle()
-    why = jobs[2].exception()
-    assert isinstance(why, Postponed)
-    parked = ParkingState(until=START, source=None, reservation_key=why.reservation_key, park_count=0, seen_at=START)
+    postponed = jobs[2].exception()
+    assert isinstance(postponed, Postponed)
+    parked = ParkingState(
+        until=START, source=None, reservation_key=postponed.reservation_key, park_count=0, seen_at=START
+    )
     again = await outcome(b.put(limits=limits, parked=parked, early_s=1234.0))
     assert isinstance(again, Postponed)
-    assert (again.wait_s, again.reservation_key) == (1234.0, why.reservation_key)
+    assert (again.wait_s, again.reservation_key) == (1234.0, postponed.reservation_key)
     assert await b.put(limits=limited(messages_per_minute=6000), parked=parked, early_s=1234.0) is ACCEPTED
 
 
-async def test_a_turn_after_its_life_is_waited_for_and_takes_no_place(bench):
-    """It fails only then."""
+async def test_job_due_after_its_expiry_waits_without_reservation(bench):
     b = bench()
     limits = limited(messages_per_minute=1)
     jobs = [b.put(limits=limits, expires_in_s=100.0) for _ in range(5)]
@@ -643,8 +618,7 @@ async def test_a_turn_after_its_life_is_waited_for_and_takes_no_place(bench):
     assert b.dispatcher.queues()[0].limiter.backlog_s() < 200
 
 
-async def test_a_message_whose_turn_is_far_away_is_not_held(bench):
-    """Once a minute is too long to wait in memory."""
+async def test_job_with_long_rate_limit_wait_is_postponed(bench):
     b = bench()
     limits = limited(messages_per_minute=1, messages_burst=2)
     b.opener.gate.clear()
@@ -657,8 +631,7 @@ async def test_a_message_whose_turn_is_far_away_is_not_held(bench):
     assert third.wait_s > 50
 
 
-async def test_domains_of_one_site_with_other_limits_do_not_wait_for_each_other(bench):
-    """They share neither queue nor connection, but the cap."""
+async def test_throttled_domain_does_not_delay_others_on_same_site(bench):
     b = bench(delivery_connections_per_site=2)
     slow = [b.put("slow", limits=limited(messages_per_minute=1)) for _ in range(5)]
     fast = [b.put(f"fast{n}") for n in range(50)]
@@ -667,8 +640,7 @@ async def test_domains_of_one_site_with_other_limits_do_not_wait_for_each_other(
     await asyncio.gather(*slow, return_exceptions=True)
 
 
-async def test_connections_begin_one_interval_apart(bench, clock):
-    """What waits goes over those that are open."""
+async def test_connection_rate_limit_spaces_out_new_connections(bench, clock):
     b = bench(delivery_messages_per_connection=1)
     jobs = [b.put(limits=limited(connections_per_minute=60)) for _ in range(2)]
     await b.settle()
@@ -680,8 +652,7 @@ async def test_connections_begin_one_interval_apart(bench, clock):
     assert len(b.opener.opened) == 2
 
 
-async def test_connections_of_other_processes_count(bench, clock):
-    """With all of them taken elsewhere none is opened; it is asked again until there is one."""
+async def test_connection_limit_counts_other_processes(bench, clock):
     b = bench(delivery_connections_per_site=3)
     b.slots.elsewhere[b"site mx"] = 3
     job = b.put()
@@ -693,8 +664,7 @@ async def test_connections_of_other_processes_count(bench, clock):
     assert await job is ACCEPTED
 
 
-async def test_a_throttle_has_its_own_cap(bench):
-    """In place of that of the configuration; 0 is none."""
+async def test_throttle_overrides_configured_connection_limit(bench):
     b = bench(delivery_connections_per_site=2)
     b.opener.gate.clear()
     capped = [b.put(limits=limited(connections=1)) for _ in range(10)]
@@ -710,15 +680,13 @@ async def test_a_throttle_has_its_own_cap(bench):
     await asyncio.gather(*capped, *uncapped)
 
 
-async def test_messages_per_connection_may_be_a_limit(bench):
-    """In place of the configuration's."""
+async def test_throttle_can_limit_messages_per_connection(bench):
     b = bench(delivery_connections_per_site=1)
     await asyncio.gather(*[b.put(limits=limited(messages_per_connection=2)) for _ in range(5)])
     assert [connection.message_count for connection in b.opener.opened] == [2, 2, 1]
 
 
-async def test_a_process_with_more_than_its_share_gives_way(bench, clock):
-    """When another one wants connections, and not at once: each works a while before it is closed."""
+async def test_process_over_its_share_gives_up_connections_on_request(bench, clock):
     b = bench(processes=2, delivery_connections_per_site=4)
     await b.prove()
     b.opener.gate.clear()
@@ -735,8 +703,7 @@ async def test_a_process_with_more_than_its_share_gives_way(bench, clock):
     await asyncio.gather(*jobs)
 
 
-async def test_who_has_less_than_its_share_says_so(bench):
-    """And only then."""
+async def test_process_requests_connections_only_when_below_its_share(bench):
     b = bench(processes=2, delivery_connections_per_site=4)
     b.slots.elsewhere[b"site mx"] = 4
     job = b.put()
@@ -754,8 +721,7 @@ async def test_who_has_less_than_its_share_says_so(bench):
     await asyncio.gather(*jobs)
 
 
-async def test_a_ready_queue_may_be_limited(bench):
-    """What does not fit waits elsewhere, for longer each time."""
+async def test_jobs_beyond_ready_queue_limit_are_postponed_with_backoff(bench):
     b = bench(delivery_connections_per_site=1)
     b.opener.gate.clear()
     running = b.put()
@@ -763,10 +729,10 @@ async def test_a_ready_queue_may_be_limited(bench):
     limits = limited(ready_messages=2)
     jobs = [b.put(limits=limits) for _ in range(4)]
     await b.settle()
-    why = jobs[3].exception()
-    assert isinstance(why, Postponed)
-    assert why.reason == "full"
-    assert 7.5 <= why.wait_s <= 15
+    postponed = jobs[3].exception()
+    assert isinstance(postponed, Postponed)
+    assert postponed.reason == "full"
+    assert 7.5 <= postponed.wait_s <= 15
     parked = ParkingState(until=START, source=None, reservation_key=b"", park_count=3, seen_at=START)
     later = await outcome(b.put(limits=limits, parked=parked))
     assert isinstance(later, Postponed)
@@ -775,8 +741,7 @@ async def test_a_ready_queue_may_be_limited(bench):
     assert await asyncio.gather(running, *jobs[:2]) == [ACCEPTED] * 3
 
 
-async def test_when_memory_is_short_a_slow_site_keeps_only_a_few(bench, clock, monkeypatch):
-    """The last are sent away, and so are newcomers; a fast site is left alone, and so is everybody with enough room."""
+async def test_slow_site_sheds_jobs_under_memory_pressure(bench, clock, monkeypatch):
     monkeypatch.setattr(dispatch, "SWEEP_INTERVAL_S", 0.01)
     b = bench(delivery_connections_per_site=1)
     b.opener.gate.clear()
@@ -794,8 +759,7 @@ async def test_when_memory_is_short_a_slow_site_keeps_only_a_few(bench, clock, m
     assert set(await asyncio.gather(*jobs[:20])) == {ACCEPTED}
 
 
-async def test_a_site_that_had_little_to_do_is_not_slow(bench, clock, monkeypatch):
-    """After a quiet hour, a thousand messages at once are no sign of how fast it is."""
+async def test_burst_after_idle_period_does_not_mark_site_as_slow(bench, clock, monkeypatch):
     monkeypatch.setattr(dispatch, "SWEEP_INTERVAL_S", 0.01)
     b = bench(delivery_connections_per_site=1)
     await b.prove()
@@ -810,8 +774,7 @@ async def test_a_site_that_had_little_to_do_is_not_slow(bench, clock, monkeypatc
     assert set(await asyncio.gather(*jobs)) == {ACCEPTED}
 
 
-async def test_many_silent_sites_together_hold_no_more_than_a_part_of_the_hands(bench, monkeypatch):
-    """However many they are, there is room for the others."""
+async def test_unresponsive_sites_together_hold_at_most_a_quarter_of_prefetch(bench, monkeypatch):
     monkeypatch.setattr(dispatch, "SWEEP_INTERVAL_S", 0.01)
     for module in (pool, ready):
         monkeypatch.setattr(module, "SILENT_THRESHOLD_S", 0.0)
@@ -828,8 +791,7 @@ async def test_many_silent_sites_together_hold_no_more_than_a_part_of_the_hands(
     assert set(await asyncio.gather(*waiting)) == {ACCEPTED}
 
 
-async def test_what_many_silent_sites_are_in_the_middle_of_counts_as_held(bench, clock, monkeypatch):
-    """Sites that take messages and never answer leave most of the hands to the others."""
+async def test_in_flight_jobs_count_toward_limit_for_unresponsive_sites(bench, clock, monkeypatch):
     monkeypatch.setattr(dispatch, "SWEEP_INTERVAL_S", 0.01)
     b = bench(prefetch=400)
     b.opener.gate.clear()
@@ -846,27 +808,24 @@ async def test_what_many_silent_sites_are_in_the_middle_of_counts_as_held(bench,
     assert set(await asyncio.gather(*waiting)) == {ACCEPTED}
 
 
-async def test_todays_messages_are_counted_when_they_go(bench):
-    """The others are told that the day is over."""
+async def test_jobs_beyond_daily_cap_are_postponed(bench):
     b = bench()
     jobs = [b.put(daily=DailyCap(2, b"day")) for _ in range(4)]
     outcomes = [await outcome(job) for job in jobs]
     assert outcomes[:2] == [ACCEPTED] * 2
-    assert [why.reason for why in outcomes[2:]] == ["warm-up"] * 2
+    assert [postponed.reason for postponed in outcomes[2:]] == ["warm-up"] * 2
 
 
-async def test_nobody_is_called_when_the_day_is_over(bench):
-    """A connection that carries nothing is no use to either side."""
+async def test_no_connection_is_opened_after_daily_cap_is_reached(bench):
     b = bench()
     day = DailyCap(1, b"day")
     assert await b.put(daily=day) is ACCEPTED
-    why = await outcome(b.put(daily=day, route=site("other")))
-    assert why.reason == "warm-up"
+    postponed = await outcome(b.put(daily=day, route=site("other")))
+    assert postponed.reason == "warm-up"
     assert len(b.opener.opened) == 1
 
 
-async def test_after_a_change_everything_that_waits_is_looked_at_again(bench, monkeypatch):
-    """And connections under limits that nobody has any more are closed."""
+async def test_waiting_jobs_are_rechecked_after_rule_change(bench, monkeypatch):
     monkeypatch.setattr(dispatch, "SWEEP_INTERVAL_S", 0.01)
     b = bench(delivery_connections_per_site=1)
     b.opener.gate.clear()
@@ -881,8 +840,7 @@ async def test_after_a_change_everything_that_waits_is_looked_at_again(bench, mo
     assert not b.dispatcher.queues()
 
 
-async def test_urgent_mail_goes_first(bench):
-    """It passes what waits for the same site, and leaves one turn in five to the others."""
+async def test_urgent_mail_goes_first_but_leaves_every_fifth_turn_to_others(bench):
     b = bench(delivery_connections_per_site=1)
     b.opener.gate.clear()
     jobs = [b.put("first")]
@@ -897,8 +855,7 @@ async def test_urgent_mail_goes_first(bench):
     assert connection.carried == ["first", *urgent[:4], "news0", *urgent[4:], "news1", "news2"]
 
 
-async def test_urgent_mail_does_not_join_the_line(bench):
-    """Where a newsletter has places for hours under a rate, urgent mail takes the next turn."""
+async def test_urgent_mail_bypasses_rate_limit_backlog(bench):
     b = bench()
     limits = EffectiveLimits(messages_per_minute=Limit(60.0, b"slow"))
     news = [b.put(f"news{number}", limits=limits) for number in range(200)]

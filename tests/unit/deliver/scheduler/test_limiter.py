@@ -1,4 +1,4 @@
-"""Rates as they hold at the receiver: no 60 seconds with more than the limit, whoever asks and whenever."""
+"""Delivery rate limits, as measured at the receiver."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.meters import new_meters
 
 
 class Clock:
-    """Seconds that stand still."""
+    """A manually advanced clock."""
 
     def __init__(self) -> None:
         self.now = 1_000_000.0
@@ -30,13 +30,13 @@ def limiter(clock: Clock, *, daily: DailyCap | None = None, **amounts: float) ->
 
 
 def departures(waits: list[float], sizes: list[int], **amounts: float) -> list[tuple[float, int]]:
-    """Ask after each of these waits, and again as told; return when and how much went."""
+    """Send after each wait, obeying the limiter, and return the time and size of each send."""
     clock = Clock()
-    asked, gone = limiter(clock, **amounts), []
+    path_limiter, gone = limiter(clock, **amounts), []
     for pause_s, size in zip(waits, sizes, strict=False):
         clock.now += pause_s
-        while (wait_s := asked.try_acquire_message(size)) > 0:
-            clock.now += max(wait_s, 1e-6)  # to come nearer whatever floating point does
+        while (wait_s := path_limiter.try_acquire_message(size)) > 0:
+            clock.now += max(wait_s, 1e-6)  # always advance, despite floating-point rounding
         gone.append((clock.now, size))
     return gone
 
@@ -46,38 +46,34 @@ SIZES = st.lists(st.integers(1, 5000), min_size=60, max_size=60)
 
 
 @given(WAITS, st.integers(1, 200), st.lists(st.floats(0, 0.99), min_size=60, max_size=60))
-def test_no_minute_holds_more_messages_than_the_limit(waits, limit, delays):
-    """Not even when each is up to a second on its way."""
+def test_message_rate_is_never_exceeded_despite_network_delay(waits, limit, delays):
     gone = departures(waits, [100] * len(waits), messages_per_minute=limit)
     arrived = sorted(at + delay for (at, _), delay in zip(gone, delays, strict=False))
     assert all(sum(first <= at < first + 60 for at in arrived) <= limit for first in arrived)
 
 
 @given(WAITS, SIZES, st.integers(1000, 20_000))
-def test_no_minute_holds_more_bytes_than_the_limit(waits, sizes, limit):
-    """What is larger than a minute's allowance goes alone."""
+def test_byte_rate_is_never_exceeded(waits, sizes, limit):
+    """A message larger than the per-minute limit is sent alone."""
     gone = departures(waits, sizes, bytes_per_minute=limit)
     for first, size in gone:
         inside = [other for at, other in gone if first <= at < first + 60]
         assert sum(inside) <= max(limit, size)
 
 
-def test_bytes_are_spread_over_the_minute():
-    """They do not all go in its first seconds."""
+def test_bytes_are_spread_evenly_over_the_minute():
     gone = departures([0] * 5, [1000] * 5, bytes_per_minute=6000)
     gaps = [after - before for (before, _), (after, _) in pairwise(gone)]
     assert gaps == pytest.approx([MINUTE_S / 6] * 4)
 
 
-def test_a_burst_goes_at_once_after_a_silence():
-    """And no more than that."""
+def test_burst_allowance_is_available_after_idle_period():
     clock = Clock()
-    asked = limiter(clock, messages_per_minute=60, messages_burst=3)
-    assert [asked.try_acquire_message(1) > 0 for _ in range(5)] == [False, False, False, True, True]
+    path_limiter = limiter(clock, messages_per_minute=60, messages_burst=3)
+    assert [path_limiter.try_acquire_message(1) > 0 for _ in range(5)] == [False, False, False, True, True]
 
 
-def test_without_limits_nothing_is_counted():
-    """0 is no limit either."""
+def test_absent_or_zero_limits_mean_unlimited():
     clock = Clock()
     assert PathLimiter(NO_LIMITS, None, new_meters(clock)).is_unlimited
     unlimited = limiter(clock, messages_per_minute=0, bytes_per_minute=0, connections_per_minute=0)
@@ -87,23 +83,20 @@ def test_without_limits_nothing_is_counted():
     assert unlimited.interval_s(1000, 100) == 0
 
 
-def test_connections_have_turns_too():
-    """Each as many seconds behind the one before as the limit says."""
+def test_connections_are_evenly_spaced():
     clock = Clock()
-    asked = limiter(clock, connections_per_minute=6)
-    assert asked.try_acquire_connection() == 0
-    assert asked.try_acquire_connection() == pytest.approx(MINUTE_S / 6)
+    path_limiter = limiter(clock, connections_per_minute=6)
+    assert path_limiter.try_acquire_connection() == 0
+    assert path_limiter.try_acquire_connection() == pytest.approx(MINUTE_S / 6)
 
 
-def test_a_day_has_so_many_messages():
-    """Then no more, and that can be seen beforehand."""
-    asked = limiter(Clock(), daily=DailyCap(2, b"day"))
-    assert not asked.is_unlimited
-    assert [asked.try_acquire_daily() for _ in range(3)] == [True, True, False]
+def test_daily_cap_stops_further_messages():
+    path_limiter = limiter(Clock(), daily=DailyCap(2, b"day"))
+    assert not path_limiter.is_unlimited
+    assert [path_limiter.try_acquire_daily() for _ in range(3)] == [True, True, False]
 
 
-def test_places_are_as_far_apart_as_the_slowest_limit_says():
-    """Connections carry several messages; a message may be larger than a minute's allowance."""
+def test_reservation_interval_follows_strictest_limit():
     clock = Clock()
     assert limiter(clock, messages_per_minute=60).interval_s(10, 100) == pytest.approx(MINUTE_S / 60)
     assert limiter(clock, messages_per_minute=60, bytes_per_minute=1000).interval_s(500, 100) == pytest.approx(30.5)
@@ -111,8 +104,7 @@ def test_places_are_as_far_apart_as_the_slowest_limit_says():
     assert limiter(clock, connections_per_minute=6).interval_s(10, 10) == pytest.approx(MINUTE_S / 60)
 
 
-def test_other_limits_have_another_line():
-    """Places that were given out under limits that hold no longer keep nobody waiting."""
+def test_changed_limits_start_a_new_reservation_queue():
     clock = Clock()
     slow, fast = limiter(clock, messages_per_minute=1), limiter(clock, messages_per_minute=600)
     assert slow.reservation_key != fast.reservation_key
@@ -123,12 +115,11 @@ def test_other_limits_have_another_line():
     assert fast.backlog_s() == 0
 
 
-def test_ahead_is_also_who_went_last():
-    """Its interval is not over yet; a burst that is left makes up for it."""
+def test_backlog_includes_interval_of_last_sent_message():
     clock = Clock()
-    asked = limiter(clock, messages_per_minute=1)
-    asked.try_acquire_message(1)
-    assert asked.backlog_s() == pytest.approx(MINUTE_S)
+    path_limiter = limiter(clock, messages_per_minute=1)
+    path_limiter.try_acquire_message(1)
+    assert path_limiter.backlog_s() == pytest.approx(MINUTE_S)
     bursting = limiter(clock, messages_per_minute=1, messages_burst=2)
     bursting.try_acquire_message(1)
     assert bursting.backlog_s() == pytest.approx(0, abs=1e-6)

@@ -1,4 +1,4 @@
-"""How much a site may hold while memory is short, and when the rest comes back."""
+"""How many jobs a site may hold under memory pressure, and when postponed jobs return."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.support.meters import new_meters
 
 
 def ready_queue() -> ReadyQueue:
-    """One without limits, made at 0."""
+    """Return a queue without limits, created at time 0."""
     route, tls = Route("mx", (), 25), TlsRequirement(security="optional")
     limiter = PathLimiter(NO_LIMITS, None, new_meters(lambda: 0.0))
     group = ConnectionGroup(b"mx", ConnectionLimiter(limiter.counters, FakeSlots()))
@@ -33,15 +33,14 @@ def ready_queue() -> ReadyQueue:
 
 
 def job(since: float = 0.0, *, times: int = 0) -> Job:
-    """One that has been sent away so many times."""
+    """Return a job that has already been postponed *times* times."""
     transaction = Transaction(reverse_path=None, forward_paths=(), content=b"")
     parked = ParkingState(until=START, source=None, reservation_key=b"", park_count=times, seen_at=START)
     return Job(transaction, 0.0, math.inf, parked, 0.0, future=None, queued_at=since)
 
 
 @pytest.mark.parametrize(("strained", "done", "room"), [(True, 30, math.inf), (False, 30, 600), (True, 1, 20)])
-def test_a_site_is_not_slow_when_we_are(strained, done, room):
-    """A process without time left keeps what it could send; what is hardly sent at all waits elsewhere."""
+def test_own_cpu_saturation_does_not_mark_site_as_slow(strained, done, room):
     queue = ready_queue()
     queue.jobs.add(job())
     for second in range(1, 30):
@@ -50,8 +49,7 @@ def test_a_site_is_not_slow_when_we_are(strained, done, room):
     assert queue.capacity == pytest.approx(room)
 
 
-def test_a_site_is_judged_by_how_long_messages_wait():
-    """Few messages that go at once, or after a moment, say nothing; nor does a quiet hour before."""
+def test_capacity_is_limited_only_when_jobs_wait_too_long():
     queue = ready_queue()
     for second in range(3600, 3660):
         queue.jobs.add(job(second - ready.LATE_THRESHOLD_S / 2))
@@ -65,8 +63,7 @@ def test_a_site_is_judged_by_how_long_messages_wait():
     assert queue.capacity < math.inf
 
 
-def test_what_was_sent_away_is_back_before_the_site_runs_dry():
-    """However often it has waited: a site that takes ten a second gets the first of them within seconds."""
+def test_postponed_jobs_return_before_site_queue_empties():
     queue, rng = ready_queue(), random.Random(1)
     queue.backlog_throughput = 10.0
     waits = [queue.postpone_overflow(job(times=50), rng).wait_s for _ in range(6000)]
@@ -74,7 +71,7 @@ def test_what_was_sent_away_is_back_before_the_site_runs_dry():
     assert 150 < max(waits[3000:]) <= ready.MAX_OVERFLOW_DELAY_S
 
 
-async def test_a_cancelled_job_does_not_lead_the_jobs_that_are_put_back():
+async def test_cancelled_job_is_dropped_when_batch_is_put_back():
     queue, jobs = ready_queue(), [job() for _ in range(3)]
     for each in jobs:
         each.future = asyncio.get_running_loop().create_future()
@@ -83,10 +80,9 @@ async def test_a_cancelled_job_does_not_lead_the_jobs_that_are_put_back():
     assert queue.jobs.first.members == jobs[1:]
 
 
-def test_strain():
-    """A thread that never pauses wants all of its time, however busy the machine is; one that sleeps does not."""
-    strain = CpuMonitor()
-    while strain.utilization() < 0.7:
+def test_cpu_monitor_distinguishes_busy_from_sleeping_thread():
+    monitor = CpuMonitor()
+    while monitor.utilization() < 0.7:
         sum(range(1_000_000))
-    while strain.utilization() > 0.3:
+    while monitor.utilization() > 0.3:
         time.sleep(0.1)

@@ -1,4 +1,4 @@
-"""Who a certificate says it is."""
+"""Reading the subject, issuer and expiry of a certificate."""
 
 from __future__ import annotations
 
@@ -21,8 +21,7 @@ def der() -> bytes:
     return ssl.PEM_cert_to_DER_cert(issued.cert_chain_pems[0].bytes().decode())
 
 
-def test_names_and_end_are_read(der):
-    """Subject, issuer and the last moment it is valid."""
+def test_reads_subject_issuer_and_expiry(der):
     names = parse_certificate_fields(der)
     assert names is not None
     assert "CN=mx.test" in names.subject
@@ -31,13 +30,11 @@ def test_names_and_end_are_read(der):
     assert names.not_after == "2051-02-03 04:05:06"
 
 
-def test_a_cut_certificate_is_not_read(der):
-    """Wherever it was cut, within what is read."""
+def test_truncated_certificate_returns_none(der):
     assert all(parse_certificate_fields(der[:length]) is None for length in range(len(der)))
 
 
 @given(st.binary(max_size=200))
-def test_nonsense_is_not_read(data):
-    """Any bytes give names or ``None``."""
+def test_arbitrary_bytes_do_not_raise(data):
     names = parse_certificate_fields(data)
     assert names is None or isinstance(names.subject, str)

@@ -1,4 +1,4 @@
-"""Records and policies of MTA-STS."""
+"""Parsing of MTA-STS records and policies."""
 
 from __future__ import annotations
 
@@ -44,33 +44,29 @@ def txt(*records: bytes | tuple[bytes, ...]) -> DnsAnswer:
         (b"v=STSv1; id=\xff", None),
     ],
 )
-def test_the_record_has_its_form(record, expected):
-    """RFC 8461 §3.1."""
+def test_policy_id_is_parsed_from_valid_txt_record(record, expected):
+    """See RFC 8461 §3.1."""
     assert parse_policy_id(txt(record)) == expected
     assert parse_policy_id(txt(b"something else", record)) == expected
 
 
-def test_the_strings_of_a_record_are_one_text():
-    """Wherever it was cut."""
+def test_txt_record_strings_are_concatenated():
     record = b"v=STSv1; id=12"
     assert all(parse_policy_id(txt((record[:at], record[at:]))) == "12" for at in range(len(record)))
 
 
 @pytest.mark.parametrize("found", [DnsStatus.NO_DATA, DnsStatus.NO_NAME, DnsStatus.FAILED])
-def test_no_answer_is_no_record(found):
-    """Silence too."""
+def test_missing_record_or_dns_failure_has_no_policy_id(found):
     assert parse_policy_id(DnsAnswer(found)) is None
 
 
-def test_a_policy_is_read():
-    """Patterns in lower case, as often as they stand once."""
+def test_policy_mx_patterns_are_lowercased_and_deduplicated():
     policy = parse_policy(GOOD.replace(b"a.test", b"A.test").replace(b"mode:", b"mx: a.test\nmode:"))
     assert policy == StsPolicy("enforce", ("a.test", "*.b.test"), 86_400)
     assert policy.lines == ("version: STSv1", "mode: enforce", "mx: a.test", "mx: *.b.test", "max_age: 86400")
 
 
-def test_of_a_field_that_is_there_twice_the_first_counts():
-    """But for mx, of which all do."""
+def test_first_of_duplicate_policy_fields_wins():
     assert parse_policy(GOOD + b"mode: none\nmax_age: 1\nversion: 2") == parse_policy(GOOD)
 
 
@@ -83,8 +79,7 @@ def test_of_a_field_that_is_there_twice_the_first_counts():
         GOOD.replace(b": ", b" :"), GOOD.replace(b"\n", b" \n"), GOOD + b"\x0a\x0d",
     ],
 )  # fmt: skip
-def test_what_changes_nothing_costs_no_protection(text):
-    """Who wrote ``enforce`` means it, blank lines or not."""
+def test_blank_lines_and_extra_whitespace_are_tolerated(text):
     assert parse_policy(text) == parse_policy(GOOD)
 
 
@@ -99,19 +94,17 @@ def test_what_changes_nothing_costs_no_protection(text):
         GOOD + b"x: " + b"y" * 65_536, b"version: STSv1\nmode: testing\nmax_age: 1\n",
     ],
 )  # fmt: skip
-def test_half_a_policy_is_none(text):
-    """Lines that are no field, values of another form, more than anybody needs."""
+def test_malformed_or_incomplete_policy_is_rejected(text):
     with pytest.raises(ValueError, match=r".+"):
         parse_policy(text)
 
 
-def test_no_policy_holds_longer_than_a_year():
-    """RFC 8461 §3.2."""
+def test_max_age_is_capped_at_one_year():
+    """See RFC 8461 §3.2."""
     assert parse_policy(GOOD.replace(b"86400", b"9999999999")).max_age_s == MAX_AGE_S
 
 
-def test_what_was_kept_is_the_same():
-    """And something else is none."""
+def test_policy_round_trips_through_json():
     policy = parse_policy(GOOD)
     assert from_json(to_json(policy)) == policy
     for other in (
@@ -127,8 +120,7 @@ def test_what_was_kept_is_the_same():
 
 
 @given(st.binary(max_size=300))
-def test_nonsense_is_no_policy_and_no_record(data):
-    """Any octets give a policy or ``ValueError``, an id or nothing."""
+def test_arbitrary_bytes_are_not_a_policy(data):
     assert parse_policy_id(txt(b"v=STSv1;" + data)) is None or b"id=" in data
     try:
         parse_policy(data)

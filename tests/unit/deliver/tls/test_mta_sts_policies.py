@@ -1,4 +1,4 @@
-"""Which policy of MTA-STS is in force."""
+"""Fetching, caching and refreshing MTA-STS policies."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ TESTING = policy("testing", "mx.a.test")
 
 
 class Site:
-    """A domain's record and policy, and a sender that looks at them."""
+    """A domain's TXT record and policy, and a policy cache that reads them."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.clock = Clock()
         self.lines = Lines()
         self.record: DnsAnswer = txt("1")
@@ -40,23 +40,23 @@ class Site:
         self.policies = self.sender()
 
     def sender(self) -> StsPolicyCache:
-        """Another process, or this one after a restart."""
+        """Return a new cache, as another process or a restarted one would have."""
         return StsPolicyCache(
             lookup=self.lookup,
             fetch=self.fetch,
-            store=PolicyStore(self.folder / "mta-sts"),
+            store=PolicyStore(self.directory / "mta-sts"),
             clock=self.clock,
             events=EventLog(self.lines, node="test", clock=self.clock, level="debug"),
             on_failure=lambda domain, kind, reason: self.told.append((domain, kind)),
         )
 
-    async def lookup(self, question: DnsQuery) -> DnsAnswer:
-        """The name server."""
-        assert question == DnsQuery("_mta-sts.a.test", "TXT")
+    async def lookup(self, query: DnsQuery) -> DnsAnswer:
+        """Act as the DNS server."""
+        assert query == DnsQuery("_mta-sts.a.test", "TXT")
         return self.record
 
     async def fetch(self, domain: str) -> bytes:
-        """The web server."""
+        """Act as the web server."""
         self.fetched.append(domain)
         await self.gate.wait()
         if isinstance(self.served, Exception):
@@ -64,12 +64,12 @@ class Site:
         return self.served.encode()
 
     async def mode(self, policies: StsPolicyCache | None = None) -> str | None:
-        """What holds now."""
+        """Return the mode of the policy in effect."""
         found = await (policies or self.policies).get("a.test")
         return found.mode if found is not None else None
 
     async def refreshed(self, until: Callable[[], bool]) -> None:
-        """Let what happens beside mail happen."""
+        """Run background tasks until the condition holds."""
         for _ in range(1000):
             if until():
                 return
@@ -78,24 +78,22 @@ class Site:
 
 
 def txt(identity: str) -> DnsAnswer:
-    """The record of a policy."""
+    """Return a TXT answer with this policy ID."""
     return DnsAnswer(DnsStatus.RECORDS, ((f"v=STSv1; id={identity};".encode(),),))
 
 
 @pytest.fixture
 def site(tmp_path: Path) -> Site:
-    """With a policy to enforce."""
+    """A domain with an enforcing policy."""
     return Site(tmp_path)
 
 
-async def test_a_policy_is_fetched_once(site):
-    """However many messages there are."""
+async def test_policy_is_fetched_once(site):
     assert [await site.mode() for _ in range(3)] == ["enforce"] * 3
     assert site.fetched == ["a.test"]
 
 
-async def test_messages_that_come_together_wait_for_one_fetch(site):
-    """And so do those that come meanwhile."""
+async def test_concurrent_lookups_share_one_fetch(site):
     site.gate.clear()
     waiting = [asyncio.create_task(site.mode()) for _ in range(3)]
     await site.refreshed(lambda: bool(site.fetched))
@@ -105,16 +103,15 @@ async def test_messages_that_come_together_wait_for_one_fetch(site):
     assert site.fetched == ["a.test"]
 
 
-async def test_without_a_record_nothing_is_fetched(site):
-    """The domain has no policy."""
+async def test_policy_is_not_fetched_without_txt_record(site):
     site.record = DnsAnswer(DnsStatus.NO_NAME)
     assert await site.mode() is None
     assert site.fetched == []
 
 
 @pytest.mark.parametrize("found", [DnsStatus.NO_DATA, DnsStatus.NO_NAME, DnsStatus.FAILED])
-async def test_a_policy_holds_when_its_record_is_gone(site, found):
-    """RFC 8461 §3.1: who can hide the record must not get the mail; after its time it is over."""
+async def test_cached_policy_applies_until_expiry_after_record_disappears(site, found):
+    """See RFC 8461 §3.1."""
     assert await site.mode() == "enforce"
     site.record, site.served = DnsAnswer(found), PolicyUnavailable("sts-policy-fetch-error", "away")
     assert await site.mode() == "enforce"
@@ -122,16 +119,14 @@ async def test_a_policy_holds_when_its_record_is_gone(site, found):
     assert await site.mode() is None
 
 
-async def test_a_restart_does_not_lose_a_policy(site):
-    """Nor does another process need to fetch it, though neither record nor web server answer any more."""
+async def test_cached_policy_survives_restart(site):
     assert await site.mode() == "enforce"
     site.record, site.served = DnsAnswer(DnsStatus.FAILED), PolicyUnavailable("sts-policy-fetch-error", "away")
     assert await site.mode(site.sender()) == "enforce"
     assert len(site.fetched) == 1
 
 
-async def test_a_process_learns_what_another_has_fetched(site):
-    """Within a minute, when there is no record; at once, when there is."""
+async def test_policy_fetched_by_one_process_is_used_by_others(site):
     site.record, other = DnsAnswer(DnsStatus.NO_NAME), site.sender()
     assert await site.mode(other) is None
     site.record = txt("1")
@@ -143,8 +138,7 @@ async def test_a_process_learns_what_another_has_fetched(site):
     assert await site.mode(late) == "enforce"
 
 
-async def test_a_new_id_is_a_new_policy(site):
-    """It is fetched before the message goes on."""
+async def test_new_policy_id_triggers_fetch(site):
     assert await site.mode() == "enforce"
     site.record, site.served = txt("2"), TESTING
     assert await site.mode() == "testing"
@@ -159,8 +153,7 @@ async def test_a_new_id_is_a_new_policy(site):
         ("nonsense", "sts-policy-invalid"),
     ],
 )
-async def test_the_policy_before_stays_when_the_new_one_cannot_be_had(site, served, kind):
-    """And its owner is told, once in five minutes."""
+async def test_old_policy_is_kept_if_new_one_cannot_be_fetched(site, served, kind):
     assert await site.mode() == "enforce"
     site.record, site.served = txt("2"), served
     assert [await site.mode() for _ in range(3)] == ["enforce"] * 3
@@ -170,8 +163,8 @@ async def test_the_policy_before_stays_when_the_new_one_cannot_be_had(site, serv
     assert await site.mode() == "testing"
 
 
-async def test_a_domain_whose_first_policy_cannot_be_had_is_as_without(site):
-    """RFC 8461 §3.3: mail goes on; it is tried again after five minutes, or with another id."""
+async def test_failed_first_fetch_means_no_policy_and_is_retried_later(site):
+    """See RFC 8461 §3.3."""
     site.served = PolicyUnavailable("sts-policy-fetch-error", "away")
     assert [await site.mode() for _ in range(3)] == [None] * 3
     assert len(site.fetched) == 1
@@ -183,32 +176,28 @@ async def test_a_domain_whose_first_policy_cannot_be_had_is_as_without(site):
     assert await site.mode() == "enforce"
 
 
-async def test_a_silent_web_server_is_waited_for_so_long_and_no_longer(site, monkeypatch):
-    """Then the message goes as if there were no policy."""
+async def test_fetch_timeout_means_no_policy(site, monkeypatch):
     monkeypatch.setattr(mta_sts_policies, "FETCH_TIMEOUT_S", 0.01)
     site.gate.clear()
     assert await site.mode() is None
     assert site.told == [("a.test", "sts-policy-fetch-error")]
 
 
-async def test_mode_none_is_no_policy(site):
-    """But is kept: it is how a policy is taken back."""
+async def test_mode_none_is_cached_and_disables_enforcement(site):
     site.served = policy("none")
     assert await site.mode() is None
     assert await site.mode() is None
     assert len(site.fetched) == 1
 
 
-async def test_a_policy_in_use_is_fetched_again_every_day(site):
-    """Beside the mail, though its id is the same; so it never comes to its end."""
+async def test_policy_in_use_is_refreshed_daily(site):
     for day in range(1, 10):
         assert await site.mode() == "enforce"
         await site.refreshed(lambda times=day: len(site.fetched) == times and not site.policies._fetch_tasks)
         site.clock.forward(86_400 + 1)
 
 
-async def test_a_policy_that_is_not_in_use_is_fetched_before_its_end(site):
-    """The day before, without any mail; and one that has ended is forgotten."""
+async def test_unused_policy_is_refreshed_before_expiry_and_removed_after(site):
     assert await site.mode() == "enforce"
     site.clock.forward(5 * 86_400)
     await site.policies.refresh_expiring()
@@ -219,18 +208,16 @@ async def test_a_policy_that_is_not_in_use_is_fetched_before_its_end(site):
     site.served = PolicyUnavailable("sts-policy-fetch-error", "away")
     site.clock.forward(8 * 86_400)
     await site.policies.refresh_expiring()
-    assert list((site.folder / "mta-sts").iterdir()) == []
+    assert list((site.directory / "mta-sts").iterdir()) == []
 
 
-async def test_what_cannot_be_kept_holds_all_the_same(site):
-    """The disk is full: until the next restart; the log says so."""
-    (site.folder / "mta-sts").write_text("a file in the folder's place")
+async def test_policy_applies_even_if_it_cannot_be_saved(site):
+    (site.directory / "mta-sts").write_text("a file in the folder's place")
     assert [await site.mode() for _ in range(2)] == ["enforce"] * 2
     assert "cannot save" in site.lines.of("mta_sts.unavailable")[0]["reason"]
 
 
-async def test_memory_is_bounded(site, monkeypatch):
-    """What falls out of memory is read again."""
+async def test_in_memory_cache_is_bounded(site, monkeypatch):
     monkeypatch.setattr(mta_sts_policies, "MAX_DOMAINS", 1)
     site.policies._cache["other.test"] = (None, site.clock())
     assert await site.mode() == "enforce"
@@ -242,8 +229,7 @@ def kept(domain: str, *, max_age: int = 604_800) -> CachedPolicy:
     return CachedPolicy(domain, parse_policy(policy("enforce", "mx.a.test", max_age=max_age).encode()), "1", START)
 
 
-def test_files_are_read_as_they_were_written(tmp_path):
-    """Also of names that are too long for a file name; one that is broken is none."""
+def test_policy_files_round_trip_and_corrupt_ones_are_ignored(tmp_path):
     store = PolicyStore(tmp_path / "folder")
     long = ".".join(["x" * 62] * 4)
     for domain in ("a.test", long):
@@ -259,8 +245,7 @@ def test_files_are_read_as_they_were_written(tmp_path):
     assert list(store.all()) == []
 
 
-def test_too_many_files_go_by_their_end(tmp_path, monkeypatch):
-    """And what a crash left half written goes after a day."""
+def test_prune_removes_earliest_expiring_and_half_written_files(tmp_path, monkeypatch):
     monkeypatch.setattr(mta_sts_store, "MAX_FILES", 2)
     store = PolicyStore(tmp_path)
     for domain, days in (("a", 3), ("b", 2), ("c", 4), ("d", 1)):

@@ -1,4 +1,4 @@
-"""What a mail host must prove, and under which names its TLSA records stand."""
+"""Choosing the TLS requirement for an MX host: DANE, MTA-STS and REQUIRETLS."""
 
 from __future__ import annotations
 
@@ -29,25 +29,25 @@ NOW = datetime(2026, 1, 2, tzinfo=UTC)
 
 
 def found(*records: Any, secure: bool = True) -> DnsAnswer:
-    """Records, proved."""
+    """Return a DNSSEC-validated answer."""
     return DnsAnswer(DnsStatus.RECORDS, records, secure)
 
 
 class Names:
-    """DNS, of which everything is proved that is not said to be otherwise."""
+    """A fake resolver whose answers are DNSSEC-validated by default."""
 
     def __init__(self, **answers: DnsAnswer) -> None:
         self.answers: dict[tuple[str, str], DnsAnswer] = {(MX, "A"): found("192.0.2.1")}
         self.hosts: Any = Resolved((MxHost(10, MX),), True)
         self.asked: list[DnsQuery] = []
 
-    async def lookup(self, question: DnsQuery) -> DnsAnswer:
-        """Answer."""
-        self.asked.append(question)
-        return self.answers.get((question.name, question.record_type), DnsAnswer(DnsStatus.NO_DATA, secure=True))
+    async def lookup(self, query: DnsQuery) -> DnsAnswer:
+        """Return the configured answer."""
+        self.asked.append(query)
+        return self.answers.get((query.name, query.record_type), DnsAnswer(DnsStatus.NO_DATA, secure=True))
 
     async def resolve_mx_with_dnssec(self, domain: str) -> Resolved[MxHost]:
-        """Answer."""
+        """Return the configured MX hosts."""
         if isinstance(self.hosts, Exception):
             raise self.hosts
         located: Resolved[MxHost] = self.hosts
@@ -55,12 +55,12 @@ class Names:
 
 
 def names(answers: Mapping[str, DnsAnswer]) -> Names:
-    """Return DNS with answers by ``<type> <name>``."""
-    made = Names()
-    for question, answer in answers.items():
-        kind, name = question.split()
-        made.answers[name, kind] = answer
-    return made
+    """Return a resolver with answers keyed by ``<type> <name>``."""
+    subject = Names()
+    for query, answer in answers.items():
+        kind, name = query.split()
+        subject.answers[name, kind] = answer
+    return subject
 
 
 FAILED = DnsAnswer(DnsStatus.FAILED, reason="SERVFAIL")
@@ -95,8 +95,8 @@ HERE = {f"TLSA _25._tcp.{MX}": found(TLSA)}
         ({**HERE, f"CNAME {MX}": found(MX)}, MX),
     ],
 )  # fmt: skip
-async def test_where_records_stand(answers, base):
-    """Under the last proved name, else under the host's own; nowhere without proof (RFC 7672 §2.2.2)."""
+async def test_tlsa_lookup_follows_secure_cnames_and_falls_back_to_host_name(answers, base):
+    """See RFC 7672 §2.2.2."""
     published = await find_tlsa(MX, 25, names(answers).lookup)
     assert published == (None if base is None else TlsaRecords(base, (TLSA,)))
 
@@ -112,19 +112,18 @@ async def test_where_records_stand(answers, base):
         {f"CNAME {MX}": found("b.test"), "TLSA _25._tcp.b.test": FAILED},
     ],
 )
-async def test_an_answer_that_is_kept_back_is_no_no(answers):
-    """Who can suppress answers must not get mail in clear."""
+async def test_dns_failure_during_tlsa_lookup_raises(answers):
+    """Otherwise an attacker who drops answers could downgrade the connection."""
     with pytest.raises(ResolverTimeout):
         await find_tlsa(MX, 25, names({**HERE, **answers}).lookup)
 
 
-async def test_addresses_have_no_records_and_aliases_end():
-    """An IP address is no name; a chain without end is followed for so long."""
+async def test_tlsa_lookup_skips_ip_addresses_and_limits_cname_chain():
     dns = names({f"CNAME {n}.test": found(f"{n + 1}.test") for n in range(50)} | {"A 0.test": found("192.0.2.1")})
     assert await find_tlsa("192.0.2.1", 25, dns.lookup) is None
     assert dns.asked == []
     await find_tlsa("0.test", 25, dns.lookup)
-    assert sum(question.record_type == "CNAME" for question in dns.asked) == MAX_CNAME_CHAIN
+    assert sum(query.record_type == "CNAME" for query in dns.asked) == MAX_CNAME_CHAIN
 
 
 def transaction(content: bytes = b"", *, requiretls: bool = False) -> Transaction:
@@ -134,7 +133,7 @@ def transaction(content: bytes = b"", *, requiretls: bool = False) -> Transactio
 
 
 class Sts:
-    """Policies of MTA-STS."""
+    """A fake MTA-STS policy cache."""
 
     def __init__(self, mode: Mode | None) -> None:
         self.policy = None if mode is None else StsPolicy(mode, (MX,), 86_400)
@@ -145,26 +144,26 @@ class Sts:
         return self.policy
 
 
-def policies(dns: Names, sts: Mode | None = None, **how: Any) -> TlsPolicies:
-    """Policies over *dns*."""
-    usual: dict[str, Any] = {"trusts_dnssec": True, "clock": lambda: NOW, **how}
+def policies(dns: Names, sts: Mode | None = None, **overrides: Any) -> TlsPolicies:
+    """Return TLS policies that use *dns*."""
+    usual: dict[str, Any] = {"trusts_dnssec": True, "clock": lambda: NOW, **overrides}
     return TlsPolicies(("dane", "mta-sts"), resolver=dns, sts=Sts(sts), **usual)  # type: ignore[arg-type]  # a fake
 
 
-async def terms(
+async def tls_plan(
     security: TlsRuleSecurity,
     answers: Mapping[str, DnsAnswer],
     sts: Mode | None = None,
     route: Route = ROUTE,
-    **how: Any,
+    **overrides: Any,
 ) -> TlsPlan:
-    """What a message demands of the host."""
-    made = policies(names(answers), sts, **how)
-    return await made.build_plan(await made.build_requirement(transaction(), route, security), TARGET)
+    """Return the TLS plan for a message."""
+    subject = policies(names(answers), sts, **overrides)
+    return await subject.build_plan(await subject.build_requirement(transaction(), route, security), TARGET)
 
 
-def told(result: TlsPlan) -> tuple[str, list[str], bool]:
-    """Word, checks and whether mail may go in clear."""
+def summarize(result: TlsPlan) -> tuple[str, list[str], bool]:
+    """Return the plan's label, its checks, and whether it allows plaintext."""
     kinds = ["dane" if each.tlsa else "authorities" if each.verify_pki else "any" for each in result.checks]
     return result.label, kinds, result.allow_plaintext
 
@@ -188,9 +187,9 @@ def told(result: TlsPlan) -> tuple[str, list[str], bool]:
         ("verified", {}, "testing", ("mta-sts", ["authorities"], False)),
     ],
 )
-async def test_policies_only_strengthen(security, answers, sts, expected):
-    """The stronger of both counts, DANE before MTA-STS; `optional` is the operator's own word."""
-    assert told(await terms(security, answers, sts)) == expected
+async def test_dane_and_mta_sts_only_raise_tls_level(security, answers, sts, expected):
+    """DANE takes precedence over MTA-STS, and `optional` disables both."""
+    assert summarize(await tls_plan(security, answers, sts)) == expected
 
 
 @pytest.mark.parametrize(
@@ -202,31 +201,29 @@ async def test_policies_only_strengthen(security, answers, sts, expected):
         ("opportunistic", "testing", ("mta-sts", ["authorities", "any"], False)),
     ],
 )
-async def test_records_that_are_of_no_use_demand_encryption(security, sts, expected):
-    """And leave the rest to what else there is."""
-    made = await terms(security, {f"TLSA _25._tcp.{MX}": found(Tlsa(0, 1, 1, bytes(32)))}, sts)
-    assert told(made) == expected
-    assert made.policy_problem is not None
-    assert made.policy_problem.result_type == "tlsa-invalid"
+async def test_unusable_tlsa_records_still_require_encryption(security, sts, expected):
+    subject = await tls_plan(security, {f"TLSA _25._tcp.{MX}": found(Tlsa(0, 1, 1, bytes(32)))}, sts)
+    assert summarize(subject) == expected
+    assert subject.policy_problem is not None
+    assert subject.policy_problem.result_type == "tlsa-invalid"
 
 
-async def test_dane_only_takes_records_that_can_be_used():
-    """MTA-STS does not stand in for them, and neither which policies count nor the author's wish is asked."""
-    assert told(await terms("dane-only", HERE, "enforce")) == ("dane", ["dane"], False)
-    made = policies(names(HERE), "enforce")
-    made.policies = ()
+async def test_dane_only_uses_tlsa_records_regardless_of_other_settings():
+    assert summarize(await tls_plan("dane-only", HERE, "enforce")) == ("dane", ["dane"], False)
+    subject = policies(names(HERE), "enforce")
+    subject.policies = ()
     wish = transaction(b"TLS-Required: No\r\n\r\n")
-    assert told(await made.build_plan(await made.build_requirement(wish, ROUTE, "dane-only"), TARGET)) == (
+    assert summarize(await subject.build_plan(await subject.build_requirement(wish, ROUTE, "dane-only"), TARGET)) == (
         "dane",
         ["dane"],
         False,
     )
     named = Route(MX, (MxHost(0, MX),), 25, is_configured=True)
-    assert told(await terms("dane-only", HERE, None, named))[0] == "dane"
+    assert summarize(await tls_plan("dane-only", HERE, None, named))[0] == "dane"
 
 
 @pytest.mark.parametrize(
-    ("answers", "how"),
+    ("answers", "overrides"),
     [
         ({}, {}),
         ({f"TLSA _25._tcp.{MX}": found(TLSA, secure=False)}, {}),
@@ -237,17 +234,15 @@ async def test_dane_only_takes_records_that_can_be_used():
     ],
     ids=["none", "unproved", "of no use", "no resolver is trusted", "sink", "literal"],
 )
-async def test_dane_only_without_them_waits(answers, how):
-    """A valid certificate is not enough, and no message fails for it before its time is over."""
-    with pytest.raises(HostFailure) as refusal:
-        await terms("dane-only", answers, "enforce", **how)
-    ending = refusal.value.result
+async def test_dane_only_defers_without_usable_tlsa_records(answers, overrides):
+    with pytest.raises(HostFailure) as caught:
+        await tls_plan("dane-only", answers, "enforce", **overrides)
+    ending = caught.value.result
     assert (ending.state, ending.result, ending.status, ending.final) == ("starttls", "error", "4.7.5", False)
     assert (ending.peer.tls_policy, ending.peer.host) == ("dane", MX)
 
 
-async def test_without_proof_there_is_no_dane():
-    """Mail hosts that DNSSEC does not prove, or other ones than it proves; a resolver that says nothing of it."""
+async def test_dane_is_not_used_without_dnssec_validated_mx():
     for hosts in (
         Resolved((MxHost(10, MX),)),
         Resolved((MxHost(10, "other.test"),), True),
@@ -255,46 +250,45 @@ async def test_without_proof_there_is_no_dane():
     ):
         dns = names(HERE)
         dns.hosts = hosts
-        made = policies(dns)
-        assert not (await made.build_requirement(transaction(), ROUTE, "opportunistic")).dane
-    assert told(await terms("opportunistic", HERE, trusts_dnssec=False))[0] == "opportunistic"
+        subject = policies(dns)
+        assert not (await subject.build_requirement(transaction(), ROUTE, "opportunistic")).dane
+    assert summarize(await tls_plan("opportunistic", HERE, trusts_dnssec=False))[0] == "opportunistic"
 
 
-async def test_a_host_that_the_operator_names_needs_no_proof():
-    """Its own records count; the policy of the recipient's domain is about other hosts."""
+async def test_configured_host_uses_dane_but_not_mta_sts():
     named = Route(MX, (MxHost(0, MX),), 25, is_configured=True)
-    assert told(await terms("opportunistic", HERE, "enforce", named))[0] == "dane"
-    assert told(await terms("opportunistic", {}, "enforce", named))[0] == "opportunistic"
+    assert summarize(await tls_plan("opportunistic", HERE, "enforce", named))[0] == "dane"
+    assert summarize(await tls_plan("opportunistic", {}, "enforce", named))[0] == "opportunistic"
 
 
 @pytest.mark.parametrize(
     "route", [Route("a.test", (), 25), Route("192.0.2.1", (MxHost(0, "192.0.2.1"),), 25)], ids=["sink", "literal"]
 )
-async def test_where_no_domain_is_asked_nobody_has_policies(route):
-    """A sink, and an address literal."""
-    assert told(await terms("opportunistic", HERE, "enforce", route))[0] == "opportunistic"
+async def test_sink_and_address_literal_have_no_tls_policies(route):
+    assert summarize(await tls_plan("opportunistic", HERE, "enforce", route))[0] == "opportunistic"
 
 
-async def test_refusals_wait_for_better_times():
-    """Records that cannot be had, and a policy that names others; each is told of."""
-    made = policies(names({f"TLSA _25._tcp.{MX}": FAILED}))
-    with pytest.raises(TlsPolicyViolation) as refusal:
-        await made.build_plan(await made.build_requirement(transaction(), ROUTE, "opportunistic"), TARGET)
-    assert (refusal.value.session.failure, refusal.value.result.final) == ("dnssec-invalid", False)
-    demand = TlsRequirement(security="opportunistic", sts=StsPolicy("enforce", ("other.test",), 1))
-    with pytest.raises(TlsPolicyViolation) as refusal:
-        await made.build_plan(demand, TARGET)
-    assert (refusal.value.session.applied_policy.type, refusal.value.result.final) == ("sts", False)
+async def test_tlsa_lookup_failure_or_mta_sts_mismatch_defers_and_is_reported():
+    subject = policies(names({f"TLSA _25._tcp.{MX}": FAILED}))
+    with pytest.raises(TlsPolicyViolation) as caught:
+        await subject.build_plan(await subject.build_requirement(transaction(), ROUTE, "opportunistic"), TARGET)
+    assert (caught.value.session.failure, caught.value.result.final) == ("dnssec-invalid", False)
+    requirement = TlsRequirement(security="opportunistic", sts=StsPolicy("enforce", ("other.test",), 1))
+    with pytest.raises(TlsPolicyViolation) as caught:
+        await subject.build_plan(requirement, TARGET)
+    assert (caught.value.session.applied_policy.type, caught.value.result.final) == ("sts", False)
 
 
-async def test_requiretls_without_proof_is_final():
-    """RFC 8689 §4.2.1: the sender is told."""
+async def test_requiretls_fails_permanently_without_authenticated_mx():
+    """See RFC 8689 §4.2.1."""
     dns = names({})
     dns.hosts = Resolved((MxHost(10, MX),))
-    made = policies(dns)
-    with pytest.raises(HostFailure) as refusal:
-        await made.build_plan(await made.build_requirement(transaction(requiretls=True), ROUTE, "verified"), TARGET)
-    ending = refusal.value.result
+    subject = policies(dns)
+    with pytest.raises(HostFailure) as caught:
+        await subject.build_plan(
+            await subject.build_requirement(transaction(requiretls=True), ROUTE, "verified"), TARGET
+        )
+    ending = caught.value.result
     assert (ending.final, ending.code, ending.status) == (True, 550, "5.7.10")
 
 
@@ -311,32 +305,30 @@ async def test_requiretls_without_proof_is_final():
         (b"", False),
     ],
 )
-async def test_authors_may_want_their_mail_to_go_whatever_there_is(content, expected):
-    """One field in the header section, that says No (RFC 8689 §5); REQUIRETLS goes before it."""
+async def test_tls_required_no_header_disables_policies_unless_requiretls(content, expected):
+    """See RFC 8689 §5."""
     assert ignores_policies(content) is expected
-    made = policies(names(HERE), "enforce")
-    demand = await made.build_requirement(transaction(content), ROUTE, "opportunistic")
-    assert (demand == TlsRequirement(security="opportunistic", is_reportable=False)) is expected
-    assert (await made.build_requirement(transaction(content, requiretls=True), ROUTE, "verified")).dane
+    subject = policies(names(HERE), "enforce")
+    requirement = await subject.build_requirement(transaction(content), ROUTE, "opportunistic")
+    assert (requirement == TlsRequirement(security="opportunistic", is_reportable=False)) is expected
+    assert (await subject.build_requirement(transaction(content, requiretls=True), ROUTE, "verified")).dane
 
 
-async def test_connections_are_shared_where_demands_are_equal():
-    """Domains at one host, unless its certificate may name them."""
-    made = policies(names(HERE))
+async def test_domains_share_tls_requirement_unless_certificate_names_differ():
+    subject = policies(names(HERE))
     other = Transaction(reverse_path=None, forward_paths=(Address("bob", "b.test"),), content=b"")
-    assert await made.build_requirement(transaction(), ROUTE, "opportunistic") == await made.build_requirement(
+    assert await subject.build_requirement(transaction(), ROUTE, "opportunistic") == await subject.build_requirement(
         other, ROUTE, "opportunistic"
     )
-    made = policies(names({f"TLSA _25._tcp.{MX}": found(Tlsa(2, 1, 1, bytes(32)))}))
-    demands = [await made.build_requirement(each, ROUTE, "opportunistic") for each in (transaction(), other)]
-    assert [demand.names for demand in demands] == [("a.test",), ("b.test",)]
+    subject = policies(names({f"TLSA _25._tcp.{MX}": found(Tlsa(2, 1, 1, bytes(32)))}))
+    requirements = [await subject.build_requirement(each, ROUTE, "opportunistic") for each in (transaction(), other)]
+    assert [requirement.names for requirement in requirements] == [("a.test",), ("b.test",)]
 
 
-async def test_a_session_counts_once_for_a_domain():
-    """However many messages waited for it."""
+async def test_tls_session_is_reported_once_per_domain():
     counted: list[str] = []
-    made = policies(names({}), on_session=lambda domain, session: counted.append(domain))
+    subject = policies(names({}), on_session=lambda domain, session: counted.append(domain))
     session = TlsSession(applied_policy=AppliedPolicy("sts"), mx_host=MX)
     for domain in ("a.test", "b.test", "a.test"):
-        made.report_sessions(domain, [session])
+        subject.report_sessions(domain, [session])
     assert counted == ["a.test", "b.test"]

@@ -1,4 +1,4 @@
-"""Counting handshakes, and publishing a day's reports."""
+"""TLS reporting: counting sessions and publishing daily reports."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ DAY = "2026-01-02"
 
 
 class Instance:
-    """The processes of an instance, and DNS."""
+    """The processes of one instance, and fake DNS."""
 
-    def __init__(self, folder: Path, *, sends: bool = False) -> None:
-        self.folder = folder / "tls-reports"
+    def __init__(self, directory: Path, *, sends: bool = False) -> None:
+        self.directory = directory / "tls-reports"
         self.clock = Clock()
         self.clock.now = datetime(2026, 1, 2, 12, tzinfo=UTC)
         self.lines = Lines()
@@ -40,17 +40,17 @@ class Instance:
         self.wants("a.test")
 
     def wants(self, domain: str, rua: str = "") -> None:
-        """Have the owner of *domain* want reports."""
+        """Publish a TLSRPT record for *domain*."""
         record = f"v=TLSRPTv1; rua={rua or f'mailto:tls@{domain}'}".encode()
         self.records[f"_smtp._tls.{domain}"] = DnsAnswer(DnsStatus.RECORDS, ((record,),))
 
-    async def lookup(self, question: DnsQuery) -> DnsAnswer:
-        """DNS."""
-        self.asked.append(question.name)
-        return self.records.get(question.name, DnsAnswer(DnsStatus.NO_NAME))
+    async def lookup(self, query: DnsQuery) -> DnsAnswer:
+        """Return the configured DNS answer."""
+        self.asked.append(query.name)
+        return self.records.get(query.name, DnsAnswer(DnsStatus.NO_NAME))
 
     def process(self, number: str) -> TlsReporter:
-        """Start one."""
+        """Return a new reporting process."""
         where = TlsReportDestination(
             queue="tls",
             is_outbox=self.sends,
@@ -58,8 +58,8 @@ class Instance:
             server_id="s1",
         )
         return TlsReporter(
-            self.folder,
-            TlsSessionCounter(self.folder, number, lookup=self.lookup, clock=self.clock),
+            self.directory,
+            TlsSessionCounter(self.directory, number, lookup=self.lookup, clock=self.clock),
             where,
             broker=self.queues,
             lookup=self.lookup,
@@ -70,28 +70,28 @@ class Instance:
         )
 
     def next_day(self) -> None:
-        """Go on to where yesterday's reports are due."""
+        """Advance the clock until yesterday's reports are due."""
         self.clock.now = datetime(2026, 1, 3, tzinfo=UTC) + timedelta(seconds=MAX_REPORT_DELAY_S)
 
     @property
     def published(self) -> list[dict[str, Any]]:
-        """Messages in the queue."""
+        """The messages in the report queue."""
         return [stored.json for stored in self.queues.stored["tls"]]
 
 
-def session(failure: ResultType | None = None, judged: AppliedPolicy = STS, **facts: str) -> TlsSession:
-    """A handshake."""
-    return TlsSession(applied_policy=judged, mx_host="mx.a.test", failure=failure, **facts)
+def session(failure: ResultType | None = None, applied: AppliedPolicy = STS, **facts: str) -> TlsSession:
+    """Return a TLS session to count."""
+    return TlsSession(applied_policy=applied, mx_host="mx.a.test", failure=failure, **facts)
 
 
 @pytest.fixture
 def instance(tmp_path: Path) -> Instance:
-    """Where one domain wants reports."""
+    """An instance with one domain that requests reports."""
     return Instance(tmp_path)
 
 
-async def test_reports_wait_for_a_signature(instance):
-    """Owners ignore what is not signed (RFC 8460 §3); the log says which key is missing."""
+async def test_reports_are_held_until_a_dkim_key_exists(instance):
+    """Receivers ignore unsigned reports (RFC 8460 §3)."""
     instance.sends, instance.signed = True, False
     process = instance.process("1")
     process.session_counter.count("a.test", session())
@@ -105,8 +105,7 @@ async def test_reports_wait_for_a_signature(instance):
     assert len(instance.published) == 1
 
 
-async def test_the_processes_of_an_instance_make_one_report(instance):
-    """Whoever is first publishes what all have counted; the others find nothing to do."""
+async def test_counts_of_all_processes_go_into_one_report(instance):
     one, two = instance.process("1"), instance.process("2")
     for process in (one, two):
         process.session_counter.count("a.test", session())
@@ -128,11 +127,10 @@ async def test_the_processes_of_an_instance_make_one_report(instance):
         }
     ]
     assert policy["policy"]["mx-host"] == ["mx.a.test"]
-    assert [path.name for path in instance.folder.iterdir()] == ["lock"]
+    assert [path.name for path in instance.directory.iterdir()] == ["lock"]
 
 
-async def test_a_report_is_a_message(instance):
-    """Delivery takes it as it is, and it is recognised where it arrives; its own failures are reported to nobody."""
+async def test_report_is_published_as_a_deliverable_message(instance):
     process = instance.process("1")
     process.session_counter.count("a.test", session())
     await process.run_once()
@@ -151,22 +149,20 @@ async def test_a_report_is_a_message(instance):
     ]  # fmt: skip
 
 
-async def test_only_who_wants_reports_is_counted(instance):
-    """Others are forgotten when the numbers are written; who cannot be asked is asked again."""
+async def test_only_domains_with_tlsrpt_record_are_counted(instance):
     process = instance.process("1")
     instance.records["_smtp._tls.c.test"] = DnsAnswer(DnsStatus.FAILED)
     for domain in ("a.test", "b.test", "c.test"):
         process.session_counter.count(domain, session())
     await process.run_once()
-    assert set(read_counts(instance.folder.glob("*.json"))) == {"a.test"}
+    assert set(read_counts(instance.directory.glob("*.json"))) == {"a.test"}
     instance.wants("c.test")
     await process.run_once()
-    assert set(read_counts(instance.folder.glob("*.json"))) == {"a.test", "c.test"}
+    assert set(read_counts(instance.directory.glob("*.json"))) == {"a.test", "c.test"}
     assert instance.asked.count("_smtp._tls.a.test") == instance.asked.count("_smtp._tls.b.test") == 1
 
 
-async def test_who_wants_none_any_more_gets_none(instance):
-    """The record is looked at once more before a report is made."""
+async def test_no_report_if_tlsrpt_record_was_removed(instance):
     process = instance.process("1")
     process.session_counter.count("a.test", session())
     await process.run_once()
@@ -174,22 +170,20 @@ async def test_who_wants_none_any_more_gets_none(instance):
     instance.next_day()
     await process.run_once()
     assert instance.published == []
-    assert list(instance.folder.glob("20*")) == []
+    assert list(instance.directory.glob("20*")) == []
 
 
-async def test_a_restart_goes_on_counting(instance):
-    """What was written stays, and is added to."""
+async def test_counts_survive_restart(instance):
     for _ in range(3):
         process = instance.process("1")
         await process.session_counter.load()
         process.session_counter.count("a.test", session())
         await process.stop()
-    [counts] = read_counts(instance.folder.glob("*.json")).values()
+    [counts] = read_counts(instance.directory.glob("*.json")).values()
     assert counts[STS].successes == 3
 
 
-async def test_a_day_is_its_own(instance):
-    """What is counted after midnight is in the next day's report."""
+async def test_sessions_after_midnight_go_into_next_report(instance):
     process = instance.process("1")
     process.session_counter.count("a.test", session())
     await process.run_once()
@@ -203,8 +197,7 @@ async def test_a_day_is_its_own(instance):
     assert len(instance.published) == 2
 
 
-async def test_an_absent_broker_delays_and_repeats_nothing(instance):
-    """Each domain's report is published once, when that is possible; after three days it is dropped."""
+async def test_broker_outage_delays_reports_without_duplicates(instance):
     instance.wants("b.test")
     process = instance.process("1")
     for domain in ("a.test", "b.test"):
@@ -225,23 +218,21 @@ async def test_an_absent_broker_delays_and_repeats_nothing(instance):
     assert [message["recipient"] for message in instance.published] == ["tls@a.test", "tls@b.test"]
 
 
-async def test_what_cannot_be_published_is_dropped_some_day(instance):
-    """A queue that is not there must not fill the disk."""
+async def test_unpublishable_report_is_dropped_after_three_days(instance):
     process = instance.process("1")
     process.session_counter.count("a.test", session())
     await process.run_once()
     instance.queues.missing.add("tls")
     instance.next_day()
     await process.run_once()
-    assert list(instance.folder.glob("20*")) != []
+    assert list(instance.directory.glob("20*")) != []
     instance.clock.forward(3 * 86_400)
     await process.run_once()
-    assert list(instance.folder.glob("20*")) == []
+    assert list(instance.directory.glob("20*")) == []
 
 
 @pytest.mark.parametrize(("sends", "expected"), [(True, ["tls@a.test"]), (False, ["tls@a.test", "https://a.test/t"])])
-async def test_destinations_that_are_no_addresses_are_for_scripts(tmp_path, sends, expected):
-    """The outbox gets what can be sent, without the report beside it; any other queue gets everything."""
+async def test_https_destinations_are_published_only_to_non_outbox_queue(tmp_path, sends, expected):
     instance = Instance(tmp_path, sends=sends)
     instance.wants("a.test", "mailto:tls@a.test,https://a.test/t")
     process = instance.process("1")
@@ -253,18 +244,16 @@ async def test_destinations_that_are_no_addresses_are_for_scripts(tmp_path, send
     assert all(("tls-report" in message) is not sends for message in instance.published)
 
 
-async def test_policies_that_cannot_be_had_are_reported(instance):
-    """Of MTA-STS, with the reason."""
+async def test_mta_sts_fetch_failures_are_counted(instance):
     process = instance.process("1")
     process.session_counter.count_policy_failure("a.test", "sts-policy-fetch-error", "404")
     await process.run_once()
-    [counts] = read_counts(instance.folder.glob("*.json")).values()
+    [counts] = read_counts(instance.directory.glob("*.json")).values()
     [(failing, times)] = counts[AppliedPolicy("sts")].failures.items()
     assert (failing.result_type, failing.reason, times) == ("sts-policy-fetch-error", "404", 1)
 
 
-async def test_counts_are_bounded(instance, monkeypatch):
-    """Policies and kinds of failures beyond what is kept are dropped, and counted as that."""
+async def test_policies_and_failures_beyond_limit_are_dropped_and_counted(instance, monkeypatch):
     monkeypatch.setattr(session_counts, "MAX_POLICIES", 2)
     monkeypatch.setattr(session_counts, "MAX_FAILURES", 2)
     before = session_counts.DROPPED_SESSIONS._value.get()
@@ -278,21 +267,20 @@ async def test_counts_are_bounded(instance, monkeypatch):
     assert session_counts.DROPPED_SESSIONS._value.get() - before == 2 + 3
 
 
-async def test_a_file_that_cannot_be_read_says_nothing(instance):
-    """Another version's, or half a disk's; one that cannot be written is written the next time."""
+async def test_corrupt_count_file_is_ignored_and_failed_write_is_retried(instance):
     process = instance.process("1")
     process.session_counter.count("a.test", session())
     await process.run_once()
-    [path] = instance.folder.glob("*.json")
+    [path] = instance.directory.glob("*.json")
     whole = path.read_text()
     for broken in ("", "{}", whole.replace('"format": 1', '"format": 2'), "nonsense", '{"format": 1}\n[1]'):
         path.write_text(broken)
         assert read_counts([path]) == {}
     blocked = instance.process("2")
-    instance.folder.joinpath(f"{DAY}.2.unfinished").mkdir()
+    instance.directory.joinpath(f"{DAY}.2.unfinished").mkdir()
     blocked.session_counter.count("a.test", session())
     await blocked.run_once()
     assert instance.lines.of("tls.report_held")
-    instance.folder.joinpath(f"{DAY}.2.unfinished").rmdir()
+    instance.directory.joinpath(f"{DAY}.2.unfinished").rmdir()
     await blocked.run_once()
-    assert set(read_counts(instance.folder.glob("*.2.json"))) == {"a.test"}
+    assert set(read_counts(instance.directory.glob("*.2.json"))) == {"a.test"}

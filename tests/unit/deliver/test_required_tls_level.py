@@ -1,4 +1,4 @@
-"""Whose word about encryption counts: the message's, an operator's entry's, the smarthost's or the configuration's."""
+"""Precedence of TLS levels from the message, a rule, the smarthost and the configuration."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def demanded(
     default: Security = "opportunistic",
     **properties: Any,
 ) -> TlsRuleSecurity:
-    """What a message with *properties* demands where an entry says *level*."""
+    """Return the TLS level for a message with *properties*, given a rule with *level*."""
     route = Route("mx.test", (MxHost(0, "mx.test"),), 25, credentials=login, security=at_smarthost)
     message = decode_outbox(orjson.dumps(outbox_json(**properties)))
     entry = None if level is None else TlsLevel(scope=Scope(domain="example.com"), level=level, **about())
@@ -35,44 +35,40 @@ def demanded(
 
 
 @pytest.mark.parametrize("level", ["optional", "opportunistic", "required", "verified", "dane-only"])
-def test_an_entry_stands_in_the_place_of_the_configuration(level):
-    """Whatever that says."""
+def test_tls_rule_overrides_configured_default(level):
     assert demanded(level, default="opportunistic") == demanded(level, default="verified") == level
     assert demanded(None, default="verified") == "verified"
 
 
 @pytest.mark.parametrize("level", ["optional", "verified", "dane-only"])
-def test_the_word_of_a_message_goes_before_an_entry(level):
-    """In either direction."""
+def test_message_security_overrides_tls_rule(level):
     assert demanded(level, security="required") == "required"
 
 
 @pytest.mark.parametrize(
     ("level", "expected"), [("optional", "required"), ("verified", "verified"), ("dane-only", "dane-only")]
 )
-def test_entries_make_the_demand_at_the_smarthost_stronger_only(level, expected):
-    """They are about recipients whose hosts are others; and no message undercuts them there."""
+def test_tls_rule_can_only_raise_smarthost_level(level, expected):
     assert demanded(level, at_smarthost="required") == expected
     assert demanded(level, at_smarthost="required", security="optional") == expected
 
 
-def test_a_message_decides_about_its_own_smarthost():
-    """Nobody knows that host but who wrote the message; where he says nothing, entries do."""
+def test_per_message_smarthost_security_overrides_tls_rule():
     own = {"hostname": "mx.test", "security": "opportunistic"}
     assert demanded("verified", at_smarthost="opportunistic", smarthost=own) == "opportunistic"
     assert demanded("verified", smarthost={"hostname": "mx.test"}) == "verified"
 
 
-def test_no_password_goes_in_clear():
-    """An entry cannot allow it (RFC 4954 §4)."""
+def test_smarthost_login_always_requires_tls():
+    """See RFC 4954 §4."""
     login = SmarthostCredentials("ada", "secret")
     assert demanded("optional", login=login) == "required"
     assert demanded("dane-only", login=login) == "dane-only"
 
 
 @pytest.mark.parametrize(("level", "expected"), [("optional", "verified"), ("dane-only", "dane-only")])
-def test_requiretls_is_verified_at_least(level, expected):
-    """An entry cannot take from what the sender was promised (RFC 8689 §4.2.1)."""
+def test_requiretls_needs_at_least_verified_tls(level, expected):
+    """See RFC 8689 §4.2.1."""
     assert demanded(level, requiretls=True) == expected
 
 
