@@ -85,8 +85,7 @@ def scene(tmp_path: Path) -> Scene:
 
 
 @pytest.mark.parametrize("state", ["dns", "connect", "bind"])
-def test_one_stuck_message_on_a_quiet_relay(scene: Scene, state: str) -> None:
-    """It is a warning however long ago it was tried, and an error once more mail fails."""
+def test_one_stuck_message_is_a_warning_and_several_are_an_error(scene: Scene, state: str) -> None:
     scene.record("delivery.delivered", 9 * HOUR_S)
     scene.defer(state, 5 * HOUR_S)
     assert scene.levels() == {f"stuck {state}": "warning"}
@@ -106,16 +105,14 @@ def test_an_unreachable_smarthost_is_an_error_at_once(scene: Scene) -> None:
     assert "25" not in problem.fix
 
 
-def test_a_mistyped_domain_is_no_outage(scene: Scene) -> None:
-    """Not even when its retry is the latest attempt."""
+def test_mistyped_domain_is_not_reported_as_outage(scene: Scene) -> None:
     scene.defer("connect", 900, domain="typo.test", message_id="typo")
     scene.record("delivery.delivered", 600)
     scene.defer("connect", 300, domain="typo.test", message_id="typo", attempt=2)
     assert scene.levels() == {}
 
 
-def test_one_failing_site_among_working_ones(scene: Scene) -> None:
-    """It clears when an attempt at that site gets further."""
+def test_one_failing_site_warns_until_an_attempt_gets_further(scene: Scene) -> None:
     scene.record("delivery.delivered", 2, domain="b.test")
     scene.defer("connect", 1, 20)
     assert scene.levels() == {"destination connect mx.a.test": "warning"}
@@ -123,8 +120,7 @@ def test_one_failing_site_among_working_ones(scene: Scene) -> None:
     assert scene.levels() == {}
 
 
-def test_a_rejected_password_is_always_an_error(scene: Scene) -> None:
-    """Even while another route delivers to the same domain."""
+def test_rejected_smarthost_password_is_an_error_even_if_other_routes_work(scene: Scene) -> None:
     scene.defer("auth", 60, site="smarthost.test")
     scene.record("delivery.delivered", 1)
     assert scene.levels() == {"destination auth smarthost.test": "error"}
@@ -148,8 +144,7 @@ def test_purged_mail_is_not_stuck(scene: Scene) -> None:
     assert scene.levels() == {}
 
 
-def test_a_truncated_count_is_marked(scene: Scene) -> None:
-    """Only the end of a long history is read, and damaged lines are skipped."""
+def test_count_from_truncated_history_is_marked_as_lower_bound(scene: Scene) -> None:
     scene.defer("connect", 60, 3000)
     scene.record("delivery.deferred", 50, at="never")
     [problem] = scene.problems()
@@ -158,14 +153,14 @@ def test_a_truncated_count_is_marked(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize(("code", "expected"), [("5.7.1", {"failed": "warning"}), ("5.1.1", {})])
-def test_a_series_of_rejections(scene: Scene, code: str, expected: dict[str, str]) -> None:
-    """Unknown recipients are not the relay's problem."""
+def test_repeated_rejections_warn_unless_recipients_are_unknown(
+    scene: Scene, code: str, expected: dict[str, str]
+) -> None:
     scene.record("delivery.failed", 60, 5, state="rcptto", concerns="recipient", enhanced_code=code)
     assert scene.levels() == expected
 
 
-def test_a_slow_script(scene: Scene) -> None:
-    """It is behind when the inbox holds more than the last minute's mail."""
+def test_inbox_backlog_over_one_minute_of_mail_warns(scene: Scene) -> None:
     scene.record("message.accepted", 300, 5, queue="inbox")
     scene.record("message.accepted", 10, 3, queue="inbox")
     scene.depths["inbox"] = QueueDepth(3, 1)
@@ -182,7 +177,7 @@ def test_one_unacknowledged_message_is_reported_after_a_minute(scene, age_s, exp
     assert ["held.1" in problem.text for problem in scene.problems()] == expected
 
 
-def test_stuck_message_is_inferred_from_a_count(scene):
+def test_stuck_inbox_message_is_inferred_from_unacked_count(scene):
     scene.record("message.accepted", 100, queue="inbox", message_id="stuck")
     scene.record("message.accepted", 30, queue="inbox", message_id="later")
     scene.depths["inbox"] = QueueDepth(0, 1, unacked=1)
@@ -191,7 +186,7 @@ def test_stuck_message_is_inferred_from_a_count(scene):
     assert ["stuck.1" in problem.text for problem in scene.problems()] == [True]
 
 
-def test_stale_count_does_not_blame_mail_that_the_script_kept(scene):
+def test_stale_unacked_count_does_not_flag_mail_that_script_consumed(scene):
     scene.record("message.accepted", 100, queue="inbox", message_id="kept")
     scene.record("message.accepted", 4, queue="inbox", message_id="later")
     scene.record("delivery.delivered", 3, message_id="later.1")
@@ -199,8 +194,7 @@ def test_stale_count_does_not_blame_mail_that_the_script_kept(scene):
     assert scene.levels() == {}
 
 
-def test_unread_queues(scene: Scene) -> None:
-    """Dead letters are reported with their reason, and results once they pile up."""
+def test_dead_letters_and_unread_results_are_reported(scene: Scene) -> None:
     scene.log.write(event_types.OUTBOX_DEAD, reason="no recipient")
     scene.depths |= {"dead": QueueDepth(2, 0), "results": QueueDepth(20, 0)}
     assert ["no recipient" in problem.text for problem in scene.problems()] == [True]
@@ -208,8 +202,7 @@ def test_unread_queues(scene: Scene) -> None:
     assert scene.levels() == {"unread results": "warning"}
 
 
-def test_route_problems_replace_the_deferrals_that_they_cause(scene: Scene) -> None:
-    """A token failure ends with its own event, and a route's pause is never taken for a total one."""
+def test_route_problem_is_reported_instead_of_the_deferrals_it_causes(scene: Scene) -> None:
     scene.log.write(event_types.DELIVERY_TOKEN_FAILED, route="office", reason="connection refused")
     scene.defer("auth", 60, 20)
     assert scene.levels() == {"token office": "error"}
@@ -234,7 +227,7 @@ def test_backoff_is_reported_until_the_limit_has_recovered(scene: Scene) -> None
     assert scene.levels() == {}
 
 
-def test_pauses_and_automatic_throttles(scene: Scene) -> None:
+def test_pauses_and_automatic_throttles_are_reported(scene: Scene) -> None:
     """An operator's own throttle is not a problem."""
     limits, scope = Limits(messages_per_minute=1), Scope(site="mx.a.test")
     rules: dict[str, Any] = {"throttles": [Throttle(scope=scope, limits=limits, created_at=scene.at)]}
@@ -255,8 +248,7 @@ def test_pauses_and_automatic_throttles(scene: Scene) -> None:
     ],
     ids=lambda event: event.name,
 )  # fmt: skip
-def test_logged_failures_expire(scene: Scene, event: Event) -> None:
-    """They are recorded at any log level."""
+def test_warning_for_logged_failure_expires_after_an_hour(scene: Scene, event: Event) -> None:
     scene.log.write(event, reason="no answer")
     assert scene.levels() == {event.name: "warning"}
     scene.seen.now += HOUR_S
@@ -268,8 +260,7 @@ def test_logged_failures_expire(scene: Scene, event: Event) -> None:
     [(event_types.JOURNAL_LOST, event_types.JOURNAL_RESTORED), (event_types.STATE_LOST, event_types.STATE_RESTORED)],
     ids=["journal", "database"],
 )
-def test_an_outage_lasts_until_it_is_restored(scene: Scene, lost: Event, restored: Event) -> None:
-    """However long ago it was logged."""
+def test_outage_is_reported_until_service_is_restored(scene: Scene, lost: Event, restored: Event) -> None:
     scene.log.write(lost, reason="disk full")
     scene.seen.now += HOUR_S
     assert list(scene.levels()) == [f"away {lost.name}"]
@@ -277,8 +268,7 @@ def test_an_outage_lasts_until_it_is_restored(scene: Scene, lost: Event, restore
     assert scene.levels() == {}
 
 
-def test_a_broker_outage_comes_first_but_startup_is_none(scene: Scene) -> None:
-    """Workers have no broker for a moment after they start."""
+def test_broker_outage_is_listed_first_but_not_reported_during_startup(scene: Scene) -> None:
     scene.seen.processes.workers = [WorkerHealth("deliver", 1, "starting", "down")]
     assert scene.levels() == {}
     scene.seen.processes.workers.append(WorkerHealth("receive", 1, "running", "blocked"))
@@ -287,13 +277,11 @@ def test_a_broker_outage_comes_first_but_startup_is_none(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize(("free_mb", "level"), [(300, "error"), (1500, "warning"), (4000, None)])
-def test_disk_space(scene: Scene, free_mb: int, level: str | None) -> None:
-    """The warning comes before mail is rejected."""
+def test_low_disk_space_warns_before_mail_is_rejected(scene: Scene, free_mb: int, level: str | None) -> None:
     scene.seen.disks = [Disk("data-directory", scene.directory, DiskSpace(free_mb << 20, 256 << 20), 100 << 30)]
     assert scene.levels().get("disk data-directory") == level
 
 
-def test_certificate_expiry(scene: Scene) -> None:
-    """Two weeks ahead."""
+def test_certificate_warns_two_weeks_before_expiry(scene: Scene) -> None:
     scene.seen.certificates = [CertificateInfo(f"{days}.pem", scene.at + timedelta(days=days)) for days in (-1, 10, 20)]
     assert scene.levels() == {"end -1.pem": "error", "end 10.pem": "warning"}
