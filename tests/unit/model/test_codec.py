@@ -1,4 +1,4 @@
-"""The content that the JSON carries."""
+"""Decoding message content from JSON."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from mtaq.model.errors import BadMessage
 
 
 @pytest.mark.parametrize(
-    ("properties", "said"),
+    ("properties", "expected_text"),
     [
         ({}, "no content"),
         ({"mime": ["a"]}, "mime: expected a string, not an array"),
@@ -19,13 +19,11 @@ from mtaq.model.errors import BadMessage
         ({"mime-base64": "a"}, "mime-base64"),
     ],
 )
-def test_what_has_no_content_says_why(properties: dict[str, Any], said: str) -> None:
-    """A mail that is data is none yet, and whoever asks for its content learns where to see it."""
-    with pytest.raises(BadMessage, match=said):
+def test_missing_or_invalid_content_raises_descriptive_error(properties: dict[str, Any], expected_text: str) -> None:
+    with pytest.raises(BadMessage, match=expected_text):
         decode_content(properties)
 
 
 @pytest.mark.parametrize("text", ["YQ0K", "YQ\n0K"])
-def test_lines_in_base64_are_nothing(text: str) -> None:
-    """Programs write them, as in MIME."""
+def test_line_breaks_in_base64_are_ignored(text: str) -> None:
     assert decode_content({"mime-base64": text}) == b"a\r\n"

@@ -1,4 +1,4 @@
-"""Other spellings of the outbox's properties: understood where they mean one thing only, and published as such."""
+"""Coercion of unambiguous alternative forms of outbox properties."""
 
 from __future__ import annotations
 
@@ -75,10 +75,11 @@ SPELLINGS: list[tuple[str, Any, Any]] = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("name", "written", "published"), SPELLINGS, ids=lambda value: json.dumps(value, default=str))
-def test_other_spellings_are_published_in_their_own_form(name: str, written: Any, published: Any) -> None:
-    """The message is taken, and from then on it is as the schema has it."""
-    properties = decode_outbox(json.dumps(MESSAGE | {name: written}).encode()).properties
+@pytest.mark.parametrize(
+    ("name", "raw_value", "published"), SPELLINGS, ids=lambda value: json.dumps(value, default=str)
+)
+def test_alternative_forms_are_coerced_to_schema_form(name: str, raw_value: Any, published: Any) -> None:
+    properties = decode_outbox(json.dumps(MESSAGE | {name: raw_value}).encode()).properties
     assert properties.get(name, GONE) == published
     assert list(SCHEMA.iter_errors({**properties, "mime": "x"})) == []
 
@@ -93,40 +94,35 @@ def test_other_spellings_are_published_in_their_own_form(name: str, written: Any
     ],
     ids=json.dumps,
 )  # fmt: skip
-def test_what_is_open_to_doubt_is_refused_by_name(changes: dict[str, Any]) -> None:
-    """Nothing is guessed; whoever looks at the dead message reads which property it was."""
+def test_ambiguous_value_is_rejected_with_property_name(changes: dict[str, Any]) -> None:
     with pytest.raises(BadMessage, match=f"^{next(iter(changes))}"):
         decode_outbox(json.dumps(MESSAGE | changes).encode())
 
 
 @pytest.mark.parametrize("text", ["a@example.com, Bob <bob@example.com>", "<a@example.com>, <bob@example.com>"])
-def test_of_two_recipients_none_is_chosen(text: str) -> None:
-    """Two addresses stay two, which delivery reports as an invalid recipient: neither is forgotten in silence."""
+def test_two_addresses_in_recipient_are_left_unchanged(text: str) -> None:
+    """Delivery then reports an invalid recipient instead of silently dropping one."""
     assert decode_outbox(json.dumps(MESSAGE | {"recipient": text}).encode()).recipient == text
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
-def test_json_as_editors_save_it(encoding: str) -> None:
-    """A byte-order mark, or UTF-16, is no reason to refuse a message."""
+def test_json_with_bom_or_utf16_is_accepted(encoding: str) -> None:
     body = json.dumps(MESSAGE | {"recipient": "jörg@example.com"}, ensure_ascii=False).encode(encoding)
     assert decode_outbox(body).recipient == "jörg@example.com"
 
 
-def test_base64_in_lines_is_base64() -> None:
-    """PHP's chunk_split, and every MIME library, write lines."""
+def test_base64_with_line_breaks_is_accepted() -> None:
     message = {"recipient": "bob@example.com", "mime-base64": "SGVs\r\nbG8=\r\n"}
     assert decode_outbox(json.dumps(message).encode()).content == b"Hello"
 
 
-def test_a_password_that_was_a_number_is_masked() -> None:
-    """The result shows no password, however it was written."""
+def test_numeric_password_is_masked_in_result() -> None:
     smarthost = {"name": "relay.test", "username": "ada", "password": 123456}
     result = encode_result(decode_outbox(json.dumps(MESSAGE | {"smarthost": smarthost}).encode()), [], None)
     assert b"123456" not in result
 
 
-def test_every_property_has_its_reader() -> None:
-    """A property that the table gets, and ``spellings`` does not, would be read more strictly than the others."""
+def test_every_outbox_property_has_a_coercer() -> None:
     assert set(_COERCERS) == {row.name for row in OUTBOX} - {*CONTENT_PROPERTIES, *STORED_PROPERTIES, "route"}
 
 
@@ -143,8 +139,7 @@ JSON = st.recursive(
 
 
 @given(st.dictionaries(st.sampled_from([*_COERCERS, "own"]), JSON, max_size=4))
-def test_any_json_is_a_message_or_a_reason(properties: dict[str, Any]) -> None:
-    """No value of a property does anything but be understood or be refused; what is published stays as it is."""
+def test_arbitrary_properties_decode_or_raise_bad_message(properties: dict[str, Any]) -> None:
     try:
         message = decode_outbox(json.dumps(MESSAGE | properties).encode())
     except BadMessage:

@@ -60,7 +60,7 @@ def test_different_mail_under_the_same_amqp_id_is_a_child(changes):
 
 
 @pytest.mark.parametrize("header", ["", "Message-ID:\r\n", "Message-ID: <>\r\n"])
-def test_whole_content_counts_without_a_message_id(header):
+def test_checksum_covers_whole_content_without_message_id_header(header):
     mime = f"{header}Subject: Alert\r\n\r\nDisk 1 is full\r\n"
     variants = [
         {"mime": mime},

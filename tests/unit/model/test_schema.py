@@ -1,4 +1,4 @@
-"""The published schemas and the codec say the same."""
+"""The published JSON schemas agree with the codec."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def problems(kind: MessageKind, message: object) -> list[str]:
 
 
 def result_of(ending: AttemptResult, *, attempts: int = 0) -> dict[str, Any]:
-    """Return what delivery makes of *ending*."""
+    """Return the result that delivery produces for *ending*."""
     message = OutboxMessage(properties={}, envelope="", recipient="grace@example.com", content=b"", attempts=attempts)
     schedule = Schedule("attempt", NOON, NOON + timedelta(days=1))
     outcome = build_outcome(
@@ -114,14 +114,12 @@ FULL_OUTBOX: dict[str, Any] = {
 
 @pytest.mark.parametrize("kind", TABLES)
 def test_published_schemas_are_valid_and_current(kind: MessageKind) -> None:
-    """Each file in docs/schema is a JSON Schema of 2020-12 and holds what the table says now."""
     published = json.loads((PUBLISHED / f"{kind}.json").read_text(encoding="utf-8"))
     Draft202012Validator.check_schema(published)
     assert published == schema(kind)
 
 
-def test_result_table_lists_everything_that_delivery_writes() -> None:
-    """No property of a result is missing from the table, at any depth."""
+def test_result_schema_lists_every_property_that_delivery_writes() -> None:
     properties = json.loads(
         encode_result(
             decode_outbox(json.dumps(FULL_OUTBOX).encode()),
@@ -134,14 +132,12 @@ def test_result_table_lists_everything_that_delivery_writes() -> None:
     assert {row.name for row in ATTEMPT} >= set(FULL_RESULT)
 
 
-def test_categories_are_those_that_delivery_chooses_from() -> None:
-    """The table names every word that the classification has a rule for."""
-    chosen = {word for word, _ in (*category._PRIMARY_RULES, *category._FALLBACK_RULES, *category._STATUS_CATEGORIES)}
-    assert chosen | {"other"} == set(CATEGORIES)
+def test_published_categories_match_classification_rules() -> None:
+    selected = {word for word, _ in (*category._PRIMARY_RULES, *category._FALLBACK_RULES, *category._STATUS_CATEGORIES)}
+    assert selected | {"other"} == set(CATEGORIES)
 
 
-def test_results_keep_what_delivery_does_not_act_upon() -> None:
-    """Tags, the pool and wishes for notices come back in every result, as unknown properties do."""
+def test_results_preserve_message_properties() -> None:
     body = json.loads(encode_result(decode_outbox(json.dumps(FULL_OUTBOX).encode()), [FULL_RESULT], None))
     for name in ("tags", "pool", "dsn", "smarthost", "queues", "order"):
         assert body[name] == FULL_OUTBOX[name]
@@ -160,8 +156,7 @@ def undescribed(rows: tuple[Property, ...], message: dict[str, Any], at: str = "
     return missing
 
 
-def test_full_outbox_message_is_valid_and_understood() -> None:
-    """A message with every property of the table is valid, understood, and valid again after another trip."""
+def test_message_with_every_property_is_valid_and_round_trips() -> None:
     assert {row.name for row in OUTBOX} <= {*FULL_OUTBOX, *CONTENT_PROPERTIES, *STORED_PROPERTIES}
     assert problems("outbox", FULL_OUTBOX) == []
     message = decode_outbox(json.dumps(FULL_OUTBOX).encode())
@@ -169,16 +164,14 @@ def test_full_outbox_message_is_valid_and_understood() -> None:
     assert problems("outbox", again) == []
 
 
-def test_a_key_beside_the_content_is_the_senders_own() -> None:
-    """It comes back in the result, whatever it is."""
+def test_key_property_is_passed_through_if_message_has_content() -> None:
     message = decode_outbox(json.dumps({"recipient": "bob@example.com", "mime": TEXT.decode(), "key": 4711}).encode())
     assert (message.key, message.content) == (None, TEXT)
     assert json.loads(encode_outbox(message, {}))["key"] == 4711
     assert json.loads(encode_result(message, [FULL_RESULT], None))["key"] == 4711
 
 
-def test_content_in_the_message_store_makes_a_valid_message() -> None:
-    """With its header section, and still so after another trip and in a result."""
+def test_message_with_stored_content_is_valid_and_round_trips() -> None:
     key = str(StoredKey("0" * 32, 2, 7, 9_000_000, "a" * 64))
     full = {name: value for name, value in FULL_OUTBOX.items() if name not in ("mime", "data", "inlinecss")}
     full |= {"key": key, "mime-header": "Subject: film\r\n\r\n", "keepmime": True}
@@ -194,8 +187,7 @@ def test_content_in_the_message_store_makes_a_valid_message() -> None:
 
 
 @pytest.mark.parametrize("keep", [True, False])
-def test_results_are_valid(keep: bool) -> None:
-    """What delivery publishes about a message is valid, with and without its content."""
+def test_results_are_valid_with_and_without_content(keep: bool) -> None:
     message = decode_outbox(json.dumps(FULL_OUTBOX | {"keepmime": keep}).encode())
     results = [*FULL_OUTBOX["results"], FULL_RESULT]
     body = json.loads(encode_result(message, results, extracted(TEXT, "", "grace@example.com")))
@@ -226,8 +218,7 @@ WRONG_DKIM: list[dict[str, Any]] = [
     ],
     ids=json.dumps,
 )  # fmt: skip
-def test_schema_and_codec_refuse_the_same(changes: dict[str, Any]) -> None:
-    """What makes a message dead is invalid by the schema as well."""
+def test_schema_and_codec_reject_same_messages(changes: dict[str, Any]) -> None:
     message = {"recipient": "a@example.com", "mime": "x"} | changes
     assert problems("outbox", message) != []
     with pytest.raises(BadMessage):
@@ -235,8 +226,7 @@ def test_schema_and_codec_refuse_the_same(changes: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("name", [row.name for row in OUTBOX if not row.required])
-def test_null_counts_as_absent(name: str) -> None:
-    """An optional property may be null; the content then stands in the other one."""
+def test_null_optional_property_counts_as_absent(name: str) -> None:
     message = {"recipient": "a@example.com", "mime": "x", "mime-base64": "eA=="} | {name: None}
     assert problems("outbox", message) == []
     decode_outbox(json.dumps(message).encode())

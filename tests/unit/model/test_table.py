@@ -1,4 +1,4 @@
-"""Tables that people bring, as editors and spreadsheets save them."""
+"""Reading CSV tables as editors and spreadsheets save them."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ is_address = re.compile(r"\w+@[\w.]+").fullmatch
 
 
 def table(text: str | bytes, encoding: str | None = None) -> Table:
-    """A table of these columns; addresses are its keys."""
+    """Return a table with these columns, keyed by address."""
     content = text.encode() if isinstance(text, str) else text
     return Table(io.BytesIO(content), COLUMNS, lambda cell: is_address(cell) is not None, encoding=encoding)
 
 
 def cells(text: str | bytes) -> list[tuple[str, ...]]:
-    """What is read, when nothing is wrong."""
+    """Return the cells of a table that has no errors."""
     rows = list(table(text).rows())
     assert [row for row in rows if row.error] == []
     return [row.cells for row in rows]
@@ -57,8 +57,7 @@ def cells(text: str | bytes) -> list[tuple[str, ...]]:
         "ada@example.com;tired, very;2036-01-02\n# a note\n\ngrace@example.com;;;;;\n",
     ],
 )
-def test_the_same_table(content):
-    """However it was saved, the table is the same."""
+def test_common_csv_dialects_yield_same_rows(content):
     assert cells(content) == [ADA, GRACE]
 
 
@@ -73,16 +72,14 @@ def test_the_same_table(content):
         ("email,untill\nada@example.com,2036-01-02\n", 1, "rename it to until"),
     ],
 )
-def test_columns_that_are_not_certain(text, line, words):
-    """What may be meant in two ways is refused before anything is read, with its line."""
+def test_ambiguous_columns_are_rejected_with_line_number(text, line, words):
     with pytest.raises(TableError, match=words) as refused:
         table(text)
     assert refused.value.line == line
 
 
 @pytest.mark.parametrize("text", ["email,reason\nada@example.com,x\nreason,email\n", "ada@example.com\nemail,reason\n"])
-def test_other_columns_further_down(text):
-    """Where other columns begin, reading ends."""
+def test_second_header_row_is_an_error(text):
     rows = table(text).rows()
     assert next(rows).cells[0] == "ada@example.com"
     with pytest.raises(TableError, match="header in the middle"):
@@ -102,15 +99,13 @@ def test_other_columns_further_down(text):
         ("email\njürgen@example.com\nada@example.com".encode("cp1252"), [2], ["ada@example.com"]),
     ],
 )
-def test_rows_that_are_wrong(text, wrong, right):
-    """A row that cannot be read has its number and a reason, and takes no other with it."""
+def test_invalid_row_is_reported_without_affecting_others(text, wrong, right):
     rows = list(table(text).rows())
     assert [row.line for row in rows if row.error] == wrong
     assert [row.cells[0] for row in rows if not row.error] == right
 
 
-def test_encodings():
-    """What is not UTF-8 is Windows-1252 unless said otherwise, and said to the operator."""
+def test_non_utf8_file_defaults_to_windows_1252_with_warning():
     content = "ada@example.com,müde\n".encode("cp1252")
     read = table(content)
     assert next(read.rows()).cells[1] == "müde"
@@ -119,21 +114,18 @@ def test_encodings():
     assert next(table("jürgen@example.com\n".encode("cp1252"), "cp1252").rows()).cells[0] == "jürgen@example.com"
 
 
-def test_columns_that_are_not_read():
-    """Other columns do no harm, and are named."""
+def test_unknown_columns_are_ignored_with_warning():
     read = table("name,email\nAda,ada@example.com\n")
     assert list(read.rows()) == [Row(2, ("ada@example.com", "", ""))]
     assert read.warnings == ["ignored columns: name"]
 
 
-def test_a_table_larger_than_a_block():
-    """Lines are whole where blocks end, whatever ends them."""
+def test_rows_spanning_read_blocks_are_intact():
     for end in ("\n", "\r\n", "\r"):
         addresses = [f"{'a' * (number % 61)}{number}@example.com" for number in range(10_000)]
         assert [found[0] for found in cells(end.join(addresses))] == addresses
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "cp1252"])
-def test_decode(encoding):
-    """Small files are read in every encoding that editors use."""
+def test_decode_detects_common_encodings(encoding):
     assert decode("ada: müde\n".encode(encoding)) == "ada: müde\n"

@@ -1,4 +1,4 @@
-"""Times of the JSON."""
+"""Parsing and formatting of timestamps and durations."""
 
 from __future__ import annotations
 
@@ -17,20 +17,17 @@ from mtaq.model.times import format_time, humanize_duration, parse_time
         ("9999-12-31 23:59:59", datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)),
     ],
 )
-def test_times_are_read(text, moment):
-    """In UTC unless they say otherwise."""
+def test_times_without_zone_are_parsed_as_utc(text, moment):
     assert parse_time(text) == moment
 
 
 @pytest.mark.parametrize("text", ["", "tomorrow", "0001-01-01T00:00:00+23:59", "9999-12-31T23:59:59-23:59"])
-def test_what_is_no_time_is_a_value_error(text):
-    """Years that UTC does not have included."""
+def test_invalid_or_out_of_range_time_raises_value_error(text):
     with pytest.raises(ValueError, match=r"out of range|[Ii]nvalid"):
         parse_time(text)
 
 
-def test_written_to_the_second():
-    """In UTC."""
+def test_time_is_formatted_to_the_second():
     assert format_time(datetime(2026, 1, 2, 3, 4, 5, 999_999, tzinfo=UTC)) == "2026-01-02 03:04:05"
 
 
@@ -41,11 +38,9 @@ def test_written_to_the_second():
         (251, "4 min 11 s"), (3600, "1 h"), (3659, "1 h"), (9960, "2 h 46 min"), (266_400, "3 d 2 h"),
     ],
 )  # fmt: skip
-def test_durations_are_told_in_two_units(seconds: float, text: str) -> None:
-    """As people say them, never ``0 min`` nor ``60 s``."""
+def test_durations_use_at_most_two_units(seconds: float, text: str) -> None:
     assert humanize_duration(seconds) == text
 
 
-def test_the_last_moment_there_is_has_a_text():
-    """``DateTime.MaxValue`` of .NET, which stands for never; no second is rounded up to a year that there is not."""
+def test_dotnet_max_datetime_does_not_overflow():
     assert format_time(parse_time("9999-12-31T23:59:59.9999999Z")) == "9999-12-31 23:59:59"

@@ -1,4 +1,4 @@
-"""Times as people type them."""
+"""Parsing of dates as people type them."""
 
 from __future__ import annotations
 
@@ -23,8 +23,7 @@ from mtaq.model.typed_times import parse_human_date
         ("January 2nd, 2036", "2036-01-02 00:00:00"),
     ],
 )
-def test_times(text, expected):
-    """Every form that has one meaning is read."""
+def test_unambiguous_date_formats_are_accepted(text, expected):
     assert format_time(parse_human_date(text)) == expected
 
 
@@ -43,7 +42,6 @@ def test_times(text, expected):
         ("soon", "is not a valid date"),
     ],
 )
-def test_what_is_no_time_or_two(text, words):
-    """What has no meaning or two is refused, and the ways to write it are named."""
+def test_invalid_or_ambiguous_date_is_rejected_with_suggestion(text, words):
     with pytest.raises(ValueError, match=words):
         parse_human_date(text)
