@@ -1,4 +1,4 @@
-"""DNS for checks, out of a dictionary, and who sent what is checked."""
+"""Fake DNS, a fake spam filter and a sample sender for the message checks."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from mtaq.model.address import Address
 from mtaq.model.dns import DnsAnswer, DnsLookup, DnsQuery, DnsStatus
 from tests.unit.receive.fakes import NOW
 
-#: Where the reverse-path, the author and the client are in order with each other.
+#: DNS records under which the envelope sender, the author and the client all pass.
 RECORDS: Mapping[tuple[str, str], Any] = {
     ("example.org", "TXT"): ((b"v=spf1 ip4:198.51.100.7 -all",),),
     ("_dmarc.example.org", "TXT"): ((b"v=DMARC1; p=reject",),),
@@ -39,7 +39,7 @@ SPAM = SpamResult("spam", "spamassassin", 9.0, 5.0, ("RULE",))
 
 @dataclass
 class Dns:
-    """Answers from *records*; for names in *silent* never, for those in *failing* with a failure."""
+    """Answers from *records*. Names in *silent* hang, and names in *failing* get a failure."""
 
     records: Mapping[tuple[str, str], Any] = field(default_factory=lambda: RECORDS)
     silent: frozenset[str] = frozenset()
@@ -47,29 +47,29 @@ class Dns:
     asked: list[str] = field(default_factory=list)
 
     def bounded_lookup(self, *, timeout_s: float) -> DnsLookup:
-        """Return who answers, as long as he likes."""
+        """Return the lookup function, without a time limit."""
         return self.lookup
 
-    async def lookup(self, question: DnsQuery) -> DnsAnswer:
-        """Answer."""
-        self.asked.append(question.name)
-        if question.name in self.silent:
+    async def lookup(self, query: DnsQuery) -> DnsAnswer:
+        """Return the configured answer."""
+        self.asked.append(query.name)
+        if query.name in self.silent:
             await asyncio.Event().wait()
-        if question.name in self.failing:
+        if query.name in self.failing:
             return DnsAnswer(DnsStatus.FAILED, reason="SERVFAIL")
-        records = self.records.get((question.name, question.record_type))
+        records = self.records.get((query.name, query.record_type))
         return DnsAnswer(DnsStatus.NO_NAME) if records is None else DnsAnswer(DnsStatus.RECORDS, records)
 
 
 @dataclass
 class Filter:
-    """Says always the same of spam, or never anything."""
+    """A spam filter that always gives the same result, or hangs."""
 
     says: SpamResult | None = HAM
     seen: list[bytes] = field(default_factory=list)
 
     async def scan(self, content: bytes, origin: Origin) -> SpamResult:
-        """Judge."""
+        """Record the content and return the result."""
         self.seen.append(content)
         if self.says is None:
             await asyncio.Event().wait()

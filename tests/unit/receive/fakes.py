@@ -1,4 +1,4 @@
-"""A broker that confirms when told to, and names that are given."""
+"""Fakes for the SMTP server tests."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ NOW = datetime(2026, 5, 1, 5, 59, 58, tzinfo=UTC)
 
 @dataclass
 class ManualBroker:
-    """Publishes wait until the test says what became of them."""
+    """A broker whose publishes wait until the test confirms or fails them."""
 
     state: BrokerState = BrokerState.UP
     waiting: list[tuple[str, QueueMessage, asyncio.Future[None]]] = field(default_factory=list)
 
-    async def publish(self, queue: str, parcel: QueueMessage, *, timeout_s: float) -> None:
+    async def publish(self, queue: str, queue_message: QueueMessage, *, timeout_s: float) -> None:
         """Wait for ``settle``."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.waiting.append((queue, parcel, future))
+        self.waiting.append((queue, queue_message, future))
         await future
 
     def settle(self, number: int, error: Exception | None = None) -> None:
@@ -50,41 +50,31 @@ class ManualBroker:
 
 
 class PromptBroker:
-    """Confirms at once.
-
-    Attributes:
-        parcels: What was published, and where.
-    """
+    """A broker that confirms immediately and records the published messages in ``messages``."""
 
     def __init__(self) -> None:
         self.state = BrokerState.UP
-        self.parcels: list[tuple[str, QueueMessage]] = []
+        self.messages: list[tuple[str, QueueMessage]] = []
 
-    async def publish(self, queue: str, parcel: QueueMessage, *, timeout_s: float) -> None:
-        """Keep it."""
-        self.parcels.append((queue, parcel))
+    async def publish(self, queue: str, queue_message: QueueMessage, *, timeout_s: float) -> None:
+        """Record the message."""
+        self.messages.append((queue, queue_message))
 
 
 class Names:
-    """No configured names."""
+    """A host name source with no configured names."""
 
     def configured_name(self, local_ip: str) -> str | None:
-        """None."""
+        """Return ``None``."""
         return None
 
     def resolved_name(self, local_ip: str) -> str:
-        """The same for every address."""
+        """Return the same name for every address."""
         return "found.test"
 
 
 class State:
-    """A runtime state that tests write.
-
-    Attributes:
-        local: Addresses that are ours.
-        blocked: IPs that are refused.
-        added: What was put on the blocked list by itself: network and reason.
-    """
+    """Fake rules: ``local`` addresses, ``blocked`` IPs, and the automatic blocks that were ``added``."""
 
     def __init__(self) -> None:
         self.local: set[Address] = set()
@@ -95,66 +85,62 @@ class State:
         return any(address.domain == domain for address in self.local)
 
     def is_local(self, address: Address, delimiters: str = "") -> bool:
-        """Is it among ours?"""
+        """Return whether the address is local."""
         return address in self.local
 
     def find_block(self, ip: str) -> Block | None:
-        """Is it among the blocked?"""
+        """Return a block if the IP is blocked."""
         return Block(network=ip, created_at=NOW) if ip in self.blocked else None
 
     async def add_block(self, network: str, *, reason: str, duration_s: float, automatic: bool = True) -> None:
-        """Note it."""
+        """Record the block."""
         self.added.append((network, reason))
 
 
 class Counts:
-    """Counts of one process, in a window that never ends."""
+    """Per-process counters whose window never expires."""
 
     def __init__(self) -> None:
         self.counts: dict[bytes, int] = {}
 
     def acquire(self, key: bytes, *, limit: int, now: float) -> float:
-        """Count one more, up to the limit."""
+        """Increment the count, unless it has reached the limit."""
         if self.counts.get(key, 0) >= limit:
             return 1.0
         self.add(key, now=now)
         return 0.0
 
     def add(self, key: bytes, *, now: float) -> int:
-        """Count one more."""
+        """Increment the count."""
         self.counts[key] = self.counts.get(key, 0) + 1
         return self.counts[key]
 
     def count(self, key: bytes, *, now: float) -> int:
-        """Return how many."""
+        """Return the count."""
         return self.counts.get(key, 0)
 
 
 class Domains:
-    """A resolver for which every domain takes mail, except those named.
-
-    Attributes:
-        unknown: Domains that do not exist.
-    """
+    """A resolver for which every domain exists, except those in ``unknown``."""
 
     def __init__(self) -> None:
         self.unknown: set[str] = set()
 
     async def resolve_mx(self, domain: str) -> list[object]:
-        """Return nothing of interest."""
+        """Return no MX hosts, or raise for an unknown domain."""
         if domain in self.unknown:
             raise NoSuchDomain(domain)
         return []
 
 
 class Lines:
-    """Keeps what is logged."""
+    """A log sink that keeps its records."""
 
     def __init__(self) -> None:
         self.records: list[dict[str, Any]] = []
 
     def write(self, level: int, record: dict[str, Any]) -> None:
-        """Keep it."""
+        """Keep the record."""
         self.records.append(record)
 
 
@@ -179,7 +165,7 @@ def policy(
 
 
 def event_log() -> tuple[EventLog, Lines]:
-    """Return a log and what it gets."""
+    """Return an event log and its sink."""
     lines = Lines()
     return EventLog(lines, node="test", clock=lambda: NOW), lines
 
@@ -187,7 +173,7 @@ def event_log() -> tuple[EventLog, Lines]:
 def facilities(
     broker: Broker, slots: ConnectionSlots, events: EventLog, *, state: State | None = None, memory_bytes: int = 2**30
 ) -> ServerResources:
-    """Return what a reception service is given, alone in its process."""
+    """Return the resources of a single-process SMTP server."""
     return ServerResources(
         broker=broker, broker_watch=broker, slots=slots, state=state or State(), rates=Counts(), abuse_counts=Counts(),
         domains=DomainCheck(Domains()), memory=MemoryBudget(memory_bytes), events=events, clock=lambda: NOW,
@@ -196,13 +182,13 @@ def facilities(
 
 
 def no_evidence(broker: Broker, queue: str | None = None) -> RejectedMailSaver:
-    """Return what keeps evidence in *queue*, or nothing of it."""
+    """Return a saver that publishes rejected mail to *queue*, or discards it."""
     tasks: set[asyncio.Task[None]] = set()
     return RejectedMailSaver(queue, broker=broker, track_task=tasks.add, server_id="test", clock=lambda: NOW)
 
 
 def facts(port_policy: PortPolicy, local_ip: str = "127.0.0.1") -> SessionContext:
-    """Return the facts of a plain session."""
+    """Return the context of a plain session."""
     connection = ConnectionInfo(
         local_ip=local_ip, local_port=25, remote_ip="198.51.100.7", remote_port=40112, helo="client.test"
     )

@@ -1,4 +1,4 @@
-"""One connection against a broker that confirms when told to, its client a transport without a network."""
+"""A test harness for one SMTP connection, with a fake transport and a manually confirming broker."""
 
 from __future__ import annotations
 
@@ -17,66 +17,62 @@ TRANSACTION = b"MAIL FROM:<ada@example.org>\r\nRCPT TO:<grace@example.com>\r\nDA
 
 
 class Client(asyncio.Transport):
-    """What the connection writes to; reads when the test wants it to."""
+    """A fake transport that records what the server writes."""
 
     def __init__(self, *, tls: bool = False) -> None:
         known = {"peername": ("127.0.0.1", 40112), "sockname": ("127.0.0.1", 25)}
         super().__init__({**known, "ssl_object": object() if tls else None})
-        self.heard = b""
+        self.received = b""
         self.reads = True
         self.closed = False
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Keep it."""
-        self.heard += data
+        """Record the data."""
+        self.received += data
 
     def close(self) -> None:
-        """Note it."""
+        """Mark the transport as closed."""
         self.closed = True
 
     def abort(self) -> None:
-        """Note it."""
+        """Mark the transport as closed."""
         self.closed = True
 
     def is_closing(self) -> bool:
-        """Was it closed?"""
+        """Return whether the transport was closed."""
         return self.closed
 
     def pause_reading(self) -> None:
-        """Note it."""
+        """Record that reading is paused."""
         self.reads = False
 
     def resume_reading(self) -> None:
-        """Note it."""
+        """Record that reading has resumed."""
         self.reads = True
 
 
 class FreeSlots:
-    """Slots without end.
-
-    Attributes:
-        released: What came back.
-    """
+    """Unlimited connection slots; ``released`` lists those that were returned."""
 
     def __init__(self) -> None:
         self.released: list[int] = []
 
     def take(self) -> int | None:
-        """Return always the same."""
+        """Always return the same slot."""
         return 7
 
     def claim(self, slot: int, client_ip: str, cap: int) -> bool:
-        """Return always true."""
+        """Always succeed."""
         return True
 
     def release(self, slot: int) -> None:
-        """Note it."""
+        """Record the release."""
         self.released.append(slot)
 
 
 @dataclass
 class Scene:
-    """A greeted client, and everything around it."""
+    """An SMTP service with a connected client."""
 
     broker: ManualBroker = field(default_factory=ManualBroker)
     slots: FreeSlots = field(default_factory=FreeSlots)
@@ -108,10 +104,10 @@ class Scene:
         spoke_early: bool = False,
         tls: bool = False,
     ) -> Scene:
-        """Connect a client, the first one or another."""
+        """Connect a new client."""
         self.client = Client(tls=tls)
-        chosen = port_policy or policy(smtp_range="127.0.0.0/8", smtp_hostname="relay.test")
-        self.connection = SmtpConnection(self.service, chosen, 7, "s-1", header, early_talker=spoke_early)
+        selected = port_policy or policy(smtp_range="127.0.0.0/8", smtp_hostname="relay.test")
+        self.connection = SmtpConnection(self.service, selected, 7, "s-1", header, early_talker=spoke_early)
         self.connection.connection_made(self.client)
         return self
 
@@ -123,5 +119,5 @@ class Scene:
                 return
 
     def closed_lines(self) -> list[dict[str, Any]]:
-        """Return the lines that close the session in the log."""
+        """Return the ``session.closed`` log records."""
         return [record for record in self.lines.records if record["event"] == "session.closed"]

@@ -1,4 +1,4 @@
-"""What refuses a message, and what never does."""
+"""Rejecting mail because of SPF, DMARC or spam checks."""
 
 from __future__ import annotations
 
@@ -22,13 +22,12 @@ FAILED = DmarcResult("fail", "example.org", "reject", "example.org", reason="nei
 
 
 async def spf_report(record: bytes, **more: tuple[tuple[bytes, ...], ...]) -> CheckReport:
-    """Return what SPF says of a domain with *record*."""
+    """Return the SPF report for a domain with *record*."""
     records = {("example.org", "TXT"): ((record,),), **{(name, "TXT"): texts for name, texts in more.items()}}
     return await CheckRunner(Dns(records), events=event_log()[0]).run(CONTENT, ORIGIN, ("spf",))
 
 
-async def test_spf() -> None:
-    """Its `fail` is told with the code that says so."""
+async def test_spf_fail_is_rejected_with_5_7_23() -> None:
     refusal = find_check_rejection(await spf_report(b"v=spf1 -all"), ALL, ORIGIN)
     assert refusal is not None
     reply, reason = refusal
@@ -37,8 +36,7 @@ async def test_spf() -> None:
     assert reason.startswith("SPF: ")
 
 
-async def test_an_explanation() -> None:
-    """What the domain has to say of it is passed on as its own words."""
+async def test_spf_rejection_includes_domain_explanation() -> None:
     records = await spf_report(b"v=spf1 exp=e.test -all", **{"e.test": ((b"see http://%{d}/ for %{i}",),)})
     refusal = find_check_rejection(records, ALL, ORIGIN)
     assert refusal is not None
@@ -46,11 +44,11 @@ async def test_an_explanation() -> None:
 
 
 @pytest.mark.parametrize(
-    "octets", [b"a\r\n250 2.0.0 ok", b"\x1b[2J", "é".encode(), b"x" * 3000, b"250 2.0.0 ok\n", b"\x00"]
+    "raw", [b"a\r\n250 2.0.0 ok", b"\x1b[2J", "é".encode(), b"x" * 3000, b"250 2.0.0 ok\n", b"\x00"]
 )
-async def test_an_explanation_that_is_none(octets: bytes) -> None:
-    """Whatever a stranger published, the reply is one line of ASCII within the bounds of RFC 5321 §4.5.3.1.5."""
-    texts = (tuple(octets[at : at + 255] for at in range(0, len(octets), 255)),)
+async def test_hostile_spf_explanation_yields_valid_reply_line(raw: bytes) -> None:
+    """See RFC 5321 §4.5.3.1.5."""
+    texts = (tuple(raw[at : at + 255] for at in range(0, len(raw), 255)),)
     refusal = find_check_rejection(await spf_report(b"v=spf1 exp=e.test -all", **{"e.test": texts}), ALL, ORIGIN)
     assert refusal is not None
     wire = refusal[0].wire
@@ -60,13 +58,11 @@ async def test_an_explanation_that_is_none(octets: bytes) -> None:
 
 
 @pytest.mark.parametrize("record", [b"v=spf1 ~all", b"v=spf1 ?all", b"v=spf1 +all", b"v=spf1 nonsense", b"none"])
-async def test_spf_that_is_no_fail(record: bytes) -> None:
-    """Nothing else that SPF says refuses."""
+async def test_spf_results_other_than_fail_are_not_rejected(record: bytes) -> None:
     assert find_check_rejection(await spf_report(record), ALL, ORIGIN) is None
 
 
-def test_dmarc() -> None:
-    """It is refused where the owner of the domain wants it so, which the reply tells."""
+def test_dmarc_fail_with_reject_policy_is_rejected() -> None:
     refusal = find_check_rejection(CheckReport({"dmarc": FAILED}), ALL, ORIGIN)
     assert refusal is not None
     assert str(refusal[0]) == "550 5.7.1 rejected per DMARC policy for example.org"
@@ -84,28 +80,24 @@ def test_dmarc() -> None:
         DmarcResult("none"),
     ],
 )
-def test_dmarc_that_does_not_refuse(result: DmarcResult) -> None:
-    """Only a failure under `p=reject` refuses, and none that is only tested."""
+def test_other_dmarc_results_are_not_rejected(result: DmarcResult) -> None:
     assert find_check_rejection(CheckReport({"dmarc": result}), ALL, ORIGIN) is None
 
 
-def test_a_message_of_nobody() -> None:
-    """One that does not say whose it is has a disposition, and no domain to name."""
+def test_message_without_usable_from_is_rejected_by_dmarc() -> None:
     refusal = find_check_rejection(CheckReport({"dmarc": DmarcResult("permerror", reason="no From")}), ALL, ORIGIN)
     assert refusal is not None
     assert "From header" in refusal[0].text
 
 
 @pytest.mark.parametrize("domain", ["a b.test", "a\r\nb", "-", "x" * 300, "é.test"])
-def test_a_domain_that_is_none(domain: str) -> None:
-    """It is not repeated; `-` does no harm."""
+def test_invalid_domain_is_not_echoed_in_reply(domain: str) -> None:
     refusal = find_check_rejection(CheckReport({"dmarc": replace(FAILED, domain=domain)}), ALL, ORIGIN)
     assert refusal is not None
     assert domain == "-" or domain not in refusal[0].text
 
 
-def test_spam() -> None:
-    """It is refused without a word about the rules, which the log has."""
+def test_spam_is_rejected_without_revealing_score() -> None:
     refusal = find_check_rejection(CheckReport({"spam": SPAM}), ALL, ORIGIN)
     assert refusal is not None
     assert str(refusal[0]) == "550 5.7.1 message rejected as spam"
@@ -113,25 +105,21 @@ def test_spam() -> None:
 
 
 @pytest.mark.parametrize("result", [HAM, SpamResult("temperror", "rspamd"), SpamResult("none", "rspamd")])
-def test_what_is_no_spam(result: SpamResult) -> None:
-    """Silence is no spam."""
+def test_ham_or_filter_failure_is_not_rejected(result: SpamResult) -> None:
     assert find_check_rejection(CheckReport({"spam": result}), ALL, ORIGIN) is None
 
 
-def test_what_was_not_decided() -> None:
-    """Nothing follows from it."""
+def test_inconclusive_checks_do_not_reject() -> None:
     report = CheckReport({check: InconclusiveResult(check, "not finished in time") for check in ALL})
     assert find_check_rejection(report, ALL, ORIGIN) is None
 
 
-def test_what_is_not_to_be_refused() -> None:
-    """Without the option nothing is."""
+def test_failed_check_rejects_only_if_configured() -> None:
     assert find_check_rejection(CheckReport({"dmarc": FAILED, "spam": SPAM}), (), ORIGIN) is None
     assert find_check_rejection(CheckReport({"dmarc": FAILED, "spam": SPAM}), ("spf",), ORIGIN) is None
 
 
-async def test_who_has_logged_in() -> None:
-    """SPF and DMARC are about strangers; spam is refused all the same."""
+async def test_authenticated_user_is_exempt_from_spf_and_dmarc_but_not_spam() -> None:
     user = replace(ORIGIN, user="ada")
     assert find_check_rejection(await spf_report(b"v=spf1 -all"), ALL, user) is None
     assert find_check_rejection(CheckReport({"dmarc": FAILED}), ALL, user) is None

@@ -1,4 +1,4 @@
-"""The checks of a message run side by side, and what is silent or broken costs nobody else his result."""
+"""Running message checks concurrently and isolating their failures."""
 
 from __future__ import annotations
 
@@ -20,24 +20,23 @@ from tests.unit.receive.fakes import Lines, event_log
 
 
 async def run(
-    wanted: Collection[Check] = CHECKS, *, dns: Dns | None = None, spam: Filter | None = None, **how: Any
+    wanted: Collection[Check] = CHECKS, *, dns: Dns | None = None, spam: Filter | None = None, **options: Any
 ) -> tuple[CheckReport, Lines]:
-    """Check a message, and return what came out and what was logged."""
+    """Check a message, and return the report and the log."""
     events, lines = event_log()
-    checks = CheckRunner(dns or Dns(), events=events, timeout_s=how.get("timeout_s", 20.0))
-    content, origin = how.get("content", CONTENT), how.get("origin", ORIGIN)
+    checks = CheckRunner(dns or Dns(), events=events, timeout_s=options.get("timeout_s", 20.0))
+    content, origin = options.get("content", CONTENT), options.get("origin", ORIGIN)
     return await checks.run(content, origin, wanted, spam=spam or Filter()), lines
 
 
-def words(report: CheckReport) -> dict[str, str]:
-    """Return the first word of each check."""
+def results_by_check(report: CheckReport) -> dict[str, str]:
+    """Return the result of each check."""
     return {check: items[0][check] for check, items in report.items.items()}
 
 
-async def test_all_checks() -> None:
-    """Each says its word, in the order of the contract, whatever the order of the option."""
+async def test_all_checks_are_reported_in_fixed_order() -> None:
     report, _ = await run(("spam", "arc", "iprev", "spf", "dmarc", "dkim"))
-    assert list(words(report).items()) == [
+    assert list(results_by_check(report).items()) == [
         ("spf", "pass"),
         ("dkim", "none"),
         ("dmarc", "pass"),
@@ -47,41 +46,36 @@ async def test_all_checks() -> None:
     ]
     assert report.to_json()[2]["aligned"] == {"spf": True, "dkim": False}
     assert [verdict.method for verdict in report.verdicts()] == ["spf", "dkim", "dmarc", "arc", "iprev", "x-spam"]
-    assert report.log_fields() == words(report)
+    assert report.log_fields() == results_by_check(report)
 
 
-async def test_dmarc_alone() -> None:
-    """SPF and DKIM run for it, and are not reported."""
+async def test_dmarc_runs_spf_and_dkim_without_reporting_them() -> None:
     report, _ = await run(("dmarc",))
-    assert words(report) == {"dmarc": "pass"}
+    assert results_by_check(report) == {"dmarc": "pass"}
 
 
-async def test_only_what_is_wanted() -> None:
-    """Nobody is asked for what nobody wants to know."""
+async def test_only_enabled_checks_run() -> None:
     dns, spam = Dns(), Filter()
     report, _ = await run(("arc",), dns=dns, spam=spam)
-    assert (words(report), dns.asked, spam.seen) == ({"arc": "none"}, [], [])
+    assert (results_by_check(report), dns.asked, spam.seen) == ({"arc": "none"}, [], [])
     assert (await run((), dns=dns))[0].to_json() == []
 
 
-async def test_a_message_that_no_client_handed_over() -> None:
-    """What is about the client is left out, the rest is found out."""
+async def test_client_checks_are_skipped_without_client_ip() -> None:
     report, _ = await run(origin=replace(ORIGIN, client_ip=None))
-    assert list(words(report)) == ["dkim", "arc", "spam"]
+    assert list(results_by_check(report)) == ["dkim", "arc", "spam"]
 
 
-async def test_without_a_filter() -> None:
-    """Nothing is said of spam where there is nobody to ask."""
+async def test_spam_check_is_skipped_without_filter() -> None:
     events, _ = event_log()
     report = await CheckRunner(Dns(), events=events).run(CONTENT, ORIGIN, ("spam", "arc"))
-    assert words(report) == {"arc": "none"}
+    assert results_by_check(report) == {"arc": "none"}
 
 
-async def test_silence_costs_nobody_else() -> None:
-    """What is timed out is `temperror`; the others keep their results."""
+async def test_dns_timeout_affects_only_dependent_checks() -> None:
     dns = Dns(silent=frozenset(("example.org",)))
     report, lines = await run(dns=dns, timeout_s=0.05)
-    assert words(report) == {
+    assert results_by_check(report) == {
         "spf": "temperror",
         "dkim": "none",
         "dmarc": "temperror",
@@ -90,21 +84,19 @@ async def test_silence_costs_nobody_else() -> None:
         "spam": "ham",
     }
     assert report.to_json()[0] == {"spf": "temperror", "reason": "timed out"}
-    told = [(line["check"], line["reason"]) for line in lines.records if line["event"] == "check.undecided"]
-    assert told == [("spf", "timed out"), ("dmarc", "timed out")]
+    undecided = [(line["check"], line["reason"]) for line in lines.records if line["event"] == "check.undecided"]
+    assert undecided == [("spf", "timed out"), ("dmarc", "timed out")]
 
 
-async def test_a_silent_filter() -> None:
-    """Neither does a spam filter hold up anything."""
+async def test_spam_filter_timeout_does_not_affect_other_checks() -> None:
     report, _ = await run(spam=Filter(None), timeout_s=0.05)
-    assert words(report)["spam"] == "temperror"
-    assert words(report)["dmarc"] == "pass"
+    assert results_by_check(report)["spam"] == "temperror"
+    assert results_by_check(report)["dmarc"] == "pass"
 
 
-async def test_a_failure_of_dns() -> None:
-    """It is `temperror` of the checks that needed the answer, with its reason in the log."""
+async def test_dns_failure_is_temperror_and_logged() -> None:
     report, lines = await run(("spf", "dmarc"), dns=Dns(failing=frozenset(("example.org",))))
-    assert words(report) == {"spf": "temperror", "dmarc": "temperror"}
+    assert results_by_check(report) == {"spf": "temperror", "dmarc": "temperror"}
     assert [line["check"] for line in lines.records] == ["spf", "dmarc"]
 
 
@@ -119,29 +111,27 @@ async def test_a_failure_of_dns() -> None:
         ("evaluate_dmarc", "dmarc"),
     ],
 )
-async def test_a_bug_in_a_check(broken: str, check: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is logged, is `temperror`, and costs no other check its result, except that DMARC needs DKIM."""
-
+async def test_exception_in_check_is_logged_and_becomes_temperror(
+    broken: str, check: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def breaking(*_: object, **__: object) -> None:
         raise RuntimeError("broken")
 
     monkeypatch.setattr(module, broken, breaking)
     report, lines = await run()
     hit = {check, "dmarc"} if check in ("dkim", "spf") else {check}
-    assert {name for name, word in words(report).items() if word == "temperror"} == hit
+    assert {name for name, word in results_by_check(report).items() if word == "temperror"} == hit
     assert [line["event"] for line in lines.records].count("bug") == 1
 
 
-async def test_dmarc_of_a_good_signature_when_spf_is_broken(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where no policy is published, SPF does not matter."""
+async def test_dmarc_without_policy_is_none_even_if_spf_crashes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "check_spf", lambda **_: 1 / 0)
     records = {key: value for key, value in RECORDS.items() if key[0] != "_dmarc.example.org"}
     report, _ = await run(("dmarc",), dns=Dns(records))
-    assert words(report) == {"dmarc": "none"}
+    assert results_by_check(report) == {"dmarc": "none"}
 
 
-async def test_a_session_that_ends() -> None:
-    """Whoever stops waiting leaves no check behind."""
+async def test_cancellation_leaves_no_tasks_behind() -> None:
     before = asyncio.all_tasks()
     running = asyncio.create_task(run(dns=Dns(silent=frozenset(("example.org",)))))
     await asyncio.sleep(0)
@@ -154,17 +144,16 @@ async def test_a_session_that_ends() -> None:
     assert asyncio.all_tasks() == before
 
 
-async def test_large_content_is_read_in_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It says the same, beside the loop, and only a few are read at once."""
-    at_once, most, lock = 0, 0, threading.Lock()
+async def test_large_messages_are_parsed_in_a_limited_number_of_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    at_once, peak, lock = 0, 0, threading.Lock()
     read = module._parse_signatures
 
     def counted(content: bytes, stored: None, *, dkim: bool, arc: bool) -> Any:
-        nonlocal at_once, most
+        nonlocal at_once, peak
         assert threading.current_thread() is not threading.main_thread()
         with lock:
             at_once += 1
-            most = max(most, at_once)
+            peak = max(peak, at_once)
         try:
             return read(content, stored, dkim=dkim, arc=arc)
         finally:
@@ -176,14 +165,13 @@ async def test_large_content_is_read_in_threads(monkeypatch: pytest.MonkeyPatch)
     checks = CheckRunner(Dns(), events=events)
     content = CONTENT + b"x" * 76 * 1000 + b"\r\n"
     reports = await asyncio.gather(*(checks.run(content, ORIGIN, ("dkim", "arc", "dmarc")) for _ in range(20)))
-    assert {tuple(words(report).items()) for report in reports} == {
+    assert {tuple(results_by_check(report).items()) for report in reports} == {
         (("dkim", "none"), ("dmarc", "pass"), ("arc", "none"))
     }
-    assert 1 <= most <= module.MAX_PARSER_THREADS
+    assert 1 <= peak <= module.MAX_PARSER_THREADS
 
 
-async def test_a_thread_keeps_its_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A thread that nobody waits for any more still counts, until it has ended."""
+async def test_timed_out_parser_thread_holds_its_slot_until_it_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     held, began = threading.Event(), threading.Event()
 
     def held_up(*_: object, **__: object) -> None:
@@ -196,7 +184,7 @@ async def test_a_thread_keeps_its_room(monkeypatch: pytest.MonkeyPatch) -> None:
     checks = CheckRunner(Dns(), events=events, timeout_s=0.05)
     try:
         results = await asyncio.gather(*(checks.run(CONTENT, ORIGIN, ("dkim",)) for _ in range(3)))
-        assert [words(report) for report in results] == [{"dkim": "temperror"}] * 3
+        assert [results_by_check(report) for report in results] == [{"dkim": "temperror"}] * 3
         assert began.is_set()
         assert checks._thread_slots.locked()
     finally:
@@ -204,8 +192,7 @@ async def test_a_thread_keeps_its_room(monkeypatch: pytest.MonkeyPatch) -> None:
     await until(lambda: not checks._thread_slots.locked())
 
 
-async def test_the_content_stays() -> None:
-    """The filter sees the octets that came."""
+async def test_spam_filter_gets_unmodified_content() -> None:
     spam = Filter(HAM)
     await run(("spam",), spam=spam)
     assert spam.seen == [CONTENT]
@@ -221,4 +208,4 @@ async def test_client_name_is_looked_up_only_for_spam_and_iprev(check: Check, na
 async def test_spam_check_does_not_depend_on_reverse_dns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "CLIENT_NAME_TIMEOUT_S", 0)
     report, _ = await run(["spam"], dns=Dns(silent=frozenset({"7.100.51.198.in-addr.arpa"})), timeout_s=3600)
-    assert (words(report), report.client_name) == ({"spam": "ham"}, "")
+    assert (results_by_check(report), report.client_name) == ({"spam": "ham"}, "")

@@ -1,7 +1,4 @@
-"""Whoever sends a message has it checked against names of his own, whose servers may be as slow as he likes.
-
-That must not make a verdict on somebody else's name milder: silence is not a way around a policy.
-"""
+"""Slow DNS for the sender's own domains must not weaken the verdict for another domain."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ from mtaq.receive.checks import CheckRunner
 from tests.unit.receive.checking import ORIGIN, Dns
 from tests.unit.receive.fakes import event_log
 
-#: Long beside what is answered at once, short for a test that waits for it.
+#: Much longer than an immediate answer, but short enough for a test.
 TIMEOUT_S = 1.0
 
 ZONE = {
@@ -35,22 +32,22 @@ BANK, SLOW = Address("ceo", "bank.test"), Address("x", "slow.test")
 
 @dataclass
 class SlowDns(Dns):
-    """Everything below ``slow.test`` is silent; whoever asks gets no answer when his time is over."""
+    """A resolver that never answers for names under ``slow.test``."""
 
     def bounded_lookup(self, *, timeout_s: float) -> DnsLookup:
-        """Return who answers one check."""
+        """Return the time-limited lookup function for one check."""
         return BoundedLookup(self.lookup, timeout_s=timeout_s).lookup
 
-    async def lookup(self, question: DnsQuery) -> DnsAnswer:
-        """Answer."""
-        await asyncio.sleep(0)  # as every real answer, it does not come at once, so none comes when the time is over
-        if question.name.endswith("slow.test"):
-            self.silent |= {question.name}
-        return await super().lookup(question)
+    async def lookup(self, query: DnsQuery) -> DnsAnswer:
+        """Return the answer, or hang."""
+        await asyncio.sleep(0)  # like a real answer, it is not immediate, so none arrives after the deadline
+        if query.name.endswith("slow.test"):
+            self.silent |= {query.name}
+        return await super().lookup(query)
 
 
 def signature(domain: str) -> bytes:
-    """Return a signature that only the key can tell to be none."""
+    """Return an invalid signature that can only be rejected after its key is looked up."""
     body_hash = base64.b64encode(hashlib.sha256(BODY).digest()).decode()
     return f"DKIM-Signature: v=1; a=rsa-sha256; d={domain}; s=k; h=from; bh={body_hash}; b=AAAA\r\n".encode()
 
@@ -73,8 +70,9 @@ SIGNATURES = b"".join(signature(f"{number}.slow.test") for number in range(MAX_S
     ],
     ids=["nothing", "mail-from", "mail-from-below", "helo", "null", "signers", "author", "authors", "all"],
 )
-async def test_silence_hides_no_policy(fields: bytes, authors: str, envelope: Address | None, helo: str) -> None:
-    """The message fails DMARC, whatever else is silent."""
+async def test_dmarc_fails_despite_other_dns_timeouts(
+    fields: bytes, authors: str, envelope: Address | None, helo: str
+) -> None:
     content = fields + f"From: {authors}\r\n\r\n".encode() + BODY
     checks = CheckRunner(SlowDns(ZONE), events=event_log()[0], timeout_s=TIMEOUT_S)
     report = await checks.run(content, replace(ORIGIN, envelope=envelope, helo=helo), ("spf", "dmarc"))
@@ -84,8 +82,7 @@ async def test_silence_hides_no_policy(fields: bytes, authors: str, envelope: Ad
         assert report.result_codes("spf") == ["fail"]
 
 
-async def test_silence_about_the_client() -> None:
-    """What the network of the client does not tell of its names leaves time for the rest of a record."""
+async def test_reverse_dns_timeout_leaves_time_for_rest_of_spf_record() -> None:
     reverse = "7.100.51.198.in-addr.arpa"
     checks = CheckRunner(SlowDns(ZONE, silent=frozenset((reverse,))), events=event_log()[0], timeout_s=TIMEOUT_S)
     origin = replace(ORIGIN, envelope=Address("ceo", "old.bank.test"), helo="other.test")

@@ -1,7 +1,6 @@
-"""Clients that do anything at any time: nothing is left of them, whatever was under way.
+"""Randomized clients, hooks, backends and broker replies must not leak resources.
 
-Each round draws, from a seed, clients, what they send and when, and how hooks, back ends and the broker answer. In the
-end no content, no lease, no slot and no task may be held, and nothing may have failed unseen.
+Each round is generated from a seed.
 """
 
 from __future__ import annotations
@@ -35,13 +34,13 @@ WORDS = (
 
 
 class Deciding:
-    """A hook and a back end that answer anything, after a while or at once."""
+    """A hook and authentication backend that gives random answers after random delays."""
 
     supports_scram = True
     commands = frozenset((b"RSET",))
 
-    def __init__(self, chance: Random) -> None:
-        self._chance = chance
+    def __init__(self, rng: Random) -> None:
+        self._chance = rng
 
     async def _decide(self) -> Decision:
         for _ in range(self._chance.randrange(6)):
@@ -49,84 +48,84 @@ class Deciding:
         return self._chance.choice((accept(), accept(), accept(), reject(), defer()))
 
     async def sender(self, session: dict[str, Any]) -> Decision:
-        """Judge it."""
+        """Return a random decision."""
         return await self._decide()
 
     async def recipient(self, session: dict[str, Any]) -> Decision:
-        """Judge it."""
+        """Return a random decision."""
         return await self._decide()
 
     async def command(self, verb: bytes, session: dict[str, Any]) -> Decision:
-        """Judge it."""
+        """Return a random decision."""
         return await self._decide()
 
     def for_session(self) -> Deciding:
-        """Remember nothing."""
+        """Return this stateless hook."""
         return self
 
     async def message(self, message: dict[str, Any]) -> Decision:
-        """Judge it, or drop it."""
+        """Return a random decision, or drop the message."""
         return self._chance.choice((await self._decide(), drop()))
 
     async def check(self, user: str, password: str, *, client_ip: str) -> AuthVerdict:
-        """Judge a login."""
+        """Return a random verdict."""
         await self._decide()
         return self._chance.choice(tuple(AuthVerdict))
 
     async def scram_keys(self, user: str) -> ScramKeys | None:
-        """Know nobody."""
+        """Return no keys."""
         await self._decide()
         return None
 
 
 class NoCertificate:
-    """TLS that is there already; a handshake fails, for there is no network."""
+    """A TLS layer without a client certificate. Handshakes fail, because there is no network."""
 
     def session_info(self, session: object) -> TlsInfo:
-        """Return the usual."""
+        """Return typical session details."""
         return TlsInfo(version="TLSv1.3", cipher="TLS_AES_256_GCM_SHA384")
 
     def peer_user(self, session: object) -> str | None:
-        """Nobody."""
+        """Return no user."""
         return None
 
 
 class Storm:
     """Some clients of one service."""
 
-    def __init__(self, chance: Random, port_policy: PortPolicy) -> None:
-        self._chance = chance
-        self.scene = Scene(memory_bytes=chance.choice((500, 5_000, 1_000_000))).prepare()
+    def __init__(self, rng: Random, port_policy: PortPolicy) -> None:
+        self._chance = rng
+        self.scene = Scene(memory_bytes=rng.choice((500, 5_000, 1_000_000))).prepare()
         self.scene.service.configure({}, {25: NoCertificate()})
         self.scene.service.logins._failure_delay_s = 0
-        port_policy.hook = chance.choice((None, Deciding(chance)))
-        port_policy.authenticator = Deciding(chance)
+        port_policy.hook = rng.choice((None, Deciding(rng)))
+        port_policy.authenticator = Deciding(rng)
         self.clients: list[tuple[SmtpConnection, Client]] = []
-        for _ in range(chance.randrange(1, 4)):
-            self.scene.connect(port_policy, tls=chance.random() < 0.5)
+        for _ in range(rng.randrange(1, 4)):
+            self.scene.connect(port_policy, tls=rng.random() < 0.5)
             self.clients.append((self.scene.connection, self.scene.client))
 
     async def step(self) -> None:
-        """Let something happen."""
-        chance = self._chance
-        connection, client = chance.choice(self.clients)
-        if chance.random() < 0.25:
-            self.settle(None if chance.random() < 0.8 else OSError("surprise"))
-        if chance.random() < 0.25:
-            await asyncio.sleep(chance.choice((0, 0, 0.003)))
+        """Perform one random action."""
+        rng = self._chance
+        connection, client = rng.choice(self.clients)
+        if rng.random() < 0.25:
+            self.settle(None if rng.random() < 0.8 else OSError("surprise"))
+        if rng.random() < 0.25:
+            await asyncio.sleep(rng.choice((0, 0, 0.003)))
         if connection.transport is None:
             return
-        if not client.closed and chance.random() < 0.75:
-            words = chance.choice(WORDS)
-            cut = chance.randrange(1, len(words))
-            for piece in (words[:cut], words[cut:]) if chance.random() < 0.3 else (words,):
+        if not client.closed and rng.random() < 0.75:
+            words = rng.choice(WORDS)
+            cut = rng.randrange(1, len(words))
+            for piece in (words[:cut], words[cut:]) if rng.random() < 0.3 else (words,):
                 if not client.closed:
                     connection.data_received(piece)
             return
-        chance.choice((
+        rng.choice((
             lambda: connection.connection_lost(None), connection.pause_writing, connection.resume_writing,
             lambda: connection.eof_received() or client.close(), lambda: connection.finish(codes.SHUTTING_DOWN),
-            lambda: connection.check_deadlines(asyncio.get_running_loop().time() + chance.choice((0, 400, 4000))),
+            lambda: connection.check_deadlines(asyncio.get_running_loop().time() + rng.choice((0, 400, 4000))),
         ))()  # fmt: skip
 
     def settle(self, error: Exception | None) -> None:
@@ -136,7 +135,7 @@ class Storm:
             self.scene.broker.settle(number, error)
 
     async def end(self) -> None:
-        """Stop the service; everybody is gone afterwards."""
+        """Stop the service and disconnect all clients."""
         stopping = asyncio.create_task(self.scene.service.stop(5))
         while not stopping.done():
             self.settle(None)
@@ -152,16 +151,15 @@ class Storm:
 
 @pytest.mark.parametrize("seed", range(ROUNDS))
 @pytest.mark.plain
-async def test_nothing_is_left_of_anybody(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Memory, slots and tasks are free once all clients are gone, and no error went unseen."""
+async def test_random_clients_leak_no_memory_slots_or_tasks(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "MEMORY_WAIT_S", 0.002)
     unseen: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: unseen.append(context))
-    chance = Random(seed)
-    storm = Storm(chance, policy(smtp_range="127.0.0.0/8", smtp_hostname="relay.test", starttls=True))
-    for _ in range(chance.randrange(20, 120)):
+    rng = Random(seed)
+    storm = Storm(rng, policy(smtp_range="127.0.0.0/8", smtp_hostname="relay.test", starttls=True))
+    for _ in range(rng.randrange(20, 120)):
         await storm.step()
-    for connection, _ in storm.clients:  # content that never ends would be waited for
+    for connection, _ in storm.clients:  # shutdown would wait for unfinished content
         if connection.transport is not None and connection.session.state == "content":
             connection.connection_lost(None)
     await storm.end()

@@ -1,4 +1,4 @@
-"""What the operator's own code decides about a message."""
+"""Running the message hook and the pipeline."""
 
 from __future__ import annotations
 
@@ -16,19 +16,14 @@ from tests.unit.receive.fakes import NOW, facts, policy
 
 
 class Code:
-    """A hook and a pipeline that say what a test wants.
-
-    Attributes:
-        says: The answer; a dictionary is laid over what was asked.
-        asked: What it was asked.
-    """
+    """A hook or pipeline that returns *says*, or merges it into the message if it is a dictionary."""
 
     def __init__(self, says: Decision | dict[str, Any]) -> None:
         self.says = says
         self.asked: list[dict[str, Any]] = []
 
     async def message(self, message: dict[str, Any]) -> Decision:
-        """Answer as told."""
+        """Record the message and return the scripted answer."""
         self.asked.append(message)
         return accept({**message, **self.says}) if isinstance(self.says, dict) else self.says
 
@@ -42,7 +37,7 @@ class Code:
 
 
 def scene(hook: Code | None = None, pipeline: Code | None = None) -> tuple[ReceivedMessage, SessionContext]:
-    """Return a draft for one recipient, and a session whose port has these."""
+    """Return a message for one recipient, and a session with this hook and pipeline."""
     port = policy()
     port.hook, port.pipeline = hook, pipeline
     session = facts(port)
@@ -52,16 +47,14 @@ def scene(hook: Code | None = None, pipeline: Code | None = None) -> tuple[Recei
     ), session
 
 
-async def test_without_code_nothing_happens() -> None:
-    """A port without hook and pipeline leaves the message as it is."""
+async def test_message_is_unchanged_without_hook_or_pipeline() -> None:
     draft, session = scene()
     before = replace(draft)
     await call_message_hooks(draft, session)
     assert draft == before
 
 
-async def test_the_pipeline_works_on_what_the_hook_left() -> None:
-    """Both may change the message; what the first did the second sees."""
+async def test_pipeline_sees_changes_made_by_hook() -> None:
     hook, pipeline = Code({"tags": ["a"], "recipients": ["new@example.com"]}), Code({"mime": "Subject: b\r\n\r\n"})
     draft, session = scene(hook, pipeline)
     await call_message_hooks(draft, session)
@@ -71,8 +64,7 @@ async def test_the_pipeline_works_on_what_the_hook_left() -> None:
 
 
 @pytest.mark.parametrize(("says", "code"), [(reject("no"), 550), (defer("later"), 451)])
-async def test_a_refusal_of_the_hook_ends_it(says: Decision, code: int) -> None:
-    """The client hears its words; the pipeline is not asked; the log says which key it was."""
+async def test_hook_rejection_skips_pipeline(says: Decision, code: int) -> None:
     pipeline = Code(accept())
     draft, session = scene(Code(says), pipeline)
     with pytest.raises(MessageRejected) as caught:
@@ -82,16 +74,14 @@ async def test_a_refusal_of_the_hook_ends_it(says: Decision, code: int) -> None:
     assert pipeline.asked == []
 
 
-async def test_a_refusal_of_the_pipeline_is_its_own() -> None:
-    """A step that cannot say refuses for now."""
+async def test_pipeline_deferral_is_attributed_to_pipeline() -> None:
     draft, session = scene(Code(accept()), Code(defer("later")))
     with pytest.raises(MessageRejected, match="smtp-pipeline: later"):
         await call_message_hooks(draft, session)
 
 
 @pytest.mark.parametrize("point", ["message", "pipeline"])
-async def test_a_drop_says_who_and_where(point: str) -> None:
-    """Hook or step are named, for the one line that is logged of it."""
+async def test_drop_identifies_hook_and_hook_point(point: str) -> None:
     dropping, passing = Code(replace(drop(), decided_by="exec:///x")), Code(accept())
     draft, session = scene(*((dropping, passing) if point == "message" else (passing, dropping)))
     with pytest.raises(MessageDropped) as caught:

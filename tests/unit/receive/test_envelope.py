@@ -1,4 +1,4 @@
-"""May this sender, may this recipient?"""
+"""Accepting or rejecting MAIL and RCPT."""
 
 from __future__ import annotations
 
@@ -24,12 +24,7 @@ NOWHERE, POSTMASTER = Address("x", "nowhere.test"), Address("postmaster", "")
 
 
 class Hook:
-    """Decides as a test wants.
-
-    Attributes:
-        decide: From what it is asked.
-        asked: What it was asked.
-    """
+    """A hook that records its calls in ``asked`` and answers with *decide*."""
 
     def __init__(self, decide: Callable[[dict[str, Any]], Decision] = lambda _: accept()) -> None:
         self.decide = decide
@@ -44,7 +39,7 @@ class Hook:
 
 
 class World:
-    """A desk, a session and a transaction."""
+    """The envelope handler with a session and a transaction."""
 
     def __init__(self, hook: Hook | None = None, **options: str) -> None:
         events, self.lines = event_log()
@@ -61,25 +56,24 @@ class World:
         self.transaction = MailTransaction(reverse_path=ADA)
 
     def sender(self, path: Address | None = ADA) -> ReplyOrCoroutine:
-        """Say MAIL."""
+        """Send MAIL."""
         return self.desk.handle_mail(Mail(path, None, "7bit", smtputf8=False), self.facts)
 
     def recipient(self, path: Address = GRACE) -> ReplyOrCoroutine:
-        """Say RCPT."""
+        """Send RCPT."""
         return self.desk.handle_rcpt(Rcpt(path), self.transaction, self.facts)
 
     def refusals(self) -> list[tuple[Any, ...]]:
-        """Return what was logged of refusals."""
+        """Return the logged rejections."""
         return [(line["reverse_path"], line.get("forward_path"), line["reply_code"]) for line in self.lines.records]
 
 
-async def known(answer: ReplyOrCoroutine) -> Reply:
-    """Return the answer, whenever it comes."""
+async def resolve_reply(answer: ReplyOrCoroutine) -> Reply:
+    """Return the reply, awaiting it if necessary."""
     return answer if isinstance(answer, Reply) else await answer
 
 
-def test_the_usual_session_needs_nobody() -> None:
-    """Without DNS and hooks the answers are there at once."""
+def test_replies_are_immediate_without_dns_or_hooks() -> None:
     world = World()
     assert world.sender() is codes.SENDER_OK
     assert world.sender(None) is codes.SENDER_OK
@@ -87,8 +81,7 @@ def test_the_usual_session_needs_nobody() -> None:
     assert world.refusals() == []
 
 
-def test_the_rate_comes_first() -> None:
-    """A client that is too fast is told so before its sender is looked at, and no hook is asked."""
+def test_rate_limit_is_checked_before_sender_domain_and_hook() -> None:
     hook = Hook()
     world = World(hook, smtp_rate_per_ip="1", smtp_sender_domain="resolvable")
     answer = world.sender(NOWHERE)
@@ -99,8 +92,7 @@ def test_the_rate_comes_first() -> None:
     assert world.refusals() == [("x@nowhere.test", None, 450)]
 
 
-def test_a_submission_port_is_for_who_has_logged_in() -> None:
-    """Nobody else sends anything there, not even from the null reverse-path."""
+def test_auth_required_port_rejects_unauthenticated_sender() -> None:
     world = World()
     world.facts.policy.options = replace(world.facts.policy.options, smtp_auth_required=True)
     assert world.sender() is codes.AUTH_REQUIRED
@@ -110,8 +102,9 @@ def test_a_submission_port_is_for_who_has_logged_in() -> None:
 
 
 @pytest.mark.parametrize(("relay", "answer"), [("authenticated", codes.AUTH_REQUIRED), ("none", codes.RELAY_DENIED)])
-def test_who_may_not_relay_reaches_local_addresses_only(relay: Literal["authenticated", "none"], answer: Reply) -> None:
-    """Local addresses are for everybody; for others the client is told what would help, if anything would."""
+def test_client_without_relay_permission_reaches_only_local_addresses(
+    relay: Literal["authenticated", "none"], answer: Reply
+) -> None:
     world = World()
     options = replace(world.facts.policy.options, smtp_relay=relay)
     port = PortPolicy(options, port=25, hostnames=Names(), broker_max_bytes=None, starttls=False)
@@ -122,36 +115,33 @@ def test_who_may_not_relay_reaches_local_addresses_only(relay: Literal["authenti
 
 
 @pytest.mark.parametrize("hook", [None, Hook()], ids=["alone", "with a hook"])
-async def test_domains_must_take_mail_where_that_is_demanded(hook: Hook | None) -> None:
-    """Senders and recipients of unknown domains are refused before a hook is asked, local recipients never."""
+async def test_unresolvable_domains_are_rejected_except_for_local_recipients(hook: Hook | None) -> None:
     world = World(hook, smtp_sender_domain="resolvable", smtp_recipient_domain="resolvable")
     world.state.local.add(Address("box", "nowhere.test"))
-    assert await known(world.sender(NOWHERE)) is codes.BAD_SENDER_DOMAIN
-    assert await known(world.recipient(NOWHERE)) is codes.BAD_RECIPIENT_DOMAIN
+    assert await resolve_reply(world.sender(NOWHERE)) is codes.BAD_SENDER_DOMAIN
+    assert await resolve_reply(world.recipient(NOWHERE)) is codes.BAD_RECIPIENT_DOMAIN
     if hook is not None:
         assert hook.asked == []
     for accepted in (world.sender(), world.sender(None), world.recipient(), world.recipient(POSTMASTER)):
-        assert (await known(accepted)).is_positive
-    assert (await known(world.recipient(Address("box", "nowhere.test")))).is_positive
+        assert (await resolve_reply(accepted)).is_positive
+    assert (await resolve_reply(world.recipient(Address("box", "nowhere.test")))).is_positive
 
 
 @pytest.mark.parametrize("hook", [None, Hook()], ids=["alone", "with a hook"])
-async def test_addresses_without_a_domain(hook: Hook | None) -> None:
-    """They are refused unless ``any`` is allowed, whether or not somebody else is asked as well."""
+async def test_unqualified_addresses_are_rejected_unless_allowed(hook: Hook | None) -> None:
     bare = Address("grace", "")
     for demand, is_positive in (("qualified", False), ("any", True)):
         world = World(hook, smtp_sender_domain=demand, smtp_recipient_domain=demand)
-        assert (await known(world.sender(bare))).is_positive is is_positive
-        assert (await known(world.recipient(bare))).is_positive is is_positive
-        assert (await known(world.recipient(POSTMASTER))).is_positive
+        assert (await resolve_reply(world.sender(bare))).is_positive is is_positive
+        assert (await resolve_reply(world.recipient(bare))).is_positive is is_positive
+        assert (await resolve_reply(world.recipient(POSTMASTER))).is_positive
 
 
-async def test_what_a_hook_is_asked_and_says() -> None:
-    """It sees client and envelope; its words are the reply, and are logged."""
+async def test_hook_gets_envelope_and_its_reply_is_sent_and_logged() -> None:
     hook = Hook(lambda asked: reject("no") if asked["hook"] == "sender" else defer("later"))
     world = World(hook)
-    assert await known(world.sender()) == Reply(550, "5.7.1", ("no",))
-    assert await known(world.recipient()) == Reply(451, "4.7.1", ("later",))
+    assert await resolve_reply(world.sender()) == Reply(550, "5.7.1", ("no",))
+    assert await resolve_reply(world.recipient()) == Reply(451, "4.7.1", ("later",))
     client = {"ip": "198.51.100.7", "port": 40112, "helo": "client.test", "esmtp": True, "secure": False}
     assert hook.asked == [
         {"hook": "sender", "hostname": "relay.test", "client": client, "envelope": "ada@example.org"},
@@ -166,8 +156,7 @@ async def test_what_a_hook_is_asked_and_says() -> None:
     assert world.refusals() == [("ada@example.org", None, 550), ("ada@example.org", "grace@example.com", 451)]
 
 
-def test_probes_are_answered_and_send_nothing() -> None:
-    """A probe hears the truth about a recipient; its content is refused beforehand."""
+def test_probe_sender_can_verify_recipients_but_not_send() -> None:
     world = World(smtp_probe_senders="ada@example.org")
     assert world.recipient() is codes.RECIPIENT_OK
     assert world.transaction.rejection is codes.PROBES_ONLY
@@ -176,10 +165,10 @@ def test_probes_are_answered_and_send_nothing() -> None:
 async def test_probe_skips_the_sender_checks_but_not_the_recipient_hook() -> None:
     hook = Hook(lambda _: reject())
     world = World(hook, smtp_probe_senders=str(NOWHERE), smtp_sender_domain="resolvable")
-    assert await known(world.sender(NOWHERE)) is codes.SENDER_OK
+    assert await resolve_reply(world.sender(NOWHERE)) is codes.SENDER_OK
     assert hook.asked == []
-    assert (await known(world.sender(ADA))).code == 550
-    assert await known(world.sender(NOWHERE._replace(local_part="y"))) is codes.BAD_SENDER_DOMAIN
+    assert (await resolve_reply(world.sender(ADA))).code == 550
+    assert await resolve_reply(world.sender(NOWHERE._replace(local_part="y"))) is codes.BAD_SENDER_DOMAIN
     world.transaction = MailTransaction(reverse_path=NOWHERE)
-    assert (await known(world.recipient())).code == 550
+    assert (await resolve_reply(world.recipient())).code == 550
     assert world.transaction.rejection is codes.PROBES_ONLY

@@ -1,4 +1,4 @@
-"""Content as JSON: the same bytes come back, whatever they are and however long."""
+"""Encoding message content as inbox JSON."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def encoded(content: bytes, count: int = 1) -> Iterator[tuple[InboxRecipient, by
     return encode_inbox(SHARED, recipients(count), content)
 
 
-def there_and_back(content: bytes) -> tuple[str, bytes]:
+def round_trip(content: bytes) -> tuple[str, bytes]:
     ((_, body),) = encoded(content)
     properties = json.loads(body)
     (name,) = {"mime", "mime-base64"} & set(properties)
@@ -37,10 +37,9 @@ def there_and_back(content: bytes) -> tuple[str, bytes]:
 
 @pytest.mark.parametrize("offset", range(-4, 5))
 @pytest.mark.parametrize("character", ["é", "€", "😀", '"', "\\", "\n", "\x00"])
-def test_a_character_across_two_pieces_stays_whole(character: str, offset: int) -> None:
-    """Wherever a long content is cut to be encoded, no character is cut with it."""
+def test_multibyte_character_at_chunk_boundary_is_preserved(character: str, offset: int) -> None:
     content = b"x" * (PIECE + offset) + character.encode() + b"y" * 10
-    assert there_and_back(content) == ("mime", content)
+    assert round_trip(content) == ("mime", content)
 
 
 @pytest.mark.parametrize(
@@ -55,14 +54,12 @@ def test_a_character_across_two_pieces_stays_whole(character: str, offset: int) 
     ],
     ids=["at the end", "at the start", "cut off", "cut off across pieces", "broken across pieces", "surrogate"],
 )
-def test_long_content_that_is_not_utf_8_travels_as_base64(content: bytes) -> None:
-    """One octet that is not UTF-8, in whichever piece, makes the whole content base64."""
-    assert there_and_back(content) == ("mime-base64", content)
+def test_long_non_utf8_content_is_encoded_as_base64(content: bytes) -> None:
+    assert round_trip(content) == ("mime-base64", content)
 
 
 @given(st.binary(max_size=64), st.integers(min_value=1, max_value=9))
-def test_pieces_and_whole_say_the_same(content: bytes, piece_bytes: int) -> None:
-    """The JSON does not depend on the size of the pieces."""
+def test_json_is_independent_of_chunk_size(content: bytes, piece_bytes: int) -> None:
     whole = list(encoded(content, 2))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, "_CHUNK_BYTES", piece_bytes)
@@ -70,7 +67,6 @@ def test_pieces_and_whole_say_the_same(content: bytes, piece_bytes: int) -> None
 
 
 def test_every_recipient_gets_the_content() -> None:
-    """What is made once for all recipients is still there for the last of them."""
     content = b"Subject: x\r\n\r\nbody\r\n"
     bodies = [json.loads(body) for _, body in encoded(content, 3)]
     assert [body["recipient"] for body in bodies] == ["r0@example.com", "r1@example.com", "r2@example.com"]
@@ -90,8 +86,7 @@ EXTRACTED = {"to": [], "headers": {"x": "y"}, "recipient": {"local": "someone", 
     ],
     ids=["usual", "empty", "text", "list"],
 )
-def test_extracted_has_each_recipient_s_own_parts(given_one: object, found: object) -> None:
-    """`extracted` is shared but for `recipient`; what is no object stays what it is."""
+def test_extracted_recipient_is_set_per_recipient(given_one: object, found: object) -> None:
     shared = SHARED | {"extracted": given_one}
     bodies = [json.loads(body) for _, body in encode_inbox(shared, recipients(2), b"x")]
     assert [body["recipient"] for body in bodies] == ["r0@example.com", "r1@example.com"]
@@ -99,15 +94,13 @@ def test_extracted_has_each_recipient_s_own_parts(given_one: object, found: obje
     assert all(body.keys() == bodies[0].keys() for body in bodies)
 
 
-def test_no_extracted_when_there_is_none() -> None:
-    """Nothing is written about what was not read."""
+def test_extracted_is_omitted_when_absent() -> None:
     for shared in (SHARED, SHARED | {"extracted": None}):
         ((_, body),) = encode_inbox(shared, recipients(), b"x")
         assert "extracted" not in json.loads(body)
 
 
-def test_what_is_a_recipient_s_own_wins_over_what_is_shared() -> None:
-    """No JSON has a property twice: the recipient's own one counts, and whoever has none gets the shared one."""
+def test_recipient_property_overrides_shared_property() -> None:
     ours = recipients(2)
     ours[0] = ours[0]._replace(properties={"dsn": {"notify": "NEVER"}})
     shared = SHARED | {"dsn": {"ret": "FULL"}}
@@ -117,16 +110,15 @@ def test_what_is_a_recipient_s_own_wins_over_what_is_shared() -> None:
 
 
 @pytest.mark.plain
-def test_a_long_description_is_written_once_for_all(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With ``smtp-parse: full`` it holds texts and attachments; a thousand recipients need it once."""
-    written: list[int] = []
+def test_large_extracted_property_is_serialized_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes: list[int] = []
 
     def noted(value: object, *arguments: object) -> bytes:
         text = orjson.dumps(value, *arguments)
-        written.append(len(text))
+        sizes.append(len(text))
         return text
 
     monkeypatch.setattr("mtaq.receive.message.orjson", SimpleNamespace(dumps=noted))
     shared = SHARED | {"extracted": {"text": "x" * 10_000}}
     assert len(list(encode_inbox(shared, recipients(50), b"x"))) == 50
-    assert len([size for size in written if size > 10_000]) == 1
+    assert len([size for size in sizes if size > 10_000]) == 1

@@ -1,4 +1,4 @@
-"""What becomes of a transaction: the JSON, the reply, and when it is given."""
+"""Accepting a transaction: the published JSON and the final reply."""
 
 from __future__ import annotations
 
@@ -26,9 +26,11 @@ GRACE = Address("grace", "example.com")
 
 def transaction(*forward_paths: Address, **values: object) -> MailTransaction:
     """Return a transaction from ada to *forward_paths*."""
-    made = MailTransaction(reverse_path=Address("ada", "example.org"), size_bytes=None, body="8bitmime", smtputf8=False)
-    made.forward_paths.extend(forward_paths or (GRACE,))
-    return made
+    mail_transaction = MailTransaction(
+        reverse_path=Address("ada", "example.org"), size_bytes=None, body="8bitmime", smtputf8=False
+    )
+    mail_transaction.forward_paths.extend(forward_paths or (GRACE,))
+    return mail_transaction
 
 
 def intake(broker: ManualBroker, *, inbox: str | None = "inbox", broker_max_bytes: int | None = None) -> Intake:
@@ -40,22 +42,23 @@ def intake(broker: ManualBroker, *, inbox: str | None = "inbox", broker_max_byte
     )  # fmt: skip
 
 
-async def started(broker: ManualBroker, made: MailTransaction, publishes: int = 1, **options: str) -> asyncio.Task:
-    """Start taking *made*, and wait until its publishes are under way."""
-    task = asyncio.create_task(intake(broker).accept(made, CONTENT, facts(policy(**options))))
+async def started(
+    broker: ManualBroker, mail_transaction: MailTransaction, publishes: int = 1, **options: str
+) -> asyncio.Task:
+    """Start accepting the transaction, and wait until its publishes are in flight."""
+    task = asyncio.create_task(intake(broker).accept(mail_transaction, CONTENT, facts(policy(**options))))
     while len(broker.waiting) < publishes:
         await asyncio.sleep(0)
     return task
 
 
 async def turns(count: int = 20) -> None:
-    """Let everything run that can."""
+    """Let all ready tasks run."""
     for _ in range(count):
         await asyncio.sleep(0)
 
 
-async def test_250_is_said_only_after_the_confirm() -> None:
-    """There is no reply while the broker has not confirmed."""
+async def test_250_is_sent_only_after_publisher_confirm() -> None:
     broker = ManualBroker()
     task = await started(broker, transaction())
     await turns()
@@ -64,8 +67,7 @@ async def test_250_is_said_only_after_the_confirm() -> None:
     assert (await task).code == 250
 
 
-async def test_250_is_said_only_after_the_confirm_of_the_last_recipient() -> None:
-    """With several recipients every one of them must be confirmed."""
+async def test_250_is_sent_only_after_all_recipients_are_confirmed() -> None:
     broker = ManualBroker()
     task = await started(broker, transaction(GRACE, Address("joan", "example.com"), Address("mary", "x.test")), 3)
     broker.settle(0)
@@ -77,8 +79,7 @@ async def test_250_is_said_only_after_the_confirm_of_the_last_recipient() -> Non
 
 
 @pytest.mark.parametrize("error", [BrokerUnavailable("gone"), UnconfirmedPublish("returned")])
-async def test_one_unconfirmed_recipient_refuses_the_whole_transaction_for_now(error: Exception) -> None:
-    """Two of three confirmed are not enough for 250."""
+async def test_one_unconfirmed_publish_defers_whole_transaction(error: Exception) -> None:
     broker = ManualBroker()
     task = await started(broker, transaction(GRACE, GRACE, GRACE), 3)
     broker.settle(0)
@@ -88,26 +89,24 @@ async def test_one_unconfirmed_recipient_refuses_the_whole_transaction_for_now(e
     assert (reply.code, reply.status) == (451, "4.3.0")
 
 
-async def test_the_reply_names_the_id_of_each_recipient() -> None:
-    """The ids of the reply are those of the JSON and of the AMQP properties."""
+async def test_reply_lists_message_id_of_each_recipient() -> None:
     broker = ManualBroker()
     task = await started(broker, transaction(GRACE, Address("joan", "example.net")), 2)
     broker.settle(0)
     broker.settle(1)
     reply = await task
     assert (reply.code, reply.status, reply.lines[0]) == (250, "2.6.0", "accepted")
-    for number, (queue, parcel, _) in enumerate(broker.waiting):
-        message = orjson.loads(parcel.body)
+    for number, (queue, queue_message, _) in enumerate(broker.waiting):
+        message = orjson.loads(queue_message.body)
         assert queue == "inbox"
-        assert parcel.type == INBOX_TYPE
-        assert parcel.correlation_id == message["message-id"]
-        assert re.fullmatch("00-[0-9a-f]{32}-[0-9a-f]{16}-00", str(parcel.headers["traceparent"]))
+        assert queue_message.type == INBOX_TYPE
+        assert queue_message.correlation_id == message["message-id"]
+        assert re.fullmatch("00-[0-9a-f]{32}-[0-9a-f]{16}-00", str(queue_message.headers["traceparent"]))
         assert reply.lines[number + 1] == f"{message['message-id']} for {message['recipient']}"
         assert len(message["message-id"]) <= 64
 
 
-async def test_a_priority_is_the_brokers_too() -> None:
-    """``x-mq-priority`` becomes the AMQP property, which alone makes a queue hand it out first."""
+async def test_x_mq_priority_sets_amqp_priority() -> None:
     broker = ManualBroker()
     content = b"X-MQ-Priority: 7\r\n" + CONTENT
     task = asyncio.create_task(intake(broker).accept(transaction(), content, facts(policy())))
@@ -115,12 +114,11 @@ async def test_a_priority_is_the_brokers_too() -> None:
         await asyncio.sleep(0)
     broker.settle(0)
     assert (await task).code == 250
-    parcel = broker.waiting[0][1]
-    assert parcel.priority == orjson.loads(parcel.body)["priority"] == 7
+    queue_message = broker.waiting[0][1]
+    assert queue_message.priority == orjson.loads(queue_message.body)["priority"] == 7
 
 
-async def test_the_json_tells_the_whole_transaction() -> None:
-    """Envelope, connection, size, body and the content behind our Received field."""
+async def test_json_has_envelope_connection_and_content() -> None:
     broker = ManualBroker()
     task = await started(broker, transaction())
     broker.settle(0)
@@ -142,8 +140,7 @@ async def test_the_json_tells_the_whole_transaction() -> None:
     assert NOW.tzinfo is UTC
 
 
-async def test_the_local_address_is_mapped_unless_excepted() -> None:
-    """Mail accepted on a mappable address leaves from it; unmappable ones are excepted."""
+async def test_local_ip_becomes_source_ip_unless_unmappable() -> None:
     ranges = {"smtp_mappable_ips": "192.0.2.0/24", "smtp_unmappable_ips": "192.0.2.28"}
     for local_ip, ips in (("192.0.2.100", ["192.0.2.100"]), ("192.0.2.28", None), ("203.0.113.1", None)):
         broker = ManualBroker()
@@ -154,8 +151,7 @@ async def test_the_local_address_is_mapped_unless_excepted() -> None:
         assert orjson.loads(broker.waiting[0][1].body).get("ips") == ips
 
 
-async def test_a_loop_is_refused_for_good() -> None:
-    """More Received fields than smtp-max-hops: 554 5.4.6, and nothing is published."""
+async def test_mail_loop_is_rejected_with_554() -> None:
     broker = ManualBroker()
     looped = b"Received: from a by b\r\n" * 51 + CONTENT
     reply = await intake(broker).accept(transaction(), looped, facts(policy()))
@@ -163,24 +159,21 @@ async def test_a_loop_is_refused_for_good() -> None:
     assert not broker.waiting
 
 
-async def test_what_the_broker_cannot_take_is_refused_for_good() -> None:
-    """A JSON larger than rabbitmq-maxsize: 552 5.3.4, and nothing is published."""
+async def test_message_over_broker_size_limit_is_rejected_with_552() -> None:
     broker = ManualBroker()
     reply = await intake(broker, broker_max_bytes=100).accept(transaction(), CONTENT, facts(policy()))
     assert (reply.code, reply.status) == (552, "5.3.4")
     assert not broker.waiting
 
 
-async def test_an_explicitly_empty_inbox_discards() -> None:
-    """Without an inbox the message is answered 250 and goes nowhere."""
+async def test_mail_is_accepted_and_discarded_without_inbox() -> None:
     broker = ManualBroker()
     reply = await intake(broker, inbox=None).accept(transaction(), CONTENT, facts(policy()))
     assert reply.code == 250
     assert not broker.waiting
 
 
-async def test_a_long_list_of_ids_becomes_a_range() -> None:
-    """A reply of 2,000 bytes or more is one line instead."""
+async def test_long_id_list_in_reply_is_collapsed_to_a_range() -> None:
     broker = ManualBroker()
     task = await started(broker, transaction(*[GRACE] * 100), 100)
     for number in range(100):
@@ -190,8 +183,7 @@ async def test_a_long_list_of_ids_becomes_a_range() -> None:
     assert reply.lines[0].endswith(".1-100 accepted")
 
 
-async def test_evidence_of_what_is_too_large_has_no_content() -> None:
-    """With it, it would be too large as well; client and envelope are kept, also of mail for several queues."""
+async def test_oversized_rejected_mail_is_saved_without_content() -> None:
     broker, state = ManualBroker(), State()
     state.local.add(GRACE)
     evidence = no_evidence(broker, "refused")
@@ -203,7 +195,7 @@ async def test_evidence_of_what_is_too_large_has_no_content() -> None:
     reply = await taken.accept(transaction(GRACE, Address("joan", "example.net")), content, facts(policy()))
     assert (reply.code, reply.status) == (552, "5.3.4")
     await turns()
-    kept = [orjson.loads(parcel.body) for queue, parcel, _ in broker.waiting if queue == "refused"]
+    kept = [orjson.loads(queue_message.body) for queue, queue_message, _ in broker.waiting if queue == "refused"]
     assert [(one["recipient"], one["mime"], one["size"]) for one in kept] == [
         ("grace@example.com", "", len(content)), ("joan@example.net", "", len(content)),
     ]  # fmt: skip
@@ -211,26 +203,26 @@ async def test_evidence_of_what_is_too_large_has_no_content() -> None:
 
 def listed(*forward_paths: Address, smtputf8: bool = False) -> tuple[str, ...]:
     """Return the lines of the final reply."""
-    made = transaction(*forward_paths)
-    message = ReceivedMessage.from_transaction(made, b"", facts(policy()), transaction_id="test.id", now=NOW)
+    mail_transaction = transaction(*forward_paths)
+    message = ReceivedMessage.from_transaction(
+        mail_transaction, b"", facts(policy()), transaction_id="test.id", now=NOW
+    )
     return build_accepted_reply(message, smtputf8=smtputf8).lines
 
 
-def test_a_client_without_smtputf8_is_told_ascii_alone() -> None:
-    """It gave A-labels; the JSON has U-labels, which it could not read."""
+def test_reply_uses_a_labels_for_client_without_smtputf8() -> None:
     found = parse_mailbox("grace@xn--bcher-kva.example", strict=True, smtputf8=False)
     assert listed(found)[1] == "test.id.1 for grace@xn--bcher-kva.example"
     assert listed(found, smtputf8=True)[1] == "test.id.1 for grace@b\N{LATIN SMALL LETTER U WITH DIAERESIS}cher.example"
 
 
-def test_no_line_of_the_reply_is_longer_than_512_octets() -> None:
-    """An address that is too long for a line of a reply is not named (RFC 5321 §4.5.3.1.5)."""
+def test_overlong_address_is_omitted_from_reply() -> None:
+    """See RFC 5321 §4.5.3.1.5."""
     assert listed(Address("x" * 512, "example.com")) == ("test.id.1-1 accepted",)
 
 
 @pytest.mark.parametrize(("wish", "priority"), [(None, 0), (1000, 255)])
-async def test_a_priority_that_amqp_cannot_say_is_no_bug(wish: object, priority: int) -> None:
-    """A hook may have written anything that the outbox understands: ``null`` is none, and 255 is the highest."""
+async def test_null_or_huge_priority_from_hook_is_clamped(wish: object, priority: int) -> None:
     broker = ManualBroker()
     port_policy = policy()
     port_policy.hook = Prioritising(wish)
@@ -249,13 +241,13 @@ class Prioritising:
         self._wish = wish
 
     async def sender(self, session: dict[str, Any]) -> Decision:
-        """Accept."""
+        """Accept the sender."""
         return accept()
 
     async def recipient(self, session: dict[str, Any]) -> Decision:
-        """Accept."""
+        """Accept the recipient."""
         return accept()
 
     async def message(self, message: dict[str, Any]) -> Decision:
-        """Change it."""
+        """Set the priority."""
         return accept({**message, "priority": self._wish})

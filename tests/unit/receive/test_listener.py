@@ -1,4 +1,4 @@
-"""Who is let in, who waits, and who is behind a proxy."""
+"""Accepting connections: slots, early talkers and the PROXY protocol."""
 
 from __future__ import annotations
 
@@ -29,34 +29,31 @@ HEADER = ProxyHeader(source=("192.0.2.1", 40112), destination=("198.51.100.2", 2
 
 
 class Slots:
-    """So many slots, and which of them are taken."""
+    """A fixed number of connection slots."""
 
     def __init__(self, count: int) -> None:
         self._free = list(range(count))
         self.held: set[int] = set()
 
     def acquire(self) -> int | None:
-        """Take one."""
+        """Take a slot."""
         if not self._free:
             return None
         self.held.add(slot := self._free.pop())
         return slot
 
     def release(self, slot: int) -> None:
-        """Give one back; twice is an error."""
+        """Return a slot; returning it twice is an error."""
         self.held.remove(slot)
         self._free.append(slot)
 
 
 @dataclass
-class Door:
-    """An acceptor on a port of its own, and everything it was asked and told.
+class Server:
+    """An acceptor on its own port.
 
-    Attributes:
-        served: Slot, header and first words of each client.
-        early: Of each client, whether it had spoken when it was accepted.
-        asked: Addresses asked about before a handshake.
-        refused: Peers closed for their header.
+    It records each client's slot, header and first data (``served``), whether it talked early (``early``), the IPs
+    checked before a handshake (``asked``), and the peers closed for a bad header (``refused``).
     """
 
     slots: Slots
@@ -70,7 +67,7 @@ class Door:
     early: asyncio.Queue[bool] = field(default_factory=asyncio.Queue)
 
     def open(self) -> None:
-        """Accept."""
+        """Start accepting."""
         self.sock.bind(("127.0.0.1", 0))
         self.sock.listen()
         self.sock.setblocking(False)
@@ -89,12 +86,12 @@ class Door:
         return Greeter(self, slot, header)
 
     def admits(self, ip: str, slot: int) -> bool:
-        """Those who are welcome."""
+        """Admit the IPs in ``welcome``."""
         self.asked.append((ip, slot))
         return ip in self.welcome
 
     @contextmanager
-    def knock(self, source: str, words: bytes) -> Iterator[socket.socket]:
+    def connect(self, source: str, words: bytes) -> Iterator[socket.socket]:
         """Connect from *source* and send *words* at once."""
         with socket.create_connection(("127.0.0.1", self.port), 20, source_address=(source, 0)) as client:
             client.sendall(words)
@@ -103,151 +100,141 @@ class Door:
 
 
 class Greeter(asyncio.Protocol):
-    """Notes what its client says first."""
+    """A protocol that records the first data from its client."""
 
-    def __init__(self, door: Door, slot: int | None, header: ProxyHeader | None) -> None:
-        self._door, self._slot, self._header = door, slot, header
+    def __init__(self, smtp_port: Server, slot: int | None, header: ProxyHeader | None) -> None:
+        self._smtp_port, self._slot, self._header = smtp_port, slot, header
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Keep it."""
+        """Keep the transport."""
         self._transport = transport
 
     def data_received(self, data: bytes) -> None:
-        """Note it, and close."""
-        self._door.served.put_nowait((self._slot, self._header, data))
+        """Record the data and close."""
+        self._smtp_port.served.put_nowait((self._slot, self._header, data))
         self._transport.close()
 
 
 @pytest.fixture
-async def door() -> AsyncIterator[Door]:
+async def smtp_port() -> AsyncIterator[Server]:
     """A plain port with two slots."""
-    door = Door(Slots(2))
-    door.open()
-    yield door
-    door.acceptor.stop()
+    smtp_port = Server(Slots(2))
+    smtp_port.open()
+    yield smtp_port
+    smtp_port.acceptor.stop()
 
 
 @pytest.fixture
-async def secure_door(tmp_path: Path) -> AsyncIterator[Door]:
-    """A port with TLS from the first byte, where only the header's client is welcome."""
+async def secure_port(tmp_path: Path) -> AsyncIterator[Server]:
+    """An implicit TLS port that admits only the client named in the PROXY header."""
     authority, pem = trustme.CA(), tmp_path / "mx.test.pem"
     authority.issue_cert("mx.test").private_key_and_cert_chain_pem.write_to_path(str(pem))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(pem)
-    door = Door(Slots(2), handshake=HandshakeOptions(context, 20), welcome=frozenset(["192.0.2.1"]))
-    door.open()
-    yield door
-    door.acceptor.stop()
+    smtp_port = Server(Slots(2), handshake=HandshakeOptions(context, 20), welcome=frozenset(["192.0.2.1"]))
+    smtp_port.open()
+    yield smtp_port
+    smtp_port.acceptor.stop()
 
 
 async def is_closed(client: socket.socket) -> bool:
-    """Wait until the server has closed, saying nothing."""
+    """Wait until the server closes the connection without sending anything."""
     try:
         return await asyncio.wait_for(asyncio.get_running_loop().sock_recv(client, 100), PATIENCE_S) == b""
     except ConnectionResetError:
         return True
 
 
-async def test_a_proxy_tells_its_client_and_the_rest_is_the_session(door: Door) -> None:
-    """The header goes to who serves the client; what came behind it in the same segment is the client's."""
-    with door.knock(PROXY, V1 + b"EHLO client.test\r\n"):
-        assert (await door.served.get())[1:] == (HEADER, b"EHLO client.test\r\n")
+async def test_proxy_header_is_parsed_and_following_data_reaches_session(smtp_port: Server) -> None:
+    with smtp_port.connect(PROXY, V1 + b"EHLO client.test\r\n"):
+        assert (await smtp_port.served.get())[1:] == (HEADER, b"EHLO client.test\r\n")
 
 
-async def test_a_header_of_anybody_else_is_what_the_client_said(door: Door) -> None:
-    """Whoever is no proxy has no header: its bytes reach the session."""
-    with door.knock(HONEST, b"") as client:
-        assert not await door.early.get()
+async def test_proxy_header_from_untrusted_peer_is_treated_as_session_data(smtp_port: Server) -> None:
+    with smtp_port.connect(HONEST, b"") as client:
+        assert not await smtp_port.early.get()
         client.send(V1)
-        assert (await door.served.get())[1:] == (None, V1)
+        assert (await smtp_port.served.get())[1:] == (None, V1)
 
 
-async def test_who_speaks_before_it_is_served_is_found_out(door: Door) -> None:
-    """Words that were there when the client was accepted are told, and taken: nobody is handed them."""
-    with door.knock(HONEST, b"EHLO client.test\r\n") as client:
-        assert await door.early.get()
+async def test_early_data_is_flagged_and_discarded(smtp_port: Server) -> None:
+    with smtp_port.connect(HONEST, b"EHLO client.test\r\n") as client:
+        assert await smtp_port.early.get()
         client.send(b"NOOP\r\n")
-        assert (await door.served.get())[2] == b"NOOP\r\n"
+        assert (await smtp_port.served.get())[2] == b"NOOP\r\n"
 
 
-async def test_a_client_that_nobody_can_serve_is_let_go(door: Door) -> None:
-    """A bug before the session costs neither the client its time nor the port a slot."""
+async def test_error_before_session_closes_client_and_releases_slot(smtp_port: Server) -> None:
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: None)
-    door.early = None  # type: ignore[assignment]  # the greeter fails
-    with door.knock(HONEST, b"") as client:
+    smtp_port.early = None  # type: ignore[assignment]  # the greeter fails
+    with smtp_port.connect(HONEST, b"") as client:
         assert await is_closed(client)
-        assert door.slots.held == set()
+        assert smtp_port.slots.held == set()
 
 
-async def test_who_is_gone_has_not_spoken(door: Door) -> None:
-    """The end of a connection is no word, however it ends."""
-    with door.knock(HONEST, b"") as client:
+async def test_reset_or_eof_does_not_count_as_early_talking(smtp_port: Server) -> None:
+    with smtp_port.connect(HONEST, b"") as client:
         client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-    with door.knock(HONEST, b"") as client:
+    with smtp_port.connect(HONEST, b"") as client:
         client.shutdown(socket.SHUT_WR)
-        assert [await door.early.get(), await door.early.get()] == [False, False]
+        assert [await smtp_port.early.get(), await smtp_port.early.get()] == [False, False]
 
 
-async def test_behind_a_proxy_words_may_come_with_the_header(door: Door) -> None:
-    """What a proxy had in hand when it connected is not held against its client."""
+async def test_data_sent_with_proxy_header_is_not_early_talking(smtp_port: Server) -> None:
     for header in (V1, LOCAL):
-        with door.knock(PROXY, header + b"EHLO client.test\r\n"):
-            assert not await door.early.get()
+        with smtp_port.connect(PROXY, header + b"EHLO client.test\r\n"):
+            assert not await smtp_port.early.get()
 
 
 @pytest.mark.parametrize("words", [b"EHLO client.test\r\n", b"PROXY TCP4 1.2.3.4\r\n"])
-async def test_a_proxy_without_a_right_header_is_closed(door: Door, words: bytes) -> None:
-    """A proxy that begins otherwise is closed without a word, noted, and its slot is free."""
-    with door.knock(PROXY, words) as client:
+async def test_proxy_with_invalid_header_is_disconnected(smtp_port: Server, words: bytes) -> None:
+    with smtp_port.connect(PROXY, words) as client:
         assert await is_closed(client)
-        assert (await door.refused.get())[0] == PROXY
-        assert door.slots.held == set()
+        assert (await smtp_port.refused.get())[0] == PROXY
+        assert smtp_port.slots.held == set()
 
 
 @pytest.mark.plain
-async def test_a_silent_proxy_is_closed_in_time(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A header that does not come holds its slot for a while, and then no more."""
+async def test_proxy_header_timeout_closes_connection(smtp_port: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener, "PROXY_HEADER_TIMEOUT_S", 0.05)
-    with door.knock(PROXY, V1[:20]) as client:
+    with smtp_port.connect(PROXY, V1[:20]) as client:
         assert await is_closed(client)
-        assert await door.refused.get() == (PROXY, "timed out waiting for the PROXY header")
-        assert door.slots.held == set()
+        assert await smtp_port.refused.get() == (PROXY, "timed out waiting for the PROXY header")
+        assert smtp_port.slots.held == set()
 
 
-async def test_waiting_for_a_header_takes_a_slot(door: Door) -> None:
-    """Proxies that are slow count like everybody else."""
-    with door.knock(PROXY, V1[:20]), door.knock(PROXY, b""), door.knock(HONEST, b"") as client:
-        await door.early.get()
+async def test_waiting_for_proxy_header_uses_a_slot(smtp_port: Server) -> None:
+    with smtp_port.connect(PROXY, V1[:20]), smtp_port.connect(PROXY, b""), smtp_port.connect(HONEST, b"") as client:
+        await smtp_port.early.get()
         client.send(b"x")
-        assert (await door.served.get())[0] is None
-        assert len(door.slots.held) == 2
+        assert (await smtp_port.served.get())[0] is None
+        assert len(smtp_port.slots.held) == 2
 
 
 @pytest.mark.plain
-async def test_beyond_the_cap_a_header_is_not_waited_for_long(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without a slot whoever sends its header is served, to be told; who does not is closed sooner than others."""
+async def test_proxy_header_timeout_is_shorter_without_a_slot(
+    smtp_port: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(listener, "PROXY_HEADER_NO_SLOT_TIMEOUT_S", 0.05)
-    with door.knock(PROXY, b""), door.knock(PROXY, b""):
-        with door.knock(PROXY, V1 + b"x"):
-            assert await door.served.get() == (None, HEADER, b"x")
-        with door.knock(PROXY, V1[:20]) as client:
+    with smtp_port.connect(PROXY, b""), smtp_port.connect(PROXY, b""):
+        with smtp_port.connect(PROXY, V1 + b"x"):
+            assert await smtp_port.served.get() == (None, HEADER, b"x")
+        with smtp_port.connect(PROXY, V1[:20]) as client:
             assert await is_closed(client)
 
 
-async def test_a_reader_that_is_stopped_frees_its_slot(door: Door) -> None:
-    """The end of the process while a header is awaited leaves nothing taken."""
-    with door.knock(PROXY, V1[:20]) as client:
-        while not door.acceptor._setup_tasks:
+async def test_cancellation_while_reading_proxy_header_releases_slot(smtp_port: Server) -> None:
+    with smtp_port.connect(PROXY, V1[:20]) as client:
+        while not smtp_port.acceptor._setup_tasks:
             await asyncio.sleep(0)
-        [opening] = door.acceptor._setup_tasks
+        [opening] = smtp_port.acceptor._setup_tasks
         await asyncio.sleep(0)
         opening.cancel()
         assert await is_closed(client)
-        assert door.slots.held == set()
+        assert smtp_port.slots.held == set()
 
 
-def test_how_long_a_client_waits_is_known_from_the_kernel() -> None:
-    """It counts from the connection, not from when we accept it, whatever the client says meanwhile."""
+def test_connection_age_includes_time_in_accept_queue() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
         time.sleep(0.3)
         client.sendall(b"EHLO client.test\r\n")
@@ -257,61 +244,59 @@ def test_how_long_a_client_waits_is_known_from_the_kernel() -> None:
 
 
 @pytest.fixture
-async def full_door() -> AsyncIterator[Door]:
-    """A port whose only slot is taken, where clients wait for long."""
-    door = Door(Slots(1), wait_s=3600)
-    door.open()
-    assert door.slots.acquire() == 0
-    yield door
-    door.acceptor.stop()
+async def full_port() -> AsyncIterator[Server]:
+    """A port whose only slot is taken, with a long wait for a slot."""
+    smtp_port = Server(Slots(1), wait_s=3600)
+    smtp_port.open()
+    assert smtp_port.slots.acquire() == 0
+    yield smtp_port
+    smtp_port.acceptor.stop()
 
 
 @pytest.mark.plain
-async def test_every_client_beyond_the_cap_has_a_wait_of_its_own(
-    full_door: Door, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """One that came long ago is told at once, and the next one, which has just come, waits until there is a slot."""
+async def test_slot_wait_is_measured_per_client(full_port: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     waited = iter((3600.0, 0.0))
     monkeypatch.setattr(listener, "connection_age_s", lambda _client: next(waited))
-    with full_door.knock(HONEST, b"") as first, full_door.knock(HONEST, b"") as second:
-        await full_door.early.get()
+    with full_port.connect(HONEST, b"") as first, full_port.connect(HONEST, b"") as second:
+        await full_port.early.get()
         first.send(b"x")
-        assert (await full_door.served.get())[0] is None
-        while full_door.acceptor._waiting_client is None:
+        assert (await full_port.served.get())[0] is None
+        while full_port.acceptor._waiting_client is None:
             await asyncio.sleep(0.01)
-        full_door.slots.release(0)
-        await full_door.early.get()
+        full_port.slots.release(0)
+        await full_port.early.get()
         second.send(b"y")
-        assert await full_door.served.get() == (0, None, b"y")
+        assert await full_port.served.get() == (0, None, b"y")
 
 
-async def test_who_waits_for_a_slot_is_told_when_we_stop(full_door: Door) -> None:
-    """The end of the process serves it without a slot: its session says why."""
-    with full_door.knock(HONEST, b"") as client:
-        while full_door.acceptor._waiting_client is None:
+async def test_client_waiting_for_slot_gets_a_session_at_shutdown(full_port: Server) -> None:
+    """The session then tells it that the server is shutting down."""
+    with full_port.connect(HONEST, b"") as client:
+        while full_port.acceptor._waiting_client is None:
             await asyncio.sleep(0.01)
-        full_door.acceptor.stop()
-        await full_door.early.get()
+        full_port.acceptor.stop()
+        await full_port.early.get()
         client.send(b"x")
-        assert (await full_door.served.get())[0] is None
+        assert (await full_port.served.get())[0] is None
 
 
-async def test_without_descriptors_somebody_idle_goes(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A client that cannot be accepted has room made for it, keeps its place, and is served then."""
-    door.acceptor._close_idle = lambda: monkeypatch.undo()
+async def test_idle_connection_is_closed_when_out_of_file_descriptors(
+    smtp_port: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    smtp_port.acceptor._close_idle = lambda: monkeypatch.undo()
 
     def refuse(_sock: socket.socket) -> None:
         raise OSError(errno.EMFILE, "Too many open files")
 
     monkeypatch.setattr(socket.socket, "accept", refuse)
-    with door.knock(HONEST, b"") as client:
-        await door.early.get()
+    with smtp_port.connect(HONEST, b"") as client:
+        await smtp_port.early.get()
         client.send(b"x")
-        assert (await door.served.get())[2] == b"x"
+        assert (await smtp_port.served.get())[2] == b"x"
 
 
 def begin_tls() -> tuple[ssl.SSLObject, ssl.MemoryBIO, ssl.MemoryBIO]:
-    """Return a client's side of TLS with its ClientHello written."""
+    """Return a TLS client that has written its ClientHello."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -321,11 +306,10 @@ def begin_tls() -> tuple[ssl.SSLObject, ssl.MemoryBIO, ssl.MemoryBIO]:
     return session, incoming, outgoing
 
 
-async def test_header_and_client_hello_may_share_a_segment(secure_door: Door) -> None:
-    """TLS begins right behind the header, and it is the header's client that is asked about."""
+async def test_proxy_header_and_client_hello_can_share_a_segment(secure_port: Server) -> None:
     session, incoming, outgoing = begin_tls()
     loop = asyncio.get_running_loop()
-    with secure_door.knock(PROXY, V1 + outgoing.read()) as client:
+    with secure_port.connect(PROXY, V1 + outgoing.read()) as client:
         while True:
             incoming.write(await asyncio.wait_for(loop.sock_recv(client, 65536), PATIENCE_S))
             try:
@@ -335,39 +319,36 @@ async def test_header_and_client_hello_may_share_a_segment(secure_door: Door) ->
                 continue
         session.write(b"EHLO client.test\r\n")
         await loop.sock_sendall(client, outgoing.read())
-        slot, header, words = await secure_door.served.get()
+        slot, header, words = await secure_port.served.get()
         assert (header, words) == (HEADER, b"EHLO client.test\r\n")
-        assert not secure_door.early.get_nowait()
-        assert secure_door.asked == [("192.0.2.1", slot)]
+        assert not secure_port.early.get_nowait()
+        assert secure_port.asked == [("192.0.2.1", slot)]
 
 
-async def test_no_handshake_with_a_client_that_may_not_connect(secure_door: Door) -> None:
-    """Behind a proxy, too, who may not connect is closed before the handshake, and the slot is free."""
+async def test_disallowed_client_behind_proxy_is_closed_before_tls_handshake(secure_port: Server) -> None:
     _, _, outgoing = begin_tls()
-    with secure_door.knock(PROXY, V1.replace(b"192.0.2.1", b"192.0.2.9") + outgoing.read()) as client:
+    with secure_port.connect(PROXY, V1.replace(b"192.0.2.1", b"192.0.2.9") + outgoing.read()) as client:
         assert await is_closed(client)
-        assert [ip for ip, _ in secure_door.asked] == ["192.0.2.9"]
-        assert secure_door.slots.held == set()
-        assert secure_door.refused.empty()
+        assert [ip for ip, _ in secure_port.asked] == ["192.0.2.9"]
+        assert secure_port.slots.held == set()
+        assert secure_port.refused.empty()
 
 
-async def test_a_proxy_that_speaks_for_itself_is_not_asked_for(secure_door: Door) -> None:
-    """LOCAL: the proxy sees whether we are well; it need not be where its clients must be."""
+async def test_proxy_local_command_skips_client_ip_check(secure_port: Server) -> None:
     session, incoming, outgoing = begin_tls()
-    with secure_door.knock(PROXY, LOCAL + outgoing.read()) as client:
+    with secure_port.connect(PROXY, LOCAL + outgoing.read()) as client:
         incoming.write(await asyncio.wait_for(asyncio.get_running_loop().sock_recv(client, 65536), PATIENCE_S))
         session.do_handshake()
-    assert secure_door.asked == []
+    assert secure_port.asked == []
 
 
-async def test_a_burst_is_shared_with_other_processes(door: Door) -> None:
-    """One turn takes several of those who wait, and leaves nearly half."""
-    door.slots._free = list(range(10))
+async def test_accept_burst_leaves_part_of_backlog_to_other_processes(smtp_port: Server) -> None:
+    smtp_port.slots._free = list(range(10))
     with ExitStack() as clients:
         for _ in range(10):
-            clients.enter_context(door.knock(HONEST, b""))
-        wait_until(lambda: listener.backlog_length(door.sock) == 10, "all to be connected")
-        door.acceptor._on_readable()
-        assert (len(door.slots.held), listener.backlog_length(door.sock)) == (6, 4)
+            clients.enter_context(smtp_port.connect(HONEST, b""))
+        wait_until(lambda: listener.backlog_length(smtp_port.sock) == 10, "all to be connected")
+        smtp_port.acceptor._on_readable()
+        assert (len(smtp_port.slots.held), listener.backlog_length(smtp_port.sock)) == (6, 4)
         for _ in range(10):
-            await door.early.get()
+            await smtp_port.early.get()

@@ -1,4 +1,4 @@
-"""Attempts to log in: what is answered, counted and logged."""
+"""SMTP AUTH attempts: replies, failure counts and logging."""
 
 from __future__ import annotations
 
@@ -22,12 +22,7 @@ WANTED = ScramKeysRequest("SCRAM-SHA-256", "ada")
 
 
 class BackEnds:
-    """Says what a test wants.
-
-    Attributes:
-        verdict: About everybody.
-        asked: Who was asked for.
-    """
+    """A backend that always returns *verdict* and records its calls in ``asked``."""
 
     supports_scram = True
 
@@ -36,18 +31,18 @@ class BackEnds:
         self.asked: list[tuple[str, ...]] = []
 
     async def check(self, user: str, password: str, *, client_ip: str) -> AuthVerdict:
-        """Answer as told."""
+        """Record the call and return the verdict."""
         self.asked.append((user, password, client_ip))
         return self.verdict
 
     async def scram_keys(self, user: str) -> ScramKeys | None:
-        """Know everybody."""
+        """Return keys for any user."""
         self.asked.append((user,))
         return make_fake_keys(user, secret=b"")
 
 
 class World:
-    """A desk and all around it."""
+    """The login handler and its fakes."""
 
     def __init__(
         self, verdict: AuthVerdict = AuthVerdict.REFUSED, *, failure_delay_s: float = 0.0, **options: str
@@ -59,12 +54,12 @@ class World:
         self.facts: SessionContext = facts(policy(**({"smtp_auth_failures": "2"} | options)))
 
     async def say(self, event: PasswordLogin | ScramKeysRequest | ScramFinished) -> Any:
-        """Return the desk's answer."""
+        """Return the handler's reply to an event."""
         return await self.desk.respond(event, self.back_ends, self.facts)
 
 
 def logged(lines: Lines) -> list[dict[str, Any]]:
-    """Return what was logged, without what every line has."""
+    """Return the log records without their common fields."""
     return [{k: v for k, v in record.items() if k not in ("at", "level", "node")} for record in lines.records]
 
 
@@ -76,8 +71,8 @@ def logged(lines: Lines) -> list[dict[str, Any]]:
         (AuthVerdict.UNAVAILABLE, codes.AUTH_TEMPORARY_FAILURE, "login.unavailable"),
     ],
 )
-async def test_what_back_ends_say(verdict: AuthVerdict, answer: object, event: str) -> None:
-    """Yes, no, and nobody knows; the user is logged only when it is one, the password never."""
+async def test_backend_verdict_determines_reply_and_log_event(verdict: AuthVerdict, answer: object, event: str) -> None:
+    """The user is logged only on success, and the password never."""
     world = World(verdict)
     assert await world.say(LOGIN) == answer
     assert world.back_ends.asked == [("ada", "hunter2", "198.51.100.7")]
@@ -85,15 +80,13 @@ async def test_what_back_ends_say(verdict: AuthVerdict, answer: object, event: s
     assert logged(world.lines) == [line | ({"user": "ada"} if verdict is AuthVerdict.ACCEPTED else {})]
 
 
-async def test_a_back_end_that_is_down_is_nobodys_failure() -> None:
-    """Clients that try again and again meanwhile are not shut out."""
+async def test_backend_outage_does_not_count_as_failed_login() -> None:
     world = World(AuthVerdict.UNAVAILABLE)
     assert [await world.say(LOGIN) for _ in range(5)] == [codes.AUTH_TEMPORARY_FAILURE] * 5
     assert world.counts.counts == {}
 
 
-async def test_too_many_failures() -> None:
-    """The last one is told so and blocks; from then on nobody is asked, right password or not, by any mechanism."""
+async def test_too_many_failures_lock_out_and_block_client() -> None:
     world = World()
     guesses = (LOGIN, PasswordLogin("PLAIN", "ada", "hunter3"))
     assert [await world.say(guess) for guess in guesses] == [codes.LOGIN_FAILED, codes.TOO_MANY_LOGINS]
@@ -105,15 +98,13 @@ async def test_too_many_failures() -> None:
     assert len(world.back_ends.asked) == asked
 
 
-async def test_without_protection_the_session_ends_all_the_same() -> None:
-    """Too many failures are answered 421, but nobody is put on the list."""
+async def test_lockout_applies_without_block_when_protection_is_off() -> None:
     world = World(smtp_protection="false")
     assert [await world.say(LOGIN) for _ in range(2)] == [codes.LOGIN_FAILED, codes.TOO_MANY_LOGINS]
     assert world.state.added == []
 
 
-async def test_scram() -> None:
-    """Keys are handed on; a proof is a login like any other, and a wrong one a failure like any other."""
+async def test_scram_results_are_counted_like_password_logins() -> None:
     world = World()
     assert await world.say(WANTED) == make_fake_keys("ada", secret=b"")
     assert await world.say(ScramFinished("SCRAM-SHA-256", "ada", ok=True)) == codes.AUTH_SUCCEEDED
@@ -122,8 +113,8 @@ async def test_scram() -> None:
     assert [line.get("user") for line in logged(world.lines)] == ["ada", None, None]
 
 
-async def test_a_failure_is_counted_before_its_answer_is_delayed() -> None:
-    """Who leaves without waiting for the answer has failed all the same."""
+async def test_failure_is_counted_before_delayed_reply() -> None:
+    """Disconnecting early does not avoid the count."""
     world = World(failure_delay_s=600.0)
     asking = asyncio.create_task(world.say(LOGIN))
     for _ in range(5):

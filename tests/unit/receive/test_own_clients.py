@@ -1,4 +1,4 @@
-"""Who is an own client, what is repaired for whom, and who must log in."""
+"""Repairs that apply to trusted clients."""
 
 from __future__ import annotations
 
@@ -21,25 +21,22 @@ from tests.unit.receive.fakes import policy
         ({"smtp_range": "0.0.0.0/0", "smtp_extract_range": "10.0.0.0/8"}, "10.0.0.1", False, True),
     ],
 )
-def test_line_ends_are_repaired_for_own_clients(
+def test_line_endings_are_repaired_only_for_trusted_clients(
     options: dict[str, str], ip: str, logged_in: bool, is_own: bool
 ) -> None:
-    """What a stranger's line feeds mean nobody guesses; long lines are taken from everybody."""
     session = policy(**options).session_options("10.0.0.2", ip, authenticated=logged_in)
     assert ("line-ends" in session.repairs) is is_own
     assert "long-lines" in session.repairs
     assert session.dsn is is_own
 
 
-def test_repairs_can_be_forbidden() -> None:
-    """``none`` leaves nothing of them."""
+def test_smtp_repair_none_disables_all_repairs() -> None:
     session = policy(smtp_range="10.0.0.0/8", smtp_repair="none").session_options("", "10.0.0.1", authenticated=True)
     assert session.repairs == ()
     assert not session.lenient
 
 
-def test_a_recipient_named_twice_is_one() -> None:
-    """What was asked of notices stays with whom it was asked for."""
+def test_duplicate_recipients_are_merged_and_keep_dsn_parameters() -> None:
     ann, bob = Address("ann", "example.com"), Address("bob", "example.com")
     transaction = MailTransaction(
         None, forward_paths=[ann, ann._replace(local_part="ANN"), bob], dsn={2: RecipientDsn(("NEVER",))}

@@ -1,4 +1,4 @@
-"""Senders that only ask whether addresses exist."""
+"""Senders that only verify addresses (``smtp-probe-senders``)."""
 
 from __future__ import annotations
 
@@ -7,8 +7,7 @@ from mtaq.model.address import Address
 from mtaq.receive.probes import is_probe
 
 
-def test_probes_are_known_by_their_reverse_path() -> None:
-    """Case does not count, the null reverse-path is never one."""
+def test_probe_is_recognized_by_envelope_sender() -> None:
     given = "--smtp-probe-senders=double-bounce@relay.test; <probe@XN--BCHER-KVA.test>"
     options = load(path="/dev/null", environ={}, overrides=[given]).receive(25)
     assert is_probe(Address("Double-Bounce", "relay.test"), options)
@@ -17,8 +16,7 @@ def test_probes_are_known_by_their_reverse_path() -> None:
     assert not is_probe(None, options)
 
 
-def test_there_are_none_by_default() -> None:
-    """Nobody is refused for being a probe unless somebody listed it."""
+def test_no_sender_is_a_probe_by_default() -> None:
     assert not is_probe(
         Address("double-bounce", "relay.test"), load(path="/dev/null", environ={}, overrides=[]).receive(25)
     )

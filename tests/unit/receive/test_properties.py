@@ -1,4 +1,4 @@
-"""What `x-mq-*` fields say; tests of tricks are named after them."""
+"""Converting `X-MQ-*` headers into message properties."""
 
 from __future__ import annotations
 
@@ -33,15 +33,15 @@ NOW = datetime(2026, 5, 1, 12, tzinfo=UTC)
 BODY = b"Subject: x\r\n\r\nbody\r\n"
 
 
-def taken(*fields: bytes) -> dict[str, Any]:
+def extract(*fields: bytes) -> dict[str, Any]:
     extraction = extract_properties(b"".join(b"X-MQ-" + field + b"\r\n" for field in fields) + BODY, now=NOW)
     assert extraction.content == BODY
     return extraction.properties
 
 
-def refused(*fields: bytes) -> BadField:
+def extraction_error(*fields: bytes) -> BadField:
     with pytest.raises(BadField) as caught:
-        taken(*fields)
+        extract(*fields)
     return caught.value
 
 
@@ -86,20 +86,17 @@ def refused(*fields: bytes) -> BadField:
     ],
 )
 def test_each_field_becomes_its_property(field: bytes, properties: dict[str, Any]) -> None:
-    """The table of the contract, with every spelling that is understood."""
-    assert taken(field) == properties
+    assert extract(field) == properties
 
 
-def test_every_field_of_the_table_is_tried() -> None:
-    """No field is missing in the test above, apart from those that need a smarthost."""
+def test_every_header_has_a_test_case() -> None:
     parameters = test_each_field_becomes_its_property.pytestmark[0].args[1]  # type: ignore[attr-defined]  # set by pytest
     tried = {field.partition(b":")[0].decode().lower() for field, _ in parameters}
     assert set(HEADER_SPECS) - tried == {"smarthost-port", "smarthost-username", "smarthost-password"}
 
 
-def test_parts_of_one_property() -> None:
-    """Fields that are parts of one property meet in it, in any order."""
-    assert taken(
+def test_related_headers_are_combined_into_one_property() -> None:
+    assert extract(
         b"Smarthost-Port: 2525", b"Results-Queue: a", b"Smarthost-Hostname: h", b"Success-Queue: b",
         b"Smarthost-Username: u", b"DSN-Ret: full", b"Smarthost-Password: p w", b"DSN-Envid: 1",
     ) == {
@@ -109,21 +106,19 @@ def test_parts_of_one_property() -> None:
     }  # fmt: skip
 
 
-def test_repeated_fields_are_a_list() -> None:
-    """`ip` and `tag` may be repeated: in order, each value once."""
-    assert taken(b"Tag: b", b"TAG: a", b"tag: b") == {"tags": ["b", "a"]}
-    assert taken(b"IP: 192.0.2.2", b"IP: ::1", b"IP: 192.0.2.2") == {"ips": ["192.0.2.2", "::1"]}
+def test_repeated_ip_and_tag_headers_become_lists() -> None:
+    assert extract(b"Tag: b", b"TAG: a", b"tag: b") == {"tags": ["b", "a"]}
+    assert extract(b"IP: 192.0.2.2", b"IP: ::1", b"IP: 192.0.2.2") == {"ips": ["192.0.2.2", "::1"]}
 
 
 @pytest.mark.parametrize("name", [*(name for name in HEADER_SPECS if name not in ("ip", "tag")), "anything"])
-def test_duplicate_names(name: str) -> None:
-    """A field that cannot be repeated and is given twice is refused: readers would differ in which one counts."""
+def test_other_repeated_headers_are_rejected(name: str) -> None:
     values = {"smarthost-port": b"25", "maxattempts": b"1", "priority": b"1", "retries": b"1", "dsn-ret": b"FULL",
               "dsn-notify": b"NEVER", "security": b"required", "inlinecss": b"1", "keepmime": b"1",
               "envelope": b"a@b.test", "delayed": b"2026-05-02 06:00:00", "maxdelivertime": b"60",
               "dsn-orcpt": b"a@b.test"}  # fmt: skip
     field = name.encode() + b": " + values.get(name, b"x")
-    error = refused(field, field)
+    error = extraction_error(field, field)
     assert error.name == f"x-mq-{name}"
     assert "once" in error.reason
 
@@ -150,10 +145,9 @@ def test_duplicate_names(name: str) -> None:
         b"NextAttempt: 2026-05-02 06:00:00", b"DSN: never",
     ],
 )  # fmt: skip
-def test_wrong_values_are_refused(field: bytes) -> None:
-    """A value of the wrong form is refused; the reply names the field and does not repeat the value."""
+def test_invalid_value_is_rejected_without_echoing_it(field: bytes) -> None:
     name, _, value = field.partition(b":")
-    error = refused(field)
+    error = extraction_error(field)
     assert error.name == f"x-mq-{name.decode().lower()}"
     assert (error.reply.code, error.reply.status) == (550, "5.6.0")
     assert error.reply.text.startswith(error.name + ": ")
@@ -162,15 +156,13 @@ def test_wrong_values_are_refused(field: bytes) -> None:
     assert len(value) < 12 or value.strip().decode("latin-1") not in error.reply.text
 
 
-def test_smarthost_port_is_bounded() -> None:
-    """A port is one that exists."""
-    assert refused(b"Smarthost-Hostname: h", b"Smarthost-Port: 65536").name == "x-mq-smarthost-port"
-    assert refused(b"Smarthost-Hostname: h", b"Smarthost-Port: 0").name == "x-mq-smarthost-port"
+def test_smarthost_port_must_be_in_range() -> None:
+    assert extraction_error(b"Smarthost-Hostname: h", b"Smarthost-Port: 65536").name == "x-mq-smarthost-port"
+    assert extraction_error(b"Smarthost-Hostname: h", b"Smarthost-Port: 0").name == "x-mq-smarthost-port"
 
 
 @pytest.mark.parametrize("name", sorted(RESERVED))
-def test_x_mq_mime_and_other_reserved_names(name: str) -> None:
-    """A reserved name sets nothing; it is taken out, whatever its value, and named for the log."""
+def test_reserved_header_is_removed_and_sets_nothing(name: str) -> None:
     content = b"X-MQ-" + name.upper().encode() + b": \x00\xff evil\r\n" + BODY
     assert extract_properties(content, now=NOW) == (BODY, {}, (name,))
 
@@ -192,57 +184,52 @@ def test_x_mq_mime_and_other_reserved_names(name: str) -> None:
         b"a\x00b",
     ],
 )
-def test_names_that_are_none(name: bytes) -> None:
-    """The reply echoes only the characters that a name may contain."""
-    error = refused(name + b": b")
+def test_invalid_header_name_is_rejected_and_sanitized_in_reply(name: bytes) -> None:
+    error = extraction_error(name + b": b")
     assert set(error.name) <= set("abcdefghijklmnopqrstuvwxyz0123456789_.-?")
     assert error.name.startswith("x-mq-")
     assert len(error.name) <= MAX_NAME_LENGTH + 5
 
 
-def test_folded_name() -> None:
-    """A name that is folded is no name, and is neither taken nor left behind."""
-    assert refused(b"\r\n foo: bar").reason == "not a header field"
-    assert refused(b"Pool\r\n : bar").reason == "not a header field"
+def test_folded_header_name_is_rejected() -> None:
+    assert extraction_error(b"\r\n foo: bar").reason == "not a header field"
+    assert extraction_error(b"Pool\r\n : bar").reason == "not a header field"
 
 
-def test_encoded_words() -> None:
-    """Encoded-words are decoded, in every field, and what they hide is judged as if it stood there."""
-    assert taken(b"Tag: =?utf-8?q?gr=C3=BCn?=") == {"tags": ["grün"]}
-    assert taken(b"Foo: =?iso-8859-1?B?5A==?= =?iso-8859-1?B?9g==?=") == {"foo": "äö"}
-    assert taken(b"Envelope: =?us-ascii?Q?ada=40example.org?=") == {"envelope": "ada@example.org"}
-    assert refused(b"Foo: =?utf-8?q?a=0D=0AX-MQ-Pool:_b?=").name == "x-mq-foo"
-    assert refused(b"Foo: =?utf-8?q?=00?=").name == "x-mq-foo"
-    assert taken(b"Foo: =?no-charset?q?=00?=") == {"foo": "=?no-charset?q?=00?="}
+def test_encoded_words_are_decoded_before_validation() -> None:
+    assert extract(b"Tag: =?utf-8?q?gr=C3=BCn?=") == {"tags": ["grün"]}
+    assert extract(b"Foo: =?iso-8859-1?B?5A==?= =?iso-8859-1?B?9g==?=") == {"foo": "äö"}
+    assert extract(b"Envelope: =?us-ascii?Q?ada=40example.org?=") == {"envelope": "ada@example.org"}
+    assert extraction_error(b"Foo: =?utf-8?q?a=0D=0AX-MQ-Pool:_b?=").name == "x-mq-foo"
+    assert extraction_error(b"Foo: =?utf-8?q?=00?=").name == "x-mq-foo"
+    assert extract(b"Foo: =?no-charset?q?=00?=") == {"foo": "=?no-charset?q?=00?="}
 
 
-def test_eight_bit_values() -> None:
-    """Values are UTF-8."""
-    assert taken("Foo: grün 😀".encode()) == {"foo": "grün 😀"}
+def test_values_are_decoded_as_utf8() -> None:
+    assert extract("Foo: grün 😀".encode()) == {"foo": "grün 😀"}
 
 
-def test_folded_values() -> None:
-    """A folded value is one line; a tab counts as a blank."""
-    assert taken(b"Retries: 60,\r\n\t600,\r\n 3600") == {"retries": [60, 600, 3600]}
-    assert taken(b"Foo: a\r\n\tb") == {"foo": "a b"}
+def test_folded_values_are_unfolded() -> None:
+    assert extract(b"Retries: 60,\r\n\t600,\r\n 3600") == {"retries": [60, 600, 3600]}
+    assert extract(b"Foo: a\r\n\tb") == {"foo": "a b"}
 
 
-def test_ten_thousand_fields() -> None:
-    """More fields than any program writes are refused, whatever they are."""
-    assert taken(*[b"Tag: %d" % number for number in range(MAX_HEADERS)])["tags"][-1] == str(MAX_HEADERS - 1)
-    assert refused(*[b"Tag: a"] * (MAX_HEADERS + 1)).name == "x-mq-tag"
-    assert refused(*[b"Mime: a"] * 10_000).name == "x-mq-mime"
+def test_too_many_headers_are_rejected() -> None:
+    assert extract(*[b"Tag: %d" % number for number in range(MAX_HEADERS)])["tags"][-1] == str(MAX_HEADERS - 1)
+    assert extraction_error(*[b"Tag: a"] * (MAX_HEADERS + 1)).name == "x-mq-tag"
+    assert extraction_error(*[b"Mime: a"] * 10_000).name == "x-mq-mime"
 
 
-def test_one_field_of_a_megabyte() -> None:
-    """More octets than any program writes are refused."""
-    assert refused(b"Foo: " + b"x" * 1_000_000).name == "x-mq-foo"
-    assert refused(b"Foo: " + b"x\r\n " * 300_000).name == "x-mq-foo"
-    assert refused(b"A: " + b"x" * (MAX_TOTAL_BYTES // 2), b"B: " + b"x" * (MAX_TOTAL_BYTES // 2)).name == "x-mq-b"
+def test_oversized_headers_are_rejected() -> None:
+    assert extraction_error(b"Foo: " + b"x" * 1_000_000).name == "x-mq-foo"
+    assert extraction_error(b"Foo: " + b"x\r\n " * 300_000).name == "x-mq-foo"
+    assert (
+        extraction_error(b"A: " + b"x" * (MAX_TOTAL_BYTES // 2), b"B: " + b"x" * (MAX_TOTAL_BYTES // 2)).name
+        == "x-mq-b"
+    )
 
 
-def test_line_feeds_alone() -> None:
-    """Content with bare LF has the same fields."""
+def test_headers_with_lf_line_endings_are_extracted() -> None:
     assert extract_properties(b"X-MQ-Tag: a\n b\nSubject: x\n\nbody", now=NOW) == (
         b"Subject: x\n\nbody",
         {"tags": ["a b"]},
@@ -250,8 +237,7 @@ def test_line_feeds_alone() -> None:
     )
 
 
-def test_content_without_fields_is_the_same_object() -> None:
-    """Most mail has none, and is not copied."""
+def test_content_without_mq_headers_is_not_copied() -> None:
     assert extract_properties(BODY, now=NOW).content is BODY
 
 
@@ -264,8 +250,7 @@ def test_content_without_fields_is_the_same_object() -> None:
         max_size=5,
     )
 )
-def test_whatever_is_taken_is_a_message_that_delivery_understands(fields: list[tuple[bytes, bytes]]) -> None:
-    """Any fields are refused, or make properties that go into JSON and are understood in the outbox."""
+def test_extracted_properties_always_form_a_valid_outbox_message(fields: list[tuple[bytes, bytes]]) -> None:
     content = b"".join(b"X-MQ-" + name + b": " + value.replace(b"\n", b"") + b"\r\n" for name, value in fields) + BODY
     try:
         extraction = extract_properties(content, now=NOW)
@@ -275,12 +260,12 @@ def test_whatever_is_taken_is_a_message_that_delivery_understands(fields: list[t
     assert not RESERVED & extraction.properties.keys()
     extraction.properties.get("smarthost", {}).pop("username", None)  # a login is not supported yet
     extraction.properties.get("smarthost", {}).pop("password", None)
-    extraction.properties.pop("inlinecss", None)  # an order to a script, which takes it out
+    extraction.properties.pop("inlinecss", None)  # an instruction for a script, which removes it
     message = {**extraction.properties, "recipient": "a@b.test", "mime": "x"}
     decode_outbox(orjson.dumps(message))
 
 
-# Laid over what reception wrote.
+# Merging with the properties that the SMTP server sets.
 
 
 RECIPIENTS = [
@@ -289,8 +274,7 @@ RECIPIENTS = [
 ]
 
 
-def test_properties_are_laid_over() -> None:
-    """What fields say wins; tags are added, and the rest stays."""
+def test_header_properties_override_others_and_tags_accumulate() -> None:
     shared = {"envelope": "a@b.test", "tags": ["port", "b"], "ips": ["192.0.2.1"], "size": 1}
     merged, recipients = merge_properties(shared, RECIPIENTS, {"envelope": "", "tags": ["a", "port"], "foo": "bar"})
     assert merged == {"envelope": "", "tags": ["port", "b", "a"], "ips": ["192.0.2.1"], "size": 1, "foo": "bar"}
@@ -302,13 +286,11 @@ def test_properties_are_laid_over() -> None:
     ("properties", "ips"),
     [({"pool": "p"}, None), ({"ips": ["192.0.2.9"]}, ["192.0.2.9"]), ({"pool": "p", "ips": ["::1"]}, ["::1"])],
 )
-def test_mapped_address_gives_way(properties: dict[str, Any], ips: list[str] | None) -> None:
-    """With addresses or a pool asked for, the mapped address is not written."""
+def test_requested_ips_or_pool_replace_mapped_ip(properties: dict[str, Any], ips: list[str] | None) -> None:
     assert merge_properties({"ips": ["192.0.2.1"]}, [], properties)[0].get("ips") == ips
 
 
-def test_dsn_is_merged_per_recipient() -> None:
-    """`dsn` wins item by item over the parameters of MAIL and RCPT, and no JSON has it twice."""
+def test_dsn_headers_are_merged_per_recipient() -> None:
     merged, recipients = merge_properties({}, RECIPIENTS, {"dsn": {"notify": "DELAY", "envid": "1"}})
     assert "dsn" not in merged
     assert [recipient.properties for recipient in recipients] == [
@@ -317,11 +299,11 @@ def test_dsn_is_merged_per_recipient() -> None:
     ]
 
 
-# Who is believed.
+# Whose headers are trusted.
 
 
 @pytest.mark.parametrize(
-    ("option", "remote_ip", "user", "way"),
+    ("option", "remote_ip", "user", "expected_mode"),
     [
         ("true", "203.0.113.1", None, "take"),
         ("false", "192.168.1.1", "ada", "leave"),
@@ -331,14 +313,14 @@ def test_dsn_is_merged_per_recipient() -> None:
         ("trusted", "", None, "strip"),
     ],
 )
-def test_who_is_believed(option: Any, remote_ip: str, user: str | None, way: str) -> None:
-    """`trusted` believes logins and its range only, and takes the fields of all others out."""
+def test_extraction_mode_depends_on_setting_and_client_trust(
+    option: Any, remote_ip: str, user: str | None, expected_mode: str
+) -> None:
     trusted = IpRanges([normalize_network("192.168.0.0/16")])
     options = replace(ReceiveOptions(), smtp_extract=option, smtp_extract_range=trusted)
-    assert extraction_mode(options, remote_ip=remote_ip, user=user) == way
+    assert extraction_mode(options, remote_ip=remote_ip, user=user) == expected_mode
 
 
-def test_properties_are_json() -> None:
-    """Everything together is plain JSON."""
-    everything = taken(b"Tag: a", b"Retries: 1", b"Delayed: 2026-05-02 06:00:00", b"Foo: bar", b"KeepMime: yes")
+def test_properties_are_json_serializable() -> None:
+    everything = extract(b"Tag: a", b"Retries: 1", b"Delayed: 2026-05-02 06:00:00", b"Foo: bar", b"KeepMime: yes")
     assert json.loads(orjson.dumps(everything)) == everything

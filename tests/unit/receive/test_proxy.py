@@ -1,4 +1,4 @@
-"""Headers of the PROXY protocol as bytes, and taken off a socket."""
+"""Parsing PROXY protocol headers and reading them from a socket."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ def tlv(kind: int, value: bytes) -> bytes:
     return struct.pack("!BH", kind, len(value)) + value
 
 
-def tls(*told: bytes, client: int = 0x01, verify: int = 0) -> bytes:
-    """Return the TLV that tells of TLS."""
-    return tlv(0x20, struct.pack("!BI", client, verify) + b"".join(told))
+def tls(*sub_tlvs: bytes, client: int = 0x01, verify: int = 0) -> bytes:
+    """Return the TLS TLV."""
+    return tlv(0x20, struct.pack("!BI", client, verify) + b"".join(sub_tlvs))
 
 
 def with_sum(header: bytes, wrong_by: int = 0) -> bytes:
@@ -42,7 +42,7 @@ def with_sum(header: bytes, wrong_by: int = 0) -> bytes:
 
 
 def parse(data: bytes, block_bytes: int = 0) -> tuple[ProxyHeader | None, int]:
-    """Feed *data* in blocks; return the header and how many bytes were its own."""
+    """Feed *data* in blocks, and return the header and the number of bytes consumed."""
     parser, taken = HeaderParser(), 0
     size = block_bytes or len(data) or 1
     for start in range(0, len(data), size):
@@ -144,23 +144,20 @@ BAD = {
 
 @pytest.mark.parametrize("block_bytes", [0, 1, 5])
 @pytest.mark.parametrize("name", GOOD)
-def test_a_header_ends_where_it_ends(name: str, block_bytes: int) -> None:
-    """A right header gives what it says, however it is cut, and nothing behind it is taken."""
+def test_valid_header_is_parsed_without_consuming_following_data(name: str, block_bytes: int) -> None:
     data, header = GOOD[name]
     assert parse(data + b"EHLO client.test\r\n", block_bytes) == (header, len(data))
 
 
 @pytest.mark.parametrize("block_bytes", [0, 1, 5])
 @pytest.mark.parametrize("name", BAD)
-def test_a_wrong_header_is_refused(name: str, block_bytes: int) -> None:
-    """What departs from the protocol is refused, however it is cut."""
+def test_malformed_header_is_rejected(name: str, block_bytes: int) -> None:
     with pytest.raises(MalformedHeader):
         parse(BAD[name], block_bytes)
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_a_part_of_a_header_is_none(name: str) -> None:
-    """No part of a header is taken for a whole one, and all of it is the header's."""
+def test_partial_header_is_incomplete(name: str) -> None:
     data, _ = GOOD[name]
     for size in (1, 7, 14, len(data) - 1):
         assert parse(data[:size]) == (None, size)
@@ -168,8 +165,7 @@ def test_a_part_of_a_header_is_none(name: str) -> None:
 
 @given(st.binary(max_size=300), st.sampled_from([b"", b"PROXY ", b"PROXY TCP4 ", SIGNATURE, SIGNATURE + b"\x21\x11"]))
 @example(data=b"\x00\x00", start=SIGNATURE + b"\x20\x00")
-def test_any_bytes_give_a_header_or_a_refusal(data: bytes, start: bytes) -> None:
-    """Whatever comes, whole or byte by byte: the same header, the same end, or refused both times."""
+def test_arbitrary_bytes_parse_the_same_however_they_are_split(data: bytes, start: bytes) -> None:
     outcomes = []
     for block_bytes in (0, 1):
         try:
@@ -179,8 +175,7 @@ def test_any_bytes_give_a_header_or_a_refusal(data: bytes, start: bytes) -> None
     assert outcomes[0] == outcomes[1]
 
 
-def test_crc32c_is_the_one_of_castagnoli() -> None:
-    """The check value that every implementation states."""
+def test_crc32c_matches_standard_check_value() -> None:
     assert crc32c(b"123456789") == 0xE3069283
 
 
@@ -193,16 +188,14 @@ def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
         yield client, accepted
 
 
-async def test_what_follows_in_the_segment_stays_in_the_socket(pair: tuple[socket.socket, socket.socket]) -> None:
-    """The header's bytes are taken, and whoever reads next finds the first byte behind them."""
+async def test_data_after_header_stays_in_socket(pair: tuple[socket.socket, socket.socket]) -> None:
     client, accepted = pair
     client.sendall(v2() + b"\x16\x03\x01 and so on")
     assert await read_header(accepted, timeout_s=10) == HERE
     assert accepted.recv(100) == b"\x16\x03\x01 and so on"
 
 
-async def test_a_header_may_come_byte_by_byte(pair: tuple[socket.socket, socket.socket]) -> None:
-    """A part of a header is taken and the rest is waited for; the socket is not readable meanwhile."""
+async def test_header_can_arrive_byte_by_byte(pair: tuple[socket.socket, socket.socket]) -> None:
     client, accepted = pair
     reading = asyncio.create_task(read_header(accepted, timeout_s=30))
     for octet in v2():
@@ -218,10 +211,7 @@ async def test_a_header_may_come_byte_by_byte(pair: tuple[socket.socket, socket.
 
 
 @pytest.mark.parametrize("sent", [b"", b"PROXY ", SIGNATURE])
-async def test_a_header_that_does_not_come_is_not_waited_for_long(
-    pair: tuple[socket.socket, socket.socket], sent: bytes
-) -> None:
-    """Silence and half a header end with the time given."""
+async def test_incomplete_header_times_out(pair: tuple[socket.socket, socket.socket], sent: bytes) -> None:
     client, accepted = pair
     client.sendall(sent)
     with pytest.raises(TimeoutError):
@@ -229,8 +219,7 @@ async def test_a_header_that_does_not_come_is_not_waited_for_long(
 
 
 @pytest.mark.parametrize("sent", [b"", b"PROXY ", SIGNATURE, v2()[:-1]])
-async def test_a_peer_that_leaves_is_noticed(pair: tuple[socket.socket, socket.socket], sent: bytes) -> None:
-    """Closed before the end of the header is no header."""
+async def test_eof_before_end_of_header_is_malformed(pair: tuple[socket.socket, socket.socket], sent: bytes) -> None:
     client, accepted = pair
     client.sendall(sent)
     client.shutdown(socket.SHUT_WR)
@@ -238,7 +227,6 @@ async def test_a_peer_that_leaves_is_noticed(pair: tuple[socket.socket, socket.s
         await read_header(accepted, timeout_s=10)
 
 
-def test_no_header_is_longer_than_its_bound() -> None:
-    """The longest header that is taken has exactly ``MAX_BYTES``."""
+def test_longest_valid_header_equals_size_limit() -> None:
     data, _ = GOOD["v2 longest"]
     assert len(data) == MAX_BYTES

@@ -1,4 +1,4 @@
-"""Everything that reception publishes is in the tables of properties, and valid by ``docs/schema``."""
+"""Everything that the SMTP server publishes is documented and valid under ``docs/schema``."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ ORDERS = {
 
 
 def transaction() -> MailTransaction:
-    """Return one with everything that MAIL and RCPT can say."""
+    """Return a transaction that uses every MAIL and RCPT parameter."""
     return MailTransaction(
         reverse_path=Address("ada", "example.org"), body="8bitmime", smtputf8=True, ret="FULL", envid="q-2",
         requiretls=True, forward_paths=[Address("grace", "example.com"), Address("joan", "example.com")],
@@ -44,7 +44,7 @@ def transaction() -> MailTransaction:
 
 
 def session(**options: str) -> SessionContext:
-    """Return one with everything that can be known of a client."""
+    """Return a session with every client detail set."""
     plain = facts(policy(smtp_tags="a,b", smtp_mappable_ips="127.0.0.0/8", smtp_parse="full", **options))
     certificate = ClientCertificate(subject="CN=ada", verified=True)
     tls = TlsInfo(version="TLSv1.3", cipher="TLS_AES_256_GCM_SHA384", client_cert=certificate)
@@ -52,25 +52,26 @@ def session(**options: str) -> SessionContext:
     return replace(plain, connection=connection)
 
 
-async def published(made: MailTransaction, content: bytes, known: SessionContext, count: int) -> list[dict[str, Any]]:
-    """Take a message and return the JSON of its *count* copies."""
+async def published(
+    mail_transaction: MailTransaction, content: bytes, known: SessionContext, count: int
+) -> list[dict[str, Any]]:
+    """Accept a message and return the JSON of its *count* copies."""
     broker = ManualBroker()
     intake = Intake(
         IntakeOptions(inbox="inbox", refused="refused", server_id="test", broker_max_bytes=None), broker=broker,
         state=State(), rejected_mail=no_evidence(broker, "refused"), events=event_log()[0], clock=lambda: NOW,
     )  # fmt: skip
-    taking = asyncio.create_task(intake.accept(made, content, known))
+    taking = asyncio.create_task(intake.accept(mail_transaction, content, known))
     while len(broker.waiting) < count:
         await asyncio.sleep(0)
     for number in range(count):
         broker.settle(number)
     await taking
-    return [json.loads(parcel.body) for _, parcel, _ in broker.waiting]
+    return [json.loads(queue_message.body) for _, queue_message, _ in broker.waiting]
 
 
 @pytest.mark.parametrize("content", [CONTENT, b"", "Subject: \N{CHECK MARK}\r\n\r\n".encode(), b"\xff\x00\r\n"])
-async def test_what_a_session_says_is_described(content: bytes) -> None:
-    """TLS, certificate, user, proxy, notices, tags, the archive's copy: all of it is in the table, at any depth."""
+async def test_message_from_full_featured_session_matches_schema(content: bytes) -> None:
     messages = await published(transaction(), content, session(smtp_archive="journal@archive.test"), 3)
     for message in messages:
         assert undescribed(INBOX, message) == []
@@ -83,8 +84,7 @@ async def test_what_a_session_says_is_described(content: bytes) -> None:
     ]
 
 
-async def test_what_a_plain_session_says_is_valid() -> None:
-    """The least there can be: no reverse-path, no TLS, nothing asked for."""
+async def test_message_from_minimal_session_matches_schema() -> None:
     plain = MailTransaction(reverse_path=None, forward_paths=[Address("postmaster", "")])
     for message in await published(plain, CONTENT, facts(policy()), 1):
         assert problems("inbox", message) == []
@@ -92,8 +92,7 @@ async def test_what_a_plain_session_says_is_valid() -> None:
         decode_outbox(json.dumps(message).encode())
 
 
-async def test_what_fields_say_is_valid_in_inbox_and_outbox() -> None:
-    """Every ``x-mq-*`` field there is gives JSON that the outbox takes."""
+async def test_properties_from_all_x_mq_headers_match_inbox_and_outbox_schemas() -> None:
     assert set(HEADER_SPECS) - set(ORDERS) == {
         "smarthost-username",
         "smarthost-password",
@@ -105,8 +104,7 @@ async def test_what_fields_say_is_valid_in_inbox_and_outbox() -> None:
         assert decode_outbox(json.dumps(message).encode()).priority == 9
 
 
-async def test_what_came_in_a_file_is_described() -> None:
-    """There is ``spool`` in place of ``connection``."""
+async def test_spooled_message_matches_schema() -> None:
     spool = SpoolFileInfo(directory="/srv/spool", file="one.eml", user="ada", size_bytes=60)
     for message in await published(transaction(), CONTENT, replace(session(), spool=spool), 2):
         assert undescribed(INBOX, message) == []
@@ -115,8 +113,7 @@ async def test_what_came_in_a_file_is_described() -> None:
 
 
 @pytest.mark.parametrize("path", [None, Address("grace", "example.com")], ids=["at MAIL", "at RCPT"])
-async def test_evidence_of_a_refused_envelope_is_described(path: Address | None) -> None:
-    """Without a recipient as well."""
+async def test_saved_envelope_rejection_matches_schema(path: Address | None) -> None:
     broker = ManualBroker()
     refusal = MessageRejected(codes.RELAY_DENIED, stage="rcpt" if path else "mail")
     no_evidence(broker, "refused").save_envelope(refusal, session(), Address("ada", "example.org"), path)
@@ -126,8 +123,7 @@ async def test_evidence_of_a_refused_envelope_is_described(path: Address | None)
     assert problems("inbox", message) == []
 
 
-async def test_evidence_of_refused_content_is_described() -> None:
-    """Each recipient's copy says why."""
+async def test_saved_content_rejection_matches_schema() -> None:
     for message in await published(transaction(), b"X-MQ-Delayed: soon\r\n" + CONTENT, session(), 2):
         assert undescribed(INBOX, message) == []
         assert problems("inbox", message) == []

@@ -1,4 +1,4 @@
-"""Evidence of refusals: kept beside everything else, and never without bound."""
+"""Saving rejected mail to a queue."""
 
 from __future__ import annotations
 
@@ -17,21 +17,20 @@ from tests.unit.receive.fakes import NOW, ManualBroker, facts, policy
 REFUSAL = MessageRejected(codes.RELAY_DENIED, stage="rcpt")
 
 
-def evidence(broker: ManualBroker, tasks: set[asyncio.Task[None]]) -> RejectedMailSaver:
-    """Return what keeps evidence in the queue ``refused``."""
+def make_saver(broker: ManualBroker, tasks: set[asyncio.Task[None]]) -> RejectedMailSaver:
+    """Return a saver for the queue ``refused``."""
     return RejectedMailSaver("refused", broker=broker, track_task=tasks.add, server_id="test", clock=lambda: NOW)
 
 
-async def test_a_flood_of_refused_envelopes_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Refused recipients have no content, and still cannot pile up behind a broker that does not confirm."""
+async def test_in_flight_rejected_envelopes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_IN_FLIGHT_BYTES", 10 * JSON_OVERHEAD_BYTES)
     broker, tasks = ManualBroker(), set[asyncio.Task[None]]()
-    kept, most, session = evidence(broker, tasks), 10, facts(policy())
-    for number in range(most + 100):
+    kept, limit, session = make_saver(broker, tasks), 10, facts(policy())
+    for number in range(limit + 100):
         kept.save_envelope(REFUSAL, session, None, Address(f"x{number}", "example.com"))
-    assert len(tasks) == most
+    assert len(tasks) == limit
     await asyncio.sleep(0)
-    for number in range(most):
+    for number in range(limit):
         broker.settle(number)
     await asyncio.gather(*tasks)
     tasks.clear()
@@ -39,10 +38,9 @@ async def test_a_flood_of_refused_envelopes_is_bounded(monkeypatch: pytest.Monke
     assert len(tasks) == 1
 
 
-async def test_a_refused_sender_is_kept_without_a_recipient() -> None:
-    """At MAIL there is none yet: the property is there, and empty."""
+async def test_rejected_sender_is_saved_with_empty_recipient() -> None:
     broker, tasks = ManualBroker(), set[asyncio.Task[None]]()
-    evidence(broker, tasks).save_envelope(
+    make_saver(broker, tasks).save_envelope(
         MessageRejected(codes.BAD_SENDER_DOMAIN, stage="mail"), facts(policy()), None, None
     )
     await asyncio.sleep(0)

@@ -100,7 +100,9 @@ async def test_repeated_to_and_cc_are_merged() -> None:
     ],
     ids=["untrusted", "disabled", "signed"],
 )
-async def test_content_is_left_alone(content: bytes, options: dict[str, str]) -> None:
+async def test_headers_are_not_repaired_for_untrusted_or_signed_mail_or_when_disabled(
+    content: bytes, options: dict[str, str]
+) -> None:
     queued = (await queue(content, options=options))["mime"].encode()
     assert queued.endswith(content)
     assert b"From:" not in queued
@@ -111,7 +113,7 @@ async def test_custom_x_mq_names_may_contain_underscores_and_dots() -> None:
     assert (message["order_id"], message["campaign.id"]) == ("17", "spring")
 
 
-async def test_received_names_the_confirmed_client() -> None:
+async def test_received_header_has_forward_confirmed_client_name() -> None:
     context = facts(policy(smtp_check="iprev"))
     transaction = MailTransaction(reverse_path=ADA, forward_paths=[GRACE])
     message = ReceivedMessage.from_transaction(transaction, CONTENT, context, transaction_id="t", now=NOW)

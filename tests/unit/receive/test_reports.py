@@ -1,4 +1,4 @@
-"""Reports among local mail: where their copies go, how large they are, and that they are never refused."""
+"""Routing of reports (bounces, DMARC and others) sent to local addresses."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ PLAIN = b"Subject: hello\r\n\r\nhello\r\n"
 
 
 class Broker(PromptBroker):
-    """Says what went where."""
+    """A broker that summarizes what was published."""
 
     def routes(self) -> list[tuple[str, str, str, str | None]]:
-        """Return queue, AMQP type, recipient and type of report of each."""
+        """Return the queue, AMQP type, recipient and report type of each message."""
         found = []
-        for queue, parcel in self.parcels:
-            message = orjson.loads(parcel.body)
-            found.append((queue, parcel.type, message["recipient"], message.get("report", {}).get("type")))
+        for queue, queue_message in self.messages:
+            message = orjson.loads(queue_message.body)
+            found.append((queue, queue_message.type, message["recipient"], message.get("report", {}).get("type")))
         return found
 
 
@@ -43,7 +43,7 @@ async def take(
     envelope: Address | None = None,
     **queues: Any,
 ) -> tuple[int, Broker, list[dict[str, Any]]]:
-    """Take a message; return the reply's code, what was published, and what was logged."""
+    """Accept a message, and return the reply code, the broker and the log."""
     publisher, state = Broker(), State()
     state.local |= {OURS, VERP, ARCHIVE}
     events, lines = event_log()
@@ -51,15 +51,14 @@ async def take(
                             broker_max_bytes=broker_max_bytes)  # fmt: skip
     intake = Intake(options, broker=publisher, state=state, rejected_mail=no_evidence(publisher), events=events,
                     clock=lambda: NOW)  # fmt: skip
-    made = MailTransaction(reverse_path=envelope, size_bytes=None, body="8bitmime", smtputf8=False)
-    made.forward_paths.extend(recipients)
+    mail_transaction = MailTransaction(reverse_path=envelope, size_bytes=None, body="8bitmime", smtputf8=False)
+    mail_transaction.forward_paths.extend(recipients)
     port_policy = policy(**({"smtp_archive": archive} if archive else {}))
-    reply = await intake.accept(made, content, facts(port_policy))
+    reply = await intake.accept(mail_transaction, content, facts(port_policy))
     return reply.code, publisher, lines.records
 
 
-async def test_each_recipients_copy_goes_where_it_belongs() -> None:
-    """The local one is a report, the other is mail on its way."""
+async def test_only_local_recipients_copy_goes_to_reports_queue() -> None:
     code, published, _ = await take(dsn_mail(), OURS, GRACE)
     assert code == 250
     assert published.routes() == [
@@ -71,29 +70,25 @@ async def test_each_recipients_copy_goes_where_it_belongs() -> None:
 @pytest.mark.parametrize(
     ("queues", "queue"), [({"reports": None}, "local"), ({"reports": None, "local": None}, "inbox")]
 )
-async def test_without_a_queue_of_their_own(queues: dict[str, None], queue: str) -> None:
-    """They go where other local mail goes, as that, and with what they say."""
+async def test_reports_fall_back_to_local_queue_then_inbox(queues: dict[str, None], queue: str) -> None:
     _, published, _ = await take(dsn_mail(), OURS, **queues)
     assert published.routes() == [(queue, INBOX_TYPE, str(OURS), "dsn")]
 
 
-async def test_a_queue_for_reports_alone() -> None:
-    """Where all other mail is discarded, reports are kept."""
+async def test_reports_are_kept_when_other_mail_is_discarded() -> None:
     _, published, _ = await take(dsn_mail(), OURS, local=None, inbox=None)
     assert published.routes() == [("reports", REPORT_TYPE, str(OURS), "dsn")]
     _, published, _ = await take(PLAIN, OURS, local=None, inbox=None)
     assert published.routes() == []
 
 
-async def test_ordinary_local_mail() -> None:
-    """It has no such property."""
+async def test_ordinary_local_mail_has_no_report_property() -> None:
     _, published, lines = await take(PLAIN, OURS)
     assert published.routes() == [("local", INBOX_TYPE, str(OURS), None)]
     assert [line["event"] for line in lines] == ["message.accepted"]
 
 
-async def test_the_archives_copy_is_no_report() -> None:
-    """An archive at a local address gets its copy where local mail goes, whatever is copied."""
+async def test_archive_copy_is_not_treated_as_report() -> None:
     _, published, _ = await take(dsn_mail(), OURS, archive=str(ARCHIVE))
     assert published.routes() == [
         ("reports", REPORT_TYPE, str(OURS), "dsn"),
@@ -103,26 +98,22 @@ async def test_the_archives_copy_is_no_report() -> None:
     assert [route[0] for route in published.routes()] == ["local", "inbox"]
 
 
-async def test_whom_the_address_was_made_for() -> None:
-    """With one local recipient its address may say so; with two it says nothing."""
+async def test_verp_is_decoded_only_with_one_local_recipient() -> None:
     for recipients, named in (([VERP], "gone@remote.example"), ([VERP, OURS], None)):
         _, published, _ = await take(dsn_mail(), *recipients)
-        assert orjson.loads(published.parcels[0][1].body)["report"].get("verp") == named
+        assert orjson.loads(published.messages[0][1].body)["report"].get("verp") == named
 
 
-async def test_each_report_is_told_and_counted() -> None:
-    """The log names its kind and its id."""
+async def test_recognized_report_is_logged_and_counted() -> None:
     before = reports.REPORTS_RECOGNIZED.labels("dmarc")._value.get()
     _, published, lines = await take(aggregate_mail(), OURS, envelope=GRACE)
     [line] = [line for line in lines if line["event"] == "report.recognised"]
     assert (line["report"], line["reverse_path"], line["forward_path"]) == ("dmarc", str(GRACE), str(OURS))
-    assert published.parcels[0][1].correlation_id == f"{line['message_id']}.1"
+    assert published.messages[0][1].correlation_id == f"{line['message_id']}.1"
     assert reports.REPORTS_RECOGNIZED.labels("dmarc")._value.get() == before + 1
 
 
-async def test_an_error_of_ours_keeps_nothing_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Should reading fail, it is ordinary mail, and the log has the bug."""
-
+async def test_report_is_accepted_as_ordinary_mail_if_parser_crashes(monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*_: object, **__: object) -> None:
         raise RuntimeError("oh")
 
@@ -137,20 +128,18 @@ LONG = aggregate_mail(AGGREGATE.replace(RECORD, RECORD * 2000))
 
 
 @pytest.mark.parametrize("room", [20, 100, 5000, 200_000])
-async def test_what_is_said_never_makes_a_message_too_large(room: int) -> None:
-    """Where the broker takes little more than the content, less is told of the report, or nothing."""
-    most = reports.JSON_OVERHEAD_BYTES + (len(LONG) + 2) // 3 * 4 + room
-    code, published, _ = await take(LONG, OURS, broker_max_bytes=most)
+async def test_report_property_is_truncated_to_fit_broker_limit(room: int) -> None:
+    max_bytes = reports.JSON_OVERHEAD_BYTES + (len(LONG) + 2) // 3 * 4 + room
+    code, published, _ = await take(LONG, OURS, broker_max_bytes=max_bytes)
     assert code == 250
-    ((queue, parcel),) = published.parcels
-    assert len(parcel.body) <= most
+    ((queue, queue_message),) = published.messages
+    assert len(queue_message.body) <= max_bytes
     assert queue == ("local" if room < reports.MIN_REPORT_BYTES else "reports")
-    report = orjson.loads(parcel.body).get("report", {})
+    report = orjson.loads(queue_message.body).get("report", {})
     assert len(orjson.dumps(report)) <= room
     assert report.get("truncated") is (None if queue == "local" else True)
 
 
-async def test_a_few_are_read_at_once() -> None:
-    """Many at the same time all come through, in turn."""
+async def test_concurrent_large_reports_are_all_parsed() -> None:
     done = await asyncio.gather(*(take(LONG, OURS) for _ in range(8)))
     assert [published.routes()[0][0] for _, published, _ in done] == ["reports"] * 8

@@ -1,4 +1,4 @@
-"""What a file of the spool directory says."""
+"""Parsing a spool file."""
 
 from __future__ import annotations
 
@@ -13,14 +13,13 @@ BODY = b"\r\nhello\r\n"
 
 
 def reason(content: bytes) -> str:
-    """Return why *content* is not taken."""
+    """Return the reason why *content* is rejected."""
     with pytest.raises(InvalidSpoolFile) as caught:
         parse_spool_file(content, extract=True)
     return str(caught.value)
 
 
-def test_recipients_are_those_of_to_cc_and_bcc() -> None:
-    """Each address once, in the order written, out of display names, groups and repeated fields."""
+def test_recipients_come_from_to_cc_and_bcc_without_duplicates() -> None:
     content = (
         b'From: ada@example.org\r\nTo: "Hopper, Grace" <grace@example.com>, friends: bob@example.net;\r\n'
         b"Cc: grace@example.com\r\nBcc: ada@example.org\r\n\tcarol@example.net\r\nto: carol@example.net\r\n"
@@ -32,8 +31,7 @@ def test_recipients_are_those_of_to_cc_and_bcc() -> None:
     ]  # fmt: skip
 
 
-def test_bcc_is_taken_out() -> None:
-    """Nobody reads whom else it went to in secret; all other octets stay."""
+def test_bcc_header_is_removed() -> None:
     read = parse_spool_file(FROM_TO + b"Bcc: bob@example.net,\r\n carol@example.net\r\nX: y\r\n" + BODY, extract=True)
     assert read.content == FROM_TO + b"X: y\r\n" + BODY
     assert len(read.recipients) == 3
@@ -51,13 +49,12 @@ def test_bcc_is_taken_out() -> None:
         (b"X-MQ-Envelope: nobody\r\nSender: ada@example.org\r\nReturn-Path: <a b@c>\r\n", ADA),
     ],
 )
-def test_the_reverse_path_is_the_first_that_is_one(fields: bytes, envelope: Address | None) -> None:
-    """``x-mq-envelope``, ``Return-Path``, ``From``, ``Sender``; what is no address is passed over."""
+def test_envelope_sender_comes_from_first_valid_sender_header(fields: bytes, envelope: Address | None) -> None:
+    """The order is ``X-MQ-Envelope``, ``Return-Path``, ``From``, ``Sender``."""
     assert parse_spool_file(fields + b"To: grace@example.com\r\n" + BODY, extract=True).envelope == envelope
 
 
-def test_our_fields_count_only_when_they_may() -> None:
-    """Without extraction ``x-mq-envelope`` is a field like any other."""
+def test_x_mq_envelope_is_ignored_without_extraction() -> None:
     content = b"x-mq-envelope: bob@example.net\r\n" + FROM_TO + BODY
     read = parse_spool_file(content, extract=False)
     assert read.envelope == ADA
@@ -85,15 +82,13 @@ def test_our_fields_count_only_when_they_may() -> None:
     ],
     ids=range(12),
 )
-def test_what_is_no_message_says_why(content: bytes, words: str) -> None:
-    """Nothing is guessed, and nothing is sent to some of the recipients alone."""
+def test_invalid_file_is_rejected_with_reason(content: bytes, words: str) -> None:
     assert words in reason(content)
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 7, 100])
-def test_line_ends_become_crlf_however_the_file_is_cut(size: int) -> None:
-    """LF, CR and CRLF are line ends all, whole or at the edge of a block."""
+def test_line_endings_become_crlf_at_any_block_size(size: int) -> None:
     text = b"a\nb\r\nc\rd\r\r\ne\n\r\nf\r"
     ends = LineEndingConverter()
-    made = b"".join(ends.feed(text[start : start + size]) for start in range(0, len(text), size)) + ends.finish()
-    assert made == b"a\r\nb\r\nc\r\nd\r\n\r\ne\r\n\r\nf\r\n"
+    converted = b"".join(ends.feed(text[start : start + size]) for start in range(0, len(text), size)) + ends.finish()
+    assert converted == b"a\r\nb\r\nc\r\nd\r\n\r\ne\r\n\r\nf\r\n"

@@ -1,4 +1,4 @@
-"""What happens to a message before it is published: fields, what is read of it, the operator's code."""
+"""Processing a message before it is published: X-MQ headers, parsing, checks and the pipeline."""
 
 from __future__ import annotations
 
@@ -26,14 +26,9 @@ CONTENT = b"Subject: hello\r\nX-MQ-Tag: a\r\nX-MQ-Mime: evil\r\n\r\nhello\r\n"
 HTML = b"Content-Type: text/html\r\n\r\n<p>hello</p>\r\n"
 
 
-class Taken(NamedTuple):
-    """What became of a message.
-
-    Attributes:
-        reply: What the client was told.
-        json: What was published; empty when nothing was.
-        content: Its content, without the fields that we write.
-        log: The line that is written of each message.
+class IntakeResult(NamedTuple):
+    """The reply to a message, its published JSON (empty if none), its content without mtaq's headers, and its log
+    record.
     """
 
     reply: Reply
@@ -42,8 +37,8 @@ class Taken(NamedTuple):
     log: dict[str, Any]
 
 
-async def take(content: bytes, port_policy: PortPolicy) -> Taken:
-    """Take a message on a port."""
+async def take(content: bytes, port_policy: PortPolicy) -> IntakeResult:
+    """Submit a message on a port."""
     broker, (events, lines) = PromptBroker(), event_log()
     intake = Intake(
         IntakeOptions(inbox="inbox", server_id="test", broker_max_bytes=None), broker=broker, state=State(),
@@ -51,30 +46,28 @@ async def take(content: bytes, port_policy: PortPolicy) -> Taken:
     )  # fmt: skip
     transaction = MailTransaction(Address("ada", "example.org"), forward_paths=[Address("grace", "example.com")])
     reply = await intake.accept(transaction, content, facts(port_policy))
-    found = json.loads(broker.parcels[0][1].body) if broker.parcels else {}
+    found = json.loads(broker.messages[0][1].body) if broker.messages else {}
     _, _, taken = decode_content(found).partition(b"@relay.test>\r\n") if found else (b"", b"", b"")
-    return Taken(reply, found, taken, lines.records[-1])
+    return IntakeResult(reply, found, taken, lines.records[-1])
 
 
-async def prepared(content: bytes = CONTENT, **options: str) -> Taken:
+async def prepared(content: bytes = CONTENT, **options: str) -> IntakeResult:
     return await take(content, policy(**options))
 
 
-async def test_fields_are_taken() -> None:
-    """Fields become properties and leave the content; reserved ones leave it only."""
-    made = await prepared()
-    assert made.content == b"Subject: hello\r\n\r\nhello\r\n"
-    assert made.json["tags"] == ["a"]
-    assert "evil" not in made.json["mime"]
+async def test_x_mq_headers_become_properties_and_are_removed() -> None:
+    result = await prepared()
+    assert result.content == b"Subject: hello\r\n\r\nhello\r\n"
+    assert result.json["tags"] == ["a"]
+    assert "evil" not in result.json["mime"]
 
 
-async def test_fields_of_strangers_are_taken_out_and_ignored() -> None:
-    """Under `trusted`, whoever is no friend sets nothing and is not refused either."""
-    made = await prepared(CONTENT.replace(b"X-MQ-Tag: a", b"X-MQ-Priority: no number"), smtp_extract="trusted")
-    assert made.content == b"Subject: hello\r\n\r\nhello\r\n"
-    assert "priority" not in made.json
-    made = await prepared(smtp_extract="trusted", smtp_extract_range="198.51.100.0/24")
-    assert made.json["tags"] == ["a"]
+async def test_x_mq_headers_from_untrusted_client_are_removed_and_ignored() -> None:
+    result = await prepared(CONTENT.replace(b"X-MQ-Tag: a", b"X-MQ-Priority: no number"), smtp_extract="trusted")
+    assert result.content == b"Subject: hello\r\n\r\nhello\r\n"
+    assert "priority" not in result.json
+    result = await prepared(smtp_extract="trusted", smtp_extract_range="198.51.100.0/24")
+    assert result.json["tags"] == ["a"]
 
 
 @pytest.mark.parametrize(
@@ -91,22 +84,19 @@ async def test_extract_relay_trusts_clients_that_may_relay(options, tags):
     assert b"X-MQ" not in result.content
 
 
-async def test_fields_are_left_where_they_are() -> None:
-    """Under `false` they are fields like all others."""
-    made = await prepared(smtp_extract="false")
-    assert made.content == CONTENT
-    assert made.json["extracted"]["headers"]["x-mq-tag"] == "a"
+async def test_x_mq_headers_are_kept_when_extraction_is_off() -> None:
+    result = await prepared(smtp_extract="false")
+    assert result.content == CONTENT
+    assert result.json["extracted"]["headers"]["x-mq-tag"] == "a"
 
 
-async def test_a_wrong_value_is_refused() -> None:
-    """The reply names the field."""
+async def test_invalid_x_mq_value_is_rejected_with_header_name() -> None:
     assert (
         await prepared(b"X-MQ-Priority: urgent\r\n\r\n")
     ).reply.text == "x-mq-priority: expected a whole number from 0 to 255"
 
 
-async def test_what_is_read() -> None:
-    """`smtp-parse` says how much of the content is read: nothing, its header section, all of it."""
+async def test_smtp_parse_controls_how_much_is_extracted() -> None:
     assert "extracted" not in (await prepared(smtp_parse="none")).json
     headers = (await prepared()).json["extracted"]
     assert headers["subject"] == "hello"
@@ -119,15 +109,13 @@ async def test_what_is_read() -> None:
     }
 
 
-async def test_envelope_of_a_field_counts() -> None:
-    """What is read follows what the fields said."""
-    made = await prepared(b"X-MQ-Envelope: <>\r\n\r\n")
-    assert made.json["extracted"]["envelope"] == {"local": "", "domain": ""}
+async def test_extracted_envelope_reflects_x_mq_envelope() -> None:
+    result = await prepared(b"X-MQ-Envelope: <>\r\n\r\n")
+    assert result.json["extracted"]["envelope"] == {"local": "", "domain": ""}
 
 
 @pytest.mark.plain
-async def test_a_large_body_is_described_in_a_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It says the same."""
+async def test_large_body_parsed_in_thread_gives_same_result(monkeypatch: pytest.MonkeyPatch) -> None:
     small = (await prepared(smtp_parse="full")).json["extracted"]
     monkeypatch.setattr(steps, "THREAD_THRESHOLD_BYTES", 1)
     assert (await prepared(smtp_parse="full")).json["extracted"] == small
@@ -140,31 +128,28 @@ GUARDED = b"From: ada@example.org\r\nX-MQ-Tag: a\r\n\r\nhello\r\n"
 
 async def checked(
     content: bytes = GUARDED, *, dns: Dns | None = None, spam: Filter | None = None, **options: str
-) -> Taken:
-    """Take a message on a port with checks."""
+) -> IntakeResult:
+    """Submit a message on a port with checks."""
     port_policy = policy(**options)
     port_policy.checks = CheckRunner(dns or Dns(), events=event_log()[0])
     port_policy.spam = spam
     return await take(content, port_policy)
 
 
-async def test_checks_see_the_content_as_it_came() -> None:
-    """They come before anything is taken out, and stand in the JSON."""
+async def test_checks_run_on_original_content() -> None:
     spam = Filter()
-    made = await checked(spam=spam, smtp_check="spf,spam")
+    result = await checked(spam=spam, smtp_check="spf,spam")
     assert spam.seen == [GUARDED]
-    assert made.content == GUARDED.replace(b"X-MQ-Tag: a\r\n", b"")
-    assert [next(iter(item)) for item in made.json["checks"]] == ["spf", "spam"]
-    assert made.json["checks"][0]["smtp.mailfrom"] == "ada@example.org"
+    assert result.content == GUARDED.replace(b"X-MQ-Tag: a\r\n", b"")
+    assert [next(iter(item)) for item in result.json["checks"]] == ["spf", "spam"]
+    assert result.json["checks"][0]["smtp.mailfrom"] == "ada@example.org"
 
 
-async def test_without_checks_nothing_is_said() -> None:
-    """There is no `checks` where nothing is checked."""
+async def test_checks_property_is_absent_without_checks() -> None:
     assert "checks" not in (await checked()).json
 
 
-async def test_a_message_that_is_refused() -> None:
-    """The reason stands in the log, the results in the evidence."""
+async def test_spam_rejection_is_logged_and_not_published() -> None:
     options = {"smtp_check": "spf,spam", "smtp_check_reject": "spam"}
     refused = await checked(spam=Filter(SPAM), **options)
     assert (str(refused.reply), refused.json) == ("550 5.7.1 message rejected as spam", {})
@@ -173,8 +158,7 @@ async def test_a_message_that_is_refused() -> None:
 
 
 @pytest.mark.plain
-async def test_a_large_header_section_does_not_hold_up_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Forged results are looked for in a thread there, and here where that is quicker."""
+async def test_large_header_section_is_scanned_in_a_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     looked: list[bool] = []
 
     def look(content: bytes, name: str) -> bytes:
@@ -193,20 +177,18 @@ async def test_a_large_header_section_does_not_hold_up_the_loop(monkeypatch: pyt
     assert all(looked)
 
 
-async def test_forged_results_are_taken_out() -> None:
-    """Whatever is checked, nobody else speaks in the name of a port of ours; other names stay."""
+async def test_forged_authentication_results_are_removed() -> None:
     forged = b"Authentication-Results: %s; dmarc=pass\r\n"
     content = b"".join(forged % name for name in (b"relay.test", b"FOUND.test", b"mx.example")) + GUARDED
     port_policy = PortPolicy(
         settings().receive(25), port=25, hostnames=Names(), broker_max_bytes=None, starttls=False,
         local_authserv_ids=("found.test",),
     )  # fmt: skip
-    made = await take(content, port_policy)
-    assert made.content == forged % b"mx.example" + GUARDED.replace(b"X-MQ-Tag: a\r\n", b"")
+    result = await take(content, port_policy)
+    assert result.content == forged % b"mx.example" + GUARDED.replace(b"X-MQ-Tag: a\r\n", b"")
 
 
-async def test_nobody_changes_what_was_found() -> None:
-    """Operators' code sees the results, and what it makes of them does not count."""
+async def test_pipeline_can_read_but_not_change_check_results() -> None:
     port_policy = policy(smtp_check="spf")
     port_policy.checks = CheckRunner(Dns(), events=event_log()[0])
     seen: list[Any] = []
@@ -216,12 +198,12 @@ async def test_nobody_changes_what_was_found() -> None:
         return message | {"checks": [], "tags": ["b"]}
 
     port_policy.pipeline = Pipeline(change)  # type: ignore[assignment]  # run is all that is asked of it
-    made = await take(GUARDED, port_policy)
+    result = await take(GUARDED, port_policy)
     assert seen == ["pass"]
-    assert (made.json["checks"][0]["spf"], made.json["tags"]) == ("pass", ["b"])
+    assert (result.json["checks"][0]["spf"], result.json["tags"]) == ("pass", ["b"])
 
 
-# After the operator's code.
+# After the pipeline.
 
 Change = Callable[[dict[str, Any]], dict[str, Any]]
 
@@ -245,8 +227,7 @@ async def piped(change: Change, **options: str) -> dict[str, Any]:
     return found
 
 
-async def test_changed_content_is_read_again() -> None:
-    """HTML that a step took out of the content is not left in `extracted`."""
+async def test_content_changed_by_pipeline_is_parsed_again() -> None:
     plain = {"mime": "Subject: new\r\n\r\nplain\r\n"}
     found = await piped(lambda message: message | plain, smtp_parse="full")
     assert (found["subject"], found["text"]) == ("new", "plain\r\n")
@@ -254,8 +235,7 @@ async def test_changed_content_is_read_again() -> None:
     assert await piped(lambda message: message | plain, smtp_parse="none") == {}
 
 
-async def test_what_a_step_described_is_described_again() -> None:
-    """When a step had the body described, a later change of it counts, whatever `smtp-parse` says."""
+async def test_stale_body_description_from_pipeline_is_refreshed() -> None:
     stale = {"html": "<script>", "attachments": [], "own": 1}
     changed = {"mime": "\r\nplain", "extracted": stale}
     for wanted in ("none", "headers"):
@@ -264,7 +244,6 @@ async def test_what_a_step_described_is_described_again() -> None:
         assert (found["text"], found["own"]) == ("plain", 1)
 
 
-async def test_unchanged_content_is_not_read_again() -> None:
-    """What a step wrote into `extracted` stays when it left the content alone."""
+async def test_extracted_set_by_pipeline_is_kept_if_content_is_unchanged() -> None:
     found = await piped(lambda message: message | {"extracted": {"subject": "mine"}})
     assert found == {"subject": "mine", "recipient": {"local": "grace", "domain": "example.com"}}

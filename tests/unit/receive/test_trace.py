@@ -1,4 +1,4 @@
-"""What is written above a message, for whom, in which order."""
+"""The trace headers prepended to a received message."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.unit.receive.fakes import NOW, event_log, facts, policy
 
 
 def names(fields: bytes) -> list[str]:
-    """Return the names of the fields."""
+    """Return the header names."""
     return [line.split(b":")[0].decode() for line in fields.splitlines() if not line.startswith((b" ", b"\t"))]
 
 
@@ -25,7 +25,7 @@ def received(content: bytes = CONTENT) -> ReceivedMessage:
 
 
 async def trace(*, is_final: bool, **options: str) -> bytes:
-    """Return the fields above a message that was checked."""
+    """Return the trace headers of a checked message."""
     session = facts(policy(smtp_hostname="relay.test", smtp_check="spf,dmarc", **options))
     message = received()
     wanted = session.policy.options.smtp_check
@@ -46,14 +46,14 @@ async def trace(*, is_final: bool, **options: str) -> bytes:
         ),
     ],
 )
-async def test_for_whom(wanted: str, local: list[str], others: list[str]) -> None:
-    """Results stand above our Received, for the recipients that the option names; Return-Path is the first."""
+async def test_trace_headers_depend_on_recipient_type_and_smtp_auth_results(
+    wanted: str, local: list[str], others: list[str]
+) -> None:
     assert names(await trace(is_final=True, smtp_auth_results=wanted)) == local
     assert names(await trace(is_final=False, smtp_auth_results=wanted)) == others
 
 
-async def test_received_spf() -> None:
-    """The same recipients get Received-SPF, where it is wanted."""
+async def test_received_spf_accompanies_authentication_results_if_enabled() -> None:
     options = {"smtp_auth_results": "local", "smtp_received_spf": "true"}
     fields = await trace(is_final=True, **options)
     assert names(fields) == [
@@ -66,8 +66,7 @@ async def test_received_spf() -> None:
     assert names(await trace(is_final=False, **options)) == ["Received"]
 
 
-async def test_what_it_says() -> None:
-    """Under the name of the session, or that of the option."""
+async def test_authentication_results_use_hostname_or_authserv_id() -> None:
     field = (await trace(is_final=False, smtp_auth_results="nonlocal")).split(b"Received:")[0]
     assert field.startswith(b"Authentication-Results: relay.test;\r\n spf=pass")
     assert b"dmarc=pass header.from=example.org" in field.replace(b"\r\n", b"")
@@ -75,15 +74,13 @@ async def test_what_it_says() -> None:
     assert named.startswith(b"Authentication-Results: example.net;")
 
 
-def test_what_was_not_checked() -> None:
-    """Nothing is said of it."""
+def test_no_authentication_results_without_checks() -> None:
     session = facts(policy(smtp_auth_results="local,nonlocal"))
     assert names(build_trace_headers(received(), session, is_final=False)) == ["Received"]
 
 
 @pytest.mark.parametrize("blank", [b" ", b"\t"])
-def test_nobody_goes_on_with_our_fields(blank: bytes) -> None:
-    """Content that begins in the middle of a field is no part of ours: the header section ends before it."""
+def test_leading_whitespace_cannot_continue_received_header(blank: bytes) -> None:
     broken = received(blank + b"by mx.trusted.test with ESMTPA; today\r\n" + CONTENT)
     above = build_trace_headers(broken, facts(policy()), is_final=False)
     assert above.endswith(b"\r\n\r\n")
