@@ -1,4 +1,4 @@
-"""Mails that carry reports, written part by part."""
+"""Builders for messages that carry reports."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ BOUNDARY = "=_limit"
 
 
 def mixed(*parts: bytes, top: str = "multipart/mixed", boundary: str = BOUNDARY) -> bytes:
-    """Return a mail of several *parts*, each with its own header section."""
+    """Return a multipart message with these *parts*."""
     header = "From: a@reporter.example\r\nMIME-Version: 1.0\r\n"
     head = f'{header}Content-Type: {top}; boundary="{boundary}"\r\n\r\n'.encode()
     inner = b"".join(f"--{boundary}\r\n".encode() + part + b"\r\n" for part in parts)
@@ -23,23 +23,23 @@ def mixed(*parts: bytes, top: str = "multipart/mixed", boundary: str = BOUNDARY)
 
 def part(media_type: str, body: bytes | str) -> bytes:
     """Return a part with its body as it is."""
-    octets = body.encode() if isinstance(body, str) else body
-    return f"Content-Type: {media_type}\r\n\r\n".encode() + octets
+    raw = body.encode() if isinstance(body, str) else body
+    return f"Content-Type: {media_type}\r\n\r\n".encode() + raw
 
 
-def attachment(media_type: str, octets: bytes, name: str = "") -> bytes:
-    """Return a part in base64, with the *name* of a file."""
+def attachment(media_type: str, raw: bytes, name: str = "") -> bytes:
+    """Return a base64 part with the file name *name*."""
     disposition = f'Content-Disposition: attachment; filename="{name}"\r\n' if name else ""
     head = f"Content-Type: {media_type}\r\n{disposition}Content-Transfer-Encoding: base64\r\n\r\n"
-    return head.encode() + base64.encodebytes(octets).replace(b"\n", b"\r\n")
+    return head.encode() + base64.encodebytes(raw).replace(b"\n", b"\r\n")
 
 
 def zipped(*files: tuple[str, bytes]) -> bytes:
-    """Return an archive of *files*, name and content each."""
+    """Return a ZIP archive of (name, content) pairs."""
     held = io.BytesIO()
     with zipfile.ZipFile(held, "w", zipfile.ZIP_DEFLATED) as archive:
-        for name, octets in files:
-            archive.writestr(name, octets)
+        for name, raw in files:
+            archive.writestr(name, raw)
     return held.getvalue()
 
 
@@ -62,9 +62,9 @@ TLS_REPORT = (
 )
 
 
-def aggregate_mail(octets: bytes = AGGREGATE) -> bytes:
+def aggregate_mail(raw: bytes = AGGREGATE) -> bytes:
     """Return a mail with an aggregate report, compressed by gzip."""
-    return mixed(part("text/plain", "see below"), attachment("application/gzip", gzip.compress(octets)))
+    return mixed(part("text/plain", "see below"), attachment("application/gzip", gzip.compress(raw)))
 
 
 STATUS = """Reporting-MTA: dns; mx.remote.example\r
@@ -81,7 +81,7 @@ Diagnostic-Code: smtp; 550 5.1.1\r
 
 
 def dsn_mail(status: str = STATUS, returned: bytes = b"", kind: str = "message/delivery-status") -> bytes:
-    """Return a delivery status notification, with the part that came back."""
+    """Return a delivery status notification with the returned message."""
     parts = [part("text/plain", "sorry"), part(kind, status)] + ([returned] if returned else [])
     return mixed(*parts, top="multipart/report; report-type=delivery-status")
 

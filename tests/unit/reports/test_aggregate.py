@@ -22,8 +22,7 @@ def with_records(records: bytes) -> bytes:
     return AGGREGATE.replace(b"</feedback>", records + b"</feedback>")
 
 
-def test_elements_keep_their_names() -> None:
-    """Numbers are numbers, what may be repeated is an array, everything else is text."""
+def test_report_is_converted_to_json_with_typed_values() -> None:
     assert feedback(AGGREGATE) == {
         "version": "1.0",
         "report_metadata": {
@@ -60,19 +59,16 @@ def test_elements_keep_their_names() -> None:
     ],
     ids=["mark", "namespace", "prefix", "in a schema", "utf-16", "windows-1252", "comment", "garbage behind"],
 )
-def test_forms_of_the_same_document(document: bytes) -> None:
-    """Marks, namespaces, wrappers and encodings make no difference."""
+def test_bom_namespaces_and_encoding_do_not_affect_result(document: bytes) -> None:
     assert feedback(document) == feedback(AGGREGATE)
 
 
-def test_byte_by_byte() -> None:
-    """A document that comes in single octets is the same."""
+def test_report_can_be_parsed_byte_by_byte() -> None:
     pieces = (AGGREGATE[at : at + 1] for at in range(len(AGGREGATE)))
     assert parse_aggregate(pieces) == parse_aggregate([AGGREGATE])
 
 
-def test_empty_elements_are_left_out() -> None:
-    """An element without anything in it says nothing."""
+def test_empty_elements_are_omitted() -> None:
     assert "record" not in feedback(AGGREGATE.partition(b"<record>")[0] + b"<record/></feedback>")
 
 
@@ -85,15 +81,13 @@ DOCTYPES = [
 
 
 @pytest.mark.parametrize("doctype", DOCTYPES, ids=["entity", "external", "parameter", "laughs"])
-def test_declared_entities_are_refused(doctype: bytes) -> None:
-    """Whatever they stand for, nothing is expanded, opened or asked for."""
+def test_entity_declarations_are_rejected(doctype: bytes) -> None:
     document = AGGREGATE.replace(b"<feedback>", doctype + b"<feedback>")
     with pytest.raises(NotAReport, match="entities"):
         parse_aggregate([document])
 
 
-def test_an_entity_of_an_external_type_definition_is_not_looked_up() -> None:
-    """The definition is not read, so the entity is unknown."""
+def test_external_dtd_is_not_loaded() -> None:
     document = AGGREGATE.replace(b"<feedback>", b'<!DOCTYPE feedback SYSTEM "http://127.0.0.1:1/x"><feedback>')
     assert feedback(document) == feedback(AGGREGATE)
     with pytest.raises(NotAReport):
@@ -117,30 +111,26 @@ def test_an_entity_of_an_external_type_definition_is_not_looked_up() -> None:
     ],
     ids=["empty", "text", "html", "bare", "cut", "no policy", "deep", "encoding", "long tag", "long name", "octets"],
 )
-def test_other_documents_are_none(document: bytes) -> None:
-    """Broken, strange or too deep: no report, and never another error."""
+def test_malformed_or_unrelated_xml_is_not_a_report(document: bytes) -> None:
     with pytest.raises(NotAReport):
         parse_aggregate(document[at : at + 65536] for at in range(0, len(document), 65536))
 
 
-def test_records_are_bounded() -> None:
-    """A report of any length is read so far, and says so."""
+def test_records_beyond_limit_are_truncated() -> None:
     report = parse_aggregate([with_records(RECORD * (aggregate.MAX_RECORDS + 100))])
     assert report.properties["truncated"] is True
     assert len(report.properties["feedback"]["record"]) == aggregate.MAX_RECORDS
-    told = report.to_json(100_000)
-    assert 500 < len(told["feedback"]["record"]) < aggregate.MAX_RECORDS
-    assert told["feedback"]["report_metadata"]["report_id"] == "17"
+    as_json = report.to_json(100_000)
+    assert 500 < len(as_json["feedback"]["record"]) < aggregate.MAX_RECORDS
+    assert as_json["feedback"]["report_metadata"]["report_id"] == "17"
 
 
-def test_elements_are_bounded() -> None:
-    """So is a report whose records have no end."""
+def test_elements_beyond_limit_are_truncated() -> None:
     document = with_records(b"<record>" + b"<a/>" * (aggregate.MAX_ELEMENTS + 10))
     report = parse_aggregate([document])
     assert report.properties["truncated"] is True
     assert len(report.properties["feedback"]["record"]) == 1
 
 
-def test_texts_are_bounded() -> None:
-    """A long text is cut."""
+def test_long_text_is_truncated() -> None:
     assert len(feedback(AGGREGATE.replace(b"17", b"x" * 100_000))["report_metadata"]["report_id"]) == 2000

@@ -1,4 +1,4 @@
-"""What a report comes to: numbers by domain, and nothing from one that is odd."""
+"""Summarizing DMARC and TLS reports by domain."""
 
 from __future__ import annotations
 
@@ -11,15 +11,13 @@ from mtaq.reports.counts import MAX_DOMAINS, count_by_domain
 from tests.unit.reports.mails import aggregate_mail
 
 
-def test_a_dmarc_report_is_counted_by_domain() -> None:
-    """One of DKIM and SPF is enough."""
+def test_dmarc_report_is_counted_by_domain() -> None:
     report = parse_report(aggregate_mail(), envelope="a@reporter.example", recipient=None)
     assert report is not None
     assert count_by_domain(report.to_json()) == [("local.example", 3, 0, "")]
 
 
-def test_failures_say_what_they_were() -> None:
-    """The commonest kind of each policy; policies of one domain are one."""
+def test_tls_report_sums_policies_and_names_most_common_failure() -> None:
     policy = {"policy": {"policy-domain": "Example.com"}, "summary": {"total-failure-session-count": 4}}
     failures = [
         {"result-type": "other", "failed-session-count": 1},
@@ -41,13 +39,11 @@ def test_failures_say_what_they_were() -> None:
         {"type": "tlsrpt", "tls-report": {"policies": [{"summary": {"total-failure-session-count": "many"}}]}},
     ],
 )
-def test_what_is_odd_counts_nothing(report: dict[str, Any]) -> None:
-    """Anybody may write one."""
+def test_malformed_or_other_report_has_no_counts(report: dict[str, Any]) -> None:
     assert count_by_domain(report) == []
 
 
-def test_a_long_report_keeps_the_worst() -> None:
-    """So many domains as the history has room for."""
+def test_domains_with_most_failures_are_kept_at_limit() -> None:
     policies = [
         {"policy": {"policy-domain": f"{number}.example"}, "summary": {"total-failure-session-count": number}}
         for number in range(MAX_DOMAINS + 50)

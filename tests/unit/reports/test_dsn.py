@@ -1,4 +1,4 @@
-"""Delivery status notifications, read."""
+"""Parsing delivery status notifications."""
 
 from __future__ import annotations
 
@@ -21,8 +21,7 @@ Subject: hi\r
 """
 
 
-def test_what_happened_to_a_recipient() -> None:
-    """Addresses and hosts come without their types, the diagnostic with its own and on one line."""
+def test_parses_message_and_recipient_fields() -> None:
     assert read(dsn_mail()) == {
         "type": "dsn",
         "reporting-mta": "mx.remote.example",
@@ -41,8 +40,7 @@ def test_what_happened_to_a_recipient() -> None:
 
 
 @pytest.mark.parametrize("kind", ["message/rfc822", "text/rfc822-headers", "message/global", "message/global-headers"])
-def test_the_original_message(kind: str) -> None:
-    """Of what came back there are the fields that identify it, and the id under which we once relayed it."""
+def test_original_message_is_identified_by_headers_and_mtaq_id(kind: str) -> None:
     report = read(dsn_mail(returned=part(kind, RETURNED + "\r\nbody\r\n")))
     assert report is not None
     assert report["original"] == {
@@ -53,8 +51,7 @@ def test_the_original_message(kind: str) -> None:
     }
 
 
-def test_several_recipients() -> None:
-    """Each group of fields behind the first is one recipient, in order."""
+def test_multiple_recipients_are_parsed_in_order() -> None:
     status = STATUS + "\r\nFinal-Recipient: rfc822;late@remote.example\r\nAction: Delayed\r\nStatus: 4.2.2\r\n"
     report = read(dsn_mail(status))
     assert report is not None
@@ -78,16 +75,16 @@ def test_several_recipients() -> None:
         ("Diagnostic-Code: smtp;\t550\r\n   no", "diagnostic-code", "smtp; 550 no"),
     ],
 )
-def test_values_are_cleaned(field: str, name: str, value: str) -> None:
-    """Comments, brackets, types and escapes are taken off (RFC 3464 §2.1, RFC 6533 §3)."""
+def test_comments_brackets_and_type_prefixes_are_stripped(field: str, name: str, value: str) -> None:
+    """See RFC 3464 §2.1 and RFC 6533 §3."""
     others = "Action: failed\r\nFinal-Recipient: rfc822;x@y.example\r\n"
     report = read(dsn_mail(f"{field}\r\n{others}", kind="message/global-delivery-status"))
     assert report is not None
     assert report["recipients"][0][name] == value
 
 
-def test_a_status_in_base64() -> None:
-    """The part may be encoded (RFC 6533 §6)."""
+def test_base64_status_part_is_decoded() -> None:
+    """See RFC 6533 §6."""
     encoded = base64.encodebytes(STATUS.encode())
     body = b"Content-Type: message/global-delivery-status\r\nContent-Transfer-Encoding: base64\r\n\r\n" + encoded
     report = read(mixed(body, top="multipart/report"))
@@ -97,8 +94,7 @@ def test_a_status_in_base64() -> None:
 
 @pytest.mark.parametrize("line_end", ["\r\n", "\n"])
 @pytest.mark.parametrize("between", ["", "  ", "\t"])
-def test_groups_are_parted_by_blank_lines(line_end: str, between: str) -> None:
-    """Whatever the line ends are, and blanks in the line."""
+def test_recipient_groups_are_split_at_any_blank_line(line_end: str, between: str) -> None:
     status = STATUS.replace("\r\n\r\n", f"\r\n{between}\r\n{between}\r\n").replace("\r\n", line_end)
     report = read(dsn_mail(status))
     assert report is not None
@@ -106,36 +102,31 @@ def test_groups_are_parted_by_blank_lines(line_end: str, between: str) -> None:
     assert len(report["recipients"]) == 1
 
 
-def test_without_recipients() -> None:
-    """A notice that names nobody is one all the same, and a part that says nothing is none."""
+def test_dsn_may_lack_recipients_but_not_all_fields() -> None:
     report = read(dsn_mail("Reporting-MTA: dns; mx.remote.example\r\n"))
     assert report == {"type": "dsn", "reporting-mta": "mx.remote.example", "recipients": []}
     assert read(dsn_mail("")) is None
     assert read(dsn_mail("It could not be delivered.\r\n")) is None
 
 
-def test_the_second_part_that_says_something_counts() -> None:
-    """Prose in a part of that type does not hide the one with the fields."""
+def test_status_part_without_fields_is_skipped() -> None:
     report = read(mixed(part("message/delivery-status", "sorry\r\n"), part("message/delivery-status", STATUS)))
     assert report is not None
     assert len(report["recipients"]) == 1
 
 
-def test_a_forwarded_notice_is_none() -> None:
-    """Who sends us somebody's bounce as an attachment does not send a bounce."""
+def test_bounce_forwarded_as_attachment_is_not_a_report() -> None:
     assert read(mixed(part("text/plain", "look"), part("message/rfc822", dsn_mail()), boundary="outer")) is None
 
 
-def test_a_notice_inside_of_one() -> None:
-    """A filter that sends a bounce on inside of a mail of its own, as a mail system does, is looked through."""
+def test_bounce_wrapped_by_mail_system_is_recognized() -> None:
     wrapped = mixed(part("text/plain", "checked"), part("message/rfc822", dsn_mail()), boundary="outer")
     report = read(wrapped, "")
     assert report is not None
     assert report["recipients"][0]["status"] == "5.1.1"
 
 
-def test_many_recipients_are_bounded() -> None:
-    """A thousand are read, and of those as many told as there is room for."""
+def test_recipient_count_and_diagnostic_length_are_capped() -> None:
     group = "\r\nFinal-Recipient: rfc822;x@remote.example\r\nAction: failed\r\nDiagnostic-Code: smtp; {}\r\n"
     content = dsn_mail("Reporting-MTA: dns; mx\r\n" + group.format("x" * 3000) * 3000)
     report = read(content)

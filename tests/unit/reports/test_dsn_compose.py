@@ -1,4 +1,4 @@
-"""Notices of ours: what they hold, that nobody can write into them, and that we and others can read them."""
+"""Composing delivery status notifications."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ DELAYED = replace(FAILED, action="delayed", status="4.2.2", diagnostic=None, wil
 def compose(
     kind: DsnType = "failure", original: OriginalMessage = ORIGINAL, *recipients: RecipientStatus, **options: Any
 ) -> bytes:
-    """Compose a notice about one failed recipient, unless others are given; every line of it is one."""
+    """Compose a DSN, by default for one failed recipient, and assert that its lines are valid."""
     content = compose_dsn(
         kind, original, recipients or (FAILED,), hostname="relay1.example.org",
         sender="MAILER-DAEMON@relay1.example.org", unique_id="relay1.7", now=NOW, **options,
@@ -62,7 +62,7 @@ def compose(
 
 
 def parsed(content: bytes) -> tuple[Message, list[Message]]:
-    """Read a notice with Python's package; return it and its three parts."""
+    """Parse a DSN with Python's email package, and return it with its three parts."""
     message = email.message_from_bytes(content)
     assert message.get_content_type() == "multipart/report"
     assert message.get_param("report-type") == "delivery-status"
@@ -73,24 +73,23 @@ def parsed(content: bytes) -> tuple[Message, list[Message]]:
     return message, parts  # type: ignore[return-value]  # messages, as the type says
 
 
-def told(content: bytes) -> dict[str, Any]:
-    """Read a notice with our own parser."""
+def parse_with_mtaq(content: bytes) -> dict[str, Any]:
+    """Parse a DSN with mtaq's parser."""
     report = parse_report(content, envelope="")
     assert report is not None
     return report.to_json()
 
 
 def text_of(content: bytes) -> str:
-    """Return the part for people, on one line."""
+    """Return the human-readable part as one line."""
     message = email.message_from_bytes(content, policy=email.policy.default)
     part = next(iter(message.iter_parts()))
     assert isinstance(part, EmailMessage)
     return " ".join(str(part.get_content()).split())
 
 
-def test_we_read_what_we_write() -> None:
-    """Every value comes back, the original with our own id as well."""
-    assert told(compose()) == {
+def test_composed_dsn_round_trips_through_own_parser() -> None:
+    assert parse_with_mtaq(compose()) == {
         "type": "dsn",
         "original-envelope-id": "QQ314159",
         "reporting-mta": "relay1.example.org",
@@ -117,8 +116,8 @@ def test_we_read_what_we_write() -> None:
     }
 
 
-def test_others_read_it_too() -> None:
-    """Python's package finds the fields of RFC 3464 and RFC 3834, and three parts."""
+def test_composed_dsn_is_parsed_by_python_email_package() -> None:
+    """See RFC 3464 and RFC 3834."""
     message, (text, status, returned) = parsed(compose())
     assert message["From"] == "Mail Delivery System <MAILER-DAEMON@relay1.example.org>"
     assert message["To"] == "<ada@example.org>"
@@ -132,15 +131,13 @@ def test_others_read_it_too() -> None:
     assert returned.get_content_type() == "text/rfc822-headers"
 
 
-def test_the_same_arguments_give_the_same_octets() -> None:
-    """There is neither a clock nor chance in it."""
+def test_composing_is_deterministic() -> None:
     assert compose() == compose()
 
 
-def test_the_text_says_what_happened() -> None:
-    """Whom it is about, what our words for it are, what the peer said, which message."""
+def test_failure_text_names_recipient_reason_and_message() -> None:
     text = text_of(compose())
-    for said in (
+    for expected_text in (
         "could not be delivered",
         "permanent failure",
         "gone@remote.example",
@@ -149,60 +146,58 @@ def test_the_text_says_what_happened() -> None:
         "Subject: café",
         "2026-03-01 09:00 UTC",
     ):
-        assert said in text
+        assert expected_text in text
 
 
-def test_a_delay() -> None:
-    """Until when it is tried stands in both parts, and nothing needs to be done."""
+def test_delay_notification_states_retry_deadline() -> None:
     content = compose("delay", ORIGINAL, DELAYED)
-    assert told(content)["recipients"][0]["will-retry-until"] == "Mon, 02 Mar 2026 12:00:30 +0000"
+    assert parse_with_mtaq(content)["recipients"][0]["will-retry-until"] == "Mon, 02 Mar 2026 12:00:30 +0000"
     assert "do not need to resend" in text_of(content)
     assert "2026-03-02 12:00 UTC" in text_of(content)
     assert "mailbox is full" in text_of(content)
 
 
 @pytest.mark.parametrize(
-    ("action", "said"),
+    ("action", "expected_text"),
     [
         ("delivered", "Delivered to the recipient's mailbox"),
         ("relayed", "Relayed to mail.remote.example"),
         ("expanded", "Forwarded"),
     ],
 )
-def test_a_success(action: Any, said: str) -> None:
-    """Delivered, or handed to somebody who tells nothing further; the subject knows which."""
+def test_success_notification_distinguishes_delivered_from_relayed(action: Any, expected_text: str) -> None:
     content = compose("success", ORIGINAL, replace(FAILED, action=action, status="2.0.0"))
-    assert told(content)["recipients"][0]["action"] == action
-    assert said in text_of(content)
+    assert parse_with_mtaq(content)["recipients"][0]["action"] == action
+    assert expected_text in text_of(content)
     assert (b"Subject: Your message was delivered\r\n" in content) is (action == "delivered")
 
 
-def test_our_own_reason() -> None:
-    """Where no peer replied, there is no diagnostic, and the text has our words."""
+def test_local_failure_has_explanation_but_no_diagnostic_code() -> None:
     reason = "no host took it before 2026-03-01 12:00 UTC"
     own = replace(FAILED, diagnostic=None, remote_mta=None, status="5.4.7", explanation=reason)
     content = compose("failure", ORIGINAL, own)
-    assert "diagnostic-code" not in told(content)["recipients"][0]
+    assert "diagnostic-code" not in parse_with_mtaq(content)["recipients"][0]
     assert reason in text_of(content)
 
 
-def test_several_recipients() -> None:
-    """Each has its group of fields, and its place in the text."""
+def test_each_recipient_gets_its_own_field_group() -> None:
     others = [replace(FAILED, recipient=f"r{number}@remote.example") for number in range(50)]
     content = compose("failure", ORIGINAL, *others)
-    assert [one["final-recipient"] for one in told(content)["recipients"]] == [one.recipient for one in others]
+    assert [one["final-recipient"] for one in parse_with_mtaq(content)["recipients"]] == [
+        one.recipient for one in others
+    ]
     assert "the recipients below" in text_of(content)
 
 
 def returned(content: bytes) -> tuple[str, bytes]:
-    """Return type and octets of the part that came back."""
+    """Return the type and content of the returned part."""
     part = parsed(content)[1][2]
     start = content.index(part.as_bytes().partition(b"\n\n")[2][:20].replace(b"\n", b"\r\n"), content.index(b"rfc822"))
     return part.get_content_type(), content[start : content.rindex(b"\r\n--=_")]
 
 
-def test_what_comes_back() -> None:
-    """RET=FULL: all of it, byte for byte. RET=HDRS, or nothing failed: the header section (RFC 3461 §4.3)."""
+def test_full_message_is_returned_only_on_failure_with_ret_full() -> None:
+    """See RFC 3461 §4.3."""
     full = replace(ORIGINAL, ret="FULL")
     header = CONTENT.partition(b"\r\n\r\n")[0] + b"\r\n"
     assert returned(compose("failure", full)) == ("message/rfc822", CONTENT)
@@ -217,30 +212,26 @@ def test_what_comes_back() -> None:
     [b"x" * 80 + b"\r\n", b"bare \r here\r\n", b"nul \0 here\r\n", b"x" * 999 + b"\r\n"],
     ids=["too large", "bare CR", "NUL", "long line"],
 )
-def test_what_cannot_come_back_whole(body: bytes) -> None:
-    """A large or binary original comes back as its header section, whatever RET says."""
+def test_large_or_binary_message_is_returned_as_headers_only(body: bytes) -> None:
     limit = MAX_RETURN_BYTES if len(body) != 82 else len(CONTENT) + 81
     full = replace(ORIGINAL, ret="FULL", content=CONTENT + body)
     assert returned(compose("failure", full, max_return_bytes=limit))[0] == "text/rfc822-headers"
 
 
-def test_a_header_section_is_bounded() -> None:
-    """What is beyond the bound is cut before a field, not inside of one."""
+def test_returned_headers_are_truncated_at_header_boundary() -> None:
     fields_ = b"".join(b"X-Field-%d: %s\r\n\t%s\r\n" % (number, b"x" * 50, b"y" * 50) for number in range(2000))
-    kind, octets = returned(compose("failure", replace(ORIGINAL, content=CONTENT[:80] + b"\r\n" + fields_ + b"\r\n")))
+    kind, raw = returned(compose("failure", replace(ORIGINAL, content=CONTENT[:80] + b"\r\n" + fields_ + b"\r\n")))
     assert kind == "text/rfc822-headers"
-    assert MAX_RETURN_HEADER_BYTES - 500 < len(octets) <= MAX_RETURN_HEADER_BYTES
-    assert octets.endswith(b"y" * 50 + b"\r\n")
+    assert MAX_RETURN_HEADER_BYTES - 500 < len(raw) <= MAX_RETURN_HEADER_BYTES
+    assert raw.endswith(b"y" * 50 + b"\r\n")
 
 
-def test_lines_of_scripts() -> None:
-    """Content with LF alone comes back with CRLF."""
+def test_returned_message_is_normalized_to_crlf() -> None:
     full = replace(ORIGINAL, ret="FULL", content=CONTENT.replace(b"\r\n", b"\n"))
     assert returned(compose("failure", full)) == ("message/rfc822", CONTENT)
 
 
-def test_eight_bit_content() -> None:
-    """The part, and so the whole, says that it is 8bit; its text does not need it."""
+def test_returned_8bit_content_is_labelled_8bit() -> None:
     full = replace(ORIGINAL, ret="FULL", content=CONTENT + b"\xff\xfe\r\n")
     message, parts = parsed(compose("failure", full))
     assert message["Content-Transfer-Encoding"] == parts[2]["Content-Transfer-Encoding"] == "8bit"
@@ -251,8 +242,8 @@ def test_eight_bit_content() -> None:
 UTF8 = replace(FAILED, recipient="幸@remote.example", original_recipient="utf-8;幸\\+@remote.example", status="5.6.7")
 
 
-def test_beyond_ascii_for_who_can_read_it() -> None:
-    """A sender that asked for SMTPUTF8 gets the types of RFC 6533, with addresses as they are."""
+def test_smtputf8_sender_gets_internationalized_dsn() -> None:
+    """See RFC 6533."""
     original = replace(ORIGINAL, smtputf8=True, envelope="ädä@example.org", ret="FULL")
     assert needs_smtputf8(original, [UTF8])
     content = compose("failure", original, UTF8)
@@ -260,29 +251,27 @@ def test_beyond_ascii_for_who_can_read_it() -> None:
     assert kinds == ["text/plain", "message/global-delivery-status", "message/global"]
     assert "Final-Recipient: utf-8; 幸@remote.example\r\n".encode() in content
     assert "To: <ädä@example.org>\r\n".encode() in content
-    assert told(content)["recipients"][0]["final-recipient"] == "幸@remote.example"
+    assert parse_with_mtaq(content)["recipients"][0]["final-recipient"] == "幸@remote.example"
     assert compose("delay", original, replace(UTF8, action="delayed")).count(b"message/global-headers") == 1
 
 
-def test_beyond_ascii_for_everybody_else() -> None:
-    """Without it the fields for machines are ASCII, and the same addresses can be read from them."""
+def test_non_ascii_addresses_are_escaped_without_smtputf8() -> None:
     assert not needs_smtputf8(ORIGINAL, [UTF8])
     content = compose("failure", ORIGINAL, UTF8)
     assert content.isascii()
     assert b"Original-Recipient: utf-8; \\x{5E78}\\x{5C}\\x{2B}@remote.example\r\n" in content
-    recipient = told(content)["recipients"][0]
+    recipient = parse_with_mtaq(content)["recipients"][0]
     assert recipient["final-recipient"] == "幸@remote.example"
     assert recipient["original-recipient"] == "幸\\+@remote.example"
     assert "幸@remote.example" in text_of(content)
 
 
-def test_plain_addresses_need_no_smtputf8() -> None:
-    """That a sender asked for it is not enough to need it."""
+def test_ascii_addresses_need_no_smtputf8() -> None:
     assert not needs_smtputf8(replace(ORIGINAL, smtputf8=True), [FAILED])
 
 
-def test_no_notice_about_a_notice() -> None:
-    """The null reverse-path gets none (RFC 3464 §2), and a kind is about its own actions."""
+def test_null_sender_or_mismatched_recipients_raise() -> None:
+    """See RFC 3464 §2."""
     with pytest.raises(ValueError, match="null sender"):
         compose("failure", replace(ORIGINAL, envelope=""))
     for kind, recipient in (("failure", DELAYED), ("delay", FAILED), ("success", FAILED)):
@@ -295,8 +284,7 @@ def test_no_notice_about_a_notice() -> None:
 HOSTILE = "x\r\nBcc: eve@example.net\r\n\r\n--=_0.relay1.7\r\n\u2028\u202e\0" + "y" * 5000
 
 
-def test_nobody_writes_into_it() -> None:
-    """Line ends, delimiters, invisible signs and endless words in any value change nothing but that value."""
+def test_hostile_values_cannot_inject_headers_or_parts() -> None:
     original = replace(
         ORIGINAL, envelope_id=HOSTILE, received_from=HOSTILE, content=f"Subject: {HOSTILE[:20]}\r\n".encode() + CONTENT
     )
@@ -306,23 +294,21 @@ def test_nobody_writes_into_it() -> None:
     message, _ = parsed(content)
     assert message["Bcc"] is None
     assert [field.name for field in iter_fields(content)].count(b"To") == 1
-    assert len(told(content)["recipients"]) == 1
+    assert len(parse_with_mtaq(content)["recipients"]) == 1
     assert len(text_of(content)) < 8000
     assert "\u202e" not in text_of(content)
 
 
-def test_a_boundary_never_occurs_in_the_original() -> None:
-    """Also when somebody guessed it."""
+def test_boundary_never_occurs_in_returned_message() -> None:
     guessed = b"".join(b"--=_%d.relay1.7\r\n" % number for number in range(5))
     content = compose("failure", replace(ORIGINAL, ret="FULL", content=CONTENT + guessed))
     assert returned(content) == ("message/rfc822", CONTENT + guessed)
 
 
 @given(st.binary(max_size=300), st.text(max_size=50), st.text(max_size=50), st.booleans())
-def test_whatever_is_in_it(content: bytes, diagnostic: str, address: str, smtputf8: bool) -> None:
-    """Any content and any values give a notice that we can read, with one recipient."""
+def test_arbitrary_input_yields_parsable_dsn(content: bytes, diagnostic: str, address: str, smtputf8: bool) -> None:
     original = replace(ORIGINAL, content=content, ret="FULL", smtputf8=smtputf8)
     one = replace(
         FAILED, diagnostic=diagnostic, recipient=f"{address}@x.example", original_recipient=f"utf-8;{address}"
     )
-    assert len(told(compose("failure", original, one))["recipients"]) == 1
+    assert len(parse_with_mtaq(compose("failure", original, one))["recipients"]) == 1

@@ -1,4 +1,4 @@
-"""Disposition notifications and feedback reports, read."""
+"""Parsing disposition notifications (MDN) and feedback reports (ARF)."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ def arf(fields: str) -> dict[str, object] | None:
     return read(mixed(part("text/plain", "spam"), part("message/feedback-report", fields), original))
 
 
-def test_a_disposition() -> None:
-    """What was done, how, and how it was told stand apart (RFC 8098 §3.2.6)."""
+def test_mdn_disposition_is_split_into_its_parts() -> None:
+    """See RFC 8098 §3.2.6."""
     report = mdn(
         "Reporting-UA: pc.example; Reader 1.1\r\nFinal-Recipient: rfc822;joe@example.com\r\n"
         "Original-Message-ID: <17@local.example>\r\n"
@@ -34,18 +34,15 @@ def test_a_disposition() -> None:
     }
 
 
-def test_a_disposition_of_another_form_stays_as_it_stands() -> None:
-    """What cannot be taken apart is told whole."""
+def test_nonstandard_mdn_disposition_is_kept_verbatim() -> None:
     assert mdn("Disposition: seen\r\n") == {"type": "mdn", "disposition": "seen"}
 
 
-def test_a_disposition_notification_that_says_nothing_is_none() -> None:
-    """There must be a recipient or a disposition."""
+def test_mdn_without_recipient_or_disposition_is_not_a_report() -> None:
     assert mdn("Reporting-UA: x\r\n") is None
 
 
-def test_a_complaint() -> None:
-    """Words are in lower case, addresses without brackets, what may be repeated is an array, unknown fields stay."""
+def test_arf_complaint_fields_are_normalized() -> None:
     report = arf(
         "Feedback-Type: Abuse\r\nUser-Agent: X/1\r\nVersion: 1\r\nOriginal-Mail-From: <a@local.example>\r\n"
         "Original-Rcpt-To: <b@isp.example>\r\nOriginal-Rcpt-To: <c@isp.example>\r\nSource-IP: 192.0.2.1 (name)\r\n"
@@ -65,21 +62,19 @@ def test_a_complaint() -> None:
     }
 
 
-def test_an_authentication_failure() -> None:
-    """RFC 6591's fields stand beside the others, also behind a blank line."""
+def test_arf_auth_failure_fields_are_parsed() -> None:
+    """See RFC 6591."""
     report = arf("Feedback-Type: auth-failure\r\nReported-Domain: local.example\r\n\r\nAuth-Failure: DMARC\r\n")
     assert report is not None
     assert (report["auth-failure"], report["reported-domain"]) == ("dmarc", ["local.example"])
 
 
-def test_a_feedback_report_that_says_nothing_is_none() -> None:
-    """A part with other fields is not one."""
+def test_arf_without_feedback_fields_is_not_a_report() -> None:
     assert arf("X: y\r\n") is None
     assert arf("") is None
 
 
-def test_many_fields_are_bounded() -> None:
-    """A hundred are kept, and of each a hundred values."""
+def test_arf_field_and_value_counts_are_capped() -> None:
     report = arf(
         "Feedback-Type: abuse\r\n" + "Reported-URI: x\r\n" * 300 + "".join(f"X-{n}: y\r\n" for n in range(300))
     )

@@ -1,4 +1,4 @@
-"""Bounces of no standard, and return addresses that name a recipient."""
+"""Nonstandard bounces and VERP addresses."""
 
 from __future__ import annotations
 
@@ -24,14 +24,13 @@ VERP = Address("bounces+gone+list=remote.example", "local.example")
 
 @pytest.fixture(autouse=True)
 def _fresh() -> Iterator[None]:
-    """Look for the package anew in each test."""
+    """Detect the optional package again in each test."""
     nonstandard._load_scanner.cache_clear()
     yield
     nonstandard._load_scanner.cache_clear()
 
 
-def test_a_bounce_of_no_standard() -> None:
-    """flufl.bounce says who it is about, and the report that it was it."""
+def test_nonstandard_bounce_is_recognized_by_flufl_bounce() -> None:
     assert read(QMAIL, "") == {
         "type": "dsn",
         "recipients": [{"final-recipient": "gone@remote.example", "action": "failed"}],
@@ -39,16 +38,14 @@ def test_a_bounce_of_no_standard() -> None:
     }
 
 
-def test_only_what_a_mail_system_sends_is_looked_at() -> None:
-    """The same words from somebody with a reverse-path and a name of his own are ordinary mail."""
+def test_bounce_text_from_ordinary_sender_is_not_a_report() -> None:
     content = QMAIL.replace(b"MAILER-DAEMON@", b"joe@")
     assert not may_be_report(content, "joe@remote.example")
     assert read(content, "joe@remote.example") is None
     assert read(QMAIL, "joe@remote.example") is not None
 
 
-def test_without_the_package(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is optional: without it, such a bounce is ordinary mail unless its recipient says more."""
+def test_only_verp_is_used_without_flufl_bounce(monkeypatch: pytest.MonkeyPatch) -> None:
     real = builtins.__import__
 
     def without(name: str, *arguments: Any, **named: Any) -> Any:
@@ -63,8 +60,7 @@ def test_without_the_package(monkeypatch: pytest.MonkeyPatch) -> None:
     assert report["recognised-by"] == "verp"
 
 
-def test_the_return_address_names_the_recipient() -> None:
-    """A bounce that nobody can read is about whom the address was made for; what happened is not known."""
+def test_verp_address_identifies_recipient_of_unparsable_bounce() -> None:
     assert read(IN_WORDS, "") is None
     assert read(IN_WORDS, "", recipient=Address("bounces", "local.example")) is None
     assert read(IN_WORDS, "", recipient=VERP) == {
@@ -75,15 +71,13 @@ def test_the_return_address_names_the_recipient() -> None:
     }
 
 
-def test_answers_of_absent_people_are_no_bounces() -> None:
-    """They come with the null reverse-path too, and are about nobody's address."""
+def test_out_of_office_reply_is_not_a_bounce() -> None:
     absent = b"From: joe@remote.example\r\nAuto-Submitted: auto-replied\r\n\r\nI am away.\r\n"
     assert read(absent, "", recipient=VERP) is None
     assert read(absent.replace(b"joe@", b"postmaster@"), "", recipient=VERP) is None
 
 
-def test_a_notice_by_the_standard_tells_the_return_address_as_well() -> None:
-    """``verp`` stands beside what the notice says."""
+def test_standard_dsn_also_includes_verp_recipient() -> None:
     report = read(dsn_mail(), "", recipient=VERP)
     assert report is not None
     assert report["verp"] == "gone+list@remote.example"
@@ -106,13 +100,11 @@ def test_a_notice_by_the_standard_tells_the_return_address_as_well() -> None:
         ("bounces+" + "a" * 70 + "=example.com", None),
     ],
 )
-def test_variable_return_paths(local_part: str, recipient: str | None) -> None:
-    """The two common forms are understood, and nothing that only resembles them."""
+def test_decodes_both_common_verp_forms(local_part: str, recipient: str | None) -> None:
     assert decode_verp_recipient(Address(local_part, "local.example")) == recipient
 
 
-def test_hostile_bounces(caplog: pytest.LogCaptureFixture) -> None:
-    """Whatever its patterns meet is an answer or none, never an error, and no line of a log."""
+def test_hostile_bounce_neither_raises_nor_logs(caplog: pytest.LogCaptureFixture) -> None:
     for text in (b"\xff\xfe" * 3000, b"<" * 40_000, b"Your message\r\n" * 3000, b"=?x?q?" * 900, b"\0" * 9000):
         for head in (b"", b"From: MAILER-DAEMON@x\r\nContent-Type: multipart/mixed; boundary=\xff\r\n\r\n"):
             read(head + QMAIL[:60] + b"\r\n\r\n" + text, "")

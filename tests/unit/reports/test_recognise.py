@@ -1,4 +1,4 @@
-"""Which mail is looked at, which is a report, and how long what is said of it may be."""
+"""Recognizing reports among incoming mail."""
 
 from __future__ import annotations
 
@@ -41,8 +41,7 @@ NAME = "reporter.example!local.example!1700000000!1700086399"
     ],
 )
 @pytest.mark.parametrize("alone", [True, False])
-def test_carriers(carrier: bytes, kind: str, alone: bool) -> None:
-    """A report is found in whatever carries it, alone or beside a text."""
+def test_report_is_found_in_every_attachment_format(carrier: bytes, kind: str, alone: bool) -> None:
     content = b"From: a@reporter.example\r\n" + carrier if alone else mixed(part("text/plain", "see"), carrier)
     assert may_be_report(content, "a@reporter.example")
     report = read(content)
@@ -62,8 +61,7 @@ def test_carriers(carrier: bytes, kind: str, alone: bool) -> None:
         mixed(part("text/plain", "hello"), attachment("application/octet-stream", b"MZ", "a.zip")),
     ],
 )
-def test_ordinary_mail_is_not_even_read(content: bytes) -> None:
-    """The quick look is enough for it."""
+def test_precheck_skips_ordinary_mail(content: bytes) -> None:
     assert not may_be_report(content, "ada@example.org")
     assert parse_report(content, envelope="ada@example.org") is None
 
@@ -79,14 +77,12 @@ def test_ordinary_mail_is_not_even_read(content: bytes) -> None:
     ],
     ids=["other XML", "bomb", "other JSON", "cut", "no machine-readable part"],
 )
-def test_what_turns_out_to_be_none(content: bytes) -> None:
-    """Looked at, and ordinary mail."""
+def test_lookalike_passes_precheck_but_is_not_a_report(content: bytes) -> None:
     assert may_be_report(content, "ada@example.org")
     assert parse_report(content, envelope="ada@example.org") is None
 
 
-def test_a_second_carrier_counts_when_the_first_is_none() -> None:
-    """A picture in an archive does not hide the report."""
+def test_report_is_found_after_unrelated_attachment() -> None:
     carriers = [attachment("application/zip", zipped(("a.xml", b"<a/>"))), attachment("text/xml", AGGREGATE)]
     assert read(mixed(*carriers)) is not None
 
@@ -99,8 +95,7 @@ def nested(depth: int, inner: bytes) -> bytes:
     return inner
 
 
-def test_nesting_is_bounded() -> None:
-    """Thirty levels are looked into; a mail with more of them is no report."""
+def test_mime_nesting_is_limited_to_thirty_levels() -> None:
     carrier = attachment("text/xml", AGGREGATE)
     assert read(nested(30, carrier)) is not None
     assert read(nested(31, carrier)) is None
@@ -108,26 +103,23 @@ def test_nesting_is_bounded() -> None:
     assert read(nested(5000, b"\r\nx"), "") is None
 
 
-def test_the_number_of_parts_is_bounded() -> None:
-    """A thousand parts are looked at; a mail with more of them is no report."""
+def test_mail_with_over_a_thousand_parts_is_not_a_report() -> None:
     empty = [b"\r\n"] * 1100
     assert read(mixed(attachment("text/xml", AGGREGATE), *empty[:900])) is not None
     assert read(mixed(attachment("text/xml", AGGREGATE), *empty)) is None
 
 
-def test_a_large_mail_of_parts_is_left_to_the_thread() -> None:
-    """The quick look does not search megabytes for parts."""
+def test_precheck_passes_large_multipart_without_scanning_it() -> None:
     assert may_be_report(mixed(part("text/plain", "x" * 100_000)), "a@b.example")
 
 
 @pytest.mark.parametrize("room", [30, 64, 200, 1000, 3000, 10**6])
-def test_the_property_fits(room: int) -> None:
-    """Items go until it fits; without room for one of the rest, only the type is told."""
+def test_report_json_is_truncated_to_size_limit(room: int) -> None:
     report = Report("dsn", {"reporting-mta": "x" * 100, "recipients": [{"a": "b" * 50}] * 40}, ("recipients",))
-    told = report.to_json(room)
-    assert told["type"] == "dsn"
-    assert len(orjson.dumps(told)) <= max(room, 40)
-    assert told.get("truncated") is (True if room < 3000 else None)
+    as_json = report.to_json(room)
+    assert as_json["type"] == "dsn"
+    assert len(orjson.dumps(as_json)) <= max(room, 40)
+    assert as_json.get("truncated") is (True if room < 3000 else None)
     assert len(report.properties["recipients"]) == 40
     assert Report("mdn", {"a": "b" * 5000}).to_json(100) == {"type": "mdn", "truncated": True}
 
@@ -136,16 +128,14 @@ WHOLE = [dsn_mail(), aggregate_mail(), mixed(part("application/tlsrpt+json", TLS
 
 
 @pytest.mark.parametrize("content", WHOLE, ids=["dsn", "dmarc", "tlsrpt"])
-def test_cut_off_anywhere(content: bytes) -> None:
-    """Each beginning of a report gives a report or none, in JSON."""
+def test_truncated_report_does_not_raise(content: bytes) -> None:
     for end in range(0, len(content), 3):
         orjson.dumps(read(content[:end], ""))
         orjson.dumps(read(content[end:], ""))
 
 
 @given(st.sampled_from(WHOLE), st.data())
-def test_changed_anywhere(content: bytes, data: st.DataObject) -> None:
-    """So does each change of its octets."""
+def test_corrupted_report_does_not_raise(content: bytes, data: st.DataObject) -> None:
     at = data.draw(st.integers(0, len(content)))
     changed = content[:at] + data.draw(st.binary(max_size=8)) + content[at + data.draw(st.integers(0, 8)) :]
     may_be_report(changed, "")

@@ -1,4 +1,4 @@
-"""SMTP TLS reports, read."""
+"""Parsing SMTP TLS reports."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ from tests.unit.reports.mails import TLS_REPORT
 
 
 @pytest.mark.parametrize("size", [1, 7, 10**6])
-def test_the_document_is_the_report(size: int) -> None:
-    """It is told as it was sent, whatever the pieces are."""
+def test_report_is_returned_unchanged_at_any_chunk_size(size: int) -> None:
     document = b"\xef\xbb\xbf" + TLS_REPORT
     report = parse_tlsrpt(document[at : at + size] for at in range(0, len(document), size))
     assert report.to_json() == {"type": "tlsrpt", "tls-report": orjson.loads(TLS_REPORT)}
@@ -34,22 +33,19 @@ def test_the_document_is_the_report(size: int) -> None:
         b'{"report-id":"1","policies":[' + b"0," * (MAX_DOCUMENT_BYTES // 2) + b"0]}",
     ],
 )
-def test_other_documents_are_none(document: bytes) -> None:
-    """Broken, strange, too deep or too long: no report, and never another error."""
+def test_malformed_or_oversized_json_is_not_a_report(document: bytes) -> None:
     with pytest.raises(NotAReport):
         parse_tlsrpt([document])
 
 
-def test_policies_may_be_anything() -> None:
-    """Only that there is an array of them is asked for."""
+def test_policy_items_are_not_validated() -> None:
     assert parse_tlsrpt([b'{"report-id":"1","policies":[1,null,{"failure-details":3}]}']).type == "tlsrpt"
 
 
-def test_failures_are_bounded() -> None:
-    """Of one policy a thousand are told, of many policies as many as there is room for."""
+def test_failure_details_and_policies_are_truncated() -> None:
     policy = {"failure-details": [{"result-type": "x"}] * (MAX_FAILURES + 1)}
     report = parse_tlsrpt([orjson.dumps({"report-id": "1", "policies": [policy] * 30})])
-    told = report.to_json(100_000)
-    assert told["truncated"] is True
-    assert 1 <= len(told["tls-report"]["policies"]) < 30
-    assert len(told["tls-report"]["policies"][0]["failure-details"]) == MAX_FAILURES
+    as_json = report.to_json(100_000)
+    assert as_json["truncated"] is True
+    assert 1 <= len(as_json["tls-report"]["policies"]) < 30
+    assert len(as_json["tls-report"]["policies"][0]["failure-details"]) == MAX_FAILURES

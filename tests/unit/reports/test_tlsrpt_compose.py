@@ -1,4 +1,4 @@
-"""Reports on TLS that we write."""
+"""Composing SMTP TLS reports."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ PLAIN = PolicyCount("no-policy-found", successes=1)
 
 
 def report(*policies: PolicyCount) -> dict[str, Any]:
-    """A report to the owner of a.test."""
+    """Return a report for a.test."""
     return compose_report("a.test", DAY, policies or (STS,), submitter=US, report_id="2026-01-02.abc")
 
 
-def test_a_report_has_the_form_of_the_standard():
-    """RFC 8460 §4.4 and Appendix B; what is not known is left out."""
+def test_report_has_rfc_8460_format():
+    """See RFC 8460 §4.4."""
     assert report(STS, PLAIN) == {
         "organization-name": "out.test",
         "date-range": {"start-datetime": "2026-01-02T00:00:00Z", "end-datetime": "2026-01-02T23:59:59Z"},
@@ -86,18 +86,17 @@ def test_a_report_has_the_form_of_the_standard():
     }
 
 
-def test_what_is_written_is_read():
-    """By our own reader, out of the mail that carries it."""
-    made = report()
-    content = compose_mail(made, "a.test", "tls@a.test", day=DAY, now=DAY + timedelta(days=1), submitter=US)
+def test_report_mail_round_trips_through_own_parser():
+    composed = report()
+    content = compose_mail(composed, "a.test", "tls@a.test", day=DAY, now=DAY + timedelta(days=1), submitter=US)
     read = parse_report(content, envelope="")
     assert read is not None
-    assert (read.type, read.properties["tls-report"]) == ("tlsrpt", made)
-    assert parse_tlsrpt([orjson.dumps(made)]).properties["tls-report"] == made
+    assert (read.type, read.properties["tls-report"]) == ("tlsrpt", composed)
+    assert parse_tlsrpt([orjson.dumps(composed)]).properties["tls-report"] == composed
 
 
-def test_the_mail_has_its_fields():
-    """RFC 8460 §5.3, and the file's name of §5.1; sent whatever is wrong with TLS (RFC 8689 §5)."""
+def test_report_mail_has_required_headers_and_file_name():
+    """See RFC 8460 §5.3 and RFC 8689 §5."""
     content = compose_mail(report(), "a.test", "tls@a.test", day=DAY, now=DAY + timedelta(days=1), submitter=US)
     assert all(len(line) <= 998 and line.isascii() for line in content.split(b"\r\n"))
     assert b"\n" not in content.replace(b"\r\n", b"")
@@ -119,8 +118,7 @@ def test_the_mail_has_its_fields():
     assert orjson.loads(gzip.decompress(attached.get_content())) == report()
 
 
-def test_what_strangers_wrote_is_cleaned():
-    """A host may call itself anything."""
+def test_remote_helo_name_is_sanitized_and_truncated():
     count = PolicyCount("sts", failures={FailureDetail("validation-failure", mx_helo="mx\x00\r\n" + "x" * 500): 1})
     [detail] = report(count)["policies"][0]["failure-details"]
     assert detail["receiving-mx-helo"] == "mx???" + "x" * 245
@@ -143,22 +141,21 @@ def test_what_strangers_wrote_is_cleaned():
         (b"rua=mailto:a@a.test; v=TLSRPTv1;", ()),
     ],
 )
-def test_destinations(record, expected):
-    """RFC 8460 §3: addresses and URLs, and nothing that could be more than that."""
+def test_parses_mailto_and_https_destinations(record, expected):
+    """See RFC 8460 §3."""
     assert parse_destinations([(b"other",), (record,)]) == expected
     assert parse_destinations([(record[:5], record[5:])]) == expected
 
 
-def test_two_records_are_none_and_destinations_are_bounded():
-    """RFC 8460 §3."""
+def test_duplicate_records_are_ignored_and_destinations_are_capped():
+    """See RFC 8460 §3."""
     record = b"v=TLSRPTv1; rua=" + b",".join(b"mailto:%d@a.test" % number for number in range(50))
     assert len(parse_destinations([(record,)])) == MAX_DESTINATIONS
     assert parse_destinations([(record,), (record,)]) == ()
 
 
 @given(st.binary(max_size=200))
-def test_nonsense_is_nowhere(data):
-    """Any octets give addresses, URLs or nothing."""
+def test_arbitrary_record_yields_only_valid_destinations(data):
     for each in parse_destinations([(b"v=TLSRPTv1; rua=" + data,)]):
         assert each.isprintable()
         assert "@" in each or each.lower().startswith("https://")

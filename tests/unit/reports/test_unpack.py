@@ -1,4 +1,4 @@
-"""Carriers of reports, unpacked within bounds."""
+"""Decompressing report attachments within limits."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tests.unit.reports.mails import zipped
 TEXT = b"<feedback>" + bytes(range(256)) * 600
 
 
-def whole(octets: bytes, limit_bytes: int = 10**6) -> bytes:
-    return b"".join(decompress(octets, UnpackBudget(limit_bytes)))
+def whole(raw: bytes, limit_bytes: int = 10**6) -> bytes:
+    return b"".join(decompress(raw, UnpackBudget(limit_bytes)))
 
 
 @pytest.mark.parametrize(
@@ -34,13 +34,11 @@ def whole(octets: bytes, limit_bytes: int = 10**6) -> bytes:
     ],
     ids=["plain", "gzip", "two members", "trailing garbage", "zip", "dots", "absolute", "among others"],
 )
-def test_what_is_carried_comes_out(packed: bytes) -> None:
-    """Whatever the carrier, the document is the same; names in archives do nothing."""
+def test_plain_gzip_and_zip_yield_same_document(packed: bytes) -> None:
     assert whole(packed) == TEXT
 
 
-def test_stored_and_streamed_entries() -> None:
-    """An archive may leave its files uncompressed, and have their sizes behind them."""
+def test_uncompressed_streamed_zip_entry_is_read() -> None:
     held = io.BytesIO()
     with zipfile.ZipFile(held, "w", zipfile.ZIP_STORED) as archive, archive.open("r.xml", "w") as file:
         file.write(TEXT)
@@ -48,17 +46,17 @@ def test_stored_and_streamed_entries() -> None:
 
 
 def encrypted() -> bytes:
-    octets = bytearray(zipped(("r.xml", TEXT)))
+    raw = bytearray(zipped(("r.xml", TEXT)))
     for magic, place in ((b"PK\x03\x04", 6), (b"PK\x01\x02", 8)):
-        at = octets.find(magic) + place
-        octets[at] |= 1
-    return bytes(octets)
+        at = raw.find(magic) + place
+        raw[at] |= 1
+    return bytes(raw)
 
 
 def with_method(method: int) -> bytes:
-    octets = bytearray(zipped(("r.xml", TEXT)))
-    struct.pack_into("<H", octets, octets.find(b"PK\x01\x02") + 10, method)
-    return bytes(octets)
+    raw = bytearray(zipped(("r.xml", TEXT)))
+    struct.pack_into("<H", raw, raw.find(b"PK\x01\x02") + 10, method)
+    return bytes(raw)
 
 
 @pytest.mark.parametrize(
@@ -83,15 +81,13 @@ def with_method(method: int) -> bytes:
         "no report", "folder", "encrypted", "bzip2", "zip64",
     ],
 )  # fmt: skip
-def test_what_is_broken_or_strange_is_no_report(packed: bytes) -> None:
-    """Cut off, broken, encrypted, of many files: refused, and never with another error."""
+def test_corrupt_or_unsupported_archive_is_not_a_report(packed: bytes) -> None:
     with pytest.raises(NotAReport):
         whole(packed)
 
 
-@pytest.mark.parametrize("pack", [gzip.compress, lambda octets: zipped(("r.xml", octets))], ids=["gzip", "zip"])
-def test_a_bomb_is_given_up_at_the_limit(pack: object) -> None:
-    """No more comes out than the budget allows, whatever the octets would grow to."""
+@pytest.mark.parametrize("pack", [gzip.compress, lambda raw: zipped(("r.xml", raw))], ids=["gzip", "zip"])
+def test_decompression_bomb_stops_at_limit(pack: object) -> None:
     bomb = pack(bytes(50_000_000))  # type: ignore[operator]  # one of the two above
     budget, seen = UnpackBudget(1_000_000), 0
     with pytest.raises(NotAReport):  # noqa: PT012  # how much came out before counts
@@ -100,8 +96,7 @@ def test_a_bomb_is_given_up_at_the_limit(pack: object) -> None:
     assert 900_000 < seen <= 1_000_000
 
 
-def test_the_budget_is_for_all_carriers_together() -> None:
-    """What one carrier took is gone for the next."""
+def test_size_budget_is_shared_between_attachments() -> None:
     budget = UnpackBudget(1500)
     assert len(b"".join(decompress(gzip.compress(bytes(1000)), budget))) == 1000
     with pytest.raises(NotAReport):
@@ -109,12 +104,11 @@ def test_the_budget_is_for_all_carriers_together() -> None:
 
 
 @pytest.mark.parametrize("packed", [gzip.compress(TEXT), zipped(("r.xml", TEXT))], ids=["gzip", "zip"])
-def test_cut_or_changed_anywhere_nothing_else_goes_wrong(packed: bytes) -> None:
-    """Every prefix, and every changed octet of the structures, gives octets or ``NotAReport``."""
+def test_truncated_or_corrupted_archive_raises_only_not_a_report(packed: bytes) -> None:
     variants = [packed[:end] for end in range(0, len(packed), 7)]
     variants += [packed[:at] + b"\xff" + packed[at + 1 :] for at in [*range(60), *range(len(packed) - 90, len(packed))]]
-    for octets in variants:
+    for raw in variants:
         try:
-            whole(octets)
+            whole(raw)
         except NotAReport:
             continue
