@@ -1,4 +1,4 @@
-"""The supervisor, where a worker cannot even be started."""
+"""The supervisor, when a worker cannot be started."""
 
 from __future__ import annotations
 
@@ -20,11 +20,12 @@ pytestmark = pytest.mark.real_startup
 
 
 async def no_queues(_settings: Settings, _events: EventLog) -> None:
-    """Nothing to prepare."""
+    """Skip declaring the queues."""
 
 
-async def test_a_worker_that_cannot_be_forked_is_tried_again(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """The system has no process to give: that is logged, tried again, and the end is still in order."""
+async def test_failed_worker_start_is_logged_and_retried_with_backoff(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setattr(sys, "executable", str(tmp_path / "absent"))
     events, lines = event_log()
     descriptors = len(os.listdir("/proc/self/fd"))
@@ -42,10 +43,9 @@ async def test_a_worker_that_cannot_be_forked_is_tried_again(monkeypatch: pytest
     assert len(os.listdir("/proc/self/fd")) <= descriptors + 1
 
 
-async def test_a_python_that_the_user_may_not_run(
+async def test_non_executable_python_at_startup_exits_with_error(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """It never will: the instance ends, and says which program it is about."""
     program = tmp_path / "python"
     program.touch(mode=0o600)
     monkeypatch.setattr(sys, "executable", str(program))
@@ -58,8 +58,10 @@ async def test_a_python_that_the_user_may_not_run(
     assert str(program) in capfd.readouterr().err
 
 
-async def test_a_python_that_may_not_be_run_for_a_while(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """An instance whose workers have run goes on: somebody may be installing a new version."""
+async def test_non_executable_python_is_retried_once_workers_have_run(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """An upgrade may be in progress."""
     program = tmp_path / "python"
     program.touch(mode=0o600)
     monkeypatch.setattr(sys, "executable", str(program))
