@@ -1,4 +1,4 @@
-"""Filters that say what a test wants, and who sent what they see."""
+"""A fake spam filter and a sample sender."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ORIGIN = Origin(
 
 @dataclass
 class Scripted:
-    """Answers with *says*, or raises it; with ``None`` it never answers."""
+    """A filter that returns or raises *says*, or hangs if it is ``None``."""
 
     says: SpamResult | Exception | None
     name: str = "scripted"
@@ -33,7 +33,7 @@ class Scripted:
     seen: list[bytes] = field(default_factory=list)
 
     async def scan(self, content: bytes, origin: Origin, *, timeout_s: float) -> SpamResult:
-        """Answer as told."""
+        """Record the content and give the scripted answer."""
         self.seen.append(content)
         self.max_concurrency += 1
         self.most_at_once = max(self.most_at_once, self.max_concurrency)

@@ -1,4 +1,4 @@
-"""What Rspamd is told, and what its answers mean."""
+"""Rspamd requests and responses."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from mtaq.spam.rspamd import build_request_headers, parse_response
 from tests.unit.spam.fakes import ORIGIN
 
 #: Recorded from Rspamd 3.4, shortened.
-SAID: dict[str, Any] = {
+RESPONSE: dict[str, Any] = {
     "is_skipped": False,
     "score": 6.5,
     "required_score": 15.0,
@@ -29,11 +29,10 @@ SAID: dict[str, Any] = {
 
 
 def answer(**changes: Any) -> SpamResult:
-    return parse_response(json.dumps(SAID | changes).encode())
+    return parse_response(json.dumps(RESPONSE | changes).encode())
 
 
-def test_what_it_would_only_mark() -> None:
-    """Mail that is let through is ham, with the action beside it."""
+def test_add_header_action_is_ham() -> None:
     assert answer() == SpamResult("ham", "rspamd", 6.5, 15.0, ("WORD",), "add header")
     assert answer().to_json() == [
         {
@@ -47,15 +46,13 @@ def test_what_it_would_only_mark() -> None:
     ]
 
 
-def test_what_it_would_refuse() -> None:
-    """Its decision counts, whatever the score is; GTUBE is even "skipped"."""
+def test_only_reject_action_is_spam_regardless_of_score() -> None:
     assert answer(action="reject", score=1).result == "spam"
     assert answer(action="reject", is_skipped=True).result == "spam"
     assert answer(action="no action", score=99).result == "ham"
 
 
-def test_what_it_skipped() -> None:
-    """It was told not to look, so nothing is known."""
+def test_skipped_scan_has_result_none() -> None:
     result = answer(is_skipped=True, action="no action")
     assert (result.result, result.score, result.reason) == ("none", None, "skipped by Rspamd's settings")
 
@@ -69,7 +66,7 @@ def test_what_it_skipped() -> None:
         b"[" * 200_000,
         b"\xff",
         *(
-            json.dumps(SAID | change).encode()
+            json.dumps(RESPONSE | change).encode()
             for change in (
                 {"action": 1},
                 {"action": "x" * 41},
@@ -84,22 +81,19 @@ def test_what_it_skipped() -> None:
         ),
     ],
 )
-def test_what_is_no_answer(body: bytes) -> None:
-    """Anything else is no judgement."""
+def test_invalid_response_raises_os_error(body: bytes) -> None:
     with pytest.raises(OSError, match="invalid response"):
         parse_response(body)
 
 
 @given(st.recursive(st.none() | st.booleans() | st.floats() | st.text(), lambda item: st.lists(item)), st.data())
-def test_any_values(value: Any, data: st.DataObject) -> None:
-    """Whatever stands in place of a value, it is a judgement or `OSError`."""
-    key = data.draw(st.sampled_from(sorted(SAID)))
+def test_arbitrary_field_values_parse_or_raise_os_error(value: Any, data: st.DataObject) -> None:
+    key = data.draw(st.sampled_from(sorted(RESPONSE)))
     with contextlib.suppress(OSError):
         answer(**{key: value})
 
 
-def test_what_it_is_told() -> None:
-    """The envelope, in the fields that Rspamd knows; a name that could end a line is left out."""
+def test_request_headers_carry_envelope_and_omit_unsafe_values() -> None:
     assert build_request_headers(ORIGIN) == {
         "IP": "198.51.100.7",
         "Helo": "client.test",
@@ -110,10 +104,9 @@ def test_what_it_is_told() -> None:
     }
     odd = replace(ORIGIN, client_ip=None, envelope=None, helo="a\r\nUser: root", user="ö\n")
     assert build_request_headers(odd).keys() == {"From", "Rcpt", "Queue-Id", "MTA-Name"}
-    assert build_request_headers(replace(ORIGIN, helo="a\r\nb", user="é"))["User"] == "Ã©"  # its UTF-8 octets
+    assert build_request_headers(replace(ORIGIN, helo="a\r\nb", user="é"))["User"] == "Ã©"  # its UTF-8 bytes
 
 
-def test_many_recipients() -> None:
-    """Not more are named than fit."""
+def test_recipient_header_is_truncated() -> None:
     many = replace(ORIGIN, recipients=("r@example.com",) * 10_000)
     assert 10_000 < len(build_request_headers(many)["Rcpt"]) <= 16 * 1024

@@ -1,4 +1,4 @@
-"""What spamd is told, and what its answers mean."""
+"""spamd requests and responses."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ SPAM = b"SPAMD/1.1 0 EX_OK\r\nContent-length: 14\r\nSpam: True ; 1004.2 / 5.0\r\
 HAM = b"SPAMD/1.1 0 EX_OK\r\nContent-length: 0\r\nSpam: False ; -0.0 / 5.0\r\n\r\n"
 
 
-def test_spam() -> None:
-    """Score, threshold and rules are read."""
+def test_spam_response_yields_score_threshold_and_rules() -> None:
     assert parse_response(SPAM) == SpamResult("spam", "spamassassin", 1004.2, 5.0, ("GTUBE", "NO_RELAYS"))
     assert parse_response(SPAM).to_json() == [
         {
@@ -31,8 +30,7 @@ def test_spam() -> None:
     ]
 
 
-def test_ham() -> None:
-    """No rule is no rule, and less than nothing is nothing."""
+def test_ham_response_has_no_rules_and_no_negative_zero() -> None:
     result = parse_response(HAM)
     assert result == SpamResult("ham", "spamassassin", 0.0, 5.0, ())
     assert str(result.score) == "0.0"
@@ -50,33 +48,29 @@ def test_ham() -> None:
         b"SPAMD/1.1 0 EX_OK\r\nSpam: Maybe ; 1 / 5.0\r\n\r\n",
     ],
 )
-def test_what_is_no_answer(answer: bytes) -> None:
-    """Anything else is no judgement."""
+def test_invalid_response_raises_os_error(answer: bytes) -> None:
     with pytest.raises(OSError, match="spamd"):
         parse_response(answer)
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes(answer: bytes) -> None:
-    """Any bytes give a judgement or `OSError`, also in place of the rules."""
-    for octets in (answer, SPAM[:60] + answer, SPAM + answer):
+def test_arbitrary_bytes_parse_or_raise_os_error(answer: bytes) -> None:
+    for raw in (answer, SPAM[:60] + answer, SPAM + answer):
         try:
-            result = parse_response(octets)
+            result = parse_response(raw)
         except OSError:
             continue
         assert all(rule.isascii() and rule.isprintable() and " " not in rule for rule in result.rules)
 
 
-def test_rules_are_bounded() -> None:
-    """Neither their number nor their length is the filter's to choose, and none says two things."""
+def test_rule_names_are_validated_and_capped() -> None:
     odd = "A" * 101, 'Q"Q', "semi;colon", "a b", "é"
     result = parse_response(SPAM + b"," + ",".join([*odd, *(f"R{n}" for n in range(1000))]).encode())
     assert len(result.rules) == MAX_RULES
     assert result.rules[2] == "R0"
 
 
-def test_what_stands_in_front() -> None:
-    """spamd sees the message as delivered: reverse-path, and a Received that names the client."""
+def test_return_path_and_received_are_prepended_for_spamd() -> None:
     fields = build_trace_headers(ORIGIN)
     assert fields.startswith(b"Return-Path: <ada@example.org>\r\nReceived: from client.test")
     assert b"[198.51.100.7]" in fields
@@ -85,12 +79,12 @@ def test_what_stands_in_front() -> None:
     assert build_trace_headers(replace(ORIGIN, client_ip=None, envelope=None)) == b"Return-Path: <>\r\n"
 
 
-async def asked(*pieces: bytes) -> tuple[SpamResult, bytes]:
-    """Ask a server that reads to the end and sends *pieces*; return the result, and what the server got."""
-    heard = bytearray()
+async def scan_with_server(*pieces: bytes) -> tuple[SpamResult, bytes]:
+    """Scan with a server that replies with *pieces*, and return the result and the request that it got."""
+    request_bytes = bytearray()
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        heard.extend(await reader.read())
+        request_bytes.extend(await reader.read())
         for piece in pieces:
             writer.write(piece)
             await writer.drain()
@@ -99,20 +93,18 @@ async def asked(*pieces: bytes) -> tuple[SpamResult, bytes]:
     async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         result = await SpamAssassin("127.0.0.1", port).scan(b"Subject: x\r\n\r\n", ORIGIN, timeout_s=300)
-    return result, bytes(heard)
+    return result, bytes(request_bytes)
 
 
 @pytest.mark.parametrize("pieces", [(SPAM,), tuple(SPAM[at : at + 1] for at in range(len(SPAM)))])
-async def test_the_conversation(pieces: tuple[bytes, ...]) -> None:
-    """One request with its length, one answer, however it arrives."""
-    result, heard = await asked(*pieces)
+async def test_request_has_content_length_and_split_response_is_read(pieces: tuple[bytes, ...]) -> None:
+    result, request_bytes = await scan_with_server(*pieces)
     assert result.result == "spam"
-    head, _, message = heard.partition(b"\r\n\r\n")
+    head, _, message = request_bytes.partition(b"\r\n\r\n")
     assert head == f"SYMBOLS SPAMC/1.5\r\nContent-length: {len(message)}".encode()
     assert message == build_trace_headers(ORIGIN) + b"Subject: x\r\n\r\n"
 
 
-async def test_an_endless_answer() -> None:
-    """Reading ends."""
+async def test_oversized_response_is_rejected() -> None:
     with pytest.raises(OSError, match="too long"):
-        await asked(SPAM, b"x" * 65_536)
+        await scan_with_server(SPAM, b"x" * 65_536)
