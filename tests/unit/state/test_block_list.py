@@ -37,26 +37,22 @@ def found(ip: str, *blocks: Block, now: datetime = NOW) -> str | None:
         ("192.0.2.1", [], None),
     ],
 )
-def test_networks(ip, networks, expected):
-    """A client is blocked by the smallest network that holds its address, in its own family."""
+def test_smallest_matching_network_blocks_client(ip, networks, expected):
     assert found(ip, *map(block, networks)) == expected
 
 
-def test_entries_end_by_the_clock():
-    """An entry holds until its end, also for a client that was asked for before."""
+def test_block_expires_even_if_lookup_is_cached():
     blocks = BlockList([block("192.0.2.1/32", expires_at=NOW + timedelta(seconds=10))])
     assert blocks.find("192.0.2.1", NOW + timedelta(seconds=9)) is not None
     assert blocks.find("192.0.2.1", NOW + timedelta(seconds=10)) is None
 
 
-def test_an_ended_entry_uncovers_the_larger_one():
-    """When the smallest network's entry has ended, the next larger one counts."""
+def test_larger_network_applies_after_smaller_block_expires():
     ended = block("192.0.2.1/32", expires_at=NOW)
     assert found("192.0.2.1", ended, block("192.0.2.0/24")) == "192.0.2.0/24"
 
 
-def test_add():
-    """What is added counts at once, also for a client that was asked for before, and replaces its network's entry."""
+def test_added_block_takes_effect_despite_cached_lookup():
     blocks = BlockList([block("192.0.2.0/24")])
     assert blocks.find("198.51.100.1", NOW) is None
     blocks.add(block("198.51.100.1/32"))
@@ -65,8 +61,7 @@ def test_add():
     assert blocks.find("192.0.2.1", NOW) is None
 
 
-def test_remembered_answers_are_bounded():
-    """However many clients connect, memory does not grow without end."""
+def test_lookup_cache_is_bounded():
     blocks = BlockList([block("192.0.2.0/24")])
     for number in range(10_000):
         blocks.find(f"10.0.{number // 256}.{number % 256}", NOW)

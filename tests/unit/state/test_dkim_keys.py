@@ -22,8 +22,7 @@ def pem(key, encryption=None) -> str:
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, encryption or NoEncryption()).decode()
 
 
-def test_rsa():
-    """A generated RSA key has 2048 bits, and its record is the public key."""
+def test_generated_rsa_key_has_2048_bits_and_valid_txt_record():
     key = DkimKey(domain="example.com", selector="s1", **parse_key_fields(generate("rsa-sha256")), signs=(), **about())
     assert (key.id, key.algorithm, key.signs) == ("s1._domainkey.example.com", "rsa-sha256", ("example.com",))
     record = build_txt_record(key.pem)
@@ -34,15 +33,14 @@ def test_rsa():
     assert max(map(len, strings)) <= 255
 
 
-def test_ed25519():
-    """The record of an Ed25519 key is its 32 octets (RFC 8463 §4)."""
+def test_ed25519_txt_record_holds_raw_32_byte_key():
+    """See RFC 8463 §4."""
     record = build_txt_record(generate("ed25519-sha256"))
     assert record.startswith("v=DKIM1; k=ed25519; p=")
     assert len(base64.b64decode(record.rpartition("p=")[2])) == 32
 
 
-def test_the_name_is_for_dns():
-    """The record of an internationalised domain stands under its A-labels."""
+def test_record_name_uses_a_labels():
     key = DkimKey(domain="bücher.example", selector="s1", pem="", algorithm="rsa-sha256", signs=(), **about())
     assert key.id == "s1._domainkey.xn--bcher-kva.example"
 
@@ -58,15 +56,13 @@ def test_the_name_is_for_dns():
         pem(rsa.generate_private_key(65537, 1024), BestAvailableEncryption(b"password")),
     ],
 )
-def test_what_is_no_key(text):
-    """Anything else is refused, and the mistake does not repeat it."""
-    with pytest.raises(ValueError, match="key") as mistake:
+def test_invalid_key_is_rejected_without_echoing_it(text):
+    with pytest.raises(ValueError, match="key") as error:
         DkimKey(domain="example.com", selector="s1", **parse_key_fields(text), signs=(), **about())
-    assert len(str(mistake.value)) < 100
+    assert len(str(error.value)) < 100
 
 
-def test_a_key_is_not_shown():
-    """The text of an entry, as in a log or a traceback, does not hold the key."""
+def test_repr_does_not_contain_private_key():
     key = DkimKey(
         domain="example.com", selector="s1", **parse_key_fields(generate("ed25519-sha256")), signs=(), **about()
     )

@@ -1,4 +1,4 @@
-"""How the runtime state's database is opened."""
+"""Opening the rule database."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from pathlib import Path
 from mtaq.state.engine import create_sqlite_file, open_engine
 
 
-def test_a_change_survives_a_loss_of_power(tmp_path: Path) -> None:
-    """A commit waits until the folder is synced, too: a journal that comes back would undo it."""
+def test_sqlite_uses_extra_synchronous_mode(tmp_path: Path) -> None:
+    """Commits must sync the directory, or a power loss could restore the journal and undo them."""
     create_sqlite_file(tmp_path / "state.db")
     engine = open_engine(f"sqlite://{tmp_path}/state.db")
     with engine.connect() as connection:

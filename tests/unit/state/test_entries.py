@@ -36,13 +36,11 @@ ANN = Address("ann", "example.com")
         ("POSTMASTER", ("postmaster", "exact")),
     ],
 )
-def test_the_kind_is_seen(text, expected):
-    """A star or a question mark makes a wildcard; both kinds have one spelling."""
+def test_pattern_type_is_detected_and_pattern_normalized(text, expected):
     assert parse_pattern(text) == expected
 
 
-def test_the_kind_is_said():
-    """A star can be meant as it stands, and a regular expression stays as it was written."""
+def test_explicit_pattern_type_overrides_detection():
     assert parse_pattern("a*b@example.com", "exact") == ("a*b@example.com", "exact")
     assert parse_pattern(r"A.+@example\.com", "regex") == (r"A.+@example\.com", "regex")
 
@@ -68,8 +66,7 @@ def test_the_kind_is_said():
         ("a" * 501, "regex"),
     ],
 )
-def test_bad_patterns(text, kind):
-    """What is no pattern is refused with what is expected."""
+def test_invalid_pattern_is_rejected(text, kind):
     with pytest.raises(ValueError, match=r"expected|valid"):
         parse_pattern(text, kind)
 
@@ -83,14 +80,12 @@ def test_bad_patterns(text, kind):
         ("::ffff:192.0.2.1", "192.0.2.1/32"),
     ],
 )
-def test_networks(text, expected):
-    """A network has one spelling; an address is a network of its own."""
+def test_network_is_normalized(text, expected):
     assert str(parse_network(text)) == expected
 
 
 @pytest.mark.parametrize("text", ["192.0.2.1/24", "192.0.2", "x", "", "192.0.2.0/33", "1" * 10_000])
-def test_bad_networks(text):
-    """What is no network is refused; bits behind the prefix are told with the network meant."""
+def test_invalid_network_is_rejected(text):
     with pytest.raises(ValueError, match="expected"):
         parse_network(text)
 
@@ -104,20 +99,17 @@ def test_bad_networks(text):
         ("::ffff:192.0.2.1", "192.0.2.1/32"),
     ],
 )
-def test_a_client_is_a_network(text, expected):
-    """An IPv6 client changes its address within its /64 as it likes, so all of that is one client."""
+def test_client_network_is_ipv4_address_or_ipv6_64_prefix(text, expected):
     assert str(client_network(text)) == expected
 
 
-def test_ends_are_whole_seconds():
-    """An entry never ends too early, although its end is kept to the second."""
+def test_expiry_is_rounded_up_to_whole_seconds():
     now = datetime(2026, 3, 1, 12, 0, 0, 1, tzinfo=UTC)
     assert expiry_after(now, 10) == datetime(2026, 3, 1, 12, 0, 11, tzinfo=UTC)
     assert expiry_after(now.replace(microsecond=0), 10) - now.replace(microsecond=0) == timedelta(seconds=10)
 
 
-def test_addresses_and_names():
-    """An address has one spelling, a name is a domain or an address literal."""
+def test_ip_and_ehlo_name_are_normalized_and_validated():
     assert parse_ip("2001:DB8:0::1") == "2001:db8::1"
     assert parse_ehlo_name("Mail.Example.COM") == "mail.example.com"
     for parse, text in ((parse_ip, "192.0.2.1/24"), (parse_ehlo_name, "no name"), (parse_ehlo_name, "a\r\nb")):
@@ -126,15 +118,13 @@ def test_addresses_and_names():
 
 
 @pytest.mark.parametrize("text", ["a\nb", "\x1b[31mred", "x" * 501])
-def test_bad_notes(text):
-    """A note cannot break the line of a log or a terminal."""
+def test_note_with_control_characters_or_excess_length_is_rejected(text):
     with pytest.raises(ValueError, match="expected"):
         parse_plain_text(text, "the reason")
 
 
 @given(st.text(max_size=60), st.sampled_from([None, *get_args(PatternKind)]))
-def test_any_pattern(text, kind):
-    """Any text is a pattern or a mistake, and a pattern read again is itself."""
+def test_arbitrary_pattern_parses_or_raises_value_error(text, kind):
     try:
         pattern, found = parse_pattern(text, kind)
         if found != "exact":
@@ -147,8 +137,7 @@ def test_any_pattern(text, kind):
 
 
 @given(st.text(max_size=60))
-def test_any_text(text):
-    """Any text is a value or a mistake, never another failure."""
+def test_arbitrary_text_parses_or_raises_value_error(text):
     for parse in (
         parse_network,
         client_network,

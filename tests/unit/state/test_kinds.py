@@ -1,4 +1,4 @@
-"""What an operator may write into entries about delivery."""
+"""Validation of the values in delivery rules."""
 
 from __future__ import annotations
 
@@ -64,8 +64,7 @@ BLOCKED = ReplyPattern(text="blocked")
         (values.parse_property, "pool=", ("pool", None)),
     ],
 )
-def test_one_spelling(parse, text, expected):
-    """What an operator writes is brought into the one spelling that is stored."""
+def test_rule_values_are_normalized(parse, text, expected):
     assert parse(text) == expected
 
 
@@ -102,8 +101,7 @@ def test_one_spelling(parse, text, expected):
         (values.parse_property, "pool=" + "x" * 3000),
     ],
 )
-def test_what_is_refused(parse, text):
-    """What cannot be meant is a mistake that says what is expected."""
+def test_invalid_rule_value_is_rejected(parse, text):
     with pytest.raises(ValueError, match=r"expected|not|cannot|empty"):
         parse(text)
 
@@ -149,20 +147,17 @@ def test_what_is_refused(parse, text):
         lambda: TlsLevel(scope=Scope(pool="bulk", domain="example.com"), level="required", **about()),
     ],
 )
-def test_what_makes_no_sense_together(make):
-    """Each part may be right and the whole is not."""
+def test_contradictory_rule_fields_are_rejected(make):
     with pytest.raises(ValueError, match=r"\w"):
         make()
 
 
-def test_growth():
-    """Growth ends with the number that was to be reached."""
+def test_warm_up_growth_ends_at_target():
     assert build_growth_steps(50, 2, 300) == (50, 100, 200, 300)
     assert build_growth_steps(50, 1.5, 50) == (50,)
 
 
-def test_names():
-    """What is about the same has the same name, what mtaq added by itself another than what an operator added."""
+def test_rule_id_depends_on_scope_and_whether_rule_is_automatic():
     limits = Limits(connections=1)
     one = Throttle(scope=Scope(domain="example.com"), limits=limits, **about())
     same = Throttle(scope=Scope(domain="example.com"), limits=Limits(connections=9), **about(reason="more"))
@@ -172,6 +167,5 @@ def test_names():
     assert len({one.id, other.id, automatic.id}) == 3
 
 
-def test_the_status_of_a_forced_error():
-    """Without an enhanced status code it is that of the class."""
+def test_forced_error_status_defaults_to_class_of_code():
     assert ForcedError(pattern="example.com", code=452, text="later", status="", **about()).status == "4.0.0"

@@ -57,8 +57,7 @@ def is_local(text: str, *patterns: str, kind: PatternKind | None = None) -> bool
         ("(x)@example.com", "(*)@example.com", True),
     ],
 )
-def test_patterns(text, pattern, expected):
-    """Exact addresses and wildcards match whole addresses, whatever the case and the quotes."""
+def test_exact_and_wildcard_patterns_match_whole_address(text, pattern, expected):
     assert is_local(text, pattern) is expected
 
 
@@ -76,19 +75,16 @@ def test_patterns(text, pattern, expected):
         ("ann@evil.example", r".*@example\.com", False),
     ],
 )
-def test_regular_expressions(text, pattern, expected):
-    """A regular expression matches the whole address or not at all."""
+def test_regex_must_match_whole_address(text, pattern, expected):
     assert is_local(text, pattern, kind="regex") is expected
 
 
-def test_null_domain_and_wildcards():
-    """The bare postmaster is local only when it was named."""
+def test_wildcards_do_not_match_bare_postmaster():
     assert not is_local("postmaster", "*@*", "*@example.com")
 
 
 @pytest.mark.parametrize("kind", ["wildcard", "regex"])
-def test_the_entry_is_told(kind):
-    """The answer names the entry that matched, also when it is remembered."""
+def test_find_returns_matching_rule_even_when_cached(kind):
     patterns = ["x-*@a.test", "*@*.b.test"] if kind == "wildcard" else [r"x-.*@a\.test", r".*@.*\.b\.test"]
     found = local_addresses(*patterns, kind=kind)
     for _ in range(2):
@@ -99,8 +95,7 @@ def test_the_entry_is_told(kind):
         assert found.find(address("x@c.test")) is None
 
 
-def test_an_entry_that_does_not_compile_matches_nothing():
-    """What another version let in does not keep the others from working."""
+def test_invalid_stored_regex_does_not_break_other_rules():
     broken = LocalAddress(pattern="(", kind="regex", created_at=NOW)
     fine = LocalAddress(pattern="ann@example.com", kind="exact", created_at=NOW)
     found = LocalAddresses([broken, fine])
@@ -118,8 +113,7 @@ CATASTROPHES = [
 
 
 @pytest.mark.parametrize(("pattern", "kind"), CATASTROPHES)
-def test_catastrophic_patterns(pattern, kind):
-    """A pattern that stops a backtracking engine for longer than any test may take is answered like any other."""
+def test_patterns_do_not_backtrack_catastrophically(pattern, kind):
     found = LocalAddresses([LocalAddress(pattern=pattern, kind=kind, created_at=NOW)])
     for number in range(20):
         assert found.find(Address("a" * 500 + str(number), "x.test")) is None
@@ -128,14 +122,12 @@ def test_catastrophic_patterns(pattern, kind):
 @pytest.mark.parametrize(
     "pattern", ["(", "a{1000}{1000}", r"(a)\1", "(?=a)", "[z-a]", "*", "((((a{99}){99}){99}){99})"]
 )
-def test_patterns_that_do_not_compile(pattern):
-    """A mistake, a pattern without an end and one that is too large are refused in words."""
+def test_invalid_or_oversized_regex_is_rejected(pattern):
     with pytest.raises(ValueError, match="regular expression"):
         compile_pattern(pattern, "regex")
 
 
-def test_remembered_answers_are_bounded():
-    """However many addresses are asked for, memory does not grow without end."""
+def test_lookup_cache_is_bounded():
     found = local_addresses("x*@a.test")
     for number in range(10_000):
         found.find(Address(f"y{number}", "a.test"))
@@ -155,7 +147,7 @@ def test_remembered_answers_are_bounded():
         ("support+x@example.org", "+", False),
     ],
 )
-def test_address_extension(text: str, delimiters: str, expected: bool) -> None:
+def test_address_extension_matches_base_address(text: str, delimiters: str, expected: bool) -> None:
     table = local_addresses("support@example.com", "no-reply@example.com")
     assert (table.find(address(text), delimiters) is not None) is expected
 

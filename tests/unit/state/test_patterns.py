@@ -1,4 +1,4 @@
-"""Patterns, one and many at once."""
+"""Matching many patterns at once."""
 
 from __future__ import annotations
 
@@ -33,25 +33,21 @@ PATTERNS = [
         ("", []),
     ],
 )
-def test_addresses(address, expected):
-    """All patterns that hold an address are found, whichever way they are looked for."""
+def test_all_matching_address_patterns_are_returned(address, expected):
     assert AddressPatterns(PATTERNS).matching(address) == expected
 
 
-def test_letters_do_not_matter():
-    """A pattern matches in either case; the domain comes in lower case."""
+def test_matching_is_case_insensitive():
     assert AddressPatterns([("ann+*@example.com", "wildcard")]).matching("ANN+x@example.com") == [0]
 
 
-def test_no_patterns():
-    """Nothing matches nothing."""
+def test_empty_pattern_set_matches_nothing():
     assert AddressPatterns([]).matching("ann@example.com") == []
     assert PatternSet([], full_match=True).matching(b"") == []
 
 
 @pytest.mark.parametrize("whole", [True, False])
-def test_one_pass_agrees_with_each(whole):
-    """Many patterns at once say what each says by itself."""
+def test_combined_matching_agrees_with_individual_patterns(whole):
     patterns = [(rf"{'a' * (number % 7 + 1)}[0-9]*{number % 11}", "regex") for number in range(200)]
     patterns.append(("", "regex"))
     together = PatternSet(patterns, full_match=whole)
@@ -66,8 +62,7 @@ def test_one_pass_agrees_with_each(whole):
         assert together.matching(text) == alone
 
 
-def test_too_many_for_one_automaton():
-    """Patterns that do not fit together are tried in parts, and none is lost."""
+def test_large_pattern_set_is_split_across_automata():
     patterns = [(rf"x{number}(?:[a-z0-9]{{1,60}}-?){{1,12}}y", "regex") for number in range(100)]
     together = PatternSet(patterns, full_match=False)
     assert len(together._sets) > 1
@@ -75,27 +70,24 @@ def test_too_many_for_one_automaton():
 
 
 class OutOfMemory:
-    """An automaton that could not work: RE2 then says that nothing matches."""
+    """An RE2 set that has run out of memory, and therefore reports no match."""
 
-    def Match(self, octets: bytes) -> None:
+    def Match(self, raw: bytes) -> None:
         return None
 
 
-def test_an_automaton_that_gives_up():
-    """No answer is not taken for a no; each pattern is tried by itself then."""
+def test_patterns_are_tried_individually_if_re2_set_fails():
     together = PatternSet([("a+", "regex"), ("b", "regex")], full_match=False)
     together._sets = [(OutOfMemory(), [0, 1])]
     assert together.matching(b"xaax") == [0]
 
 
-def test_what_is_not_a_pattern():
-    """What was stored by hand and does not compile matches nothing and spoils nothing."""
+def test_invalid_stored_pattern_is_skipped():
     assert PatternSet([("(", "regex"), ("a", "regex")], full_match=False).matching(b"(a") == [1]
     with pytest.raises(ValueError, match="regular expression"):
         compile_pattern("(", "regex")
 
 
-def test_domains_that_cover():
-    """From the domain itself to the widest wildcard."""
+def test_covering_domains_go_from_exact_to_widest_wildcard():
     assert covering_domains("a.example.com") == ("a.example.com", "*.example.com", "*.com")
     assert covering_domains("") == ("",)

@@ -17,7 +17,7 @@ ANN = Address("Ann", "example.com")
 
 
 def holding(*entries, clock: Clock | None = None) -> LiveRules:
-    """A process that knows these suppressions."""
+    """Return a rule set with these suppressions."""
     live = control(clock=clock)
     live.tables["suppressions"] = Suppressions()
     live.tables["suppressions"].update(entries, ())
@@ -49,21 +49,18 @@ def suppressed(*entries, recipient: Address = ANN, sender: str = "shop.example",
         ("a*@example.com", {"sender_domain": "other.example"}, False),
     ],
 )
-def test_who_is_suppressed(pattern, fields, expected):
-    """Addresses, domains and wildcards; where it says so only for a sender or a tag."""
+def test_suppression_matches_by_pattern_sender_and_tag(pattern, fields, expected):
     assert suppressed(suppression(pattern, **fields), tags=("x", "spring")) is expected
 
 
-def test_what_a_suppression_says():
-    """Reason and end come back with the answer."""
+def test_match_includes_reason_and_expiry():
     live = holding(suppression("example.com", reason="asked to", for_s=60))
     found = find_suppression(live, ANN, sender_domain="", tags=())
     assert (found.pattern, found.reason, found.expires_at) == ("example.com", "asked to", START + timedelta(seconds=60))
 
 
 @pytest.mark.parametrize("pattern", ["ann@example.com", "a*@example.com"])
-def test_changes(pattern):
-    """Entries are added, replaced, removed, and end by the clock."""
+def test_suppressions_can_be_added_replaced_removed_and_expire(pattern):
     clock = Clock()
     live = holding(clock=clock)
     table = live.tables["suppressions"]
@@ -86,8 +83,7 @@ def test_changes(pattern):
     assert (reason(), len(table)) == (None, 0)
 
 
-def test_too_many_reasons(monkeypatch):
-    """Beyond so many different reasons an entry has none, and holds all the same."""
+def test_reasons_beyond_limit_are_dropped_but_suppression_applies(monkeypatch):
     monkeypatch.setattr(suppressions, "MAX_REASONS", 2)
     live = holding(*(suppression(f"{n}@example.com", reason=str(n)) for n in range(4)))
     reasons = [
@@ -96,8 +92,7 @@ def test_too_many_reasons(monkeypatch):
     assert reasons == ["0", "1", "", ""]
 
 
-def test_the_most_specific_forced_error():
-    """An address goes before its domain, and that before wildcards; one that does not hold is passed over."""
+def test_most_specific_forced_error_wins():
     errors = [
         ForcedError(pattern="*@*.com", code=450, text="wide", status="", **about()),
         ForcedError(pattern="*.com", code=450, text="below", status="", **about()),

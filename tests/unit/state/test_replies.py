@@ -39,35 +39,30 @@ def matches(pattern: ReplyPattern, code: int | None, status: str | None, text: s
         (ReplyPattern(code="5", text="connections"), False),
     ],
 )
-def test_replies(pattern, expected):
-    """Codes are compared from their beginning, the text may match anywhere; all that is said must hold."""
+def test_reply_must_match_code_prefix_status_and_text(pattern, expected):
     assert matches(pattern, 421, "4.7.0", "Too many connections") is expected
 
 
-def test_failures_without_a_reply():
-    """A time-out has no code and no status, but a text."""
+def test_failure_without_reply_matches_only_by_text():
     assert matches(ReplyPattern(text="no answer"), None, None, "no answer in 30 s")
     assert not matches(ReplyPattern(code="4"), None, None, "no answer in 30 s")
     assert not matches(ReplyPattern(status="4"), None, None, "no answer in 30 s")
 
 
-def test_only_the_beginning_is_read():
-    """A peer cannot make us look at much."""
+def test_only_start_of_long_reply_is_matched():
     assert matches(ReplyPattern(text="x"), 421, None, "x" + "é" * 100_000)
     assert not matches(ReplyPattern(text="x"), 421, None, "é" * 100_000 + "x")
 
 
-def test_the_first_by_position():
-    """Of several that match the one with the lowest position is taken, whatever its scope."""
+def test_matching_pattern_with_lowest_position_wins():
     wide, narrow = flood(1, code="421"), flood(2, Scope(domain="example.com"), code="4")
-    asked = {"status": None, "text": ""}
-    assert find_flood_pattern(control(narrow, wide), place(), code=421, **asked) == wide
-    assert find_flood_pattern(control(narrow, wide), place(), code=450, **asked) == narrow
-    assert find_flood_pattern(control(narrow, wide), place(domain="example.org"), code=450, **asked) is None
+    reply_fields = {"status": None, "text": ""}
+    assert find_flood_pattern(control(narrow, wide), place(), code=421, **reply_fields) == wide
+    assert find_flood_pattern(control(narrow, wide), place(), code=450, **reply_fields) == narrow
+    assert find_flood_pattern(control(narrow, wide), place(domain="example.org"), code=450, **reply_fields) is None
 
 
-def test_response_patterns():
-    """State, tag and scope are conditions as well."""
+def test_response_pattern_also_requires_state_tag_and_scope():
     pattern = ResponsePattern(
         position=1, reply=ReplyPattern(text="blocked"), scope=Scope(pool="bulk"), state="rcptto", tag="spring",
         action="retry", delay_s=600, **about(),

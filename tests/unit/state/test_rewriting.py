@@ -1,4 +1,4 @@
-"""What rewrite rules make of a message."""
+"""Rewrite rules."""
 
 from __future__ import annotations
 
@@ -19,8 +19,7 @@ def recipients(*rules, recipient: str, envelope: str = "a@sender.example", tags:
     return None if done is None else done.recipient
 
 
-def test_no_rule_applies():
-    """Without a rule that holds there is nothing to tell."""
+def test_rewrite_returns_none_if_no_rule_matches():
     assert recipients(recipient="ann@example.com") is None
     assert recipients(rule(recipient="*@example.org", new_recipient="x@example.org"), recipient="a@example.com") is None
 
@@ -39,13 +38,11 @@ def test_no_rule_applies():
         ({"recipient": "*", "new_recipient": r"all@new.example"}, "all@new.example"),
     ],
 )
-def test_new_recipients(fields, expected):
-    """What the pattern matched can be taken over, as it was written."""
+def test_new_recipient_can_use_captured_groups(fields, expected):
     assert recipients(rule(**fields), recipient="Ann.B@old.example") == expected
 
 
-def test_reverse_paths():
-    """A pattern of reverse-paths is a condition, and what it matched can be taken over."""
+def test_envelope_sender_can_be_matched_and_rewritten():
     live = control(
         rule(1, envelope="*@shop.example", new_envelope=r"\1@mail.shop.example"),
         rule(2, envelope="", recipient="*@example.com", properties={"pool": "notices"}),
@@ -55,8 +52,7 @@ def test_reverse_paths():
     assert rewrite(live, "", "ann@example.org", tags=()) is None
 
 
-def test_each_at_most_once_in_order():
-    """Rules see what those before them made; none is applied twice, so two that undo each other come to an end."""
+def test_rules_apply_in_order_and_at_most_once():
     there = rule(1, recipient="*@a.example", new_recipient=r"\1@b.example")
     back = rule(2, recipient="*@b.example", new_recipient=r"\1@a.example")
     longer = rule(3, recipient="*@a.example", new_recipient=r"x\1@a.example")
@@ -64,15 +60,13 @@ def test_each_at_most_once_in_order():
     assert (done.recipient, done.rules) == ("xann@a.example", (there.id, back.id, longer.id))
 
 
-def test_the_last_rule():
-    """Behind a rule that says so no other is looked at."""
+def test_last_flag_stops_further_rules():
     rules = [rule(1, recipient="*@a.example", is_last=True), rule(2, recipient="*@*", new_recipient="x@b.example")]
     assert recipients(*rules, recipient="ann@a.example") == "ann@a.example"
     assert recipients(*rules, recipient="ann@c.example") == "x@b.example"
 
 
-def test_tags_and_properties():
-    """Tags are conditions, and are put on and taken off; properties are set and taken out."""
+def test_rules_match_and_change_tags_and_properties():
     live = control(
         rule(1, recipient="*@example.com", tag="spring", remove_tags=["spring"], add_tags=["summer"]),
         rule(2, recipient="*@example.com", tag="summer", properties={"ips": ["192.0.2.1"], "pool": None}),
@@ -83,8 +77,7 @@ def test_tags_and_properties():
     assert rewrite(live, "", "ann@example.com", tags=("a",)) is None
 
 
-def test_bounds():
-    """A path that is too long is left alone, and would not be made; there is an end to the number of rules."""
+def test_address_length_and_number_of_applied_rules_are_limited():
     longer = rule(1, recipient="*@a.example", new_recipient=r"\1\1@a.example")
     assert recipients(longer, recipient="x" * MAX_ADDRESS_LENGTH + "@a.example") is None
     assert recipients(longer, recipient="x" * 200 + "@a.example") is None
@@ -93,8 +86,7 @@ def test_bounds():
     assert len(done.rules) == MAX_APPLIED_RULES
 
 
-def test_the_end_of_a_rule():
-    """A rule ends by the clock."""
+def test_expired_rule_does_not_apply():
     clock = Clock()
     live = control(rule(recipient="*@a.example", add_tags=["x"], **about(for_s=60)), clock=clock)
     assert rewrite(live, "", "ann@a.example", tags=()) is not None

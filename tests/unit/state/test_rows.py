@@ -1,4 +1,4 @@
-"""Entries as JSON, and back."""
+"""Serializing rules as JSON."""
 
 from __future__ import annotations
 
@@ -69,33 +69,28 @@ ONE_OF_EACH = [
 
 
 @pytest.mark.parametrize("entry", ONE_OF_EACH, ids=lambda entry: type(entry).__name__)
-def test_back_and_forth(entry):
-    """Every entry comes back as it was, through JSON as text."""
+def test_every_rule_round_trips_through_json(entry):
     assert from_json(type(entry), json.loads(json.dumps(to_json(entry)))) == entry
 
 
-def test_every_kind_is_here():
-    """The list above has one of each kind."""
+def test_every_rule_type_has_a_test_case():
     assert {get_rule_type(entry).name for entry in ONE_OF_EACH} == set(RULE_TYPES)
 
 
-def test_what_an_older_or_newer_program_wrote():
-    """What is missing is as by default, and what is not known is passed over."""
-    written = {"id": "x", "scope": {}, "created_at": "2026-03-01 12:00:00", "colour": "red"}
-    assert from_json(Pause, written) == Pause(scope=Scope(), created_at=START)
+def test_missing_fields_get_defaults_and_unknown_fields_are_ignored():
+    stored = {"id": "x", "scope": {}, "created_at": "2026-03-01 12:00:00", "colour": "red"}
+    assert from_json(Pause, stored) == Pause(scope=Scope(), created_at=START)
 
 
-@pytest.mark.parametrize("written", [{}, {"id": "x", "scope": 5, "created_at": "2026-03-01 12:00:00"},
+@pytest.mark.parametrize("stored", [{}, {"id": "x", "scope": 5, "created_at": "2026-03-01 12:00:00"},
                                      {"id": "x", "scope": {}, "created_at": "soon"}])  # fmt: skip
-def test_what_is_no_entry(written):
-    """Anything else is a mistake that can be caught."""
+def test_malformed_rule_raises_value_error(stored):
     with pytest.raises(ValueError, match=r"Pause|Invalid|Scope"):
-        from_json(Pause, written)
+        from_json(Pause, stored)
 
 
-def test_a_word_that_is_not_known():
-    """It is no entry, and not one that says nothing."""
-    written = {"id": "x", "scope": {}, "created_at": "2026-03-01 12:00:00", "level": "required"}
-    assert from_json(TlsLevel, written).level == "required"
+def test_unknown_enum_value_raises_value_error():
+    stored = {"id": "x", "scope": {}, "created_at": "2026-03-01 12:00:00", "level": "required"}
+    assert from_json(TlsLevel, stored).level == "required"
     with pytest.raises(ValueError, match="stronger"):
-        from_json(TlsLevel, written | {"level": "stronger"})
+        from_json(TlsLevel, stored | {"level": "stronger"})

@@ -1,4 +1,4 @@
-"""What holds for delivery now."""
+"""Looking up the delivery rules in effect."""
 
 from __future__ import annotations
 
@@ -22,8 +22,7 @@ from tests.support.control import START, Clock, about, control, place
 PEM = generate("ed25519-sha256")
 
 
-def test_the_pause_that_ends_last():
-    """Of several pauses the one that ends last is told; ended ones are not."""
+def test_pause_with_latest_expiry_is_reported():
     clock = Clock()
     live = control(
         Pause(scope=Scope(), **about(for_s=60, reason="short")),
@@ -41,8 +40,7 @@ def test_the_pause_that_ends_last():
     assert (reason("example.com"), reason("example.org"), reason("example.net")) == ("long", "for ever", None)
 
 
-def test_warm_ups():
-    """The cap grows by the day, its last step repeats, and each source and day has a counter of its own."""
+def test_warm_up_cap_grows_daily_and_counts_per_source_and_day():
     live = control(
         WarmUp(scope=Scope(pool="new"), starts_on=date(2026, 3, 1), steps=(50, 100, 0), **about()),
         WarmUp(scope=Scope(pool="new", domain="*.example.com"), starts_on=date(2026, 3, 1), steps=(5,), **about()),
@@ -66,8 +64,7 @@ def test_warm_ups():
     assert cap(date(2026, 3, 1)).counter == cap(date(2026, 3, 1), domain="example.org").counter
 
 
-def test_dkim_keys():
-    """A key signs for its domains, from its start to its end."""
+def test_dkim_key_signs_its_domains_during_its_validity_period():
     clock = Clock()
     now = DkimKey(domain="example.com", selector="now", **parse_key_fields(PEM), signs=(), **about(for_s=60))
     next_one = DkimKey(
@@ -83,8 +80,7 @@ def test_dkim_keys():
     assert dkim_keys(live, "example.org") == []
 
 
-def test_pools():
-    """A pool is found by its name, and its members know it."""
+def test_pool_is_found_by_name_and_by_member():
     bulk = Pool(name="bulk", members=(PoolMember("192.0.2.1", 3), PoolMember("192.0.2.2")), **about())
     live = control(bulk, Pool(name="all", members=(PoolMember("192.0.2.1"),), **about()))
     assert find_pool(live, "bulk") == bulk
@@ -94,8 +90,7 @@ def test_pools():
     ]  # fmt: skip
 
 
-def test_dns_overrides():
-    """The domain itself goes before what stands below a wider one."""
+def test_exact_dns_override_wins_over_wildcard():
     own = DnsOverride(domain="a.example.com", hosts=(OverrideHost("mx.example.net", 2525),), **about())
     below = DnsOverride(domain="*.example.com", hosts=(OverrideHost("192.0.2.9"),), **about())
     live = control(own, below)
@@ -104,8 +99,7 @@ def test_dns_overrides():
     assert dns_override(live, "example.com") is None
 
 
-def test_tls_levels():
-    """The domain goes before the site, both before everything; what has ended counts no longer."""
+def test_most_specific_unexpired_tls_level_wins():
     clock = Clock()
     scopes = {
         "dane-only": Scope(domain="a.example.com"),
@@ -134,7 +128,7 @@ def test_tls_levels():
 
 
 class Added:
-    """A process, and how often it had something to write."""
+    """A rule set that counts how often it has changes to save."""
 
     def __init__(self) -> None:
         self.times = 0
@@ -155,8 +149,7 @@ class Added:
 
 
 @pytest.mark.parametrize("one_for_sources", [True, False])
-def test_a_flood(one_for_sources):
-    """A flood pattern pauses, and limits what goes when the pause is over, for a time."""
+def test_flood_pattern_pauses_and_then_throttles_temporarily(one_for_sources):
     added = Added()
     pattern = FloodPattern(
         position=1, reply=ReplyPattern(code="421"), pause_s=60, limits=Limits(connections=1), limits_s=600,
@@ -174,8 +167,7 @@ def test_a_flood(one_for_sources):
     assert compute_limits(added.live, place()).connections is None
 
 
-def test_many_floods_are_few_entries():
-    """The same flood again is no new entry until a part of its time is over; then it is prolonged."""
+def test_repeated_flood_extends_pause_only_occasionally():
     added = Added()
     for _ in range(1000):
         added.pause(100)
@@ -189,8 +181,7 @@ def test_many_floods_are_few_entries():
     assert added.is_paused()
 
 
-def test_what_is_not_written_survives_reading():
-    """What this process added holds although the database does not know it yet; once written, the database decides."""
+def test_unsaved_rule_survives_reload_until_saved():
     added = Added()
     added.pause(100)
     added.live.replace("pauses", control_of_nothing())
@@ -201,15 +192,14 @@ def test_what_is_not_written_survives_reading():
 
 
 def control_of_nothing():
-    """What an empty database says of pauses."""
+    """Return the pause index of an empty database."""
     return build_index("pauses", [])
 
 
-def test_callbacks():
-    """Whoever asked for it is told of changes, and not of none."""
-    told: list[frozenset[str]] = []
+def test_callbacks_run_only_for_actual_changes():
+    changes: list[frozenset[str]] = []
     live = control()
-    live.on_change(told.append)
+    live.on_change(changes.append)
     live.notify_changed({"pauses"})
     live.notify_changed(set())
-    assert told == [frozenset({"pauses"})]
+    assert changes == [frozenset({"pauses"})]

@@ -1,4 +1,4 @@
-"""Which entries hold from here to there."""
+"""Matching rule scopes against a delivery path."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ SITE = "mx1.example.net,mx2.example.net"
 
 def found(*scopes: Scope, **asked: object) -> list[Scope]:
     table = ScopeTable(Pause(scope=scope, **about()) for scope in scopes)
-    way = DeliveryPath("a.b.example.com", SITE, "192.0.2.1", ("bulk",))._replace(**asked)
-    return [entry.scope for entry in table.find(way)]
+    delivery_path = DeliveryPath("a.b.example.com", SITE, "192.0.2.1", ("bulk",))._replace(**asked)
+    return [entry.scope for entry in table.find(delivery_path)]
 
 
 IN_ORDER = [
@@ -35,8 +35,7 @@ IN_ORDER = [
 ]
 
 
-def test_the_most_specific_first():
-    """The destination counts before the source; narrower before wider."""
+def test_scopes_are_ordered_most_specific_first():
     assert found(*reversed(IN_ORDER)) == IN_ORDER
 
 
@@ -53,18 +52,15 @@ def test_the_most_specific_first():
         Scope(source="192.0.2.1", domain="example.org"),
     ],
 )
-def test_what_does_not_hold(scope):
-    """Another source, pool, domain or site; a wildcard does not hold the domain that it stands below."""
+def test_scope_for_other_source_pool_domain_or_site_does_not_match(scope):
     assert found(scope, Scope(source="192.0.2.9")) == []
 
 
-def test_letters_of_a_site():
-    """A smarthost may be written in any case."""
+def test_site_matching_is_case_insensitive():
     assert found(Scope(site="relay.example.org"), site="Relay.Example.ORG") == [Scope(site="relay.example.org")]
 
 
-def test_what_is_not_known():
-    """Before there is a route or a source, entries about them do not hold."""
+def test_source_and_site_scopes_do_not_match_before_routing():
     assert found(*IN_ORDER, source=None, pools=(), site=None) == [
         Scope(domain="a.b.example.com"),
         Scope(domain="*.example.com"),
@@ -73,8 +69,7 @@ def test_what_is_not_known():
     ]
 
 
-def test_tags_and_senders():
-    """An entry about a tag or a sender holds for messages with that tag, from that sender."""
+def test_tag_and_sender_conditions_must_both_match():
     entries = [
         Pause(scope=Scope(), tag="spring", **about()),
         Pause(scope=Scope(), sender_domain="shop.example", **about()),
@@ -93,8 +88,7 @@ def test_tags_and_senders():
     assert holds((), "") == {2}
 
 
-def test_the_same_again():
-    """An entry takes the place of the one with its id, at once."""
+def test_rule_with_same_id_replaces_existing_one():
     table = ScopeTable([Pause(scope=Scope(), **about(reason="one"))])
     assert [entry.reason for entry in table.find(DeliveryPath("example.com"))] == ["one"]
     table.add(Pause(scope=Scope(), **about(reason="two")))

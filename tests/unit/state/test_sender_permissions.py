@@ -50,8 +50,9 @@ def permissions(*senders: str, user: str = "ada", properties: tuple[str, ...] = 
         ("{user}@example.com", "*", "boss@example.com", False),
     ],
 )
-def test_sender_patterns(pattern: str, user: str, sender: str, is_allowed: bool) -> None:
-    """The envelope sender and the From header use the same patterns."""
+def test_sender_patterns_apply_to_envelope_and_from_header(
+    pattern: str, user: str, sender: str, is_allowed: bool
+) -> None:
     checked = permissions(pattern, user=user)
     assert (checked.check_envelope(parse_address(sender)) is None) is is_allowed
     assert (checked.check_from_header(f"From: A <{sender}>\r\n\r\n".encode()) is None) is is_allowed
@@ -68,8 +69,7 @@ def test_sender_patterns(pattern: str, user: str, sender: str, is_allowed: bool)
         b"Subject: no author",
     ],
 )
-def test_acceptable_from_headers(headers: bytes) -> None:
-    """Display names, comments and groups are ignored, and so is the body."""
+def test_from_check_ignores_display_names_comments_and_body(headers: bytes) -> None:
     assert permissions("ada@example.com").check_from_header(headers + b"\r\n\r\nFrom: boss@example.com\r\n") is None
 
 
@@ -95,8 +95,7 @@ def test_acceptable_from_headers(headers: bytes) -> None:
         pytest.param(b"X: y\r\n" * 200_000 + b"From: boss@example.com", id="after a megabyte"),
     ],
 )
-def test_forbidden_from_headers(headers: bytes) -> None:
-    """Any address that a mail client might show must be allowed."""
+def test_from_header_with_any_forbidden_address_is_rejected(headers: bytes) -> None:
     content = headers + b"\r\n\r\nbody\r\n"
     assert permissions("ada@example.com").check_from_header(content) is not None
     assert permissions().check_from_header(content) is None
@@ -111,7 +110,7 @@ def test_routing_properties_need_permission() -> None:
         assert checked.check_properties({name: value}).field == name
 
 
-def test_an_own_rule_replaces_the_default_until_it_expires() -> None:
+def test_per_user_rule_replaces_default_until_it_expires() -> None:
     """Every spelling that LDAP accepts finds the rule. Users and tokens are separate."""
     now = START
     default = SenderPermission(user="*", per_day=5, created_at=START)
@@ -138,7 +137,6 @@ def test_an_own_rule_replaces_the_default_until_it_expires() -> None:
         ("allowed_properties", "ips=x"),
     ],
 )
-def test_invalid_arguments(name: str, text: str) -> None:
-    """A value that could never match is an error."""
+def test_value_that_could_never_match_is_rejected(name: str, text: str) -> None:
     with pytest.raises(ValueError, match=r"expected|empty"):
         parse(name, text)

@@ -1,4 +1,4 @@
-"""Which limits hold."""
+"""Computing the effective limits from throttles."""
 
 from __future__ import annotations
 
@@ -19,14 +19,12 @@ def per_minute(messages: float, scope: Scope = EVERYWHERE, **more: object):
     return Throttle(scope=scope, limits=Limits(messages_per_minute=messages), **(about() | more))
 
 
-def test_nothing_said():
-    """Without throttles nothing is limited."""
+def test_no_limits_without_matching_throttle():
     assert compute_limits(control(), place()) == NO_LIMITS
     assert compute_limits(control(per_minute(5, Scope(domain="example.org"))), place()) == NO_LIMITS
 
 
-def test_each_limit_by_itself():
-    """The most specific throttle that says something about a limit wins, limit by limit."""
+def test_most_specific_throttle_wins_for_each_limit():
     live = control(
         Throttle(scope=Scope(), limits=Limits(messages_per_minute=100, connections=9, ready_messages=50), **about()),
         Throttle(scope=Scope(domain="example.com"), limits=Limits(messages_per_minute=10), **about()),
@@ -40,8 +38,7 @@ def test_each_limit_by_itself():
     assert compute_limits(live, place(source="192.0.2.2")).connections.amount == 9
 
 
-def test_no_limit_is_something_said():
-    """0 lifts a limit of a wider throttle."""
+def test_zero_overrides_limit_of_broader_throttle():
     live = control(per_minute(100), per_minute(0, Scope(domain="example.com")))
     assert compute_limits(live, place()).messages_per_minute.amount == 0
 
@@ -62,23 +59,20 @@ def test_no_limit_is_something_said():
         ({"scope": Scope(domain="*.com"), "one_for_sites": True}, place(domain="example2.com"), True),
     ],
 )
-def test_what_is_counted_together(options, other, shared):
-    """Each source and each destination is counted by itself, unless the throttle says otherwise."""
+def test_counters_are_per_source_and_destination_unless_shared(options, other, shared):
     live = control(per_minute(5, **options))
     first, second = compute_limits(live, place()), compute_limits(live, other)
     assert (first.messages_per_minute.counter == second.messages_per_minute.counter) is shared
     assert len(first.messages_per_minute.counter) <= 100
 
 
-def test_limits_of_one_throttle_are_counted_apart():
-    """Messages do not count as connections."""
+def test_each_limit_of_a_throttle_has_its_own_counter():
     entry = Throttle(scope=Scope(), limits=Limits(messages_per_minute=1, connections=1), **about())
     limits = compute_limits(control(entry), place())
     assert limits.messages_per_minute.counter != limits.connections.counter
 
 
-def test_the_end_of_a_throttle():
-    """An ended throttle gives way to the next one, although the answer was remembered."""
+def test_broader_throttle_applies_after_specific_one_expires():
     clock = Clock()
     live = control(per_minute(100), per_minute(10, Scope(domain="example.com"), **about(for_s=60)), clock=clock)
     assert compute_limits(live, place()).messages_per_minute.amount == 10
@@ -87,15 +81,13 @@ def test_the_end_of_a_throttle():
 
 
 @pytest.mark.parametrize(("manual", "expected"), [(100, 10), (5, 5), (0, 10)])
-def test_automatic_limits_only_lower(manual, expected):
-    """What a flood pattern set does not raise what an operator set, however specific it is, and lowers it otherwise."""
+def test_automatic_throttle_can_only_lower_manual_limit(manual, expected):
     live = control(per_minute(manual, Scope(source="192.0.2.1", domain="example.com")))
     live.add(per_minute(10, Scope(site="mx.example.net"), **about(automatic=True, for_s=60)))
     assert compute_limits(live, place()).messages_per_minute.amount == expected
 
 
-def test_the_tester_names_winner_and_losers():
-    """With the reason of each; what mtaq added counts only where it is lower."""
+def test_rule_tester_explains_which_throttle_wins():
     wide = Throttle(scope=EVERYWHERE, limits=Limits(messages_per_minute=100, connections=9), **about())
     narrow = per_minute(10, Scope(domain="example.com"))
     flood = per_minute(4, Scope(site=place().site), **about() | {"automatic": True})
