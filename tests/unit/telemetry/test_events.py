@@ -1,4 +1,4 @@
-"""The event log: what a line holds, and that it never gets in the way."""
+"""The event log."""
 
 from __future__ import annotations
 
@@ -38,15 +38,13 @@ def events(sink):
     return EventLog(sink, node="relay1", clock=lambda: AT, level="debug")
 
 
-def test_a_line_holds_what_it_is_about(events, sink):
-    """A line has the event's name and level, the node, the time, and what it was given."""
+def test_record_has_time_event_level_node_and_fields(events, sink):
     events.write(BROKER_LOST, reason="because")
     expected = {"at": AT, "event": "broker.lost", "level": "error", "node": "relay1", "reason": "because"}
     assert sink.records == [(LEVELS["error"], expected)]
 
 
-def test_no_field_without_use():
-    """Events carry the fields that are there, and no others."""
+def test_every_declared_field_is_used_by_an_event():
     assert set(Fields.__annotations__) == {name for event in EVENTS for name in event.fields.split()}
 
 
@@ -54,11 +52,9 @@ CONSTANTS = {name for name, value in vars(event_types).items() if isinstance(val
 
 
 def passed():
-    """
-    Return which fields the sources pass with which event.
-
-    By the constants' names: the fields named in calls, and those that may be in what is passed with ``**``, which are
-    all that the module names in a string. A call that takes its event from a table stands for all in that module.
+    """Return, for each event constant, the fields that the source passes by name and those that it may pass with
+    ``**``. The latter are all field names that appear as strings in the module. A call that takes its event from a
+    table counts for every event in that module.
     """
     named, possible = defaultdict(set), defaultdict(set)
     checks = {name.replace("-", "_") for name in get_args(Check)}
@@ -83,16 +79,14 @@ def passed():
     return named, possible
 
 
-def test_an_event_declares_what_is_written():
-    """Each event is written somewhere, with the fields that it declares and no others."""
+def test_event_declarations_match_fields_passed_in_source():
     named, possible = passed()
     declared = {name: set(getattr(event_types, name).fields.split()) for name in CONSTANTS}
     assert set(named) == CONSTANTS
     assert [name for name in CONSTANTS if not named[name] <= declared[name] <= named[name] | possible[name]] == []
 
 
-def test_none_is_not_written_and_empty_is(events, sink):
-    """What is not known is left out; an empty value, like the null reverse-path, stays."""
+def test_none_fields_are_omitted_but_empty_ones_are_kept(events, sink):
     events.write(MESSAGE_ACCEPTED, reverse_path="", helo=None)
     record = sink.records[0][1]
     assert record["reverse_path"] == ""
@@ -100,8 +94,7 @@ def test_none_is_not_written_and_empty_is(events, sink):
 
 
 @pytest.mark.parametrize("lowest", LEVELS)
-def test_level_drops_what_is_less_important(events, sink, lowest):
-    """Lines below the level are not written; the level can be changed while running."""
+def test_events_below_log_level_are_dropped(events, sink, lowest):
     events.set_level(lowest)
     for event in EVENTS:
         events.write(event)
@@ -110,9 +103,7 @@ def test_level_drops_what_is_less_important(events, sink, lowest):
     }
 
 
-def test_bug_tells_where_it_happened(events, sink):
-    """A bug's line has the exception and its traceback, of bounded length."""
-
+def test_bug_event_has_truncated_error_and_traceback(events, sink):
     def fail(depth):
         if depth == 0:
             raise RuntimeError("no such luck " + "x" * 20_000)

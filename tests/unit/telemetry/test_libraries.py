@@ -1,4 +1,4 @@
-"""What libraries log becomes events."""
+"""Forwarding library log messages to the event log."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from mtaq.telemetry.libraries import LibraryHandler, capture_library_logs
 
 
 class Events:
-    """An event log that keeps what libraries said."""
+    """An event log that records the fields of each event."""
 
     def __init__(self) -> None:
         self.said = []
@@ -30,15 +30,13 @@ def events():
     root.handlers, root.level = handlers, level
 
 
-def test_warnings_become_events_and_less_does_not(events):
-    """A library's warning is an event with the library's name; what is less important is not."""
+def test_only_warnings_and_above_become_events(events):
     logging.getLogger("aiormq").info("hello")
     logging.getLogger("aiormq").warning("lost %s", "it")
     assert events.said == [{"logger": "aiormq", "reason": "lost it"}]
 
 
 def test_passwords_in_urls_are_masked(events):
-    """A URL's password is masked in text, error and traceback."""
     try:
         raise ConnectionError("cannot reach amqp://u:hunter2@host/")
     except ConnectionError:
@@ -48,8 +46,7 @@ def test_passwords_in_urls_are_masked(events):
     assert "ConnectionError" in events.said[0]["error"]
 
 
-def test_wrong_arguments_do_not_raise(events):
-    """A library's own mistake in its log line is not ours."""
+def test_bad_format_arguments_do_not_raise(events):
     record = logging.LogRecord("x", logging.WARNING, __file__, 1, "%d things", ("no number",), None)
     LibraryHandler(events).handle(record)
     assert events.said == [{"logger": "x", "reason": "%d things"}]

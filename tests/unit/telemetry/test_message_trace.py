@@ -1,4 +1,4 @@
-"""Stories: steps and sentences made of events."""
+"""Building message traces from events."""
 
 from __future__ import annotations
 
@@ -35,25 +35,24 @@ DELIVERED = DEFERRED | {
 }  # fmt: skip
 for name in ("shape", "dialogue", "script"):
     del DELIVERED[name]
-SAID = {"at": DELIVERED["at"], "message_id": f"{ID}.1", "attempt": 2, "pieces": [[7.5, "<", "250 Ok\r\n"]]}
+TRANSCRIPT = {"at": DELIVERED["at"], "message_id": f"{ID}.1", "attempt": 2, "pieces": [[7.5, "<", "250 Ok\r\n"]]}
 
 
-def test_a_message_with_two_attempts():
-    """Reception, script and attempts are told in order, and the answer has the receipt of the other host."""
-    (story,) = build_traces([DELIVERED, SAID, ACCEPTED, DEFERRED])
-    assert story.headline == "Delivered on the second attempt, 4 min 11 s after it was received."
-    assert [step.title for step in story.steps] == [
+def test_trace_lists_receipt_script_and_attempts_in_order():
+    (trace,) = build_traces([DELIVERED, TRANSCRIPT, ACCEPTED, DEFERRED])
+    assert trace.headline == "Delivered on the second attempt, 4 min 11 s after it was received."
+    assert [step.title for step in trace.steps] == [
         "Received", "Processed by your script", "Attempt 1: deferred", "Attempt 2: delivered",
     ]  # fmt: skip
-    came_in, script, first, second = story.steps
+    came_in, script, first, second = trace.steps
     assert came_in.text == (
         "From app7.shop.example, 198.51.100.7, authenticated as shop. SPF and DKIM: pass. DMARC: none. Queued in inbox."
     )
     assert script.text == "Took 9 ms. It set pool to fast and added x-a."
     assert "mx1.example.com [203.0.113.25] from 192.0.2.10, after RCPT: 450 4.2.0 Greylisted" in first.text
     assert (first.dialogue, second.dialogue) == (DEFERRED["dialogue"], [(0, "<", "250 Ok")])
-    assert "“Your invoice” to ann@example.com was accepted by mx1.example.com on" in story.answer
-    assert "on 15 December at 14:02:14 UTC. The server's reference is 4dKq2T1yYz." in story.answer
+    assert "“Your invoice” to ann@example.com was accepted by mx1.example.com on" in trace.answer
+    assert "on 15 December at 14:02:14 UTC. The server's reference is 4dKq2T1yYz." in trace.answer
 
 
 @pytest.mark.parametrize(
@@ -91,39 +90,34 @@ def test_a_message_with_two_attempts():
         ),
     ],
 )  # fmt: skip
-def test_how_it_ends(events, outcome, answer):
-    """Each end has its words."""
-    (story,) = build_traces(events)
-    assert story.outcome == outcome
-    assert answer in story.answer
+def test_each_outcome_has_its_own_summary(events, outcome, answer):
+    (trace,) = build_traces(events)
+    assert trace.outcome == outcome
+    assert answer in trace.answer
 
 
-def test_the_answer_is_short_however_long_the_subject():
-    """It is read out on the telephone; the story has all of the subject."""
-    (story,) = build_traces([ACCEPTED | {"subject": "Your invoice " * 70}, DELIVERED])
-    assert story.answer.startswith("“Your invoice Your")
-    assert len(story.answer) < 400
-    assert len(story.subject) > 800
+def test_long_subject_is_truncated_in_summary():
+    (trace,) = build_traces([ACCEPTED | {"subject": "Your invoice " * 70}, DELIVERED])
+    assert trace.answer.startswith("“Your invoice Your")
+    assert len(trace.answer) < 400
+    assert len(trace.subject) > 800
 
 
-def test_each_recipient_has_a_story():
-    """One that delivery has not had yet, too."""
+def test_each_recipient_gets_its_own_trace():
     accepted = {**ACCEPTED, "forward_path": "ann@example.com bob@example.com"}
-    found = {story.recipient: (story.message_id, story.outcome) for story in build_traces([accepted, DELIVERED])}
+    found = {trace.recipient: (trace.message_id, trace.outcome) for trace in build_traces([accepted, DELIVERED])}
     assert found == {"ann@example.com": (f"{ID}.1", "delivered"), "bob@example.com": (f"{ID}.2", "waiting")}
 
 
-def test_a_script_may_change_ids():
-    """The trace joins what the script has called differently."""
-    (story,) = build_traces([ACCEPTED, {**DELIVERED, "message_id": "mine"}])
-    assert story.message_id == "mine"
-    assert story.steps[0].title == "Received"
+def test_trace_follows_message_id_changed_by_script():
+    (trace,) = build_traces([ACCEPTED, {**DELIVERED, "message_id": "mine"}])
+    assert trace.message_id == "mine"
+    assert trace.steps[0].title == "Received"
 
 
-def test_a_message_without_an_id():
-    """A program need not set one; what happened is told all the same."""
-    (story,) = build_traces([{**DELIVERED, "message_id": ""}])
-    assert (story.outcome, story.recipient) == ("delivered", "ann@example.com")
+def test_message_without_id_has_a_trace():
+    (trace,) = build_traces([{**DELIVERED, "message_id": ""}])
+    assert (trace.outcome, trace.recipient) == ("delivered", "ann@example.com")
 
 
 VALUES = st.none() | st.text(max_size=20) | st.integers(0, 999) | st.sampled_from([ID, "delivered", ACCEPTED["at"]])
@@ -132,12 +126,10 @@ NAMES = sorted({*ACCEPTED, *DELIVERED, "reason"} - {"shape", "dialogue", "durati
 
 @given(st.lists(st.dictionaries(st.sampled_from(NAMES), VALUES) | st.sampled_from([ACCEPTED, DEFERRED]), max_size=5))
 @example([DELIVERED | {"attempt": "some"}])
-def test_odd_events_make_no_error(events):
-    """Fields may be missing or odd, as in the log of another program."""
+def test_malformed_events_do_not_raise(events):
     build_traces(events)
 
 
-def test_ordinals() -> None:
-    """The suffix follows the last digit, except for 11 to 13."""
+def test_ordinal_suffixes_are_correct() -> None:
     ordinals = " ".join(map(format_ordinal, (2, 4, 11, 13, 21, 22, 23, 112)))
     assert ordinals == "second 4th 11th 13th 21st 22nd 23rd 112th"

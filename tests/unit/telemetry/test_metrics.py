@@ -1,4 +1,4 @@
-"""Numbers of one process, and of several together."""
+"""Prometheus metrics of one process and of several."""
 
 from __future__ import annotations
 
@@ -20,38 +20,37 @@ print(os.getpid())
 """
 
 
-def test_one_process_counts_for_itself():
-    """Without a common folder a process renders what it counted."""
+def test_single_process_renders_its_own_metrics():
     metrics.counter("mtaq_alone", "Things.").inc()
     assert b"mtaq_alone_total 1.0" in metrics.render()
 
 
-def test_processes_of_an_instance_are_added_up(tmp_path):
-    """Counters, gauges and distributions of several processes are added up; the dead keep only what they counted."""
-    folder = str(tmp_path)
+def test_metrics_are_summed_across_processes(tmp_path):
+    """A dead process keeps its counters but not its gauges."""
+    directory = str(tmp_path)
     pids = [
         int(
             subprocess.run(
                 [sys.executable, "-c", COUNTING],
-                env={"PROMETHEUS_MULTIPROC_DIR": folder, "PYTHONPATH": str(ROOT)},
+                env={"PROMETHEUS_MULTIPROC_DIR": directory, "PYTHONPATH": str(ROOT)},
                 check=True,
                 capture_output=True,
             ).stdout
         )
         for _ in range(2)
     ]
-    text = metrics.render([folder]).decode()
+    text = metrics.render([directory]).decode()
     assert 'mtaq_test_total{code="250"} 4.0' in text
     assert "mtaq_test_open 6.0" in text
     assert 'mtaq_test_seconds_bucket{le="0.5"} 2.0' in text
-    metrics.forget_process(folder, pids[0])
-    text = metrics.render([folder]).decode()
+    metrics.forget_process(directory, pids[0])
+    text = metrics.render([directory]).decode()
     assert 'mtaq_test_total{code="250"} 4.0' in text
     assert "mtaq_test_open 3.0" in text
 
 
-def test_the_common_files_have_their_place_on_the_disk(tmp_path):
-    """They are mapped: a number that found the disk full would end its process."""
+def test_metric_files_are_preallocated_on_disk(tmp_path):
+    """Writing to a sparse mapped page on a full disk would kill the process."""
     environment = {"PROMETHEUS_MULTIPROC_DIR": str(tmp_path), "PYTHONPATH": str(ROOT)}
     subprocess.run([sys.executable, "-c", COUNTING], env=environment, check=True, capture_output=True)
     files = [file.stat() for file in tmp_path.iterdir()]

@@ -1,4 +1,4 @@
-"""The filter words: what is typed, and which events it means."""
+"""The search query language."""
 
 from __future__ import annotations
 
@@ -74,8 +74,7 @@ def matches(text, record=DEFERRED):
         "event:deferred -site:google",
     ],
 )
-def test_finds(text):
-    """Each kind of word finds the event that it describes."""
+def test_each_term_type_matches_its_event(text):
     assert matches(text)
 
 
@@ -99,13 +98,11 @@ def test_finds(text):
         "to:ann event:delivered",
     ],
 )
-def test_leaves_out(text):
-    """What does not match, or is hidden, is not shown."""
+def test_non_matching_or_negated_terms_exclude_event(text):
     assert not matches(text)
 
 
-def test_a_transaction_is_found_by_each_of_its_recipients():
-    """Reception logs one line for all recipients, and a message's id finds it; so does the session's."""
+def test_transaction_is_found_by_any_recipient_or_id():
     for text in ("to:carol@example.org", "from:<>", "relay1.06eaih8a000020g30g2gc1o814.2", "id:5d0c", "since:3d"):
         assert matches(text, ACCEPTED), text
     assert not matches("since:1d", ACCEPTED)
@@ -114,8 +111,7 @@ def test_a_transaction_is_found_by_each_of_its_recipients():
 @pytest.mark.parametrize(
     "text", ["since:yesterday", "since:25:00", "code:hello", "-since:2h", "code:999", "event:fail"]
 )
-def test_says_what_to_write_instead(text):
-    """A time, a code or an event that is none is answered with one that is."""
+def test_invalid_term_error_suggests_a_valid_one(text):
     with pytest.raises(QueryError, match="Try ") as caught:
         parse_query(f"to:ann {text}", now=NOW)
     assert caught.value.token == text
@@ -128,20 +124,17 @@ def test_says_what_to_write_instead(text):
         "mailto:ann@example.com", "to:<ann@example.com>",
     ],
 )  # fmt: skip
-def test_an_address_is_found_as_it_was_copied(text):
-    """Whoever answers the telephone has it from a mail, with all that stands around it there."""
+def test_address_with_display_name_or_brackets_is_found(text):
     assert matches(text)
     assert not matches(text.replace("ann@", "bob@"))
 
 
 @pytest.mark.parametrize("text", ["ann@xn--bcher-kva.example", "to:@XN--BCHER-KVA.example", "ann@BÜCHER.example"])
-def test_a_domain_beyond_ascii_is_found_in_both_forms(text):
-    """Messages are kept with U-labels, and DNS shows the other form."""
+def test_internationalized_domain_is_found_by_u_label_or_a_label(text):
     assert matches(text, DEFERRED | {"forward_path": "ann@bücher.example"})
 
 
-def test_is_shown_as_it_is_understood():
-    """The console shows a word as a token; what it prints means the same again."""
+def test_query_round_trips_through_str():
     text = 'to:ann@example.com -tag:"two words" re: since:7d ann@example.com "192.0.2.1"'
     query = parse_query(text, now=NOW)
     assert query.terms[:2] == (Term("to", "ann@example.com"), Term("tag", "two words", negated=True))
@@ -149,7 +142,6 @@ def test_is_shown_as_it_is_understood():
 
 
 @given(st.text())
-def test_anything_may_be_typed(text):
-    """Whatever is typed is a query or an error that says why."""
+def test_arbitrary_text_parses_or_raises_query_error(text):
     with contextlib.suppress(QueryError):
         parse_query(text, now=NOW).matches(DEFERRED)

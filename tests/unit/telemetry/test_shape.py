@@ -1,4 +1,4 @@
-"""What a script changed, told from two shapes."""
+"""Detecting a script's changes by comparing message summaries ("shapes")."""
 
 from __future__ import annotations
 
@@ -9,15 +9,13 @@ from mtaq.telemetry.shape import MAX_PREFIX_BYTES, Difference, build_shape, diff
 RECEIVED = {"envelope": "a@example.org", "connection": {"remote-ip": "192.0.2.1"}, "tags": ["one"], "body": "7bit"}
 
 
-def test_a_script_that_changes_nothing():
-    """What differs without a script is no change: each recipient's own properties, and our trace fields."""
+def test_per_recipient_properties_and_trace_headers_are_not_changes():
     before = build_shape({**RECEIVED, "extracted": {"subject": "x"}}, 500, ["subject"])
     after = build_shape({**RECEIVED, "message-id": "x.1", "recipient": "b@example.com"}, 500, ["received", "subject"])
     assert diff_shapes(before, json.loads(json.dumps(after))) == []
 
 
-def test_changes_have_their_values():
-    """Properties say what they were and are; fields and the content are named."""
+def test_diff_lists_changed_properties_headers_and_size():
     before = build_shape(RECEIVED, 500, ["subject", "x-old"])
     after = build_shape({"envelope": "c@example.org", "tags": ["one"], "pool": "fast"}, 620, ["subject", "x-campaign"])
     assert diff_shapes(before, after) == [
@@ -31,8 +29,7 @@ def test_changes_have_their_values():
     ]
 
 
-def test_what_may_be_secret_is_named_only():
-    """Passwords, keys and what a script adds of its own are not kept in any form."""
+def test_values_of_secret_and_custom_properties_are_not_stored():
     secret = {
         "smarthost": {"password": "hunter2"},
         "dkim": {"key": "hunter2"},
@@ -44,8 +41,7 @@ def test_what_may_be_secret_is_named_only():
     assert [change.name for change in diff_shapes(build_shape({}, 0, None), after)] == [*secret]
 
 
-def test_names_of_fields():
-    """Each name is there once, the body is not looked at, and a section that is cut has no names."""
+def test_header_names_are_deduplicated_and_none_if_truncated():
     assert field_names(b"Subject: x\r\n folded: no\r\nX-A: 1\r\nx-a: 2\r\n\r\nBody: no\r\n") == ["subject", "x-a"]
     assert field_names(b"Subject: only") == ["subject"]
     assert field_names(b"X: y\r\n" * MAX_PREFIX_BYTES) is None

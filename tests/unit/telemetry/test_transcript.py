@@ -1,4 +1,4 @@
-"""Dialogues as people read them."""
+"""SMTP transcripts."""
 
 from __future__ import annotations
 
@@ -21,8 +21,7 @@ from mtaq.telemetry.transcript import (
 OPENING = [(10.0, NOTE, "connected to mx1"), (10.1, RECEIVED, b"220 mx1 ready\r\n"), (10.1, SENT, b"EHLO relay\r\n")]
 
 
-def test_lines_have_their_times_and_speakers():
-    """Pipelined commands are a line each, and a reply that came in two pieces is one."""
+def test_data_is_split_into_lines_with_time_and_direction():
     pieces = [*OPENING, (10.2, RECEIVED, b"250-mx1\r\n250 SI"), (10.25, RECEIVED, b"ZE 1000\r\n")]
     assert transcript_lines(pieces, include_connection_setup=True) == [
         (0, "=", "connected to mx1"),
@@ -33,8 +32,7 @@ def test_lines_have_their_times_and_speakers():
     ]
 
 
-def test_a_reused_connection_is_opened_once():
-    """What failed begins with the opening of its connection, what was delivered does not repeat it."""
+def test_setup_of_reused_connection_is_shown_only_on_request():
     pieces = [(20.0, NOTE, ReusedConnection(7, OPENING)), (20.0, SENT, b"MAIL FROM:<>\r\n")]
     short = [(0, "=", "message 7 on this connection"), (0, ">", "MAIL FROM:<>")]
     assert transcript_lines(pieces, include_connection_setup=False) == short
@@ -44,8 +42,7 @@ def test_a_reused_connection_is_opened_once():
     ]
 
 
-def test_what_is_put_away_is_said_again():
-    """A dialogue that was written down unread has the lines that it would have had."""
+def test_transcript_round_trips_through_packing():
     pieces = [
         (20.0, NOTE, ReusedConnection(7, OPENING)),
         (20.0, RECEIVED, "250 für Sie\r\n250".encode()),
@@ -58,8 +55,7 @@ def test_what_is_put_away_is_said_again():
 
 
 @given(st.lists(st.tuples(st.floats(0, 1e6), st.sampled_from("<>="), st.binary() | st.text()), max_size=50))
-def test_whatever_is_said_becomes_lines(pieces):
-    """No line holds what could end it or steer a terminal, and there are never too many."""
+def test_lines_are_sanitized_and_bounded(pieces):
     lines = transcript_lines(pieces, include_connection_setup=True)
     assert len(lines) <= MAX_LINES
     for _, _, text in lines:
@@ -67,9 +63,8 @@ def test_whatever_is_said_becomes_lines(pieces):
         assert not set(text) & {"\n", "\r", "\x1b", "\x9b", "\u202e"}
 
 
-def test_a_long_dialogue_keeps_its_ends():
-    """What was said first and last stays, and the gap says how much is missing."""
-    said = "".join(f"250-{number}\r\n" for number in range(1000)).encode()
-    lines = [text for _, _, text in transcript_lines([(0.0, RECEIVED, said)], include_connection_setup=True)]
+def test_long_transcript_keeps_first_and_last_lines():
+    received = "".join(f"250-{number}\r\n" for number in range(1000)).encode()
+    lines = [text for _, _, text in transcript_lines([(0.0, RECEIVED, received)], include_connection_setup=True)]
     assert (lines[0], lines[-1], len(lines)) == ("250-0", "250-999", MAX_LINES)
     assert "881 lines omitted" in lines
