@@ -43,7 +43,7 @@ class Files:
     """A certificate file and a key file."""
 
     def __init__(self, directory: Path) -> None:
-        self.folder = directory
+        self.directory = directory
         self.authority = trustme.CA()
         self.certificate, self.key = directory / "cert.pem", directory / "key.pem"
         self.clock, self.told = Clock(), RecordedEvents()
@@ -216,8 +216,8 @@ def test_client_certificate_user_is_email_then_common_name_then_dns_name(
     files: Files, names: list[str], common_name: str | None, user: str, subject: str
 ) -> None:
     clients = trustme.CA()
-    clients.cert_pem.write_to_path(files.folder / "clients.pem")
-    tls = files.serve(client_ca_file=files.folder / "clients.pem")
+    clients.cert_pem.write_to_path(files.directory / "clients.pem")
+    tls = files.serve(client_ca_file=files.directory / "clients.pem")
     client = trusting(files.authority, clients.issue_cert(*names, common_name=common_name))
     session, _ = handshake(tls.context, client)
     assert tls.peer_user(session) == user
@@ -230,8 +230,8 @@ def test_client_certificate_user_is_email_then_common_name_then_dns_name(
 
 def test_no_user_unless_client_certificate_is_requested_and_presented(files: Files) -> None:
     clients = trustme.CA()
-    clients.cert_pem.write_to_path(files.folder / "clients.pem")
-    asking = files.serve(client_ca_file=files.folder / "clients.pem")
+    clients.cert_pem.write_to_path(files.directory / "clients.pem")
+    asking = files.serve(client_ca_file=files.directory / "clients.pem")
     session, _ = handshake(asking.context, trusting(files.authority))
     assert asking.peer_user(session) is None
     assert asking.session_info(session).client_cert is None
@@ -243,15 +243,15 @@ def test_no_user_unless_client_certificate_is_requested_and_presented(files: Fil
 
 def test_client_certificate_from_unknown_ca_fails_handshake(files: Files) -> None:
     clients, others = trustme.CA(), trustme.CA()
-    clients.cert_pem.write_to_path(files.folder / "clients.pem")
-    tls = files.serve(client_ca_file=files.folder / "clients.pem")
+    clients.cert_pem.write_to_path(files.directory / "clients.pem")
+    tls = files.serve(client_ca_file=files.directory / "clients.pem")
     with pytest.raises(ssl.SSLError):
         handshake(tls.context, trusting(files.authority, others.issue_cert("ada@example.org")))
 
 
 def test_replaced_client_ca_is_reloaded(files: Files) -> None:
     old, new = trustme.CA(), trustme.CA()
-    path = files.folder / "clients.pem"
+    path = files.directory / "clients.pem"
     old.cert_pem.write_to_path(path)
     tls = files.serve(client_ca_file=path)
     client = trusting(files.authority, old.issue_cert("ada@example.org"))

@@ -6,7 +6,9 @@ import pytest
 from mtaq.net.control_socket import start_private_server
 
 
-async def test_closing_does_not_use_the_stale_short_path(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_closing_unix_server_logs_no_socket_removal_error(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     """On Python 3.13 and newer, asyncio would log that it cannot remove the socket."""
 
     async def serve(reader, writer) -> None:
