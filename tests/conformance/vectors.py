@@ -1,20 +1,19 @@
-"""Vector files of other projects, and the table of our departures from them.
+"""Test vectors from other projects, and the list of cases that mtaq does not pass ("departures").
 
 To add a suite:
 
-1. Put its JSON file, as published, into a folder here, its messages into a folder of the same name beside it, and name
-   the folder in ``FOLDERS``. Its licence goes into ``LICENSES/`` and into the table of ``LICENSES/README.md``.
-   A suite whose licence is not permissive is not copied. What is put here is a file with its ``suite``, ``source``,
-   ``licence``, ``elsewhere`` (its path below ``$CONFORMANCE_VECTORS``) and ``ids`` (of its cases, see ``identified``).
-2. Write ``test_<folder>.py``: ``@pytest.mark.parametrize("case", params("<folder>/<name>"))``. A case that cannot be
-   met is a row of ``departures.json``; the test asserts ``is_met is not departs(suite, case["id"])``, so that a
-   departure that is met after all fails too.
-3. Run ``scripts/standards``, which counts.
+1. Put its JSON file, as published, in a directory here, and its messages in a directory of the same name beside it.
+   List the directory in ``DIRECTORIES``, and add the licence to ``LICENSES/`` and to ``LICENSES/README.md``.
+   Don't copy a suite whose licence is not permissive. Instead, add a file with its ``suite``, ``source``, ``licence``,
+   ``elsewhere`` (its path below ``$CONFORMANCE_VECTORS``) and ``ids`` (of its cases; see ``identified``).
+2. Write ``test_<directory>.py`` with ``@pytest.mark.parametrize("case", params("<directory>/<name>"))``. List any case
+   that cannot pass in ``departures.json``. The test asserts ``is_met is not departs(suite, case["id"])``, so it also
+   fails when a listed case starts to pass.
+3. Run ``scripts/standards`` to update the counts.
 
-A file has ``cases``, or ``scenarios`` that each have a zone and ``tests`` by name; a test then counts as a case, knows
-its scenario under ``scenario``, and is called ``<the scenario's description>/<name>``. A case without ``id`` is called
-by its ``file`` or ``about``. Cases of several kinds in one file (``KINDS``) are called ``<kind>/<id or number>`` and
-know their ``kind``.
+A file has either ``cases``, or ``scenarios`` that each have a zone and named ``tests``. Each such test is a case with
+the ID ``<scenario description>/<name>`` and a ``scenario`` key. A case without an ``id`` uses its ``file`` or
+``about``. In a file with several kinds of cases (``KINDS``), each has the ID ``<kind>/<id or number>`` and a ``kind``.
 """
 
 from __future__ import annotations
@@ -31,13 +30,15 @@ import pytest
 HERE = Path(__file__).parent
 #: The location of suites that we may not redistribute. They are skipped if the variable is unset.
 ELSEWHERE = Path(os.environ.get("CONFORMANCE_VECTORS", "/nonexistent"))
-ABSENT = "its licence forbids a copy; CONFORMANCE_VECTORS can name a folder that has it"
+ABSENT = "its licence forbids a copy; CONFORMANCE_VECTORS can name a directory that has it"
 
-FOLDERS = (
+DIRECTORIES = (
     "address", "arc", "authres", "crypt", "dane", "dkim", "dmarc", "mime", "mta-sts", "proxy", "reports", "smtp", "spf",
 )  # fmt: skip
 #: The vector files, by the suite names used in ``departures.json``.
-SUITES = {f"{folder}/{path.stem}": path for folder in FOLDERS for path in sorted((HERE / folder).glob("*.json"))}
+SUITES = {
+    f"{directory}/{path.stem}": path for directory in DIRECTORIES for path in sorted((HERE / directory).glob("*.json"))
+}
 
 
 #: Keys of ``mta-sts/mta-sts.json``.
