@@ -1,4 +1,4 @@
-"""What is compiled does what its source says (docs/develop/compiled.md)."""
+"""The mypyc build behaves like the source (docs/develop/compiled.md)."""
 
 from __future__ import annotations
 
@@ -61,8 +61,7 @@ class Record:
 """
 
 
-def test_no_module_has_what_the_compiler_gets_wrong(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each kind is found in an example, and nowhere else."""
+def test_no_module_has_constructs_that_mypyc_miscompiles(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)
     example = tmp_path / "traps.py"
     example.write_text(TRAPS)
@@ -71,8 +70,7 @@ def test_no_module_has_what_the_compiler_gets_wrong(tmp_path: Path, monkeypatch:
 
 
 @pytest.mark.compiled
-def test_the_build_is_the_one_that_was_asked_for() -> None:
-    """All of the modules are extensions in the second pass, and none in the first."""
+def test_modules_are_compiled_only_in_the_compiled_test_pass() -> None:
     modules = [importlib.import_module(name) for name in MODULES]
     is_asked = os.environ.get("PYTHONPATH", "").endswith("compiled")
     assert {Path(module.__file__).suffix for module in modules} == {".so" if is_asked else ".py"}
@@ -101,18 +99,16 @@ def test_the_compiled_copy_follows_the_sources_and_keeps_its_extensions(tmp_path
     assert contents == {"edited.py": "source", "new.css": "source", "hot.so": "copy"}
 
 
-def test_wheels_image_and_tests_have_one_compiler() -> None:
-    """Another version may get other things wrong."""
+def test_wheels_image_and_tests_pin_same_mypyc_version() -> None:
     names = ("pyproject.toml", "requirements/compile.txt", "requirements/dev.txt")
     assert len({re.search(r"\bmypy==[\d.]+", (ROOT / name).read_text())[0] for name in names}) == 1
 
 
-def test_a_written_constructor_does_what_the_generated_one_does() -> None:
-    """Defaults, factories, equality, hash and hidden secrets are the same, and so are the numbers of lines."""
-    written, names = with_constructors(RECORD), {"__name__": "builtins"}
-    assert "def __init__" in written
-    assert written.count("\n") == RECORD.count("\n")
-    exec(written, names)
+def test_expanded_constructor_matches_dataclass_behaviour() -> None:
+    expanded, names = with_constructors(RECORD), {"__name__": "builtins"}
+    assert "def __init__" in expanded
+    assert expanded.count("\n") == RECORD.count("\n")
+    exec(expanded, names)
     one, other = (names["Record"](name="a", secret="s") for _ in range(2))
     assert len({one, other}) == 1
     assert one.notes is not other.notes
@@ -121,14 +117,13 @@ def test_a_written_constructor_does_what_the_generated_one_does() -> None:
         names["Record"]("a")
 
 
-def test_a_class_that_does_more_keeps_its_constructor() -> None:
-    """``__post_init__`` would not be called."""
+def test_class_with_post_init_keeps_dataclass_constructor() -> None:
     source = RECORD + "    def __post_init__(self) -> None: ...\n"
     assert with_constructors(source) == source
 
 
-def test_no_plain_class_inherits_from_a_compiled_one() -> None:
-    """Making one would raise ``TypeError``."""
+def test_no_interpreted_class_inherits_from_a_compiled_one() -> None:
+    """Instantiating it would raise ``TypeError``."""
     modules = [each.name for each in pkgutil.walk_packages(mtaq.__path__, "mtaq.") if each.name != "mtaq.__main__"]
     heirs = [
         found

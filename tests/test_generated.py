@@ -1,4 +1,4 @@
-"""Generated files are what the code says now."""
+"""Generated files are up to date."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ ROOT = Path(__file__).resolve().parent.parent
 
 
 def load_generate():
-    """Import ``scripts/generate``, whose name has no ending."""
+    """Import ``scripts/generate``, which has no ``.py`` extension."""
     loader = SourceFileLoader("generate", str(ROOT / "scripts" / "generate"))
     spec = spec_from_loader("generate", loader)
     module = module_from_spec(spec)
@@ -24,12 +24,10 @@ FILES = load_generate().FILES
 
 
 @pytest.mark.parametrize("name", FILES)
-def test_generated_file_is_fresh(name):
-    """The committed file is what ``scripts/generate`` writes."""
+def test_generated_file_is_up_to_date(name):
     assert (ROOT / name).read_text(encoding="utf-8") == FILES[name](), "run .venv/bin/python scripts/generate"
 
 
 @pytest.mark.parametrize("name", FILES)
-def test_rendering_twice_gives_the_same(name):
-    """No generated file depends on chance or time."""
+def test_generation_is_deterministic(name):
     assert FILES[name]() == FILES[name]()

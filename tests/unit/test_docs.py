@@ -1,4 +1,4 @@
-"""What the documents say exists: files, names, keys, verbs, events, metrics, replies, error texts, links."""
+"""Everything that the documentation names exists: files, keys, commands, events, metrics, replies and links."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ PAGES = sorted({*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")})
 GENERATED = {"cli.md", "configuration.md", "events.md", "message-json.md", "standards.md"}
 WRITTEN = [page for page in PAGES if page.name not in GENERATED]
 GUIDES = [page for page in WRITTEN if page.parent.name == "guide" or page.name == "README.md"]
-FOLDERS = ("mtaq/", "scripts/", "tests/", "docs/", "docker/", "requirements/")
+DIRECTORIES = ("mtaq/", "scripts/", "tests/", "docs/", "docker/", "requirements/")
 KEY_WORDS = ("smtp", "rabbitmq", "delivery", "dns", "max", "retry", "smarthost", "metrics", "log", "application", "run",
              "data", "server", "validate")  # fmt: skip
 
@@ -46,12 +46,12 @@ def text_of(page: Path) -> str:
 
 @cache
 def prose_of(page: Path) -> str:
-    """The page without its blocks of code."""
+    """Return the page without its code blocks."""
     return re.sub(r"^```.*?^```$", "", text_of(page), flags=re.MULTILINE | re.DOTALL)
 
 
 def quoted(page: Path) -> list[str]:
-    """Everything that stands in backticks outside of blocks."""
+    """Return the page's inline code spans."""
     return re.findall(r"`([^`\n]+)`", prose_of(page))
 
 
@@ -63,7 +63,7 @@ def blocks(page: Path, language: str) -> list[str]:
 
 
 def anchors(page: Path) -> set[str]:
-    """The anchors of a page's headings, as they are made of them everywhere."""
+    """Return the anchors of a page's headings."""
     found = set()
     for heading in re.findall(r"^#+ (.+)$", prose_of(page), flags=re.MULTILINE):
         kept = [letter for letter in heading.lower() if letter in " -_" or unicodedata.category(letter)[0] in "LN"]
@@ -72,8 +72,7 @@ def anchors(page: Path) -> set[str]:
 
 
 @pages(PAGES)
-def test_links_lead_somewhere(page: Path) -> None:
-    """Every link between the documents leads to a file that exists, and to a heading in it."""
+def test_internal_links_and_anchors_exist(page: Path) -> None:
     for target in re.findall(r"\]\(([^)\s]+)\)", prose_of(page)):
         if "://" in target:
             continue
@@ -84,17 +83,16 @@ def test_links_lead_somewhere(page: Path) -> None:
 
 
 @pages(WRITTEN)
-def test_files_named_exist(page: Path) -> None:
-    """A path of the repository in backticks is there; ``<…>`` and ``…`` stand for something that varies."""
+def test_documented_file_paths_exist(page: Path) -> None:
+    """Paths with ``<…>`` or ``…`` are placeholders and are skipped."""
     for words in quoted(page):
         path = words.partition(" ")[0].removeprefix("./").partition(":")[0]
-        if path.startswith(FOLDERS) and not re.search("[<*…]", path):
+        if path.startswith(DIRECTORIES) and not re.search("[<*…]", path):
             assert (ROOT / path).exists(), words
 
 
 @pages(WRITTEN)
-def test_names_of_the_code_exist(page: Path) -> None:
-    """A dotted name that begins with ``mtaq.`` can be imported."""
+def test_documented_python_names_can_be_imported(page: Path) -> None:
     for words in quoted(page):
         if re.fullmatch(r"mtaq(\.[a-z_]+)+(\.[A-Za-z_]\w*)*(\(.*\))?", words) and words not in NOT_NAMES:
             assert resolves(words.partition("(")[0]), words
@@ -121,15 +119,13 @@ def resolves(name: str) -> bool:
 
 
 def test_every_page_is_in_the_index() -> None:
-    """No document is lost: the index leads to each of them."""
     index = text_of(ROOT / "docs" / "README.md")
     for page in (ROOT / "docs").rglob("*.md"):
         if page.name != "README.md":
             assert f"({page.relative_to(ROOT / 'docs')})" in index
 
 
-def test_every_package_is_placed() -> None:
-    """ARCHITECTURE.md says what each package is."""
+def test_architecture_md_describes_every_package() -> None:
     packages = {path.parent.name for path in (ROOT / "mtaq").glob("*/__init__.py")}
     assert packages == set(re.findall(r"`([a-z]+)/`", text_of(ROOT / "ARCHITECTURE.md")))
 
@@ -143,12 +139,11 @@ def test_one_sentence_per_line(page: Path) -> None:
             assert not re.search(r"[a-z)][.?!] [A-Z][a-z]", without_code), line
 
 
-# Words of the program.
+# Names that the program defines.
 
 
 @pages(WRITTEN)
-def test_keys_named_exist(page: Path) -> None:
-    """A configuration key in backticks is a key."""
+def test_documented_configuration_keys_exist(page: Path) -> None:
     for words in quoted(page):
         name = re.match(r"([a-z]+(?:-[a-z]+)+)(?:@\d+)?(?::.*|)$", words)
         if name and name[1].partition("-")[0] in KEY_WORDS and name[1] not in NOT_KEYS:
@@ -159,8 +154,7 @@ NOT_KEYS = {"rabbitmq-server"}
 
 
 @pages(WRITTEN)
-def test_samples_of_configuration_are_right(page: Path) -> None:
-    """In a block that is a configuration, every key exists and every value is one."""
+def test_configuration_samples_are_valid(page: Path) -> None:
     for block in blocks(page, ""):
         if not re.search(r"^(smtp|rabbitmq)-[a-z-]+(@\d+)?:", block, flags=re.MULTILINE):
             continue
@@ -171,8 +165,7 @@ def test_samples_of_configuration_are_right(page: Path) -> None:
 
 
 @pages(WRITTEN)
-def test_environment_variables_are_keys(page: Path) -> None:
-    """``MTAQ_…`` is a key in capitals, or names its file."""
+def test_documented_environment_variables_map_to_keys(page: Path) -> None:
     for variable in re.findall(r"\bMTAQ_([A-Z][A-Z_0-9]*)", text_of(page)):
         name = variable.partition("__")[0].removesuffix("_FILE").lower().replace("_", "-")
         assert name in OPTIONS or variable in GIVEN_TO_PROGRAMS, variable
@@ -183,19 +176,17 @@ GIVEN_TO_PROGRAMS = {"CLIENT_IP", "CONFIG"}
 
 
 @pages(WRITTEN)
-def test_verbs_named_exist(page: Path) -> None:
-    """What follows ``mtaq`` in backticks or in a shell block is a verb, with arguments that it takes."""
+def test_documented_commands_exist(page: Path) -> None:
     shell = "\n".join(blocks(page, "sh")).replace("\\\n", " ")
     commands = [words for words in quoted(page) if words.startswith("mtaq ")]
     commands += re.findall(r"(?:^|\| |\s)(mtaq [a-z][^|<>#;\n]*)", shell, flags=re.MULTILINE)
     for command in commands:
-        verb = command.split()[1]
-        if verb not in ("--version", "VERB", "COMMAND"):
-            assert verb in COMMANDS, command
+        subcommand = command.split()[1]
+        if subcommand not in ("--version", "VERB", "COMMAND"):
+            assert subcommand in COMMANDS, command
 
 
-def test_configuration_verbs_exist() -> None:
-    """``mtaq config`` and its verbs are spelled as the parser has them."""
+def test_documented_config_subcommands_exist() -> None:
     parser = build_full_parser()
     for page in WRITTEN:
         for words in {words for words in quoted(page) if re.fullmatch(r"mtaq config [a-z]+", words)}:
@@ -203,8 +194,7 @@ def test_configuration_verbs_exist() -> None:
 
 
 @pages(GUIDES)
-def test_events_and_fields_named_exist(page: Path) -> None:
-    """``kind.event`` is in the vocabulary of the log, and so are fields called ``peer_ip`` and the like."""
+def test_documented_log_events_and_fields_exist(page: Path) -> None:
     known = {event.name for event in EVENTS}
     kinds = {name.partition(".")[0] for name in known}
     for words in quoted(page):
@@ -214,16 +204,15 @@ def test_events_and_fields_named_exist(page: Path) -> None:
             assert words in Fields.__annotations__, words
 
 
-#: Files and queues that are called as if they were code.
+#: File and queue names that look like Python names.
 NOT_NAMES = {"mtaq.conf", "mtaq.conf.example", "mtaq.cluster", "mtaq.trial"}
-#: Queues and parts of programs that look like events.
+#: Queue names and other identifiers that look like events.
 NOT_EVENTS = {"outbox.urgent", "message.envelope", "message.recipient", "message.content", "message.queue",
               "message.text", "message.html", "message.attachments",
               "message.redelivered", "message.tries", "report.type", "report.original", "report.verp"}  # fmt: skip
 
 
-def test_metrics_named_are_all_there_are() -> None:
-    """The page on operating lists every metric, under the name that it is served by."""
+def test_operations_guide_lists_every_metric() -> None:
     text = text_of(ROOT / "docs" / "guide" / "operations.md")
     listed = set(re.findall(r"^\| `(mtaq_\w+)` \|", text, flags=re.MULTILINE))
     assert listed == {*metrics(), *CONSOLE_METRICS, *HEALTH_METRICS}
@@ -255,8 +244,7 @@ BUILT = {
 
 
 @pages(GUIDES)
-def test_replies_named_are_given(page: Path) -> None:
-    """A reply with its enhanced status code is one that we give; its text, if there is one, is ours."""
+def test_documented_smtp_replies_exist(page: Path) -> None:
     known = {(reply.code, reply.status) for reply in REPLIES} | BUILT
     for words in quoted(page):
         match = re.fullmatch(r"([245]\d\d) (\d\.\d+\.\d+)(?: (.+))?", words)
@@ -267,8 +255,7 @@ def test_replies_named_are_given(page: Path) -> None:
             assert any(words == f"{reply.code} {reply.status} {reply.text}" for reply in REPLIES), words
 
 
-def test_error_texts_are_ours() -> None:
-    """Every text that heads a symptom stands in the code, piece by piece between the ``…``."""
+def test_troubleshooting_error_texts_exist_in_source() -> None:
     headings = re.findall(r"^### `(.+)`$", text_of(ROOT / "docs/guide/troubleshooting.md"), flags=re.MULTILINE)
     texts = "\n".join(strings())
     for heading in (heading for heading in headings if not re.match(r"\d{3} ", heading)):

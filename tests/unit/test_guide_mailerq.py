@@ -1,4 +1,4 @@
-"""What the page "From MailerQ" says of keys and properties is so."""
+"""The guide "From MailerQ" describes keys and properties correctly."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ DOCS = Path(__file__).resolve().parents[2] / "docs"
 
 
 def rows(title: str) -> Iterator[tuple[str, str]]:
-    """Each name in the table below *title*, with what the page says of it."""
+    """Yield each name in the table under *title*, with its documented status."""
     section = (DOCS / "guide" / "mailerq.md").read_text(encoding="utf-8").split(f"## {title}\n")[1].split("\n## ")[0]
     for names, words in re.findall(r"^\| (`.*?) \| (\w+) \|", section, flags=re.MULTILINE):
         for name in re.findall("`([^`]+)`", names):
@@ -21,7 +21,7 @@ def rows(title: str) -> Iterator[tuple[str, str]]:
 
 
 def treatment(key: str) -> str:
-    """Say what the reader of the configuration does with *key*."""
+    """Return how the configuration loader treats *key*."""
     if key in REJECTED_KEYS:
         return "refused"
     row = OPTIONS.get(ALIASES.get(key, key))
@@ -30,29 +30,26 @@ def treatment(key: str) -> str:
     return "nothing" if row.obsolete else "works"
 
 
-def test_keys() -> None:
-    """Keys that work are options, those that are refused or do nothing are known as such."""
-    said = dict(rows("Configuration keys"))
-    assert len(said) > 150
-    assert {key: treatment(key) for key in said} == {
-        key: "works" if words == "differs" else words for key, words in said.items()
+def test_documented_key_support_matches_loader() -> None:
+    documented = dict(rows("Configuration keys"))
+    assert len(documented) > 150
+    assert {key: treatment(key) for key in documented} == {
+        key: "works" if words == "differs" else words for key, words in documented.items()
     }
 
 
-def test_properties() -> None:
-    """Properties that work are in a schema, and the others are in none."""
+def test_documented_message_properties_match_schemas() -> None:
     schemas = [json.loads(path.read_text(encoding="utf-8")) for path in (DOCS / "schema").glob("*.json")]
     known = {name for schema in schemas for name in schema["properties"]}
-    said = dict(rows("Message properties"))
-    assert len(said) > 30
-    assert {name for name, words in said.items() if words != "nothing"} <= known
-    assert not {name for name, words in said.items() if words == "nothing"} & known
+    documented = dict(rows("Message properties"))
+    assert len(documented) > 30
+    assert {name for name, words in documented.items() if words != "nothing"} <= known
+    assert not {name for name, words in documented.items() if words == "nothing"} & known
 
 
-def test_items_of_results() -> None:
-    """Likewise for what a script finds in each item of `results`."""
+def test_documented_result_properties_match_schema() -> None:
     schema = json.loads((DOCS / "schema" / "result.json").read_text(encoding="utf-8"))
     known = schema["properties"]["results"]["items"]["properties"]
-    said = dict(rows("Result properties"))
-    assert {name for name, words in said.items() if words != "nothing"} <= known.keys()
-    assert not {name for name, words in said.items() if words == "nothing"} & known.keys()
+    documented = dict(rows("Result properties"))
+    assert {name for name, words in documented.items() if words != "nothing"} <= known.keys()
+    assert not {name for name, words in documented.items() if words == "nothing"} & known.keys()

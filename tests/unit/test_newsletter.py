@@ -37,20 +37,20 @@ def check(tmp_path: Path, table: str | bytes, encoding: str | None = None, **cha
         ("email;name;amount\nann@example.org;Łucja Dvořák;10\n".encode("cp1250"), 2),
     ],
 )
-def test_a_bad_line_is_named(tmp_path: Path, table: str | bytes, line: int) -> None:
+def test_bad_csv_line_is_reported_by_number(tmp_path: Path, table: str | bytes, line: int) -> None:
     with pytest.raises(TableError) as raised:
         check(tmp_path, table)
     assert raised.value.line == line
 
 
-def test_cells_reach_their_variables(tmp_path: Path) -> None:
+def test_csv_cells_become_template_variables(tmp_path: Path) -> None:
     table = '#, Name ,Email\n#1,"Łucja\n\n#2", ann@example.org\n\n2,Nobody,\n3,Again,ANN@example.org\n'.encode("cp1250")
     [message] = check(tmp_path, table, "cp1250", data={"amount": 5, "name": "Customer"})
     assert message["recipient"] == "ann@example.org"
     assert [message["data"][name] for name in ("#", "name", "amount")] == ["#1", "Łucja\n\n#2", 5]
 
 
-def test_only_a_changed_message_is_sent_again(tmp_path: Path) -> None:
+def test_idempotency_key_changes_only_with_message_content(tmp_path: Path) -> None:
     def key(row: str, **changes: Any) -> str:
         return check(tmp_path, f"email,name,amount,note\nann@example.org,{row}\n", **changes)[0]["idempotency-key"]
 

@@ -1,4 +1,4 @@
-"""Regular expressions of the product mean the same on every Python that it runs on."""
+"""mtaq's regular expressions behave the same on every supported Python version."""
 
 import json
 import subprocess
@@ -28,7 +28,7 @@ print(json.dumps(compiled))
 
 
 def patterns() -> list[tuple[str, int, str]]:
-    """Return all with their flags and modules."""
+    """Return every compiled pattern with its module and flags."""
     listed = subprocess.run([sys.executable, "-c", _LIST], capture_output=True, text=True)
     assert listed.returncode == 0, listed.stderr
     return json.loads(listed.stdout)
@@ -43,33 +43,33 @@ def inner(values):
 
 
 def moves(kind, values) -> bool:
-    """Does the engine note a new place while it matches this?"""
+    """Return whether the engine saves a backtracking position while it matches this item."""
     return kind in _REPEATS | _LOOKS or any(moves(*item) for part in inner(values) for item in part)
 
 
 def may_stop_inside(sequence) -> bool:
-    """May *sequence* fail behind such an item?"""
+    """Return whether *sequence* can fail after such an item."""
     items = list(sequence)
     return any(moves(*item) for item in items[:-1]) or any(may_stop_inside(part) for part in inner(items[-1][1]))
 
 
 def is_misread(sequence) -> bool:
-    """Does it hold a possessive repeat, ``(?:…)*+``, that Python before 3.11.5 gets wrong?"""
+    """Return whether it has a possessive repeat, ``(?:…)*+``, that Python before 3.11.5 mishandles."""
     return any(
         (kind is _constants.POSSESSIVE_REPEAT and may_stop_inside(values[2])) or any(map(is_misread, inner(values)))
         for kind, values in sequence
     )
 
 
-def test_the_check_knows_what_is_misread():
-    """Python 3.11.2, which Debian 12 has, finds that the second one matches all of ``aca``."""
+def test_checker_detects_buggy_possessive_repeats():
+    """In Python 3.11.2 (Debian 12), the second pattern wrongly matches all of ``aca``."""
     assert not is_misread(_parser.parse(r"(?:[^\"\\]|\\.)*+"))
     assert is_misread(_parser.parse(r"(?:ab?c)*+"))
     assert not is_misread(_parser.parse(r"(?>(?:ab?c)*)"))
 
 
-def test_no_pattern_is_misread_by_an_older_python():
-    """An atomic group around the usual repeat says the same, and every Python understands it."""
+def test_no_pattern_triggers_possessive_repeat_bug_in_older_python():
+    """Use an atomic group around an ordinary repeat instead."""
     found = patterns()
     assert len(found) > 100
     assert [(module, text) for text, flags, module in found if is_misread(_parser.parse(text, flags))] == []
