@@ -25,6 +25,7 @@ LAYERS = [
     {"dns", "broker", "store"},
     {"mailauth", "cluster"},
     {"reports", "templating", "spam", "smtpauth", "hooks", "state", "client"},
+    {"feedback"},
     {"receive", "deliver"},
     {"admin", "diagnostics"},
     {"console"},

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from mtaq.cluster.history import history_limits
 from mtaq.config import Settings
+from mtaq.model.copies import find_parent_id
 from mtaq.model.times import utc_now
 from mtaq.telemetry.event_types import LEVEL_NAMES, MESSAGE_INJECTED, Event
 from mtaq.telemetry.events import Record
@@ -49,6 +50,7 @@ def record_injections(
     records = (
         describe_envelope(properties)
         | describe_content(properties)
+        | {"parent_copy_id": find_parent_id(properties) or None}
         | {"copy_id": copy_id if is_final else None, "queue": queue, "user": owner or None}
         for properties, copy_id in copies
     )

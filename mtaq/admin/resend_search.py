@@ -129,7 +129,9 @@ class CopySearch:
         state: CopyState = "delivered" if is_delivered else "failed"
         if (copy := self._find(mail, state)) is None:
             return
-        if copy.id == mail.copy_id and (is_delivered or copy.state == "pending"):  # the history lags behind
+        is_late_bounce = isinstance(last_result, dict) and last_result.get("feedback") == "bounce"
+        # The history may lag behind, and it takes a success result that came back to the outbox for a failure.
+        if copy.id == mail.copy_id and (copy.state == "pending" or is_late_bounce or is_returned_result(message)):
             copy.state = state
         if any(mail.properties.get(name) is not None for name in ("mime", "mime-base64", "key")):
             self._keep(copy, mail)

@@ -69,6 +69,8 @@ def _serve(args: argparse.Namespace, command: str) -> int:
                 for port in ports:
                     if (options := settings.receive(port)).smtp_enabled:
                         listeners += bind(options.smtp_ip, [port], implicit_tls=implicit_tls)
+            if (address := settings.feedback.unsubscribe_port) is not None:
+                listeners += bind([address.host], [address.port])
         console = open_console_listeners(settings) if command == "run" else []
         create_directories(settings)
         become_user(settings.process.user)

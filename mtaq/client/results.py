@@ -39,6 +39,7 @@ class DeliveryResult:
         attempt: The attempt number, starting at 1.
         message_id: The ``message-id`` of the outbox message, which a script's copies share.
         copy_id: The ID of this copy.
+        feedback: ``bounce``, ``complaint`` or ``unsubscribe`` if that came after delivery; empty for an attempt.
         tags: The tags of the outbox message.
         properties: The custom properties of the outbox message.
         message: The complete JSON message.
@@ -53,6 +54,7 @@ class DeliveryResult:
     attempt: int
     message_id: str
     copy_id: str = ""
+    feedback: str = ""
     tags: tuple[str, ...]
     properties: Mapping[str, Any]
     message: Message = field(repr=False, compare=False)
@@ -76,6 +78,7 @@ class DeliveryResult:
                 attempt=last_result["attempt"],
                 message_id=message.get("message-id") or "",
                 copy_id=message.get("copy-id") or "",
+                feedback=last_result.get("feedback") or "",
                 tags=tuple(message.get("tags") or ()),
                 properties={name: value for name, value in message.items() if name not in KNOWN_PROPERTIES},
                 message=message,

@@ -46,6 +46,11 @@ def check_ports(draft: DraftSettings, problems: ConfigProblems) -> None:
     for port in sorted(set(listen.smtp_port) & set(listen.smtp_secure_port)):
         problem = f"port {port} is also in smtp-port; expected each port in only one of the two lists"
         draft.report_error(problems, problem, "smtp-secure-port")
+    unsubscribe_address = draft.settings.feedback.unsubscribe_port
+    other_ports = (*draft.ports(), metrics_address and metrics_address.port, draft.settings.console.www_port)
+    if unsubscribe_address is not None and unsubscribe_address.port in other_ports:
+        problem = f"port {unsubscribe_address.port} is already in use by mtaq; expected another port"
+        draft.report_error(problems, problem, "unsubscribe-port")
     if metrics_address is not None and metrics_address.port in draft.ports():
         draft.report_error(
             problems, f"port {metrics_address.port} is an SMTP port; expected another port", "metrics-port"

@@ -87,6 +87,7 @@ _TITLES = {
     "queues": "Queues",
     "storage": "Message store",
     "deliver": "Delivery",
+    "feedback": "Feedback after delivery",
     "dns": "DNS",
     "state": "Rule database",
     "process": "Processes",

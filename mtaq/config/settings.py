@@ -13,6 +13,7 @@ from urllib.parse import quote
 
 from mtaq.config.console import ConsoleOptions
 from mtaq.config.delivery import DeliverOptions, DnsOptions
+from mtaq.config.feedback import FeedbackOptions
 from mtaq.config.inbound import ListenOptions, ReceiveOptions
 from mtaq.config.option import Option
 from mtaq.config.process import LogOptions, ProcessOptions, cpu_count, limit_workers
@@ -56,6 +57,7 @@ class Settings:
     queues: QueueOptions
     storage: StorageOptions
     deliver: DeliverOptions
+    feedback: FeedbackOptions
     dns: DnsOptions
     state: StateOptions
     process: ProcessOptions

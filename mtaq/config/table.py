@@ -11,6 +11,7 @@ from typing import Any
 
 from mtaq.config.console import ConsoleOptions
 from mtaq.config.delivery import DeliverOptions, DnsOptions
+from mtaq.config.feedback import FeedbackOptions
 from mtaq.config.inbound import ListenOptions, ReceiveOptions
 from mtaq.config.option import Option, list_section_options
 from mtaq.config.process import LogOptions, ProcessOptions
@@ -26,6 +27,7 @@ SECTIONS: dict[str, type[Any]] = {
     "queues": QueueOptions,
     "storage": StorageOptions,
     "deliver": DeliverOptions,
+    "feedback": FeedbackOptions,
     "dns": DnsOptions,
     "state": StateOptions,
     "process": ProcessOptions,

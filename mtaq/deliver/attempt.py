@@ -37,11 +37,12 @@ from mtaq.deliver.routing.limits import route_limits
 from mtaq.deliver.routing.lookups import SlowLookupLimiter
 from mtaq.deliver.routing.reroute import SourceSearch
 from mtaq.deliver.routing.router import Route, Router
-from mtaq.deliver.routing.sender import replace_sender
+from mtaq.deliver.routing.sender import is_sender_fixed, replace_sender
 from mtaq.deliver.rules import DeliveryRules
 from mtaq.deliver.scheduler.dispatch import Dispatcher, RulesChanged, ShuttingDown
 from mtaq.deliver.signing import SigningPlanner
 from mtaq.deliver.tls.policy import TlsPolicies, TlsRequirement
+from mtaq.feedback.outgoing import OutgoingFeedback
 from mtaq.mime.fold import shorten_long_lines
 from mtaq.model.errors import BadMessage, ClaimConflict, OutOfFiles, StoreError
 from mtaq.model.message import OutboxMessage
@@ -140,9 +141,11 @@ class AttemptRunner:
         tls: TlsPolicies,
         lookups: SlowLookupLimiter,
         hosts: ClusterHosts | None = None,
+        feedback: OutgoingFeedback | None = None,
     ) -> None:
         self.options = options
         self._hosts = hosts
+        self._feedback = feedback
         self._tls = tls
         self._lookup_limiter = lookups
         self._router = router
@@ -251,6 +254,9 @@ class AttemptRunner:
                 transaction = replace(transaction, requiretls=False)
             if transaction.body != "binarymime" and has_long_line(transaction.content):
                 transaction = await self._fold_long_lines(transaction, message)
+            if (feedback := self._feedback) is not None:
+                keeps_sender = is_sender_fixed(route, rule)
+                transaction = await feedback.prepare(context.claimed.message, transaction, keeps_sender=keeps_sender)
             transaction = await self._signing_planner.plan(message, transaction, route.provider)
             level = tls_level(rules, DeliveryPath(domain, site)) if rules.tables else None
             find_tls_requirement = partial(
@@ -394,6 +400,7 @@ class AttemptRunner:
         self._events.write(
             DELIVERY_FALLBACK,
             message_id=message.message_id,
+            copy_id=message.copy_id,
             forward_path=message.recipient,
             local_ip=sources.preferred[0],
             egress_source=sources.fallback[0],
@@ -416,7 +423,11 @@ class AttemptRunner:
             ("long lines were left in the body because it is signed or encrypted") if has_long_line(content) else None
         )
         self._events.write(
-            DELIVERY_FOLDED, message_id=message.message_id, forward_path=message.recipient, reason=reason
+            DELIVERY_FOLDED,
+            message_id=message.message_id,
+            copy_id=message.copy_id,
+            forward_path=message.recipient,
+            reason=reason,
         )
         return replace(transaction, content=content)
 

@@ -34,6 +34,8 @@ from mtaq.deliver.store_sweep import sweep_store
 from mtaq.deliver.tls.contexts import smtp_client_context
 from mtaq.deliver.tls.setup import TlsManager
 from mtaq.dns.resolver import create_resolver
+from mtaq.feedback.outgoing import OutgoingFeedback
+from mtaq.feedback.service import PRUNE_INTERVAL_S, FeedbackService
 from mtaq.localdb.claims import Claims
 from mtaq.localdb.idempotency import IdempotencyKeys
 from mtaq.localdb.journal import Journal
@@ -173,6 +175,7 @@ class DeliveryWorker:
             new_dns_lookup=partial(resolver.bounded_lookup, timeout_s=ARC_LOOKUP_TIMEOUT_S),
             declare=self._declare_queue if queues.rabbitmq_declare else None,
             hosts=hosts,
+            feedback=await self._start_feedback() if settings.feedback.is_enabled else None,
             refresh_tokens=RefreshTokenStore(settings.database_address),
             clock=utc_now,
             rng=random.SystemRandom(),
@@ -188,7 +191,7 @@ class DeliveryWorker:
             authserv_id=settings.reception.smtp_authserv_id or settings.reception.smtp_hostname,
             dsn=settings.dsn_queue,
             may_bounce=self._may_bounce,
-            is_trusted=lambda properties: is_trusted(properties, self._settings),
+            is_trusted=self._is_trusted,
             server_id=settings.process.server_id,
             prefetch=queues.rabbitmq_qos,
         )
@@ -215,6 +218,19 @@ class DeliveryWorker:
         """Probe for confirms. Delivery does not wait for this, since only delivering can clear a resource alarm."""
         await self._broker_health.open()
         await self._broker_health.watch()
+
+    async def _start_feedback(self) -> OutgoingFeedback:
+        service = FeedbackService(self._settings, self._broker, self._events, utc_now)
+        self._exit_stack.push_async_callback(service.close)
+        self._reload_callbacks.append(partial(setattr, service, "settings"))
+        await service.start()
+        if self._is_first_worker:
+            tasks = await self._exit_stack.enter_async_context(BackgroundTasks(self._events))
+            tasks.every(PRUNE_INTERVAL_S, service.prune)
+        return OutgoingFeedback(service, self._state.rules, may_bounce=self._may_bounce, is_trusted=self._is_trusted)
+
+    def _is_trusted(self, properties: Mapping[str, Any]) -> bool:
+        return is_trusted(properties, self._settings)
 
     def _may_bounce(self, properties: Mapping[str, Any]) -> bool:
         bounces_all_mail = self._settings.deliver.dsn_untrusted and not self._settings.uses_default_dsn_queue

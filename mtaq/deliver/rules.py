@@ -75,7 +75,13 @@ class DeliveryRules:
 
     def check_recipient(self, recipient: Address, sender_domain: str, message: OutboxMessage) -> AttemptResult | None:
         """Return a failure if *recipient* is suppressed or matches a forced error, otherwise ``None``."""
-        suppression = find_suppression(self.rules, recipient, sender_domain=sender_domain, tags=message.tags)
+        suppression = find_suppression(
+            self.rules,
+            recipient,
+            sender_domain=sender_domain,
+            tags=message.tags,
+            list_name=message.properties.get("list"),
+        )
         if suppression is not None:
             text = suppression.reason or "the recipient is on the suppression list"
             return AttemptResult(
@@ -160,6 +166,7 @@ class DeliveryRules:
             DELIVERY_FLOOD,
             pattern=pattern.id,
             message_id=message.message_id,
+            copy_id=message.copy_id,
             site=path.site,
             egress_source=path.source,
             reply_code=result.code,

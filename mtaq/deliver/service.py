@@ -57,6 +57,7 @@ from mtaq.deliver.scheduler.ready import ReadyQueue
 from mtaq.deliver.signing import SigningPlanner
 from mtaq.deliver.tls.policy import TlsPolicies
 from mtaq.dns.resolver import Resolver
+from mtaq.feedback.outgoing import OutgoingFeedback
 from mtaq.localdb.idempotency import IdempotencyKeys
 from mtaq.model.dns import DnsLookup
 from mtaq.model.errors import BadMessage, ClaimConflict
@@ -115,6 +116,7 @@ class DeliveryResources:
         new_dns_lookup: Creates a DNS lookup for one ARC validation; ``None`` disables validation.
         declare: Declares queues named by messages; ``None`` if ``rabbitmq-declare`` is off.
         hosts: The owners of the cluster's source IPs; ``None`` on a single host.
+        feedback: Prepares mail for feedback; ``None`` if those features are off.
         clock: Timezone-aware wall clock.
         sleep: Replaceable in tests.
     """
@@ -133,6 +135,7 @@ class DeliveryResources:
     new_dns_lookup: Callable[[], DnsLookup] | None = None
     declare: Callable[[str], Awaitable[None]] | None = None
     hosts: ClusterHosts | None = None
+    feedback: OutgoingFeedback | None = None
     refresh_tokens: RefreshTokenStore | None = None
     clock: Callable[[], datetime]
     rng: random.Random
@@ -192,6 +195,7 @@ class DeliveryService:
             ),
             signing_planner=self._signing_planner,
             hosts=resources.hosts,
+            feedback=resources.feedback,
             events=events,
             clock=resources.clock,
             rng=resources.rng,
@@ -260,6 +264,9 @@ class DeliveryService:
                 claimed_message.key = await self._retry(self._journal.choose_key, claimed_message)
             claim, conflict_count = self._journal.create_claim(claimed_message), 0
             message = claimed_message.message
+            if message.template is not None and (feedback := self._resources.feedback) is not None:
+                message = feedback.add_template_variable(message, claimed_message.default_message_id)
+                claimed_message.message = message
             if message.template is not None and not needs_store(message):
                 message = await self._render(claimed_message)
             while True:
@@ -348,6 +355,8 @@ class DeliveryService:
         outcome = self._build_outcome(claimed_message, result, rewritten_message, schedule, duration_ms=duration_ms)
         if outcome["outcome"] == "deferred":
             await self._content_loader.offload(claimed_message.message, outcome)
+        elif (feedback := self._resources.feedback) is not None and _is_bad_mailbox(result, outcome):
+            await feedback.suppress_bad_mailbox(claimed_message.message, result.description)
         return result, outcome
 
     async def _send(
@@ -464,7 +473,8 @@ class DeliveryService:
                 )
                 outcome["changes"] = result.changes
             except BadMessage as error:
-                self._events.write(DELIVERY_UNCHANGED, message_id=claimed_message.message.message_id, reason=str(error))
+                message_id, copy_id = claimed_message.message.message_id, claimed_message.identity.id
+                self._events.write(DELIVERY_UNCHANGED, message_id=message_id, copy_id=copy_id, reason=str(error))
         dsn = self._dsn_planner.plan(outcome, result, claimed_message.message, schedule, claimed_message.key, now)
         if dsn is not None:
             outcome["notice"] = dsn
@@ -569,6 +579,12 @@ class DeliveryService:
             enhanced_code=result.status,
             reply_text=result.description,
         )
+
+
+def _is_bad_mailbox(result: AttemptResult, outcome: Outcome) -> bool:
+    """Return whether a server has said for good that the recipient does not exist."""
+    is_permanent = result.has_remote_reply and (result.code or 0) >= 500
+    return is_permanent and outcome["result"].get("category") == "bad-mailbox"
 
 
 def _build_parked_outcome(

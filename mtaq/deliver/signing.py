@@ -228,7 +228,11 @@ class SigningPlanner:
 
     def _log_unsigned(self, message: OutboxMessage, reason: str) -> None:
         self._events.write(
-            DELIVERY_UNSIGNED, message_id=message.message_id, forward_path=message.recipient, reason=reason
+            DELIVERY_UNSIGNED,
+            message_id=message.message_id,
+            copy_id=message.copy_id,
+            forward_path=message.recipient,
+            reason=reason,
         )
 
     def _find_stored_keys(self, message: OutboxMessage, content: bytes) -> Sequence[DkimKey]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any
 
@@ -64,6 +64,12 @@ class DomainChecks:
             "TLS-RPT": self._check_tls_rpt(),
             **{f"PTR {ip}": self._check_ptr(ip) for ip in self.sources},
         }
+        if (address := self.settings.feedback.feedback_address) is not None:
+            feedback_checks = replace(self, domain=address.partition("@")[2])
+            checks |= {
+                "Feedback MX": feedback_checks._check_feedback_mx(),
+                "Feedback SPF": feedback_checks._check_spf(),
+            }
         results = await asyncio.gather(*checks.values())
         return [(topic, finding) for topic, findings in zip(checks, results, strict=True) for finding in findings]
 
@@ -89,6 +95,20 @@ class DomainChecks:
         return [
             Finding(WARNING, "no MX record; replies and bounces fall back to the A or AAAA record", records=records)
         ]
+
+    async def _check_feedback_mx(self) -> list[Finding]:
+        """Check that bounces to the domain reach mtaq. Receivers reject mail whose return path has no MX host."""
+        answer = await self.lookup(DnsQuery(self.domain, "MX"))
+        if answer.status is DnsStatus.FAILED:
+            return _report_lookup_failure(answer)
+        hosts = [name for _, name in sorted(answer.records) if name]
+        own_names = list(filter(None, (self.settings.reception.smtp_hostname, *self.sources.values())))
+        records = tuple(f"{self.domain}. MX 10 {name}." for name in own_names[:1])
+        if not hosts:
+            return [Finding(ERROR, f"{self.domain} has no MX host, so bounces cannot reach mtaq", records=records)]
+        if {name.lower() for name in own_names}.isdisjoint(host.lower() for host in hosts):
+            return [Finding(WARNING, f"{self.domain}: check that {', '.join(hosts)} is mtaq, or passes mail to it")]
+        return [Finding(OK, f"{self.domain}: {', '.join(hosts)}")]
 
     async def _check_spf(self) -> list[Finding]:
         answer = await self.lookup(DnsQuery(self.domain, "TXT"))

@@ -25,7 +25,7 @@ SIGNED_HEADERS = (
     b"resent-date", b"resent-from", b"resent-sender", b"resent-to", b"resent-cc", b"resent-message-id",
     b"in-reply-to", b"references",
     b"list-id", b"list-help", b"list-unsubscribe", b"list-unsubscribe-post", b"list-subscribe", b"list-post",
-    b"list-owner", b"list-archive",
+    b"list-owner", b"list-archive", b"x-mtaq-feedback",
 )  # fmt: skip
 #: Oversigned by default: listed once more than they occur.
 OVERSIGNED_HEADERS = frozenset({b"from"})

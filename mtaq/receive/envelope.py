@@ -12,6 +12,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from mtaq.config.inbound import DomainRequirement
+from mtaq.feedback.incoming import IncomingFeedback
 from mtaq.limits.clients import client_key
 from mtaq.localdb.quotas import Quota
 from mtaq.model.address import Address, format_address
@@ -43,6 +44,7 @@ class EnvelopeHandler:
         domains: DomainCheck,
         rejected_mail: RejectedMailSaver,
         senders: SenderGuard | None = None,
+        feedback: IncomingFeedback | None = None,
         events: EventLog,
         now: Callable[[], float],
     ) -> None:
@@ -52,6 +54,7 @@ class EnvelopeHandler:
         self._domain_check = domains
         self._rejected_mail_saver = rejected_mail
         self._sender_guard = senders
+        self._feedback = feedback
         self._events = events
         self._now = now
 
@@ -79,6 +82,10 @@ class EnvelopeHandler:
         """Return the reply to RCPT, or a coroutine that produces it."""
         policy, address, user = context.policy, rcpt.forward_path, context.connection.user
         is_local = self._state.is_local(address, policy.options.smtp_recipient_delimiter)
+        if self._feedback is not None and self._feedback.is_feedback_address(address):
+            if self._feedback.is_forged(address):
+                return self._reject(codes.UNKNOWN_MAILBOX, context, transaction.reverse_path, address)
+            is_local = True
         rejection = policy.check_relay(is_local=is_local, authenticated=user is not None)
         if rejection is not None:
             reply = codes.UNKNOWN_MAILBOX if self._state.is_local_domain(address.domain) else rejection

@@ -15,6 +15,8 @@ from datetime import datetime
 from typing import Any, Final
 
 from mtaq.broker.port import Broker
+from mtaq.feedback.incoming import IncomingFeedback
+from mtaq.feedback.unverified import UnverifiedLinker
 from mtaq.localdb.quotas import QuotaCharge
 from mtaq.mime.extract import extract_shared_fields
 from mtaq.mime.headers import body_start, find_special_headers
@@ -137,6 +139,8 @@ class Intake:
         rejected_mail: RejectedMailSaver,
         store: MessageStore | None = None,
         senders: SenderGuard | None = None,
+        feedback: IncomingFeedback | None = None,
+        linker: UnverifiedLinker | None = None,
         events: EventLog,
         clock: Callable[[], datetime],
     ) -> None:
@@ -149,7 +153,10 @@ class Intake:
         self._events = events
         self._clock = clock
         self._accepted_counter = BatchedCounter(ACCEPTED)
-        self._report_reader = ReportReader(events=events, broker_max_bytes=options.broker_max_bytes)
+        self._feedback = feedback
+        self._report_reader = ReportReader(
+            events=events, broker_max_bytes=options.broker_max_bytes, feedback=feedback, linker=linker
+        )
 
     async def accept(
         self, transaction: MailTransaction, content: bytes, context: SessionContext, key: StoredKey | None = None
@@ -269,6 +276,9 @@ class Intake:
         nonlocal_recipients: list[InboxRecipient] = []
         for recipient in recipients:
             is_local = self._state.is_local(recipient.address, context.policy.options.smtp_recipient_delimiter)
+            is_local = is_local or (
+                self._feedback is not None and self._feedback.is_feedback_address(recipient.address)
+            )
             (local_recipients if is_local else nonlocal_recipients).append(recipient)
         destinations = []
         if local_recipients:
@@ -285,7 +295,10 @@ class Intake:
         """Route mail for local recipients. An archive copy is never treated as a report."""
         local_queue, reports = self._options.local or self._options.inbox or "", self._options.reports
         original_recipients = [recipient for recipient in recipients if recipient in message.recipients]
-        report = await self._report_reader.read(message, original_recipients, context)
+        read_result = await self._report_reader.read(message, original_recipients, context)
+        report = read_result.report
+        if read_result.is_handled:  # a script that forwards the inbox would send it back here
+            local_queue = self._options.local or ""
         if report is None or not reports:
             routes = [QueueRoute(local_queue, recipients, True, report)]
         else:

@@ -19,6 +19,10 @@ from mtaq.config import ReceiveOptions, Settings
 from mtaq.config.logins import AuthBackendConfig
 from mtaq.config.process import GRACE_S
 from mtaq.dns.resolver import create_resolver
+from mtaq.feedback.incoming import IncomingFeedback
+from mtaq.feedback.service import FeedbackService
+from mtaq.feedback.unsubscribe import UnsubscribeEndpoint
+from mtaq.feedback.unverified import UnverifiedLinker
 from mtaq.hooks.loading import HookRegistry
 from mtaq.limits.memory import MemoryBudget
 from mtaq.model.queue_message import BrokerState
@@ -26,6 +30,7 @@ from mtaq.model.times import utc_now
 from mtaq.net.addresses import list_host_ips
 from mtaq.net.certificates import ServerTls, TlsOptions, tls_options
 from mtaq.net.counters import CountTable, uptime_s
+from mtaq.net.http_server import HttpServer
 from mtaq.net.listeners import Listener
 from mtaq.net.slots import open_slots
 from mtaq.receive.checks import CheckRunner
@@ -67,7 +72,9 @@ class ReceiveWorker:
         between workers, a client could tell that a user does not exist.
         """
         self._settings = settings
-        self._listeners = listeners
+        http_port = settings.feedback.unsubscribe_port and settings.feedback.unsubscribe_port.port
+        self._listeners = [listener for listener in listeners if listener.port != http_port]
+        self._http_listeners = [listener for listener in listeners if listener.port == http_port]
         self._events = events
         self._secret = secret
         self._broker = create_broker(settings, f"receive {number}")
@@ -92,6 +99,8 @@ class ReceiveWorker:
         )
         uses_store = settings.storage.storage_policy in ("in", "all")
         self._store = open_message_store(settings.storage) if uses_store else None
+        self._feedback = FeedbackService(settings, self._broker, events, utc_now)
+        self._http_server = HttpServer(UnsubscribeEndpoint(self._feedback, self._rates).handle)
         self._hooks: HookRegistry | None = None
         self._check_runner: CheckRunner | None = None
         self._spam_filters: dict[tuple[str, int] | str, SpamFilter] = {}
@@ -122,6 +131,8 @@ class ReceiveWorker:
         settings, queues = self._settings, self._settings.queues
         self._hooks = HookRegistry(events=self._events)
         self._check_runner = CheckRunner(self._resolver, events=self._events)
+        feedback_address = settings.feedback.feedback_address
+        history_directory = Path(settings.process.data_directory) / "history"
         service = SmtpServer(
             IntakeOptions(
                 inbox=queues.rabbitmq_inbox,
@@ -144,6 +155,8 @@ class ReceiveWorker:
                 domains=DomainCheck(self._resolver),
                 store=self._store,
                 senders=SenderGuard(self._state.rules, self._quotas),
+                feedback=IncomingFeedback(self._feedback, feedback_address) if feedback_address else None,
+                linker=UnverifiedLinker(history_directory, self._events) if settings.log.history_size else None,
                 memory=MemoryBudget(settings.listen.smtp_memory // settings.process.smtp_threads),
                 events=self._events,
                 clock=utc_now,
@@ -166,6 +179,7 @@ class ReceiveWorker:
         """
         await asyncio.gather(connect_with_retry(self._broker, self._events), self._state.start())
         subscribe_to_changes(self._settings, self._broker, self._state)
+        await self._feedback.start()
         self._quotas.start()
         if self._login_failures is not None:
             self._tasks.keep_running(self._login_failures.run)
@@ -175,6 +189,8 @@ class ReceiveWorker:
         for listener in self._listeners:
             listener.listen()
         self._service.start(self._ports)
+        for listener in self._http_listeners:
+            await self._http_server.start(listener)
 
     def show(self, topic: str) -> Sequence[Mapping[str, Any]]:
         """Return this process's rows for a ``mtaq show`` topic."""
@@ -197,7 +213,8 @@ class ReceiveWorker:
         """Finish running transactions and close all resources."""
         await self._tasks.stop()
         services = [service for service in (self._spool_watcher, self._service) if service is not None]
-        await asyncio.gather(*(service.stop(GRACE_S) for service in services))
+        await asyncio.gather(self._http_server.stop(), *(service.stop(GRACE_S) for service in services))
+        await self._feedback.close()
         if self._hooks is not None:
             await self._hooks.close()
         for authenticator in self._authenticators.values():

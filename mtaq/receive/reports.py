@@ -8,14 +8,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Any
+from dataclasses import replace
+from typing import Any, NamedTuple
 
 from mtaq.config.queues import JSON_OVERHEAD_BYTES
+from mtaq.feedback.incoming import IncomingFeedback
+from mtaq.feedback.unverified import UnverifiedLinker
 from mtaq.model.message import StoredBody
-from mtaq.receive.message import InboxRecipient, ReceivedMessage, SessionContext
+from mtaq.receive.message import InboxRecipient, MessageRejected, ReceivedMessage, SessionContext
 from mtaq.reports import Report, may_be_report, parse_report
 from mtaq.reports.counts import count_by_domain
 from mtaq.reports.report import MAX_REPORT_BYTES
+from mtaq.smtp import codes
+from mtaq.state.database import StateUnavailable
 from mtaq.telemetry.event_types import REPORT_RECOGNIZED
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.history import EventDetail
@@ -30,36 +35,76 @@ MIN_REPORT_BYTES = 64
 REPORTS_RECOGNIZED = counter("mtaq_reports_recognised", "Reports recognized in mail to local addresses.", ("type",))
 
 
+class ReadResult(NamedTuple):
+    """What a message to local addresses turned out to be.
+
+    Attributes:
+        report: The ``report`` property; ``None`` if the message is not a report or the property does not fit.
+        is_handled: Whether it is verified mail to ``feedback-address``, which no script needs to see.
+    """
+
+    report: dict[str, Any] | None = None
+    is_handled: bool = False
+
+
 class ReportReader:
     """Parses incoming reports for one process."""
 
-    def __init__(self, *, events: EventLog, broker_max_bytes: int | None) -> None:
+    def __init__(
+        self,
+        *,
+        events: EventLog,
+        broker_max_bytes: int | None,
+        feedback: IncomingFeedback | None = None,
+        linker: UnverifiedLinker | None = None,
+    ) -> None:
         """Create a reader. *broker_max_bytes* limits the combined size of a message and its parsed report."""
         self._events = events
         self._broker_max_bytes = broker_max_bytes
+        self._feedback = feedback
+        self._linker = linker
         self._parser_slots = asyncio.Semaphore(MAX_CONCURRENT_PARSES)
 
     async def read(
         self, message: ReceivedMessage, recipients: Sequence[InboxRecipient], context: SessionContext
-    ) -> dict[str, Any] | None:
-        """Return the ``report`` property, or ``None`` if the message is not a report or the property does not fit."""
-        if not recipients or not may_be_report(message.content, message.envelope):
-            return None
-        only_recipient = recipients[0].address if len(recipients) == 1 else None
+    ) -> ReadResult:
+        """Parse a message to local recipients if it is a report, and act on any feedback in it.
+
+        Raises:
+            BrokerError, MessageRejected: The feedback could not be handled; the client must try again.
+        """
+        feedback, addresses = self._feedback, [recipient.address for recipient in recipients]
+        feedback_addresses = [] if feedback is None else list(filter(feedback.is_feedback_address, addresses))
+        if not feedback_addresses and (not recipients or not may_be_report(message.content, message.envelope)):
+            return ReadResult()
+        content, report = message.content, None
         try:
             async with self._parser_slots:
-                content = message.content + await _read_first_block(message.stored)
+                content += await _read_first_block(message.stored)
+                only_recipient = addresses[0] if len(addresses) == 1 else None
                 report = await asyncio.to_thread(
                     parse_report, content, envelope=message.envelope, recipient=only_recipient
                 )
         except Exception as error:  # on a parser bug, treat the report as ordinary mail
             self._events.bug(error, message_id=message.transaction_id)
-            return None
+        link, is_handled = None, False
+        if feedback is not None:
+            try:
+                links = [
+                    await feedback.handle(content, report, address) for address in feedback_addresses or addresses[:1]
+                ]
+            except StateUnavailable as error:
+                raise MessageRejected(codes.TRY_LATER, stage="content", reason=str(error)) from error
+            link, is_handled = next(filter(None, links), None), all(links) and feedback_addresses == addresses
         available_bytes = self._compute_available_bytes(len(message.content))
         if report is None or available_bytes < MIN_REPORT_BYTES:
-            return None
+            return ReadResult(None, is_handled)
         self._log_report(report, message, recipients, context)
-        return report.to_json(available_bytes)
+        if link is None and self._linker is not None:
+            link = await self._linker.link(report)
+        if link is not None:
+            report = replace(report, properties={**report.properties, "linked": link})
+        return ReadResult(report.to_json(available_bytes), is_handled)
 
     def _compute_available_bytes(self, content_bytes: int) -> int:
         """Return the number of bytes left for the ``report`` property, assuming base64-encoded content."""

@@ -20,6 +20,8 @@ from typing import Any, Final, TypeVar
 from mtaq.broker.health import BrokerHealth
 from mtaq.broker.port import Broker
 from mtaq.cluster.logins import SharedLoginFailures
+from mtaq.feedback.incoming import IncomingFeedback
+from mtaq.feedback.unverified import UnverifiedLinker
 from mtaq.limits.memory import MemoryBudget
 from mtaq.model.errors import StoreError
 from mtaq.model.reply import Reply
@@ -107,6 +109,8 @@ class ServerResources:
         memory: This process's memory budget for content.
         store: The message store, if it is used for inbound mail.
         senders: Enforces sender permissions and quotas.
+        feedback: Handles mail to ``feedback-address``, if that is set.
+        linker: Links unverified reports to their messages, if there is a history.
         events: The event log.
         clock: Timezone-aware wall clock.
         now: A clock in seconds that is shared by all processes.
@@ -123,6 +127,8 @@ class ServerResources:
     memory: MemoryBudget
     store: MessageStore | None = None
     senders: SenderGuard | None = None
+    feedback: IncomingFeedback | None = None
+    linker: UnverifiedLinker | None = None
     events: EventLog
     clock: Callable[[], datetime]
     now: Callable[[], float]
@@ -170,6 +176,7 @@ class SmtpServer:
             domains=shared_resources.domains,
             rejected_mail=rejected_mail,
             senders=shared_resources.senders,
+            feedback=shared_resources.feedback,
             events=shared_resources.events,
             now=shared_resources.now,
         )
@@ -180,6 +187,8 @@ class SmtpServer:
             rejected_mail=rejected_mail,
             store=shared_resources.store,
             senders=shared_resources.senders,
+            feedback=shared_resources.feedback,
+            linker=shared_resources.linker,
             events=shared_resources.events,
             clock=shared_resources.clock,
         )

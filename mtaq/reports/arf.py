@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import Any
 
-from mtaq.reports.fields import FieldGroup, parse_groups, strip_type
+from mtaq.reports.fields import FieldGroup, get_first_value, parse_group, parse_groups, strip_type
 from mtaq.reports.original import summarize_original
 from mtaq.reports.parts import ReportPart
 from mtaq.reports.report import NotAReport, Report
@@ -25,12 +25,13 @@ _KEYWORD_FIELDS = frozenset(("feedback-type", "auth-failure", "delivery-result",
 #: Non-standard fields are kept too, up to this total.
 _MAX_FIELDS = 100
 _MAX_VALUES = 100
+_MAX_HEADER_BYTES = 65_536
 
 #: Names with a different meaning in the report JSON.
 _RESERVED_NAMES = frozenset(
     (
         "type", "original", "truncated", "recipients", "recognised-by", "modifiers", "failure", "error", "warning",
-        "feedback", "tls-report",
+        "feedback", "tls-report", "linked",
     )
 )  # fmt: skip
 
@@ -57,6 +58,25 @@ def parse_arf(feedback_part: ReportPart, parts: Sequence[ReportPart]) -> Report:
     if original_summary is not None:
         properties["original"] = original_summary
     return Report("arf", properties)
+
+
+def may_be_microsoft_complaint(header: bytes) -> bool:
+    """Return whether a lowercase header section is that of a report from Microsoft's junk mail reporting program."""
+    return b"staff@hotmail.com" in header or b"complaint about message from" in header
+
+
+def parse_microsoft_complaint(parts: Sequence[ReportPart]) -> Report:
+    """Parse Microsoft's older complaint format: the message as an attachment, with one added header.
+
+    Raises:
+        NotAReport: There is no such attachment.
+    """
+    for part in [part for part in parts if part.media_type == "message/rfc822"][:1]:
+        fields = parse_group(part.decode_body()[:_MAX_HEADER_BYTES].lstrip(b"\r\n"))
+        if (recipient := get_first_value(fields, "x-hmxmroriginalrecipient")) is not None:
+            properties: dict[str, Any] = {"feedback-type": "abuse", "original-rcpt-to": [recipient.strip("<>")]}
+            return Report("arf", properties | {"original": summarize_original(parts) or {}})
+    raise NotAReport("no attached message names its recipient")
 
 
 def _parse_field_value(name: str, values: list[str]) -> Any:

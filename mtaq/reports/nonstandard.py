@@ -38,6 +38,11 @@ _is_automatic = re.compile(
 _has_auto_reply_subject = re.compile(
     rb"^subject:[ \t]*(?:auto(?:matic|mated)?[ -]?(?:reply|response)|auto:|out of (?:the )?office)", re.MULTILINE
 ).search
+_has_delay_subject = re.compile(
+    rb"^subject:[ \t]*(?:warning: (?:could not send|.{0,80}delayed)|delayed|deliver\w* delay"
+    rb"|delivery status notification \(delay)",
+    re.MULTILINE,
+).search
 _is_address = re.compile(r"[A-Za-z0-9.!#$%&'*+/=?^_`|~-]{1,64}@[A-Za-z0-9._-]{1,255}").fullmatch
 _LONG_LINE = re.compile(rb"([^\n]{%d})[^\n]+" % MAX_LINE_BYTES)
 
@@ -77,6 +82,8 @@ def parse_nonstandard_bounce(content: bytes, parts: Iterable[ReportPart], recipi
     if _is_personal_auto_reply(lowercase_header(content)):
         raise NotAReport("an automatic reply")
     temporary_failures, permanent_failures = _scan_failures(content)
+    if _has_delay_subject(lowercase_header(content)):  # flufl.bounce takes some warnings for failures
+        temporary_failures, permanent_failures = sorted({*temporary_failures, *permanent_failures}), []
     recipients = [_make_recipient_entry(address, "delayed") for address in temporary_failures]
     recipients += [_make_recipient_entry(address, "failed") for address in permanent_failures]
     properties: dict[str, Any] = {"recipients": recipients, "recognised-by": "flufl.bounce"}

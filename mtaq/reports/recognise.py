@@ -6,12 +6,13 @@ in a thread. Malformed reports, decompression bombs and forwarded reports are tr
 
 from __future__ import annotations
 
+import contextlib
 from typing import Any
 
 from mtaq.mime.entity import parse_entity
 from mtaq.model.address import Address
 from mtaq.reports.aggregate import parse_aggregate
-from mtaq.reports.arf import FEEDBACK_TYPE, parse_arf
+from mtaq.reports.arf import FEEDBACK_TYPE, may_be_microsoft_complaint, parse_arf, parse_microsoft_complaint
 from mtaq.reports.dsn import STATUS_TYPES, parse_dsn
 from mtaq.reports.mdn import DISPOSITION_TYPES, parse_mdn
 from mtaq.reports.nonstandard import lowercase_header, may_be_bounce, parse_nonstandard_bounce
@@ -51,7 +52,7 @@ _XML_PREFIXES = (b"<", b"\xff\xfe<\0", b"\xfe\xff\0<", b"<\0", b"\0<")
 def may_be_report(content: bytes, envelope: str) -> bool:
     """Return whether a message might be a report, using only quick checks. *envelope* is the envelope sender."""
     header = lowercase_header(content)
-    if may_be_bounce(header, envelope):
+    if may_be_bounce(header, envelope) or may_be_microsoft_complaint(header):
         return True
     if b"multipart/" not in header and not any(hint in header for hint in _REPORT_TYPE_HINTS):
         return False
@@ -96,6 +97,9 @@ def _parse_parts(content: bytes, all_parts: list[ReportPart], envelope: str, rec
                 return _parse_machine_readable(part, all_parts)
             except NotAReport:
                 continue
+    if may_be_microsoft_complaint(lowercase_header(content)):
+        with contextlib.suppress(NotAReport):
+            return parse_microsoft_complaint(all_parts)
     budget = UnpackBudget()
     for part in [part for part in all_parts if _may_be_report_attachment(part)][:MAX_ATTACHMENTS]:
         try:

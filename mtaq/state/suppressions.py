@@ -50,11 +50,18 @@ class Suppression:
     created_at: datetime | None = None
 
 
+def format_list_tag(list_name: object) -> str:
+    """Return the tag of the suppressions that apply only to messages with this ``list`` property."""
+    return f"list:{list_name}"
+
+
 def find_suppression(
-    rules: LiveRules, recipient: Address, *, sender_domain: str, tags: Sequence[str]
+    rules: LiveRules, recipient: Address, *, sender_domain: str, tags: Sequence[str], list_name: object = None
 ) -> Suppression | None:
-    """Return a suppression that matches the message, or ``None``."""
+    """Return a suppression that matches the message, or ``None``. *list_name* is its ``list`` property."""
     table: Suppressions | None = rules.tables.get("suppressions")
+    if list_name is not None:
+        tags = (*tags, format_list_tag(list_name))
     return None if table is None else table.find(normalize_address(recipient), sender_domain, tags, rules.now)
 
 

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from mtaq.telemetry.events import Record
+from mtaq.telemetry.query import split_recipients
 
 _FINAL_EVENTS = ("delivery.delivered", "delivery.failed", "message.purged")
 
@@ -74,3 +75,17 @@ def _share_inbox_events(groups: list[list[Record]]) -> list[list[Record]]:
             copies.append(group)
             by_message_id[message_id] = [group]
     return copies
+
+
+def is_quoted(event: Record, link: Record) -> bool:
+    """Return whether an event belongs to the message that an unverified ``report.linked`` event quotes."""
+    is_same_transaction = str(event.get("message_id")).rpartition(".")[0] == link.get("original_id")
+    return is_same_transaction or (bool(link.get("header_id")) and event.get("header_id") == link["header_id"])
+
+
+def choose_reported_copies(groups: Iterable[list[Record]], link: Record) -> list[list[Record]]:
+    """Return the copies that an unverified report is about: those to the recipients that it names, or the only one."""
+    quoted = [group for group in groups if any(is_quoted(event, link) for event in group)]
+    recipients = split_recipients(link)
+    named = [group for group in quoted if str(group[-1].get("forward_path")).lower() in recipients]
+    return named or (quoted if len(quoted) == 1 else [])

@@ -53,6 +53,7 @@ class Fields(TypedDict, total=False):
     network: Annotated[str | None, "blocked network, in CIDR notation"]
     next_attempt_at: Annotated[datetime | None, "time of the next attempt"]
     notice: Annotated[str | None, "DSN type: failure, delay or success"]
+    original_id: Annotated[str | None, "transaction ID of the message that a report quotes"]
     outcome: Annotated[str | None, "delivered, deferred or failed"]
     parent_copy_id: Annotated[str | None, "ID of the copy that this one was made from, if it differs from `message_id`"]
     pattern: Annotated[str | None, "the rule that matched"]
@@ -179,7 +180,7 @@ MESSAGE_INJECTED = Event(
     "message.injected",
     INFO,
     "History only: a message was submitted by the API, the console, `mtaq inject` or `mtaq resend`.",
-    f"{_ENVELOPE_FIELDS} copy_id tags queue user",
+    f"{_ENVELOPE_FIELDS} copy_id parent_copy_id tags queue user",
     share="mail",
 )
 MESSAGE_CANCELLED = Event(
@@ -216,6 +217,36 @@ REPORT_RECOGNIZED = Event(
     "A message to a local address was parsed as a report.",
     "session_id message_id peer_ip reverse_path forward_path report",
     share="mail",
+)
+REPORT_LINKED = Event(
+    "report.linked",
+    INFO,
+    "A report or automatic reply refers to a sent message, but changes nothing. Without `copy_id`, it is unverified.",
+    f"{_ENVELOPE_FIELDS} copy_id original_id reason",
+    share="mail",
+)
+_FEEDBACK_FIELDS = f"{_ENVELOPE_FIELDS} copy_id attempt tags"
+FEEDBACK_BOUNCE = Event(
+    "feedback.bounce", INFO, "A verified bounce arrived after delivery.", f"{_FEEDBACK_FIELDS} {_REPLY_FIELDS}", "mail"
+)
+FEEDBACK_COMPLAINT = Event(
+    "feedback.complaint", INFO, "A verified complaint arrived.", f"{_FEEDBACK_FIELDS} reply_text", "mail"
+)
+FEEDBACK_UNSUBSCRIBE = Event(
+    "feedback.unsubscribe", INFO, "A recipient used an unsubscribe link.", f"{_FEEDBACK_FIELDS} reply_text", "mail"
+)
+FEEDBACK_SUPPRESSED = Event(
+    "feedback.suppressed",
+    INFO,
+    "A recipient was suppressed after a bounce, complaint or unsubscribe.",
+    f"{_ENVELOPE_FIELDS} copy_id reason",
+    share="mail",
+)
+FEEDBACK_UNAVAILABLE = Event(
+    "feedback.unavailable",
+    WARNING,
+    "The database is unavailable. Mail is sent without a token, and incoming feedback gets a temporary error.",
+    "reason",
 )
 CHECK_UNDECIDED = Event(
     "check.undecided",
@@ -283,7 +314,7 @@ DELIVERY_FALLBACK = Event(
     "delivery.fallback",
     WARNING,
     "The mapped source IP cannot be bound or has the wrong address family; the default IPs are used.",
-    "message_id forward_path local_ip egress_source error",
+    "message_id copy_id forward_path local_ip egress_source error",
     share="mail",
 )
 DELIVERY_HELD = Event(
@@ -371,28 +402,28 @@ DELIVERY_UNCHANGED = Event(
     "delivery.unchanged",
     WARNING,
     "A response pattern would have made a message invalid, so its changes were not applied.",
-    "message_id reason",
+    "message_id copy_id reason",
     share="mail",
 )
 DELIVERY_FOLDED = Event(
     "delivery.folded",
     INFO,
     "Lines over 998 bytes were folded or re-encoded; signed bodies are left unchanged.",
-    "message_id forward_path reason",
+    "message_id copy_id forward_path reason",
     share="mail",
 )
 DELIVERY_UNSIGNED = Event(
     "delivery.unsigned",
     WARNING,
     "A message is being sent without an expected DKIM signature or ARC set.",
-    "message_id forward_path reason",
+    "message_id copy_id forward_path reason",
     share="mail",
 )
 DELIVERY_FLOOD = Event(
     "delivery.flood",
     WARNING,
     "A reply matched a flood pattern; delivery to the site is paused or throttled.",
-    "pattern message_id site egress_source reply_code enhanced_code reply_text",
+    "pattern message_id copy_id site egress_source reply_code enhanced_code reply_text",
 )
 MTA_STS_UNAVAILABLE = Event(
     "mta_sts.unavailable",

@@ -53,6 +53,7 @@ def find_traces(directory: Path, query: Query, *, limit: int = MAX_MESSAGES) -> 
     trace_ids = {str(record["traceparent"])[3:35] for record in newest_records if record.get("traceparent")}
     rejection_records = [record for record in hits if not get_copy_id(record)][-limit:]
     records = [*rejection_records, *search.find([*ids, *trace_ids], limit=max(MAX_RESULTS, _EVENTS_PER_COPY * limit))]
+    records += find_unverified_links(search, records)
     recipient_query = Query(tuple(term for term in query.terms if term.kind in _RECIPIENT_FILTERS))
     header_ids = {get_copy_id(record): record["header_id"] for record in records if "header_id" in record}
     # An event without a copy ID stands for every copy of its message.
@@ -70,6 +71,19 @@ def find_traces(directory: Path, query: Query, *, limit: int = MAX_MESSAGES) -> 
         search.is_truncated or len(message_traces) > limit or len(newest_records) + len(rejection_records) < len(hits)
     )
     return TraceSearchResult(message_traces[-limit:], records, is_truncated)
+
+
+def find_unverified_links(search: HistorySearch, records: Sequence[Record]) -> list[Record]:
+    """Return the events of the unverified reports that quote the messages in *records*."""
+    ids = {record.get("header_id") for record in records} - {None}
+    ids |= {get_transaction_id(str(record.get("message_id"))) for record in records}
+
+    def is_link(event: Record) -> bool:
+        return event.get("event") == "report.linked" and not ids.isdisjoint(
+            map(event.get, ("header_id", "original_id"))
+        )
+
+    return search.find(["report.linked"], shares=("mail",), matches=is_link, limit=MAX_MESSAGES) if records else []
 
 
 def list_prefilter_strings(query: Query) -> list[str]:

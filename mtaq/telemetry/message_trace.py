@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, NamedTuple
 
 from mtaq.model.times import humanize_duration
-from mtaq.telemetry.copy_events import get_copy_id, group_by_copy
+from mtaq.telemetry.copy_events import choose_reported_copies, get_copy_id, group_by_copy
 from mtaq.telemetry.event_order import order_message_events
 from mtaq.telemetry.event_types import EVENTS
 from mtaq.telemetry.events import Record
@@ -113,6 +113,7 @@ def build_traces(records: Iterable[Record]) -> list[MessageTrace]:
     """
     inbound_records: dict[str, Record] = {}  # by transaction ID and by trace ID
     copy_records: list[Record] = []
+    unverified_links: list[Record] = []
     events_by_transaction_id: dict[str, list[Record]] = {}
     rejection_records: list[Record] = []
     transcripts: dict[tuple[Any, Any], Sequence[Line]] = {}
@@ -128,6 +129,8 @@ def build_traces(records: Iterable[Record]) -> list[MessageTrace]:
                 inbound_records.setdefault(trace, record)
         elif name in ("message.refused", "session.refused"):
             rejection_records.append(record)
+        elif name == "report.linked" and not record.get("copy_id"):
+            unverified_links += [] if record in unverified_links else [record]
         elif name in _TRANSACTION_EVENTS:
             events_by_transaction_id.setdefault(message_id, []).append(record)
         else:
@@ -136,7 +139,11 @@ def build_traces(records: Iterable[Record]) -> list[MessageTrace]:
     untraced_recipients = {
         id(record): dict(enumerate(_list_recipients(record), 1)) for record in inbound_records.values()
     }
-    for events in group_by_copy(sorted(copy_records, key=event_time)):
+    groups = group_by_copy(sorted(copy_records, key=event_time))
+    for link, reported_groups in [(link, choose_reported_copies(groups, link)) for link in unverified_links]:
+        for events in reported_groups:
+            events.insert(-1, {"event": link["event"], "at": link["at"], "reason": _describe_unverified(link)})
+    for events in groups:
         if not any(event.get("forward_path") or event.get("copy_id") for event in events):
             continue
         message_id = _find_first_value(events, "message_id")
@@ -157,9 +164,17 @@ def build_traces(records: Iterable[Record]) -> list[MessageTrace]:
     return sorted(traces, key=lambda message_trace: message_trace.steps[0].at)
 
 
+def _describe_unverified(link: Record) -> str:
+    recipients = f" about {link['forward_path']}" if link.get("forward_path") else ""
+    return f"{link.get('reason')}. The report{recipients} has no valid token, so it may be forged"
+
+
 def _find_inbound_record(inbound_records: Mapping[str, Record], events: Sequence[Record]) -> Record | None:
     """Return the event of the SMTP transaction that a copy comes from, even if a script changed its message ID."""
-    ids = [get_transaction_id(_find_first_value(events, "message_id")), _get_trace_id(events[0])]
+    ids = [
+        get_transaction_id(_find_first_value(events, "message_id")),
+        next(filter(None, map(_get_trace_id, events)), ""),
+    ]
     if not _is_injected(events):  # the parent of a resent message is the original
         ids.append(get_transaction_id(_find_first_value(events, "parent_copy_id")))
     return next((inbound_records[id] for id in ids if id in inbound_records), None)
@@ -244,12 +259,17 @@ def _build_trace(
 
 def _find_deciding_event(events: Sequence[Record]) -> Record | None:
     """Return the event that determines a message's status, or ``None`` if nothing has happened to it yet."""
+    bounce = next((event for event in events if event.get("event") == "feedback.bounce"), None)
+    if bounce is not None:  # a fast bounce may be logged before the delivery
+        return bounce | {"outcome": "failed"}
     last_event: Record | None = None
     for event in events:
         name, previous_name = event.get("event"), (last_event or {}).get("event")
         is_finished = last_event is not None and last_event.get("outcome") in _FINAL_OUTCOMES
         if name == "message.injected":  # the ID may have been used before
             last_event = None
+        elif name in ("feedback.complaint", "feedback.unsubscribe"):  # the history may have lost the delivery
+            last_event = last_event or event | {"outcome": "delivered", "reply_text": ""}
         elif name == "message.consumed":
             last_event = last_event or event
         elif name in NOTE_OUTCOMES or name in ("outbox.dead", "message.cancelled"):
@@ -359,6 +379,10 @@ def _build_event_step(event: Record, transcripts: Mapping[tuple[Any, Any], Seque
         until_text = until_text or f"Until {format_timestamp(event.get('next_attempt_at'))}"
         title = "Scheduled" if event.get("reason") == "scheduled" else "Held"
         return TraceStep(at, name, title, f"{until_text}: {explanation}.", "held")
+    if name in _FEEDBACK_TITLES:
+        title = _FEEDBACK_TITLES[name] if event.get("copy_id") else "Unverified report"
+        text = format_reply(event) if "reply_text" in event else str(event.get("reason"))
+        return TraceStep(at, name, title, f"{text[:1].upper()}{text[1:]}.", "lost" if name == "feedback.bounce" else "")
     if name in _STEP_TEXTS_BY_EVENT:
         title, text = _STEP_TEXTS_BY_EVENT[name]
         user_suffix = f" by {event['user']}" if event.get("user") else ""
@@ -383,6 +407,13 @@ _STEP_TEXTS_BY_EVENT = {
     "message.purged": ("Purged", "Deleted from {queue}{by}."),
     "message.consumed": ("Consumed", "A script took it from {queue}."),
     "message.missing": ("Missing", "It is no longer in its queue, and no result was recorded."),
+}
+_FEEDBACK_TITLES = {
+    "feedback.bounce": "Bounced after delivery",
+    "feedback.complaint": "Complaint",
+    "feedback.unsubscribe": "Unsubscribed",
+    "feedback.suppressed": "Recipient suppressed",
+    "report.linked": "Message to the return path",
 }
 _DSN_PHRASES = {"failure": "could not be delivered", "delay": "is delayed", "success": "was delivered"}
 

@@ -27,7 +27,7 @@ _IGNORED_PROPERTIES: Final = frozenset(
 )
 #: Headers that the SMTP server prepends.
 _TRACE_FIELDS: Final = frozenset(
-    ("received", "return-path", "date", "message-id", "authentication-results", "received-spf", "x-mq-")
+    ("received", "return-path", "date", "from", "message-id", "authentication-results", "received-spf", "x-mq-")
 )
 _MAX_VALUE_BYTES: Final = 200
 _FIELD_NAME: Final = re.compile(r"\n([!-9;-~]+)[ \t]*:")

@@ -60,9 +60,10 @@ def format_reply(event: Record) -> str:
 
 def build_headline(trace: MessageTrace, last_event: Record | None) -> str:
     """Summarize the delivery status in a sentence. *last_event* is the latest attempt or hold event."""
-    elapsed_text = (
-        f", {humanize_duration((trace.steps[-1].at - trace.steps[0].at).total_seconds())} after it was received"
-    )
+    if last_event is not None and last_event.get("event") == "feedback.bounce":
+        return f"Accepted by the remote server, but bounced later: {format_reply(last_event)}."
+    steps = [step for step in trace.steps if not step.event.startswith(("feedback.", "report."))] or trace.steps
+    elapsed_text = f", {humanize_duration((steps[-1].at - trace.steps[0].at).total_seconds())} after it was received"
     if trace.steps[0].event != "message.accepted":
         elapsed_text = ""
     if (headline := _HEADLINES.get(get_message_status(trace, last_event).outcome)) is not None:

@@ -31,7 +31,18 @@ Fetch = Callable[[str], bytes]
 _ADDRESS_HEADERS = {"from": "From", "sender": "Sender", "replyto": "Reply-To", "to": "To", "cc": "Cc"}
 #: Alternative names used by various MailerQ versions.
 _ALIASES = {"textversion": "text", "content": "html", "htmlversion": "html", "extra": "headers"}
-_PROPERTIES = (*_ADDRESS_HEADERS, "subject", "text", "html", "headers", "unsubscribe", "attachments", "data", "dkim")
+_PROPERTIES = (
+    *_ADDRESS_HEADERS,
+    "subject",
+    "text",
+    "html",
+    "headers",
+    "unsubscribe",
+    "oneclick",
+    "attachments",
+    "data",
+    "dkim",
+)
 #: MailerQ properties that have no effect here.
 _IGNORED_PROPERTIES = (
     "bcc", "attributes", "background", "css", "description", "font", "force", "name", "rewrite", "tracking", "version",
@@ -151,8 +162,13 @@ def _render_headers(
             if not isinstance(value, str | int | float):
                 raise BadMessage(f"mime.headers.{name}: expected a string")
             yield name, renderer.render_field(name, str(value), f"mime.headers.{name}")
-    if unsubscribe := merged_properties.get("unsubscribe"):
-        yield "List-Unsubscribe", ", ".join(_format_unsubscribe_uris(unsubscribe, renderer))
+    uris = list(_format_unsubscribe_uris(merged_properties.get("unsubscribe") or [], renderer))
+    if uris:
+        yield "List-Unsubscribe", ", ".join(uris)
+    if (is_one_click := merged_properties.get("oneclick")) not in (None, False):
+        if is_one_click is not True or not any(uri.lower().startswith("<https://") for uri in uris):
+            raise BadMessage("mime.oneclick: expected true or false; true requires an https URL in mime.unsubscribe")
+        yield "List-Unsubscribe-Post", "List-Unsubscribe=One-Click"  # RFC 8058 §3.1
 
 
 def _format_unsubscribe_uris(value: Any, renderer: TextRenderer) -> Iterator[str]:

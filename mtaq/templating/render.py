@@ -99,9 +99,18 @@ def render_message(
     return replace(message, properties=properties, message_id=message_id, content=content, smtputf8=smtputf8)
 
 
+def add_link_variable(message: OutboxMessage, link: str) -> OutboxMessage:
+    """Add the unsubscribe link to a message's variables. Without ``data``, it has no variables and stays unchanged."""
+    template = message.template
+    has_data = message.data is not None or (isinstance(template, Mapping) and template.get("data") is not None)
+    return replace(message, data={"unsubscribe_url": link, **(message.data or {})}) if has_data else message
+
+
 def check_template(message: OutboxMessage, *, now: datetime) -> None:
     """Raise ``BadMessage`` if delivery could not render *message*. Content in the message store is not checked."""
     if message.template is not None and message.key is None:
+        if "list" in message.properties:
+            message = add_link_variable(message, "https://example.invalid/")
         render_message(message, now=now, fetch=lambda key: b"")
 
 

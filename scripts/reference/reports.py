@@ -30,6 +30,17 @@ _ORIGINAL = (
     Property("date", TEXT, "The Date header, unparsed."),
 )
 
+_LINKED = (
+    Property("verified", BOOLEAN, "True if the report has a valid token; see `feedback-address`.", True),
+    Property("message-id", TEXT, "Its `message-id`.", True),
+    Property("copy-id", TEXT, "Its `copy-id`.", True),
+    Property("recipient", TEXT, "Its recipient, which may differ from the one in the report.", True),
+    Property("tags", TEXTS, "Its tags.", True),
+    Property("properties", OBJECT, "If verified: its custom properties."),
+    Property("feedback", TEXT, "If verified: `bounce`, `complaint`, `delay`, `success` or `other`."),
+    Property("duplicate", BOOLEAN, "If verified: true if this copy has had such feedback before."),
+)
+
 REPORT = (
     Property("type", string_enum(("dsn", "mdn", "arf", "dmarc", "tlsrpt")), "The report type.", True),
     Property("truncated", BOOLEAN, "True if the parsed data was truncated. The raw message has the complete report."),
@@ -39,6 +50,7 @@ REPORT = (
         "The original message, if the report includes it; absent from aggregate reports.",
         properties=_ORIGINAL,
     ),
+    Property("linked", OBJECT, "The sent message that the report is about, if it is known.", properties=_LINKED),
     Property("recipients", OBJECTS, "`dsn`: the status of each recipient.", properties=_RECIPIENT),
     Property(
         "recognised-by", string_enum(("flufl.bounce", "verp")), "`dsn`: how a non-standard bounce was recognized."

@@ -101,6 +101,11 @@ ATTEMPT: tuple[Property, ...] = (
     Property("dsn", BOOLEAN, "Whether the server announced the DSN extension."),
     Property("category", string_enum(CATEGORIES), "The failure category."),
     Property("notice", string_enum(DSN_TYPES), "The type of DSN sent to the sender because of this attempt."),
+    Property(
+        "feedback",
+        string_enum(("bounce", "complaint", "unsubscribe")),
+        "Present if this is not an attempt, but [feedback](../guide/feedback.md#results) after delivery.",
+    ),
 )
 """One item of ``results``."""
 
@@ -168,6 +173,12 @@ _DELIVERY_OPTIONS = (
         properties=_QUEUES,
     ),
     Property("headers", OBJECT, "Header changes to apply before sending.", properties=_HEADER_EDITS),
+    Property("list", TEXT, "With `unsubscribe-url`: the name of the mailing list, for one-click unsubscribe."),
+    Property(
+        "feedback",
+        {"type": ["boolean", "string"]},
+        "With `feedback-address`: `false` keeps the return path and adds no token.",
+    ),
     Property("keepmime", BOOLEAN, "Whether to include the content in the result."),
     Property("body", string_enum(get_args(Body)), "The body type; `binarymime` can only be sent with BDAT."),
     Property("smtputf8", BOOLEAN, "Whether the message needs SMTPUTF8."),

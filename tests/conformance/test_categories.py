@@ -9,8 +9,8 @@ import re
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from mtaq.deliver.category import categorize_reply
 from mtaq.reports import parse_report
+from mtaq.reports.categories import categorize_reply
 from tests.conformance.vectors import cases, home
 
 WORDS = {

@@ -179,3 +179,12 @@ async def test_smarthost_gets_an_include(check: Check, capsys: pytest.CaptureFix
     assert "v=spf1 include:" in output
     assert "ip4:" not in output
     assert not lines_of(output, "PTR")
+
+
+@pytest.mark.parametrize(("has_records", "symbol"), [(True, "✓"), (False, "✗")])
+async def test_feedback_domain_needs_mx_and_spf_records(check, capsys, has_records, symbol):
+    records = {"MX": [[10, "out.example.test"]], "TXT": ["v=spf1 ip4:192.0.2.10 -all"]}
+    zones = GOOD | {"feedback.example.test": records if has_records else {"A": ["192.0.2.10"]}}
+    await check(zones, "example.test", "--ip", "192.0.2.10", "--feedback-address=bounces@feedback.example.test")
+    output = capsys.readouterr().out
+    assert [lines_of(output, topic)[-1][0] for topic in ("Feedback MX", "Feedback SPF")] == [symbol, symbol]

@@ -16,10 +16,10 @@ from reference.schema import ATTEMPT
 
 from mtaq.deliver import connector
 from mtaq.deliver.attempt import FD_SHORTAGE_DELAY_S
-from mtaq.deliver.category import categorize_reply
 from mtaq.localdb.idempotency import IdempotencyKeys
 from mtaq.model.errors import BrokerUnavailable, OutOfFiles
 from mtaq.net.tls import client_context
+from mtaq.reports.categories import categorize_reply
 from mtaq.sink.script import PROVIDER_REPLIES
 from mtaq.state.rules.pool import Pool, PoolMember
 from mtaq.state.rules.throttle import Limits, Throttle

@@ -120,10 +120,10 @@ async def queue(console: ConsoleDep, name: str, delayed: Delayed = False, limit:
 
 
 @router.get("/reports/{kind}")
-async def report(console: ConsoleDep, kind: Literal["failures", "sites", "dmarc", "tls"]) -> ReportAnswer:
+async def report(console: ConsoleDep, kind: Literal["failures", "sites", "feedback", "dmarc", "tls"]) -> ReportAnswer:
     """Get a report that compares the last 24 hours with the previous week's daily average.
 
-    `failures` and `sites` cover outbound mail; `dmarc` and `tls` summarize aggregate reports received and sent.
+    `failures`, `sites` and `feedback` cover outbound mail; `dmarc` and `tls` summarize aggregate reports.
     """
     return await console.report(kind)
 

@@ -19,7 +19,7 @@ from mtaq.localdb.temp_files import choose_temp_store
 from mtaq.telemetry.query import fold_case
 
 #: The schema version. An index with a different version is rebuilt.
-SCHEMA_VERSION = 9
+SCHEMA_VERSION = 10
 
 #: Evict at least this much at once, so that eviction is rare.
 _MIN_EVICTION_FRACTION = 0.05

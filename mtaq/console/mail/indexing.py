@@ -30,7 +30,8 @@ ROWS_PER_SECOND = 1 << 20
 
 # ``last`` is the time of a worker's latest event, and ``noted`` that of an operator's or the console's. ``node`` is the
 # host whose clock gave that time, or NULL if it was corrected. ``owner`` is NULL unless the message was injected.
-# ``copy_id`` is empty until a delivery event names the copy, and in the history of mtaq 0.2.
+# ``copy_id`` is empty until a delivery event names the copy, and in the history of mtaq 0.2. ``feedback`` lists
+# the types of verified feedback, each followed by a space, and ``reported`` is the time of the latest report.
 SCHEMA = """
 CREATE TABLE sites (id INTEGER PRIMARY KEY, name TEXT UNIQUE NOT NULL);
 CREATE TABLE nodes (id INTEGER PRIMARY KEY, name TEXT UNIQUE NOT NULL);
@@ -40,7 +41,7 @@ CREATE TABLE messages (
   last REAL NOT NULL, state INTEGER NOT NULL, cause TEXT, sender TEXT, size INTEGER, subject TEXT, folded_subject TEXT,
   tags TEXT, client TEXT, header_id TEXT, queue TEXT, owner TEXT, keeps_content INTEGER, next_at REAL, site INTEGER,
   host TEXT, source TEXT, attempts INTEGER, code INTEGER, enhanced TEXT, answer TEXT, noted REAL, is_cancelled INTEGER,
-  node INTEGER, copy_id TEXT NOT NULL COLLATE NOCASE, parent_id TEXT, user TEXT
+  node INTEGER, copy_id TEXT NOT NULL COLLATE NOCASE, parent_id TEXT, user TEXT, feedback TEXT, reported REAL
 );
 CREATE UNIQUE INDEX by_id ON messages (id, recipient, copy_id);
 CREATE INDEX by_copy_id ON messages (copy_id);
@@ -98,12 +99,16 @@ _UPDATE_ATTEMPT_SQL = (
 )
 _IS_OPEN = f"state IN ({WAITING}, {CONSUMED}, {UNKNOWN})"
 #: A hold or deferral from before a purge, or before a result recovered from the journal, must not revive the message.
-_IS_NOT_CLOSED_SINCE = f"(coalesce(cause, '') NOT IN ('purged', 'recovered') OR noted < :last OR :state <> {WAITING})"
+_IS_NOT_CLOSED_SINCE = (
+    f"(coalesce(cause, '') NOT IN ('purged', 'recovered') OR noted < :last OR :state <> {WAITING})"
+    " AND cause IS NOT 'bounced'"
+)
 #: A first event after the final outcome belongs to a new message that reuses the ID. The old row gets a suffix.
 _ARCHIVE_SQL = (
     f"UPDATE OR IGNORE messages SET id = id || '.0' || number WHERE {_KEY_CONDITION} AND state IN ({DELIVERED}, "
     f"{FAILED})"
     " AND max(last, coalesce(noted, 0)) < :last AND cause IS NOT 'dead' AND cause IS NOT 'recovered'"
+    " AND feedback IS NULL"
 )
 #: A consumer script may change the recipient.
 _CHANGE_RECIPIENT = (
@@ -150,6 +155,16 @@ _INCREASE_ATTEMPTS_SQL = (
     f"UPDATE messages SET attempts = :attempts WHERE {_KEY_CONDITION} AND coalesce(attempts, 0) < :attempts"
     " AND cause IS NOT 'queued'"
 )
+_ADD_FEEDBACK_SQL = f"UPDATE messages SET feedback = coalesce(feedback, '') || :type || ' ' WHERE {_KEY_CONDITION}"
+_MARK_BOUNCED_SQL = (
+    f"UPDATE messages SET state = {FAILED}, cause = 'bounced', noted = :last, next_at = NULL, code = :code,"
+    f" enhanced = :enhanced, answer = :answer WHERE {_KEY_CONDITION}"
+)
+#: Extends the time in which a trace looks for events.
+_MARK_REPORTED_SQL = (
+    "UPDATE messages SET reported = max(coalesce(reported, 0), :last) WHERE copy_id = nullif(:copy_id, '')"
+    " OR header_id = :header_id OR (id > :original_id || '.' AND id < :original_id || '/')"
+)
 #: What each note changes, and which messages it applies to.
 _NOTE_UPDATES = {
     "message.cancelled": ("is_cancelled = 1", f"state = {WAITING}"),
@@ -177,6 +192,7 @@ _DELIVERY_EVENTS = {
     "delivery.failed": (FAILED, ""),
     "delivery.parked": (WAITING, ""),
 }
+_FEEDBACK_EVENTS = ("feedback.bounce", "feedback.complaint", "feedback.unsubscribe")
 _RETRY_EVENTS = ("delivery.deferred", "delivery.parked")
 _QUEUED_CAUSES = ("script", "queued")
 _MAX_TEXT_CHARS = 300
@@ -225,6 +241,8 @@ class Indexer:
                     changes.append((record, row))
             elif event in report_counts.EVENTS:
                 report_rows += report_counts.rows_from_event(record)
+            elif event in _FEEDBACK_EVENTS or event == "report.linked":
+                changes.append((record, self._parse_event(record, DELIVERED, "")))
             elif event == "outbox.dead":
                 changes.append(
                     (record, self._parse_event({**record, "reply_text": record.get("reason")}, FAILED, "dead"))
@@ -248,6 +266,9 @@ class Indexer:
 
     def _apply_change(self, record: Record, row: Row) -> None:
         event = record["event"]
+        if event in _FEEDBACK_EVENTS or event == "report.linked":
+            self._apply_feedback(record, row)
+            return
         if row["copy_id"]:
             self._link_copy(record, row)
         else:
@@ -270,6 +291,15 @@ class Indexer:
                 self._db.execute(_ARCHIVE_SQL, row)
             if not self._db.execute(f"{_UPDATE_ATTEMPT_SQL} AND {_IS_NOT_CLOSED_SINCE}", row).rowcount:
                 self._add_new_or_late_attempt(row)
+
+    def _apply_feedback(self, record: Record, row: Row) -> None:
+        if record["event"] in _FEEDBACK_EVENTS:
+            self._link_copy(record, row)
+            self._db.execute(_INSERT, row | {"answer": None})  # its delivery has expired, or is yet to be read
+            self._db.execute(_ADD_FEEDBACK_SQL, row | {"type": record["event"].partition(".")[2]})
+            if record["event"] == "feedback.bounce":
+                self._db.execute(_MARK_BOUNCED_SQL, row)
+        self._db.execute(_MARK_REPORTED_SQL, row | {"original_id": record.get("original_id")})
 
     def _link_copy(self, record: Record, row: Row) -> None:
         """Make the key of an event that has a copy ID agree with the copy's row, if it has one or can take one over."""

@@ -26,6 +26,8 @@ _SQL_BY_EVENT = {
     "consumed": build_state_sql(CONSUMED),
     "missing": build_state_sql(UNKNOWN),
     "accepted": f"state <> {REFUSED}",
+    **{name: f"feedback LIKE '%{name}%'" for name in ("bounce", "complaint", "unsubscribe")},
+    "feedback": "feedback IS NOT NULL",
     "injected": "owner IS NOT NULL",
     "deferred": f"{build_state_sql(WAITING)} AND cause = 'retry'",
     "parked": f"{build_state_sql(WAITING)} AND cause NOT IN ('retry', 'script', 'queued')",

@@ -108,9 +108,11 @@ def build_message_row(
             enhanced_code=row["enhanced"] or "", reply_text=row["answer"] or "", next_at=next_at,
         )
     )  # fmt: skip
+    feedback: list[Any] = (row["feedback"] or "").split()
     return MessageRow(
         id=row["id"], recipient=row["recipient"], at=datetime.fromtimestamp(row["at"], UTC), subject=row["subject"],
         copy_id=row["copy_id"] or row["id"], parent_copy_id=_get_parent_id(row),
+        feedback=list(dict.fromkeys(feedback)),
         sender=row["sender"] or "", site=row["site_name"] or "", outcome=_OUTCOMES[state], status=status,
         hold_reason=cause if status == "held" else None, updated_at=updated_at, next_attempt_at=next_at,
         reply_code=row["code"], enhanced_code=row["enhanced"], reply_text=row["answer"], mx_host=row["host"],
@@ -133,6 +135,8 @@ def _get_parent_id(row: IndexRow) -> str | None:
 def _describe_status(row: IndexRow, status: Status, next_at: datetime | None, now: datetime) -> str:
     """Return a short description of the delivery status."""
     label = "Rejected" if status == "failed" and row["host"] else _STATUS_DISPLAYS[status].label
+    if row["cause"] == "bounced":
+        label = "Bounced after delivery"
     time_text = "" if next_at is None else format_time(next_at, now=now)
     retry_text = time_text and f", next retry at {time_text}"
     match status:

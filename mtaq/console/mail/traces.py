@@ -16,6 +16,7 @@ from mtaq.console.mail.status import build_message_row, get_last_change_time
 from mtaq.console.mail.visibility import find_visible_message, is_limited_to_own_mail
 from mtaq.console.schemas import Dialogue, DialogueLine, Headline, MessageStory, StoryStep, TimeSpan, Tone
 from mtaq.telemetry.history_files import HistorySearch
+from mtaq.telemetry.lookup import find_unverified_links
 from mtaq.telemetry.message_trace import MessageTrace, TraceStep, build_traces, get_transaction_id
 from mtaq.telemetry.pending import SYNTHETIC_ID_PREFIX
 
@@ -48,9 +49,11 @@ def find_trace(
     row, domains = find_visible_message(index, id, caller), caller.domains
     if row is None:
         return None
-    started_at, ended_at = (datetime.fromtimestamp(at, UTC) for at in (row["at"], get_last_change_time(row)))
+    last_event_at = max(get_last_change_time(row), row["reported"] or 0)
+    started_at, ended_at = (datetime.fromtimestamp(at, UTC) for at in (row["at"], last_event_at))
     history = HistorySearch(directory, timeout_s=SEARCH_TIMEOUT_S, time_range=(started_at, ended_at + LOG_DELAY_MARGIN))
     records = history.find([get_transaction_id(id) for id in (row["id"], row["copy_id"], row["parent_id"]) if id])
+    records += find_unverified_links(history, records)
     if is_limited_to_own_mail(caller):  # other mail may have the same ID, or one that contains it
         records = [record for record in records if str(record.get("forward_path")).lower() == row["recipient"]]
     traces = build_traces(records if domains is None else filter_trace(records, domains, row["sender"]))

@@ -14,7 +14,7 @@ from mtaq.console.stats.reports import REPORTS
 
 router = APIRouter()
 
-REPORT_LABELS = {"failures": "Failures", "sites": "Sites", "dmarc": "DMARC", "tls": "TLS"}
+REPORT_LABELS = {"failures": "Failures", "sites": "Sites", "feedback": "Feedback", "dmarc": "DMARC", "tls": "TLS"}
 
 
 @router.get("/reports", name="page:reports")

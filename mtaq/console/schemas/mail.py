@@ -45,6 +45,8 @@ class MessageRow(ResponseModel):
     outcome: Literal["delivered", "waiting", "failed", "refused", "consumed", "unknown"]
     """The group that `status` belongs to."""
     status: Status
+    feedback: list[Literal["bounce", "complaint", "unsubscribe"]]
+    """Verified feedback that arrived after delivery. A late bounce also changes `status` to `failed`."""
     hold_reason: str | None
     """Why a `held` message is waiting: `pause`, `throttle`, `full`, `warm-up`, `storage`, `database` or `source-ip`."""
     updated_at: datetime

@@ -8,7 +8,7 @@ from datetime import datetime
 from mtaq.console.formatting import format_percent, spell_count
 from mtaq.console.mail.index import MailIndex
 from mtaq.console.schemas import Headline, ReportAnswer
-from mtaq.console.stats import report_counts
+from mtaq.console.stats import feedback_rates, report_counts
 
 #: Rows per report; those with the most messages come first.
 MAX_REPORT_ROWS = 500
@@ -77,6 +77,7 @@ def _describe_truncation(row_count: int) -> str:
 REPORTS: dict[str, Callable[[MailIndex, datetime], ReportAnswer]] = {
     "failures": build_failure_report,
     "sites": build_site_report,
+    "feedback": feedback_rates.build_feedback_report,
     "dmarc": report_counts.build_dmarc_report,
     "tls": report_counts.build_tls_report,
 }

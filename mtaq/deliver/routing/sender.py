@@ -5,11 +5,14 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 
+from mtaq.config.providers import load_smarthost_providers
+from mtaq.deliver.routing.router import Route
 from mtaq.mime.headers import header_end, unfold
 from mtaq.mime.recipients import parse_mailboxes
 from mtaq.smtp.client_commands import Transaction
 from mtaq.smtp.dsn import RecipientDsn
 from mtaq.smtp.grammar import parse_mailbox, to_a_label_domain
+from mtaq.state.rules.route import RouteRule
 
 _HEADER_VALUE_PATTERN = rb"[ \t]*+:([^\n]*+(?:\n[ \t][^\n]*+)*+)(?:\n|\Z)"
 _FROM, _SENDER, _REPLY_TO = (
@@ -18,6 +21,13 @@ _FROM, _SENDER, _REPLY_TO = (
 )
 #: A display name: everything before the angle bracket, unless it is part of a list, group or comment.
 _DISPLAY_NAME = re.compile(rb'\s*+((?>(?:"(?:[^"\\]|\\.)*+"|\([^()\\]*+\)|[^"(<,:;@])+))<', re.DOTALL)
+
+
+def is_sender_fixed(route: Route, rule: RouteRule | None) -> bool:
+    """Return whether a route must not get a return path at ``feedback-address``. Providers check or replace it."""
+    if route.provider is not None or route.is_lmtp or (rule is not None and rule.replace_sender is not None):
+        return True
+    return route.is_smarthost and any(provider.host in route.site for provider in load_smarthost_providers().values())
 
 
 def replace_sender(transaction: Transaction, address: str) -> Transaction:

@@ -8,9 +8,10 @@ import pytest
 from reference.schema import CATEGORIES
 
 from mtaq.deliver.attempt_result import AttemptResult, result_from_reply
-from mtaq.deliver.category import categorize_reply, failure_category, failure_scope, last_greylisted_ip
+from mtaq.deliver.category import failure_category, failure_scope, last_greylisted_ip
 from mtaq.model.outcome import ResultCode, State
 from mtaq.model.reply import Reply
+from mtaq.reports.categories import categorize_reply
 from mtaq.sink.script import PROVIDER_REPLIES
 
 

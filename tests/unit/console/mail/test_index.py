@@ -418,3 +418,16 @@ def test_attempts_by_both_versions_form_one_copy(index, copy_ids):
         for event, id in zip(events, copy_ids, strict=True)
     ]
     assert summarize_copies(index, [ACCEPTED, *events], range(4)) == [("ann@example.com", "delivered", 3)]
+
+
+@pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
+@pytest.mark.parametrize("bounced_at_s", [0.5, 3600])
+def test_late_bounce_outranks_the_delivery_in_any_order(index, order, bounced_at_s):
+    delivered = attempt("delivered", 1, copy_id="copy.a.1", outcome="delivered", state="message")
+    bounce = attempt("", bounced_at_s, copy_id="copy.a.1", reply_code=550) | {"event": "feedback.bounce"}
+    events = [ACCEPTED, delivered, bounce]
+    for position in order:
+        index.add([events[position]])
+    [row] = find(index, f"id:{ID}").rows
+    assert (row.status, row.feedback, row.reply_code) == ("failed", ["bounce"], 550)
+    assert [trace.outcome for trace in build_traces(events) if trace.message_id == ID] == ["failed"]

@@ -1,0 +1,66 @@
+"""Decide what a parsed report says about one recipient."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from mtaq.feedback.records import Feedback
+from mtaq.reports import Report
+from mtaq.reports.categories import categorize_reply
+
+MAX_DESCRIPTION_CHARS = 1000
+
+_SMTP_DIAGNOSTIC = re.compile(
+    r"(?:[\w-]+\s*;\s*)?(?:([245][0-9]{2})[ -])?(?:([245]\.[0-9]{1,3}\.[0-9]{1,3}) )?(.*)", re.S
+)
+_STATUS = re.compile(r"[245]\.[0-9]{1,3}\.[0-9]{1,3}")
+
+
+def list_reported_recipients(report: Report) -> list[str]:
+    """Return the lowercase addresses that a report names."""
+    properties = report.properties
+    addresses = [address for entry in properties.get("recipients", ()) for address in _list_addresses(entry)]
+    addresses += [*properties.get("original-rcpt-to", ()), *_list_addresses(properties)]
+    return list(dict.fromkeys(address.lower() for address in addresses))
+
+
+def _list_addresses(entry: Mapping[str, Any]) -> list[str]:
+    return [entry[name].lower() for name in ("final-recipient", "original-recipient") if name in entry]
+
+
+def classify_report(report: Report | None, address: str = "") -> Feedback:
+    """Return the feedback in a report on mail to *address*. A DSN may name a forwarding target instead."""
+    if report is None:
+        return Feedback("other", "an automatic reply or another message that is not a report")
+    if report.type == "arf":
+        feedback_type = str(report.properties.get("feedback-type", "other"))
+        if feedback_type in ("abuse", "fraud"):
+            return Feedback("complaint", f"reported as {feedback_type}")
+        return Feedback("other", f"a feedback report of the type {feedback_type}")
+    entries = report.properties.get("recipients", ()) if report.type == "dsn" else ()
+    entries = [entry for entry in entries if address in _list_addresses(entry)] or entries
+    if not entries:
+        return Feedback("other", f"a report of the type {report.type}")
+    return _classify_recipient(next((entry for entry in entries if entry.get("action") == "failed"), entries[0]))
+
+
+def _classify_recipient(entry: Mapping[str, str]) -> Feedback:
+    match = _SMTP_DIAGNOSTIC.fullmatch(entry.get("diagnostic-code", ""))
+    assert match is not None
+    status_match = _STATUS.match(entry.get("status", ""))
+    status = match[2] or (status_match[0] if status_match else None)
+    code, text = int(match[1]) if match[1] else None, match[3][:MAX_DESCRIPTION_CHARS]
+    action = entry.get("action")
+    if action == "delayed":
+        return Feedback("delay", f"a delay notice: {text}".rstrip(": "))
+    if action in ("delivered", "relayed", "expanded"):
+        return Feedback("success", f"a notice that the message was {action}")
+    if action != "failed":
+        return Feedback("other", "a DSN that does not say what happened")
+    is_expired = (status or "").startswith("4") or (code or 500) < 500
+    category = categorize_reply(code or (450 if is_expired else 554), status, text)
+    if is_expired and category == "bad-mailbox":  # only a permanent error proves that
+        category = "other"
+    return Feedback("bounce", text or "the bounce gives no reason", code, status, category)

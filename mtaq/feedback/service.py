@@ -1,0 +1,224 @@
+"""Record sent mail, and act once on each piece of verified feedback.
+
+The order for feedback is: claim it in the database, suppress, publish, wait for the confirms, mark it as published. The
+caller answers its client afterwards, so a crash may repeat a result but never loses one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from datetime import datetime
+from typing import TypeVar
+
+import orjson
+
+from mtaq.broker.port import Broker
+from mtaq.config import Settings
+from mtaq.feedback.records import RESULT_TYPES, Feedback, SentMail, build_result
+from mtaq.feedback.tokens import Tokens
+from mtaq.model.errors import BrokerError, UnconfirmedPublish
+from mtaq.model.queue_message import QueueMessage
+from mtaq.state.blocking import run_in_thread
+from mtaq.state.database import StateUnavailable
+from mtaq.state.feedback_store import FeedbackStore
+from mtaq.state.patterns import recipient_pattern_kind
+from mtaq.state.suppressions import Suppression
+from mtaq.telemetry.event_types import (
+    FEEDBACK_BOUNCE,
+    FEEDBACK_COMPLAINT,
+    FEEDBACK_SUPPRESSED,
+    FEEDBACK_UNAVAILABLE,
+    FEEDBACK_UNSUBSCRIBE,
+    REPORT_LINKED,
+    Fields,
+)
+from mtaq.telemetry.events import EventLog
+from mtaq.telemetry.metrics import counter
+
+T = TypeVar("T")
+
+CALL_TIMEOUT_S = 10.0
+#: After a database error, calls fail at once for this long.
+OUTAGE_PAUSE_S = 2.0
+PUBLISH_TIMEOUT_S = 15.0
+PRUNE_INTERVAL_S = 600.0
+#: How long to wait for another process that is publishing the same feedback.
+CLAIM_POLL_S, MAX_CLAIM_POLLS = 0.2, 25
+#: How long published feedback is remembered. Unsubscribe links outlive ``feedback-age``.
+PUBLISHED_TTL_S = 2 * 366 * 86_400
+MAX_REASON_CHARS = 400
+
+FEEDBACK = counter("mtaq_feedback", "Verified late bounces, complaints and unsubscribes.", ("type",))
+_EVENTS = {"bounce": FEEDBACK_BOUNCE, "complaint": FEEDBACK_COMPLAINT, "unsubscribe": FEEDBACK_UNSUBSCRIBE}
+
+
+class FeedbackService:
+    """One process's access to the feedback database. Its coroutines raise ``StateUnavailable`` during an outage.
+
+    Attributes:
+        settings: May be replaced at any time.
+        tokens: Available after ``start``.
+    """
+
+    tokens: Tokens
+
+    def __init__(self, settings: Settings, broker: Broker, events: EventLog, clock: Callable[[], datetime]) -> None:
+        self.settings = settings
+        self.events = events
+        self.clock = clock
+        self._broker = broker
+        self._store = FeedbackStore(settings.database_address)
+        self._lock = asyncio.Lock()
+        self._paused_until = 0.0
+        self._batch: dict[str, str] = {}
+        self._batch_task: asyncio.Task[None] | None = None
+
+    async def start(self) -> None:
+        """Load or generate the secret, waiting indefinitely for the database, if any feedback feature is on."""
+        while self.settings.feedback.is_enabled:
+            with contextlib.suppress(StateUnavailable):
+                self.tokens = Tokens(await self._call(FeedbackStore.set_up))
+                return
+            await asyncio.sleep(OUTAGE_PAUSE_S)
+
+    async def close(self) -> None:
+        """Close the database."""
+        if self.settings.feedback.is_enabled:
+            with contextlib.suppress(StateUnavailable):
+                await self._call(FeedbackStore.close)
+
+    async def prune(self) -> None:
+        """Delete expired entries."""
+        with contextlib.suppress(StateUnavailable):
+            while await self._call(lambda store: store.prune(self._now_s())):  # noqa: ASYNC110 - lets other writers in
+                await asyncio.sleep(0.1)
+
+    async def record(self, token: str, mail: SentMail) -> None:
+        """Durably record a copy before it is sent. Concurrent calls share a transaction."""
+        self._batch[token] = orjson.dumps(mail).decode()
+        if self._batch_task is None:
+            self._batch_task = asyncio.create_task(self._write_batch())
+        await asyncio.shield(self._batch_task)
+
+    async def _write_batch(self) -> None:
+        async with self._lock:  # the batch grows until the previous one is written
+            batch, self._batch, self._batch_task = self._batch, {}, None
+            expires_at = self._now_s() + self.settings.feedback.feedback_age
+            await self._run(lambda store: store.put(batch, expires_at))
+
+    async def find(self, token: str) -> SentMail | None:
+        """Return the copy that has *token*, or ``None`` if its record has expired."""
+        value = await self._call(lambda store: store.get(token, self._now_s()))
+        if value is None:
+            return None
+        fields = SentMail.__dataclass_fields__  # a newer version may have stored more
+        return SentMail(**{name: field for name, field in orjson.loads(value).items() if name in fields})
+
+    async def suppress(self, mail: SentMail, feedback: Feedback, *, tag: str | None = None) -> bool:
+        """Suppress a copy's recipient; return false if the address would be mistaken for a wildcard."""
+        if recipient_pattern_kind(mail.address) == "wildcard":
+            return False
+        text = " ".join(f"{feedback.type} of {mail.copy_id}: {feedback.description}".split())
+        reason, now = "".join(filter(str.isprintable, text))[:MAX_REASON_CHARS], self.clock()
+        suppression = Suppression(pattern=mail.address, tag=tag, reason=reason, created_at=now)
+        if await self._call(lambda store: store.suppress(suppression, now)):
+            fields: Fields = {**_build_log_fields(mail), "reason": reason}
+            self.events.write(FEEDBACK_SUPPRESSED, **fields)
+        return True
+
+    async def handle(
+        self, token: str, mail: SentMail, feedback: Feedback, follow_ups: Sequence[tuple[str, QueueMessage]] = ()
+    ) -> bool:
+        """Act on verified feedback and publish *follow_ups*, unless this copy has had feedback of the type before.
+
+        Returns whether the feedback was new.
+
+        Raises:
+            BrokerError: It was not published; the client must try again.
+        """
+        key = f"{token} {feedback.type}"
+        if not await self._claim(key):
+            return False
+        try:
+            is_suppressible = feedback.category == "bad-mailbox" or feedback.type == "complaint"
+            # Forwarded mail exposes the token to its sender, and a complaint about it is not about us.
+            if is_suppressible and mail.is_trusted and self.settings.feedback.feedback_suppress:
+                await self.suppress(mail, feedback)
+            for queue, message in (*follow_ups, *self._build_results(mail, feedback)):
+                await self._publish(queue, message)
+        except (BrokerError, StateUnavailable):
+            await self._call(lambda store: store.put({key: "claimed"}, 0))
+            raise
+        self._log(mail, feedback)
+        with contextlib.suppress(StateUnavailable):  # failing now would only repeat the result
+            await self._call(lambda store: store.put({key: "published"}, self._now_s() + PUBLISHED_TTL_S))
+        return True
+
+    async def _claim(self, key: str) -> bool:
+        for _ in range(MAX_CLAIM_POLLS):
+            if (result := await self._call(lambda store: store.claim(key, self._now_s()))) != "busy":
+                return result == "claimed"
+            await asyncio.sleep(CLAIM_POLL_S)
+        raise StateUnavailable("another process is publishing the same feedback")
+
+    def _build_results(self, mail: SentMail, feedback: Feedback) -> list[tuple[str, QueueMessage]]:
+        if feedback.type not in RESULT_TYPES:
+            return []
+        queues, result = self.settings.queues, build_result(mail, feedback, self.clock())
+        names = [mail.queues.get("results", queues.rabbitmq_results)]
+        if feedback.type == "bounce":
+            names.append(mail.queues.get("failure", queues.rabbitmq_failure))
+        return [(name, result) for name in dict.fromkeys(names) if name]
+
+    async def _publish(self, queue: str, message: QueueMessage) -> None:
+        try:
+            await self._broker.publish(queue, message, timeout_s=PUBLISH_TIMEOUT_S)
+        except UnconfirmedPublish as error:  # the queue that the message named may be long gone
+            reason = f"feedback, but queue {queue} rejected it: {error}"[:MAX_REASON_CHARS]
+            dead_letter = replace(message, headers={**message.headers, "reason": reason})
+            await self._broker.publish(self.settings.queues.rabbitmq_dead, dead_letter, timeout_s=PUBLISH_TIMEOUT_S)
+
+    def _log(self, mail: SentMail, feedback: Feedback) -> None:
+        fields = _build_log_fields(mail)
+        if feedback.type not in RESULT_TYPES:
+            fields["reason"] = feedback.description
+            self.events.write(REPORT_LINKED, **fields)
+            return
+        FEEDBACK.labels(feedback.type).inc()
+        fields |= {"attempt": mail.attempt, "tags": ",".join(mail.tags) or None, "reply_text": feedback.description}
+        if feedback.type == "bounce":
+            fields |= {"reply_code": feedback.code, "enhanced_code": feedback.status}
+        self.events.write(_EVENTS[feedback.type], **fields)
+
+    async def _call(self, function: Callable[[FeedbackStore], T]) -> T:
+        async with self._lock:
+            return await self._run(function)
+
+    async def _run(self, function: Callable[[FeedbackStore], T]) -> T:
+        """Run a database call in a thread. The caller holds the lock."""
+        store, loop = self._store, asyncio.get_running_loop()
+        if loop.time() < self._paused_until:
+            raise StateUnavailable("the feedback database is unavailable")
+        try:
+            return await run_in_thread(lambda: function(store), timeout_s=CALL_TIMEOUT_S)
+        except (StateUnavailable, TimeoutError) as error:
+            self._store = FeedbackStore(self.settings.database_address)  # a hung thread may still use the old one
+            self._paused_until = loop.time() + OUTAGE_PAUSE_S
+            reason = str(error) or f"no response within {CALL_TIMEOUT_S:g} s"
+            self.events.write(FEEDBACK_UNAVAILABLE, reason=reason)
+            raise StateUnavailable(reason) from error
+
+    def _now_s(self) -> int:
+        return int(self.clock().timestamp())
+
+
+def _build_log_fields(mail: SentMail) -> Fields:
+    return {
+        "message_id": mail.message_id or None,
+        "copy_id": mail.copy_id,
+        "reverse_path": mail.envelope,
+        "forward_path": mail.recipient,
+    }

@@ -1,0 +1,74 @@
+"""The tokens in return paths and unsubscribe links.
+
+A mail token is a keyed digest of the copy ID and the recipient, followed by a signature of that digest, so it can be
+checked at RCPT without a lookup. It is too short to hold anything else; see ``SentMail``. A link token holds everything
+that an unsubscribe needs, encrypted, so it never expires.
+"""
+
+from __future__ import annotations
+
+import base64
+import hmac
+import re
+from typing import NamedTuple
+
+import orjson
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESSIV
+
+HEADER_NAME = "X-Mtaq-Feedback"
+#: In base32 characters: 100 and 80 bits.
+_DIGEST_LENGTH, _SIGNATURE_LENGTH = 20, 16
+TOKEN_PATTERN = f"[a-z2-7]{{{_DIGEST_LENGTH + _SIGNATURE_LENGTH}}}"
+
+_is_token = re.compile(TOKEN_PATTERN).fullmatch
+
+
+class UnsubscribeLink(NamedTuple):
+    """What an unsubscribe link stands for: the normalized *address* on a list, and the copy that had the link."""
+
+    address: str
+    list_name: str
+    message_id: str
+    copy_id: str
+
+
+class Tokens:
+    """Creates and verifies tokens with the secret that all hosts share."""
+
+    def __init__(self, secret: bytes) -> None:
+        self._secret = secret
+        self._cipher = AESSIV(hmac.digest(secret, b"link", "sha256"))
+
+    def create(self, copy_id: str, address: str) -> str:
+        """Return the mail token of a copy, which is the same for every attempt."""
+        digest = self._sign(f"copy {copy_id} {address}")[:_DIGEST_LENGTH]
+        return digest + self._sign(f"token {digest}")[:_SIGNATURE_LENGTH]
+
+    def is_valid(self, token: str) -> bool:
+        """Return whether ``create`` made the lowercase *token*."""
+        signature = self._sign(f"token {token[:_DIGEST_LENGTH]}")[:_SIGNATURE_LENGTH]
+        return _is_token(token) is not None and hmac.compare_digest(signature, token[_DIGEST_LENGTH:])
+
+    def encode_link(self, subscription: UnsubscribeLink) -> str:
+        """Return the last segment of an unsubscribe URL."""
+        return _encode_base64(self._cipher.encrypt(orjson.dumps([*subscription]), None))
+
+    def decode_link(self, token: str) -> UnsubscribeLink | None:
+        """Reverse ``encode_link``; return ``None`` if the token is forged or altered."""
+        try:
+            data = base64.urlsafe_b64decode(token + "==")
+            # The decoder ignores stray characters and padding bits.
+            plaintext = self._cipher.decrypt(data, None) if _encode_base64(data) == token else None
+        except (ValueError, InvalidTag):
+            return None
+        return None if plaintext is None else UnsubscribeLink(*orjson.loads(plaintext))
+
+    def _sign(self, text: str) -> str:
+        return (
+            base64.b32encode(hmac.digest(self._secret, text.encode(errors="replace"), "sha256")[:15]).decode().lower()
+        )
+
+
+def _encode_base64(data: bytes) -> str:
+    return base64.urlsafe_b64encode(data).decode().rstrip("=")

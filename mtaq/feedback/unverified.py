@@ -1,0 +1,83 @@
+"""Link a report without a valid token to the message that it quotes. Anyone can forge one, so this changes nothing.
+
+The event only records what the report says; ``mtaq.telemetry.copy_events`` matches it when a trace is read, on any
+host. The report's JSON depends on a short search of this host's history.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from pathlib import Path
+from typing import Any
+
+from mtaq.feedback.classify import classify_report, list_reported_recipients
+from mtaq.reports import Report
+from mtaq.telemetry.copy_events import choose_reported_copies, get_copy_id, group_by_copy, is_quoted
+from mtaq.telemetry.event_types import REPORT_LINKED
+from mtaq.telemetry.events import EventLog, Record
+from mtaq.telemetry.history import WRITE_INTERVAL_S, EventDetail, clean_header_id
+from mtaq.telemetry.history_files import HistorySearch
+
+SEARCH_TIMEOUT_S = 0.5
+#: Untrusted clients cause these searches, so they get a tenth of the time, after an initial burst.
+SEARCH_TIME_SHARE, SEARCH_BURST_S = 0.1, 3.0
+_MAX_RECIPIENTS = 20
+
+
+class UnverifiedLinker:
+    """Links the unverified reports that one process receives."""
+
+    def __init__(self, history_directory: Path, events: EventLog) -> None:
+        self._directory = history_directory
+        self._events = events
+        self._budget_spent_until = 0.0
+
+    async def link(self, report: Report) -> dict[str, Any] | None:
+        """Log the link, and return ``report.linked`` if this host's history has the message."""
+        original = report.properties.get("original", {})
+        header_id, transaction_id = clean_header_id(original.get("message-id")), original.get("mtaq-id")
+        if not header_id and not transaction_id:
+            return None
+        recipients = " ".join(list_reported_recipients(report)[:_MAX_RECIPIENTS]) or None
+        feedback = classify_report(report)
+        reason = f"a bounce: {feedback.description}" if feedback.type == "bounce" else feedback.description
+        detail = EventDetail(header_id=header_id)
+        self._events.write(REPORT_LINKED, detail, original_id=transaction_id, forward_path=recipients, reason=reason)
+        link = {"header_id": header_id, "original_id": transaction_id, "forward_path": recipients}
+        event = await self._search(link)
+        if event is None and self._directory.is_dir():  # a bounce can be faster than the history
+            await asyncio.sleep(1.2 * WRITE_INTERVAL_S)
+            event = await self._search(link)
+        if event is None:
+            return None
+        return {
+            "message-id": event.get("message_id") or "",
+            "copy-id": get_copy_id(event),
+            "recipient": event["forward_path"],
+            "tags": str(event["tags"]).split(",") if event.get("tags") else [],
+            "verified": False,
+        }
+
+    async def _search(self, link: Record) -> Record | None:
+        now, reserved_s = time.monotonic(), SEARCH_TIMEOUT_S / SEARCH_TIME_SHARE
+        if self._budget_spent_until - now > SEARCH_BURST_S / SEARCH_TIME_SHARE:
+            return None
+        self._budget_spent_until = max(self._budget_spent_until, now) + reserved_s
+        event, used_s = await asyncio.to_thread(self._find_event, link)
+        self._budget_spent_until += used_s / SEARCH_TIME_SHARE - reserved_s
+        return event
+
+    def _find_event(self, link: Record) -> tuple[Record | None, float]:
+        """Return a delivery event of the one copy that *link* is about, and the CPU time of the search."""
+        started_at = time.thread_time()
+        try:
+            events = HistorySearch(self._directory, timeout_s=SEARCH_TIMEOUT_S).find(
+                [id for id in (link["header_id"], link["original_id"]) if id],
+                shares=("mail",),
+                matches=lambda event: str(event.get("event")).startswith("delivery.") and is_quoted(event, link),
+            )
+        except OSError:
+            events = []
+        copies = choose_reported_copies(group_by_copy(event for event in events if event.get("forward_path")), link)
+        return copies[-1][-1] if copies else None, time.thread_time() - started_at

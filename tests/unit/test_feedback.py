@@ -1,0 +1,142 @@
+"""Feedback tokens, and what happens to feedback when its database or the broker fails."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+import orjson
+import pytest
+
+from mtaq.broker.setup import create_broker, required_queues
+from mtaq.config import ConfigErrors, load
+from mtaq.deliver.intake import build_transaction, parse_envelope
+from mtaq.deliver.routing.router import Route
+from mtaq.deliver.routing.sender import is_sender_fixed
+from mtaq.feedback.outgoing import OutgoingFeedback
+from mtaq.feedback.records import Feedback, SentMail
+from mtaq.feedback.service import FeedbackService
+from mtaq.model.errors import BadMessage, BrokerUnavailable
+from mtaq.model.outbox import decode_outbox
+from mtaq.model.times import utc_now
+from mtaq.runtime.logs import open_log
+from mtaq.state.rule_set import LiveRules
+from mtaq.templating.render import render_message
+
+MAIL = {"envelope": "ada@example.org", "recipient": "ann@example.com", "copy-id": "c.1", "mime": "Subject: x\r\n\r\nx"}
+SENT = SentMail(message_id="m.1", copy_id="c.1", recipient="ann@example.com", address="ann@example.com")
+
+
+@pytest.fixture
+async def broker_and_services(tmp_path):
+    """A broker, and the feedback services of two processes."""
+    options = {
+        "data-directory": tmp_path, "rabbitmq-address": f"embedded://{tmp_path}/queue", "rabbitmq-results": "results",
+        "feedback-address": f"{'b' * 27}@feedback.example.org", "unsubscribe-url": f"https://example.org/{'u' * 130}",
+        "application-log": tmp_path / "log",
+    }  # fmt: skip
+    settings = load(path=None, environ={}, overrides=[f"--{key}={value}" for key, value in options.items()])
+    broker = create_broker(settings, "test")
+    await broker.start()
+    await broker.declare(required_queues(settings))
+    services = [FeedbackService(settings, broker, open_log(settings, clock=utc_now), utc_now) for _ in range(2)]
+    await asyncio.gather(*(service.start() for service in services))
+    yield broker, services
+    await asyncio.gather(broker.close(), *(service.close() for service in services))
+
+
+async def prepare(service, keeps_sender=False, **properties):
+    message = decode_outbox(orjson.dumps(MAIL | properties))
+    transaction = build_transaction(message, *parse_envelope(message, service.settings.deliver))
+    outgoing = OutgoingFeedback(service, LiveRules(utc_now, lambda: None), may_bounce=bool, is_trusted=bool)
+    return await outgoing.prepare(message, transaction, keeps_sender=keeps_sender)
+
+
+async def test_return_path_is_the_same_on_every_host_and_retry_but_not_for_another_copy(broker_and_services):
+    _, (first, second) = broker_and_services
+    path = (await prepare(first)).reverse_path
+    assert len(path.local_part) == 64
+    assert (await prepare(second, results=[{"attempt": 1}])).reverse_path == path
+    for change in ({"copy-id": "c.2"}, {"recipient": "bob@example.com"}):
+        assert (await prepare(first, **change)).reverse_path != path
+
+
+async def test_route_that_fixes_the_sender_gets_only_the_header(broker_and_services):
+    transaction = await prepare(broker_and_services[1][0], keeps_sender=True)
+    assert (str(transaction.reverse_path), transaction.content[:15]) == (MAIL["envelope"], b"X-Mtaq-Feedback")
+    route = Route("relay.example.org", (), 25, is_smarthost=True)
+    routes = (route, replace(route, provider="ses"), replace(route, site="smtp.gmail.com"))
+    assert [is_sender_fixed(route, None) for route in routes] == [False, True, True]
+
+
+async def test_mail_keeps_its_sender_while_the_database_is_unavailable(broker_and_services, tmp_path):
+    (tmp_path / "mtaq.feedback.db").write_text("not a database" * 100)
+    transaction = await prepare(broker_and_services[1][0], list="news")
+    assert (str(transaction.reverse_path), transaction.content[:17]) == (MAIL["envelope"], b"List-Unsubscribe:")
+
+
+async def test_longest_link_fits_in_a_line_and_replaces_the_old_one(broker_and_services):
+    recipient = f"{'a' * 64}@{'.'.join(['b' * 61] * 3)}.com"
+    mime = "List-Unsubscribe: <https://old.example>,\r\n <mailto:bye@example.org>\r\n\r\nx"
+    properties = {"list": "ä" * 50, "message-id": "m" * 98, "copy-id": "c" * 64, "recipient": recipient, "mime": mime}
+    content = (await prepare(broker_and_services[1][0], **properties)).content
+    assert max(map(len, content.splitlines())) <= 998
+    assert (b"old.example" in content, b"<mailto:bye@example.org>" in content) == (False, True)
+
+
+@pytest.mark.parametrize("name", ["", 7, "a\r\nBcc: x", "a" * 101])
+async def test_invalid_list_name_is_rejected(broker_and_services, name):
+    with pytest.raises(BadMessage, match="list"):
+        await prepare(broker_and_services[1][0], list=name)
+
+
+async def test_feedback_is_published_once_despite_an_outage_and_a_race(broker_and_services):
+    broker, services = broker_and_services
+
+    class DownBroker:
+        async def publish(self, *args, **kwargs):
+            raise BrokerUnavailable("down")
+
+    feedback, cut_off = (
+        Feedback("bounce", "no"),
+        FeedbackService(services[0].settings, DownBroker(), services[0].events, utc_now),
+    )
+    with pytest.raises(BrokerUnavailable):
+        await cut_off.handle("token", SENT, feedback)
+    await cut_off.close()
+    outcomes = await asyncio.gather(*(service.handle("token", SENT, feedback) for service in services * 2))
+    assert (sum(outcomes), (await broker.scan("results", lambda message: None)).seen) == (1, 1)
+
+
+async def test_address_that_looks_like_a_wildcard_is_not_suppressed(broker_and_services):
+    service = broker_and_services[1][0]
+    assert not await service.suppress(replace(SENT, address="*@example.com"), Feedback("complaint", ""))
+
+
+async def test_record_expires_and_is_pruned(broker_and_services):
+    service = broker_and_services[1][0]
+    await service.record("token", SENT)
+    await service.prune()
+    assert await service.find("token") == SENT
+    service.clock = lambda: utc_now().replace(year=utc_now().year + 4)
+    await service.prune()
+    service.clock = utc_now
+    assert await service.find("token") is None
+
+
+def test_oneclick_flag_needs_an_https_url():
+    def render(url):
+        mime = {"text": "x", "unsubscribe": url, "oneclick": True}
+        return render_message(decode_outbox(orjson.dumps(MAIL | {"mime": mime})), now=utc_now()).content
+
+    assert b"List-Unsubscribe-Post: List-Unsubscribe=One-Click\r\n" in render("https://example.org/bye")
+    with pytest.raises(BadMessage, match="oneclick"):
+        render("bye@example.org")
+
+
+@pytest.mark.parametrize(
+    "option", [f"feedback-address={'b' * 28}@example.org", "unsubscribe-url=http://example.org", "unsubscribe-port=25"]
+)
+def test_unusable_option_is_rejected(option):
+    with pytest.raises(ConfigErrors, match=option.partition("=")[0]):
+        load(path=None, environ={}, overrides=["--smtp-port=25", f"--{option}"])
