@@ -1,6 +1,6 @@
-"""Imports point downwards, and what only one package may do no other does.
+"""Imports follow the layers, and only designated packages use queues, DNS and sockets.
 
-Read from the sources, so an import inside a function or for types counts as well.
+The source is parsed, so imports inside functions and for type checking count too.
 """
 
 from __future__ import annotations
@@ -89,8 +89,7 @@ def module_of(path: Path) -> str:
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
 
 
-def room_of(module: str) -> str:
-    """The package under ``mtaq`` that a module belongs to; empty for ``mtaq`` itself."""
+def package_of(module: str) -> str:
     return [*module.split("."), ""][1]
 
 
@@ -105,23 +104,23 @@ def imports_of(tree: ast.AST) -> Iterator[str]:
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
 
 
-def misplaced(module: str, tree: ast.AST) -> list[str]:
-    """What one module's source does that its place does not allow."""
-    room = room_of(module)
+def find_violations(module: str, tree: ast.AST) -> list[str]:
+    """Return the architecture violations in one module."""
+    package = package_of(module)
     found = []
     for imported in imports_of(tree):
         first = imported.split(".")[0]
-        if first == "mtaq" and not may_import(room, room_of(imported)):
+        if first == "mtaq" and not may_import(package, package_of(imported)):
             found.append(f"{module} imports {imported}")
-        if room not in KEPT_TO.get(first, {room}) and room != SINK:
+        if package not in KEPT_TO.get(first, {package}) and package != SINK:
             found.append(f"{module} imports {imported}")
-    if room not in MAY_OPEN_SOCKETS and room != SINK:
+    if package not in MAY_OPEN_SOCKETS and package != SINK:
         found += [f"{module} calls {name}" for name in called(tree) & OPENS_SOCKETS]
     return found
 
 
 def may_import(importer: str, imported: str) -> bool:
-    """Does the layer of one package allow it to import another?"""
+    """Return whether the layers allow one package to import another."""
     if importer == imported or imported == "":
         return True
     rank, below = RANK.get(importer, 0), RANK[imported]
@@ -135,14 +134,12 @@ def called(tree: ast.AST) -> set[str]:
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=module_of)
-def test_module_keeps_to_its_place(path):
-    """Imports point downwards; queues, DNS and sockets each have one room."""
-    assert misplaced(module_of(path), parse_file(path)) == []
+def test_module_respects_import_layers_and_io_boundaries(path):
+    assert find_violations(module_of(path), parse_file(path)) == []
 
 
-def test_every_package_has_its_layer():
-    """No package stands outside of the layers."""
-    assert {room_of(module_of(path)) for path in SOURCES} - {""} <= RANK.keys()
+def test_every_package_is_assigned_to_a_layer():
+    assert {package_of(module_of(path)) for path in SOURCES} - {""} <= RANK.keys()
 
 
 @pytest.mark.parametrize(
@@ -162,9 +159,8 @@ def test_every_package_has_its_layer():
         ("mtaq.deliver.x", "async def f():\n    await asyncio.open_connection('x', 1)"),
     ],
 )
-def test_the_rules_can_fail(module, source):
-    """Each rule refuses what it is there to refuse."""
-    assert misplaced(module, ast.parse(source))
+def test_checker_detects_violations(module, source):
+    assert find_violations(module, ast.parse(source))
 
 
 @pytest.mark.parametrize(
@@ -176,16 +172,14 @@ def test_the_rules_can_fail(module, source):
         ("mtaq.net.x", "import socket"),
     ],
 )
-def test_the_rules_allow_what_is_right(module, source):
-    """Downwards, within a package and at the top nothing is in the way."""
-    assert misplaced(module, ast.parse(source)) == []
+def test_checker_accepts_allowed_imports(module, source):
+    assert find_violations(module, ast.parse(source)) == []
 
 
-def test_a_public_class_name_means_one_thing() -> None:
-    """Two classes with one name cost each reader an hour."""
+def test_public_class_names_are_unique() -> None:
     modules: dict[str, list[str]] = {}
     for path in SOURCES:
-        if module_of(path) == "mtaq.client.sync":  # has the names of mtaq.client for scripts without async
+        if module_of(path) == "mtaq.client.sync":  # mirrors the names of mtaq.client for synchronous scripts
             continue
         for node in parse_file(path).body:
             if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):

@@ -1,4 +1,4 @@
-"""The one word for a failure, and whom it concerns."""
+"""Failure categories and scopes."""
 
 from __future__ import annotations
 
@@ -86,28 +86,27 @@ REPLIES = [
 
 
 @pytest.mark.parametrize(("code", "status", "text", "expected"), REPLIES)
-def test_refusals_have_one_word(code: int, status: str | None, text: str, expected: str) -> None:
-    """From the text where it says something, else from the enhanced status code, else from the code."""
+def test_rejection_is_categorized_by_text_then_status_then_code(
+    code: int, status: str | None, text: str, expected: str
+) -> None:
     assert failure_category(refusal("rcptto", code, status, text)) == expected
 
 
-#: What the kinds of the sink's texts are called in results.
+#: The result category for each kind of canned sink reply.
 KINDS = {"unknown": "bad-mailbox", "connections": "rate"}
 #: Texts whose category differs from the name that the sink gives them.
 BY_THEIR_PAGES = {"yahoo:spam": "policy", "gmx:spam": "policy", "outlook:greylist": "rate"}
 
 
 @pytest.mark.parametrize("name", PROVIDER_REPLIES)
-def test_what_large_receivers_say_is_understood(name: str) -> None:
-    """The texts of the sink, by the kind it has them under."""
+def test_large_provider_replies_are_categorized(name: str) -> None:
     kind = name.partition(":")[2]
     text = PROVIDER_REPLIES[name].fault.reply
     expected = BY_THEIR_PAGES.get(name, KINDS.get(kind, kind))
     assert categorize_reply(text.code, text.status, text.text) == expected
 
 
-def test_every_word_is_used() -> None:
-    """No word of the published list is there in vain."""
+def test_every_category_has_a_test_case() -> None:
     assert {expected for *_, expected in REPLIES} == set(CATEGORIES)
 
 
@@ -126,13 +125,11 @@ def test_every_word_is_used() -> None:
         ("suppression", "error", "policy"),
     ],
 )
-def test_what_nobody_said_has_a_word_as_well(state: State, result: ResultCode, expected: str) -> None:
-    """From where it happened."""
+def test_failure_without_reply_is_categorized_by_stage(state: State, result: ResultCode, expected: str) -> None:
     assert failure_category(AttemptResult(state=state, result=result, description="")) == expected
 
 
-def test_success_has_none() -> None:
-    """Nor does it concern anybody."""
+def test_success_has_no_category_or_scope() -> None:
     delivered = refusal("message", 250)
     assert (failure_category(delivered), failure_scope(delivered)) == (None, None)
 
@@ -163,13 +160,11 @@ def test_success_has_none() -> None:
         (AttemptResult(state="process", result="timeout", code=554, description="", final=True), "here"),
     ],
 )
-def test_a_failure_concerns_somebody(ending: AttemptResult, expected: str) -> None:
-    """A message, its recipient, one host, the whole site, or only us."""
+def test_failure_scope_identifies_what_is_affected(ending: AttemptResult, expected: str) -> None:
     assert failure_scope(ending) == expected
 
 
-def test_the_last_greylisting_says_where_from() -> None:
-    """Whatever came behind it, and however spoilt the history is."""
+def test_finds_source_ip_of_last_greylisted_attempt() -> None:
     greylisted = {"category": "greylist", "from": "192.0.2.1"}
     assert last_greylisted_ip([greylisted, {"category": "network", "from": "192.0.2.2"}]) == "192.0.2.1"
     assert last_greylisted_ip([greylisted, greylisted | {"from": "192.0.2.3"}]) == "192.0.2.3"
@@ -178,8 +173,7 @@ def test_the_last_greylisting_says_where_from() -> None:
 
 
 @pytest.mark.parametrize("word", ["sender ", "blocked ", "client host ", "try a", "tls ", "message too "])
-def test_long_texts_take_no_time(word: str) -> None:
-    """A peer cannot stop the loop by what it writes."""
+def test_very_long_reply_is_categorized_quickly(word: str) -> None:
     began = time.process_time()
     for _ in range(10):
         categorize_reply(450, None, word * 100_000)
