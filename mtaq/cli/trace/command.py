@@ -84,7 +84,13 @@ def _run_trace(args: argparse.Namespace) -> int:
     suppressed_recipients = [name for name in recipients if can_read_rules and _is_suppressed(settings, name)]
     if args.json:
         traces_json = [_trace_to_json(trace) for trace in traces]
-        report = {"stories": traces_json, "lines": lines, "waits": queued_rows, "suppressed": suppressed_recipients}
+        report: dict[str, object] = {
+            "stories": traces_json,
+            "lines": lines,
+            "waits": queued_rows,
+            "suppressed": suppressed_recipients,
+        }
+        report |= {"truncated": history.is_truncated}
         print(json.dumps(report, indent=2, ensure_ascii=False, default=datetime.isoformat))
     else:
         notes = [
