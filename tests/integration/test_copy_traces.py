@@ -84,7 +84,7 @@ def test_each_copy_has_its_own_trace_and_row(operator, message_id):
 def test_shared_id_resends_only_the_failed_copy_and_only_until_it_is_replaced(operator, message_id):
     [failed] = [trace for trace in traces(operator, f"id:{message_id}", len(MEMBERS)) if trace["outcome"] == "failed"]
     preview = operator.post("messages/again?dry_run=true", ids=[message_id])
-    assert preview["command"] == f"mtaq resend {failed['copy_id']}"
+    assert (len(preview["ids"]), FAILING in preview["sentences"][0]["text"]) == (1, True)
 
     operator.post("pauses", domain="clinic.example")
     wait_until(

@@ -130,7 +130,7 @@ class MailActions:
         ]
         if dry_run:
             sentences.append(Chip(text="Sending cannot be undone."))
-        command = f"mtaq resend {shlex.join(resend.copy_id for resend in resends)}"
+        command = f"mtaq resend {shlex.join(dict.fromkeys(resend.id for resend in resends))}"
         return await self._record_audit(
             Effect(sentences=sentences, command=command, done=not dry_run, ids=[resend.new_id for resend in resends])
         )
