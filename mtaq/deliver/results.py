@@ -249,7 +249,7 @@ class ResultPublisher:
     async def _dead_letter_bounce(self, claimed_message: ClaimedMessage, outcome: Outcome) -> str | None:
         """Dead-letter an undeliverable bounce, removing its retry state so that it starts over if requeued."""
         properties = build_outbox_properties(claimed_message.message, {})
-        for name in ("results", "seen", "nextattempt"):
+        for name in ("results", "seen", "nextattempt", "copy-id", "parent-copy-id"):
             properties.pop(name, None)
         amqp_id = _derive_amqp_id(claimed_message, outcome, b"dead", compute_checksum(properties))
         queue_message = _build_follow_up(claimed_message, orjson.dumps(properties), DSN_TYPE, amqp_id)

@@ -295,7 +295,8 @@ async def test_not_confirmed_in_time(broker: Broker) -> None:
     results = await asyncio.gather(
         *(broker.publish(queue, parcel(), timeout_s=t) for t in (1e-9, PATIENCE_S, 1e-9)), return_exceptions=True
     )
-    assert [type(result) for result in results] == [BrokerUnavailable, type(None), BrokerUnavailable]
+    assert [isinstance(result, BrokerUnavailable) for result in results] == [True, False, True]
+    assert results[1] is None
 
 
 async def test_unknown_queue(broker: Broker) -> None:

@@ -77,4 +77,5 @@ async def test_what_is_not_a_result_is_buried(address: str, names: dict[str, str
 def test_the_sender_s_own_properties_are_the_others(kind: str) -> None:
     """What mtaq documents is not taken for the sender's."""
     schema = json.loads((Path(__file__).parents[2] / f"docs/schema/{kind}.json").read_text("utf-8"))
-    assert schema["properties"].keys() - {"route"} <= KNOWN_PROPERTIES  # released scripts may have their own
+    newer_names = {"route", "http", "list", "feedback"}  # released scripts may have their own
+    assert schema["properties"].keys() - newer_names <= KNOWN_PROPERTIES

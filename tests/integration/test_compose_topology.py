@@ -259,11 +259,11 @@ def test_console_shows_trial_mail_and_stored_queued_mail(project, domain, status
 
     def find_messages():
         rows = json.loads(request(f"/api/v1/messages?query=to:reader@{domain}"))["rows"]
-        return [row["id"] for row in rows if row["status"] == status]
+        return [(row["id"], row["copy_id"]) for row in rows if row["status"] == status]
 
-    [id] = wait_until(find_messages, f"the message to be {status}")
-    assert f"/messages/{id}/content" in request(f"/messages/{id}")
-    page = request(f"/messages/{id}/content")
+    [(id, copy_id)] = wait_until(find_messages, f"the message to be {status}")
+    assert f"/messages/{copy_id}/content" in request(f"/messages/{id}")
+    page = request(f"/messages/{copy_id}/content")
     assert "https://example.org/reset" in page
     assert "Trial mode" in page
 

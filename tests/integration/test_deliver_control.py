@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from mtaq.model.times import format_time
 from mtaq.state.replies import ReplyPattern
 from mtaq.state.rules.flood import FloodPattern
 from mtaq.state.rules.force_error import ForcedError
@@ -123,20 +124,20 @@ async def test_paused_mail_waits_outside_and_is_no_attempt(pause, reason):
         assert world.queues.stored["retry"] == []
 
 
-async def test_a_pause_without_an_end_is_looked_at_again():
-    """Within bounded time, and the life of the message began with its first pick-up."""
-    async with Scene(max_delivertime=700) as (world, _):
+async def test_paused_message_expires_at_its_own_deadline():
+    message = outbox_json(maxdelivertime=format_time(START + timedelta(seconds=700)))
+    async with Scene() as (world, _):
         set_entries(world.control, "pauses", Pause(**BASICS, scope=Scope()))
-        await world.deliver(outbox_json())
+        await world.deliver(message)
         stored, headers = parked(world)
         assert 540 <= stored.delay_s <= 660
         world.clock.forward(stored.delay_s)
         world.queues.stored["outbox"].clear()
-        await world.deliver(outbox_json(), headers=headers)
+        await world.deliver(message, headers=headers)
         again, headers = parked(world)
         assert again.delay_s == pytest.approx(700 - stored.delay_s, abs=1)
         world.clock.forward(again.delay_s)
-        await world.deliver(outbox_json(), headers=headers)
+        await world.deliver(message, headers=headers)
         assert (world.result("failure")["state"], world.result("failure")["result"]) == ("process", "timeout")
 
 

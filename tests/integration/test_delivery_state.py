@@ -21,7 +21,6 @@ from mtaq.state.rules import RULE_TYPES
 from mtaq.state.rules.force_error import ForcedError, find_forced_error
 from mtaq.state.rules.pause import Pause, find_pause
 from mtaq.state.rules.pool import Pool, PoolMember
-from mtaq.state.rules.source import Source
 from mtaq.state.rules.throttle import Limits, Throttle, compute_limits
 from mtaq.state.rules.tls import TlsLevel, tls_level
 from mtaq.state.scopes import DeliveryPath, Scope
@@ -326,7 +325,8 @@ def test_the_format_before(address):
     """A database that the program before this one wrote is brought up to date, with what is in it."""
     old = Database(address, migrations=MIGRATIONS[:1])
     old.open()
-    old.put([Source(ip="192.0.2.1", ehlo_name="a.example", created_at=START)], now=START)
+    with old.transaction(writes=True) as connection:
+        connection.exec_driver_sql("INSERT INTO mtaq_sources VALUES ('192.0.2.1', 'a.example', '2026-03-01 12:00:00')")
     old.close()
     new = Database(address)
     new.open()

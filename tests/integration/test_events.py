@@ -14,7 +14,7 @@ from tests.support.wire import Wire
 
 #: Known only when there was a login, a repair, a check, TLS, a notice or a mail host by name.
 SOMETIMES = {"user", "repaired", "spf", "dkim", "dmarc", "arc", "iprev", "spam", "tls_version", "mx_host", "concerns",
-             "proxy_ip", "egress_source", "reason", "tags"}  # fmt: skip
+             "proxy_ip", "egress_source", "reason", "tags", "parent_copy_id"}  # fmt: skip
 RULES = ("rcpt to=later@*: 450 4.2.0 later", "rcpt to=never@*: 550 5.1.1 no such user")
 
 
