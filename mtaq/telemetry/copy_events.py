@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from mtaq.model.identity import parse_id_time
 from mtaq.telemetry.events import Record
 from mtaq.telemetry.query import split_recipients
 
@@ -52,12 +53,16 @@ def _find_group(candidates: list[list[Record]], record: Record) -> list[Record] 
 
 def _is_inbox_group(group: list[Record]) -> bool:
     """Return whether the events concern a received message before a script made its copies."""
-    return all(
-        event.get("event") in ("message.cancelled", "message.consumed") and event["copy_id"] == event.get("message_id")
-        if event.get("copy_id")
-        else "attempt" not in event and event.get("event") not in ("delivery.parked", "message.injected")
-        for event in group
-    )
+    return all(map(_is_inbox_event, group))
+
+
+def _is_inbox_event(event: Record) -> bool:
+    name, message_id = event.get("event"), event.get("message_id")
+    if event.get("copy_id"):
+        return name in ("message.cancelled", "message.consumed") and event["copy_id"] == message_id
+    if name == "message.injected":  # an ID that the application chose may belong to several messages
+        return parse_id_time(str(message_id)) is not None
+    return "attempt" not in event and name != "delivery.parked"
 
 
 def _share_inbox_events(groups: list[list[Record]]) -> list[list[Record]]:

@@ -133,3 +133,18 @@ def test_malformed_events_do_not_raise(events):
 def test_ordinal_suffixes_are_correct() -> None:
     ordinals = " ".join(map(format_ordinal, (2, 4, 11, 13, 21, 22, 23, 112)))
     assert ordinals == "second 4th 11th 13th 21st 22nd 23rd 112th"
+
+
+@pytest.mark.parametrize(
+    "recipients", [["ann@example.com"], ["bob@example.com"], ["ann@example.com", "cy@example.com"]]
+)
+def test_api_inbox_mail_has_one_trace_for_each_script_copy(recipients):
+    injected = {
+        "at": ACCEPTED["at"], "event": "message.injected", "message_id": f"{ID}.1", "forward_path": "ann@example.com",
+        "queue": "inbox",
+    }  # fmt: skip
+    assert [trace.recipient for trace in build_traces([injected])] == ["ann@example.com"]
+    copies = [DELIVERED | {"forward_path": address, "copy_id": f"copy for {address}"} for address in recipients]
+    assert [(trace.recipient, trace.outcome, trace.steps[0].title) for trace in build_traces([injected, *copies])] == [
+        (address, "delivered", "Injected") for address in recipients
+    ]
