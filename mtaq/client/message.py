@@ -30,6 +30,8 @@ from mtaq.model.copies import LEGACY_ID_PREFIX, compute_checksum, derive_copy_id
 from mtaq.model.errors import BadMessage
 from mtaq.model.legacy_ids import legacy_script_copy_id
 from mtaq.model.queue_message import (
+    ARRIVED_HEADER,
+    IMPORT_HEADER,
     INBOX_TYPE,
     OUTBOX_TYPE,
     REDELIVERED_HEADER,
@@ -52,6 +54,8 @@ ORIGIN_HEADER = "origin"  #: AMQP message_id of the first copy; mtaq 0.2 gave ea
 DUE_HEADER = "due"  #: retry time, in Unix milliseconds
 RETRY_HEADERS = frozenset((TRIES_HEADER, ORIGIN_HEADER, REDELIVERED_HEADER, DUE_HEADER))
 
+#: Without the last two, a copy of imported mail would share the fate of the exported original, such as a cancellation.
+_PROPAGATED_HEADERS = (TRACE_HEADER, ARRIVED_HEADER, IMPORT_HEADER)
 _UUID_NAMESPACE = uuid.uuid5(uuid.NAMESPACE_URL, "urn:mtaq:republished")
 
 #: Called with the exception raised in a message's block; returns whether to suppress it.
@@ -252,9 +256,9 @@ class Message(MutableMapping[str, Any]):
 
     @property
     def trace_headers(self) -> dict[str, str | int | bool]:
-        """The tracing headers to propagate on publish. Excludes broker headers such as ``x-death``."""
+        """The headers to propagate on publish, which say where the mail came from. Excludes broker headers."""
         headers = self.consumed.headers
-        return {TRACE_HEADER: headers[TRACE_HEADER]} if TRACE_HEADER in headers else {}
+        return {name: headers[name] for name in _PROPAGATED_HEADERS if name in headers}
 
     @property
     def script_times(self) -> str:

@@ -7,8 +7,11 @@ import pytest
 
 from mtaq.client import Message
 from mtaq.client.encoding import encode_new_message, new_copy_id
+from mtaq.deliver.cancellation import Candidate
 from mtaq.model.copies import identify_body
-from mtaq.model.queue_message import INBOX_TYPE
+from mtaq.model.queue_message import IMPORT_HEADER, INBOX_TYPE
+from mtaq.model.times import to_unix_ms, utc_now
+from mtaq.state.cancellations import Cancellation
 
 MAIL = {"envelope": "ada@example.org", "recipient": "bob@example.com", "mime": "Subject: contract\r\n\r\nSigned.\r\n"}
 NOTICE = "Subject: notice\r\n\r\nA message is being scanned.\r\n"
@@ -56,3 +59,11 @@ def test_messages_that_share_an_amqp_id_have_different_copies():
 @pytest.mark.parametrize(("amqp_id", "headers"), [("uuid-1", {}), ("uuid-2", {"origin": "uuid-1"})])
 def test_copy_id_of_mail_received_by_version_0_2_matches_old_client(amqp_id, headers):
     assert consume(amqp_id, **headers).next_message_id("outbox") == "mtaq-copy-969bae75b41d713f6be7f083261f447f"
+
+
+def test_earlier_cancellation_does_not_apply_to_copy_of_imported_mail():
+    cancellation = Cancellation("request", to_unix_ms(utc_now()), ids=frozenset({consume().copy_id}))
+    assert Candidate(consume().encode("outbox")).matches(cancellation)
+    copy = consume(arrived=cancellation.cutoff_ms + 1, imported="import-1").encode("outbox")
+    assert not Candidate(copy).matches(cancellation)
+    assert copy.headers[IMPORT_HEADER] == "import-1"  # or the journal would drop it as a duplicate of the failed copy
