@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Literal, NamedTuple, TypeVar
 
 from mtaq.admin.dead_letters import NON_MAIL_TYPES
-from mtaq.admin.history import record_events
+from mtaq.admin.history import find_deliveries, record_events
 from mtaq.admin.scan import scan_all
 from mtaq.broker.port import REMOVE, Broker, Removal, ScanSelector
 from mtaq.cluster.history import SYNC_INTERVAL_S, shares_history
@@ -50,7 +50,7 @@ from mtaq.state.database import Database, StateUnavailable
 from mtaq.telemetry.event_types import MESSAGE_CANCELLED, MESSAGE_PURGED, Event
 from mtaq.telemetry.history import WRITE_INTERVAL_S
 from mtaq.telemetry.message_trace import get_transaction_id
-from mtaq.telemetry.pending import PendingMessage
+from mtaq.telemetry.pending import PendingMessage, build_inbox_target
 from mtaq.telemetry.query import Query
 
 T = TypeVar("T")
@@ -232,7 +232,9 @@ class _Canceller:
             return copy if should_stamp and candidate.arrived_ms is None and not self._is_delayed(message) else None
 
         self._counted = await self._scan_inbox(cancellation)
-        self._targets |= {(receipt.id or receipt.copy_id, ANY_RECIPIENT) for receipt in self._counted.values()}
+        for receipt in self._counted.values():
+            self._targets.add((receipt.copy_id, ANY_RECIPIENT))
+            self._targets.add(build_inbox_target(receipt.id or receipt.copy_id, receipt.recipient))
         if self._request.cutoff is None:
             await self._scan_outbox(visit)
             self.report.cutoff = utc_now()
@@ -332,6 +334,11 @@ class _Canceller:
         # An inbox message counts only if its copies don't.
         cancelled |= {id: receipt for id, receipt in self._in_inbox.items() if copied_ids.isdisjoint((id, receipt.id))}
         self._pending = await self._find_pending()
+        # A crash can leave mail queued after it, or the script's copy of it, was delivered.
+        for delivery in await asyncio.to_thread(find_deliveries, self._settings, cancelled.keys()):
+            cancelled.pop(delivery.get("copy_id", ""), None)
+            if delivery.get("message_id") in self._in_inbox:
+                cancelled.pop(delivery["message_id"], None)
         self._list_messages(list(cancelled.values()), "unconfirmed")
         await self._record(MESSAGE_CANCELLED, cancelled.values(), self._started_at)
         await self._record(MESSAGE_PURGED, self._dead_letters, utc_now(), self._queues.rabbitmq_dead)

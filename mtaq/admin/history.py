@@ -1,10 +1,11 @@
-"""Add events that happen outside the workers, such as injections and purges, to the message history."""
+"""Look up deliveries in the message history, and add events that happen outside the workers, such as purges."""
 
 from __future__ import annotations
 
 import functools
+import sys
 import threading
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from datetime import datetime
 from itertools import islice
 from pathlib import Path
@@ -12,18 +13,38 @@ from pathlib import Path
 from mtaq.cluster.history import history_limits
 from mtaq.config import Settings
 from mtaq.model.copies import find_parent_id
+from mtaq.model.identity import parse_id_time
 from mtaq.model.times import utc_now
 from mtaq.telemetry.event_types import LEVEL_NAMES, MESSAGE_INJECTED, Event
 from mtaq.telemetry.events import Record
 from mtaq.telemetry.history import MAX_PENDING, HistoryLimits, HistoryWriter
 from mtaq.telemetry.history_fields import describe_content, describe_envelope
+from mtaq.telemetry.history_files import HistorySearch
+
+#: The history is searched newest first, for this long.
+_SEARCH_TIMEOUT_S = 5.0
 
 _write_lock = threading.Lock()
 
 
+def find_deliveries(settings: Settings, ids: Collection[str]) -> list[Record]:
+    """Return recent events of successful deliveries that have one of these copy or message IDs. This call blocks."""
+    if not ids:
+        return []
+
+    def is_match(record: Record) -> bool:
+        has_id = record.get("copy_id") in ids or record.get("message_id") in ids
+        return has_id and record.get("outcome") == "delivered"
+
+    arrival_times = [at for at in map(parse_id_time, ids) if at is not None]
+    time_range = (min(arrival_times), utc_now()) if len(arrival_times) == len(ids) else None
+    search = HistorySearch(_get_directory(settings), timeout_s=_SEARCH_TIMEOUT_S, time_range=time_range)
+    return search.find(["delivered"], shares=("mail",), limit=sys.maxsize - 1, matches=is_match)
+
+
 def record_events(settings: Settings, event: Event, records: Iterable[Record], *, at: datetime) -> None:
     """Append one history event per record. This call blocks, and does not raise if the disk is full."""
-    writer = _get_writer(Path(settings.process.data_directory) / "history", history_limits(settings))
+    writer = _get_writer(_get_directory(settings), history_limits(settings))
     common_fields = {
         "at": at,
         "event": event.name,
@@ -60,6 +81,10 @@ def record_injections(
 def has_recorded_events() -> bool:
     """Return whether this process has called ``record_events``."""
     return bool(_get_writer.cache_info().currsize)
+
+
+def _get_directory(settings: Settings) -> Path:
+    return Path(settings.process.data_directory) / "history"
 
 
 @functools.lru_cache(maxsize=1)

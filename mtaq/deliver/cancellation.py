@@ -82,19 +82,23 @@ class Candidate:
         return record | {"user": user, "message_id": record["message_id"] or self._message.correlation_id}
 
     @property
+    def _parent_id(self) -> str:
+        """The ID of the message that it is a copy of. A DSN, even when it is retried, only reports on its parent."""
+        is_dsn = not self.record["reverse_path"] and self.identity.id == self.record["message_id"]
+        return "" if is_dsn else self.identity.parent_id
+
+    @property
     def receipt(self) -> Receipt:
         """Its IDs and envelope."""
-        record, identity = self.record, self.identity
-        return Receipt(
-            identity.id, self._message_id, identity.parent_id, record["reverse_path"], record["forward_path"]
-        )
+        sender, recipient = self.record["reverse_path"], self.record["forward_path"]
+        return Receipt(self.identity.id, self._message_id, self._parent_id, sender, recipient)
 
     def matches(self, cancellation: Cancellation) -> bool:
         """Return whether *cancellation* applies. A message whose arrival time is unknown counts as old enough."""
         if (self.arrived_ms or 0) > cancellation.cutoff_ms:
             return False
         id, recipient = self.record["message_id"], self.record["forward_path"].lower()
-        ids = {id, self.identity.id, self.identity.parent_id} - {""}
+        ids = {id, self.identity.id, self._parent_id} - {""}
         targets = [(id, recipient), (self.identity.id, recipient), *((each, ANY_RECIPIENT) for each in ids)]
         if not cancellation.targets.isdisjoint(targets):
             return True

@@ -8,6 +8,7 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from mtaq.model.identity import parse_id_time
 from mtaq.telemetry.events import Record
 from mtaq.telemetry.history_files import list_history_files, parse_line
 from mtaq.telemetry.query import split_recipients
@@ -58,7 +59,17 @@ class PendingMessage(NamedTuple):
     def target(self) -> tuple[str, str]:
         """The message as a target of ``mtaq.state.cancellations``."""
         id = "" if self.id.startswith(SYNTHETIC_ID_PREFIX) else self.id
-        return (id, "") if self.is_awaiting_script else (self.copy_id or id, self.recipient.lower())
+        if self.is_awaiting_script:
+            return build_inbox_target(id, self.recipient)
+        return self.copy_id or id, self.recipient.lower()
+
+
+def build_inbox_target(id: str, recipient: str) -> tuple[str, str]:
+    """Return the cancellation target for an inbox message, given its message ID.
+
+    It covers any recipient that a script may choose, unless an application chose the ID, which other mail may share.
+    """
+    return id, "" if parse_id_time(id) else recipient.lower()
 
 
 def read_history(directory: Path) -> Iterator[Record]:

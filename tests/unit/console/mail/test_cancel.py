@@ -15,6 +15,7 @@ import pytest
 
 from mtaq.admin.cancel import CancelReport, CancelRequest, cancel_messages
 from mtaq.admin.history import record_events
+from mtaq.admin.inject import encode_copy, new_message_id
 from mtaq.broker.connect import connection
 from mtaq.broker.embedded.operations import MoveMessages
 from mtaq.broker.port import Broker
@@ -33,11 +34,11 @@ from mtaq.console.schemas.mail import CancelEffect
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats.traffic import TrafficStats
 from mtaq.model.copies import compute_checksum, format_amqp_id
-from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage
+from mtaq.model.queue_message import DSN_TYPE, OUTBOX_TYPE, QueueMessage
 from mtaq.model.times import utc_now
 from mtaq.runtime.logs import history_directory
 from mtaq.state.audit_log import Author
-from mtaq.telemetry.event_types import DELIVERY_DEFERRED, MESSAGE_ACCEPTED, MESSAGE_INJECTED, Event
+from mtaq.telemetry.event_types import DELIVERY_DEFERRED, DELIVERY_DELIVERED, MESSAGE_ACCEPTED, MESSAGE_INJECTED, Event
 from mtaq.telemetry.pending import PendingMessage
 from mtaq.telemetry.query import parse_query
 
@@ -229,3 +230,43 @@ async def test_restricted_user_cannot_cancel_or_export_other_domains_mail(relay:
     assert "ann@mine.example" in exported
     assert "other.example" not in exported
     assert sorted((await relay.cancel(query="from:ada@shop.example")).ids) == ["a.2", "dead", "unseen"]
+
+
+async def publish_copy(relay: Relay, queue: str, recipient: str, message_id: str = "") -> str:
+    """Queue mail as the API does, and return its copy ID."""
+    copy_id = new_message_id(relay.settings)
+    properties = {"message-id": message_id or copy_id, "envelope": "ada@shop.example", "recipient": recipient}
+    message = encode_copy(properties, copy_id, compute_checksum(properties), 0, is_received=queue == "inbox")
+    await relay.broker.publish(queue, message, timeout_s=60)
+    return copy_id
+
+
+async def test_inbox_mail_that_shares_a_custom_id_is_not_cancelled(relay: Relay) -> None:
+    for recipient in ("ann@example.com", "bob@example.com"):
+        await publish_copy(relay, "inbox", recipient, "newsletter")
+        await relay.record(MESSAGE_INJECTED, "newsletter", recipient, queue="inbox")
+    effect = await relay.cancel(query="to:ann", dry_run=False)
+    assert [(each.recipient, each.result) for each in effect.results] == [("ann@example.com", "cancelled")]
+
+
+@pytest.mark.parametrize("queue", ["inbox", "outbox"])
+async def test_duplicate_of_delivered_mail_is_not_reported_as_cancelled(relay: Relay, queue: str) -> None:
+    delivered_id, waiting_id = [await publish_copy(relay, queue, "ann@example.com") for _ in range(2)]
+    deliveries = [{"message_id": delivered_id, "copy_id": delivered_id if queue == "outbox" else "script's copy"}]
+    if queue == "outbox":
+        deliveries.append({"message_id": waiting_id, "copy_id": "another copy"})
+    fields = {"forward_path": "ann@example.com", "outcome": "delivered"}
+    record_events(relay.settings, DELIVERY_DELIVERED, [each | fields for each in deliveries], at=utc_now())
+    effect = await relay.cancel(delivered_id, waiting_id, dry_run=False)
+    assert {each.id: each.result for each in effect.results} == {delivered_id: "not_queued", waiting_id: "cancelled"}
+
+
+@pytest.mark.parametrize("amqp_type", [DSN_TYPE, OUTBOX_TYPE], ids=["first attempt", "retry"])
+async def test_cancelling_a_failed_message_leaves_its_bounce_alone(relay: Relay, amqp_type: str) -> None:
+    failed_id, bounce_id = new_message_id(relay.settings), new_message_id(relay.settings)
+    properties = {"message-id": bounce_id, "envelope": "", "recipient": "ada@shop.example"}
+    amqp_id = format_amqp_id(bounce_id, compute_checksum(properties), failed_id)
+    bounce = QueueMessage(body=json.dumps(properties).encode(), type=amqp_type, publish_id=amqp_id)
+    await relay.broker.publish("outbox", bounce, timeout_s=60)
+    assert await relay.preview(failed_id) == {failed_id: "not_queued"}
+    assert await relay.preview(bounce_id) == {bounce_id: "cancelled"}
