@@ -6,7 +6,7 @@ import argparse
 import json
 import shlex
 import sys
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from mtaq.admin.dead_letters import requeue_dead
 from mtaq.broker.port import Broker
@@ -28,11 +28,12 @@ class MatchCondition(NamedTuple):
 
     def __call__(self, mail: QueuedMail) -> bool:
         """Return whether the named header or property, or one of its list elements, matches the value."""
-        actual_value = mail.headers.get(self.name, mail.properties.get(self.name))
-        if actual_value is None:
-            actual_value = mail.properties
-            for name in self.name.split("."):
-                actual_value = actual_value.get(name) if isinstance(actual_value, dict) else None
+        actual_value: Any = mail.properties
+        for name in self.name.split("."):
+            actual_value = actual_value.get(name) if isinstance(actual_value, dict) else None
+        if actual_value is None:  # second, because an x-mq header can create a property named "connection.user"
+            actual_value = mail.properties.get(self.name)
+        actual_value = mail.headers.get(self.name, actual_value)
         if self.name == "copy-id":  # the property may be missing, or name the parent
             actual_value = mail.copy_id
         candidates = [actual_value, *actual_value] if isinstance(actual_value, list) else [actual_value]
