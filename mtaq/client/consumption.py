@@ -258,7 +258,7 @@ class Consumption:
         while not self._prefetch_buffer.is_empty:
             if (delivery := await self._prefetch_buffer.get()) is not None:
                 self._held_deliveries.pop(id(delivery), None)
-                delivery.requeue()
+                self._isolation.requeue_unused(delivery)
         while self._held_deliveries:
             self._held_deliveries.popitem()[1].requeue()
         self._prefetch_buffer.put(None)

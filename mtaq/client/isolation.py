@@ -111,6 +111,13 @@ class Isolation:
         finally:
             self._admitting_count -= 1
 
+    def requeue_unused(self, delivery: TrackedDelivery) -> None:
+        """Return a prefetched message. A suspect is republished, because its redelivery might count as a crash."""
+        if (crashes := _get_crashes(delivery)) and delivery.is_unacked:
+            self._releases.start(self._release(delivery, {CRASHES_HEADER: crashes}))
+        else:
+            delivery.requeue()
+
     async def drain(self) -> None:
         """Wait until the suspects that were requeued are back in the queue."""
         await self._releases.wait()
@@ -170,10 +177,10 @@ class Isolation:
             await self._broker.declare([QueueSpec(name=self._queue)])  # a script's connection only verifies
 
     def _start_release(self, delivery: TrackedDelivery) -> None:
-        self._releases.start(self._release(delivery))
+        self._releases.start(self._release(delivery, {}))
 
-    async def _release(self, delivery: TrackedDelivery) -> None:
-        if not await self._republish(delivery, self._queue, {}):
+    async def _release(self, delivery: TrackedDelivery, headers: Mapping[str, int]) -> None:
+        if not await self._republish(delivery, self._queue, headers):
             delivery.requeue()
 
     def _start_exit(self, delivery: TrackedDelivery) -> None:

@@ -182,6 +182,22 @@ async def test_orderly_restarts_dead_letter_nothing(request, tmp_path, kind):
         assert sorted(ids(await queues.take("inbox", 2))) == ["srv.1", "srv.2"]
 
 
+@pytest.mark.rabbitmq
+async def test_script_that_exits_after_each_message_dead_letters_nothing(request, tmp_path):
+    """A classic queue redelivers a requeued message just as it does after a crash."""
+    async with open_queues(request, tmp_path, "classic") as queues:
+        inbox, dead = queues.names["inbox"], queues.names["dead"]
+        await put(queues, mail(0))
+        for number in range(1, 2 * MAX_CRASHES):
+            await put(queues, mail(number))
+            async with connect(queues.address) as client, asyncio.timeout(PATIENCE_S):
+                messages = client.consume(inbox, dead=dead)
+                message = await anext(messages)
+                assert await queues.is_empty("dead")
+                await until(lambda unacked=messages.unacked: len(unacked.snapshot()) == 2)
+                message.ack()
+
+
 async def test_script_that_acknowledges_in_groups_is_not_stalled(request, tmp_path, monkeypatch):
     monkeypatch.setattr(isolation, "MAX_WAIT_S", 0.05)
     async with open_queues(request, tmp_path, "embedded") as queues:
