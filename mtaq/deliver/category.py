@@ -24,6 +24,8 @@ _CLIENT_MENTION_PATTERN = re.compile(
 )
 #: An ordinary word, as opposed to an address, an ID or a number.
 _is_plain_word = re.compile(r"\W?[A-Za-z][a-z']*\W?").fullmatch
+#: A quoted local part can contain any text, and some servers echo it without the quotes.
+_ECHOED_ADDRESS = re.compile(rf'"[^"]*"@|<[^<>@]*@[^<>]*>|{ADDRESS.pattern}')
 
 _RECIPIENT_CATEGORIES = ("bad-mailbox", "bad-domain")
 _RECIPIENT_RATE = re.compile(r"receiving (?:e-?)?mail (?:at a rate|too quickly)", re.IGNORECASE)
@@ -113,10 +115,14 @@ def reply_signature(result: AttemptResult) -> str:
     return f"{result.code} {result.status} {' '.join(words)}"
 
 
+def strip_addresses(result: AttemptResult) -> str:
+    """Return a reply's text without the addresses that it echoes, so that no address can pause other mail."""
+    return _ECHOED_ADDRESS.sub("", result.description[:MAX_MATCH_CHARS])
+
+
 def is_account_blocked(result: AttemptResult) -> bool:
     """Return whether a smarthost's reply is known to mean that the account cannot send until someone intervenes."""
-    text = ADDRESS.sub("", result.description[:MAX_MATCH_CHARS])
-    return result.has_remote_reply and _compile_account_pattern().search(text) is not None
+    return result.has_remote_reply and _compile_account_pattern().search(strip_addresses(result)) is not None
 
 
 @cache
@@ -139,7 +145,7 @@ def is_account_problem(result: AttemptResult) -> bool:
     category_name = failure_category(result)
     if category_name == "rate" or (category_name == "quota" and result.state == "mailfrom"):
         return True
-    return _SMARTHOST_ACCESS.search(ADDRESS.sub("", result.description[:MAX_MATCH_CHARS])) is not None
+    return _SMARTHOST_ACCESS.search(strip_addresses(result)) is not None
 
 
 def failure_scope(result: AttemptResult) -> FailureScope | None:

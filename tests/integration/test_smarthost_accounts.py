@@ -102,20 +102,36 @@ async def test_unknown_reply_holds_mail_after_a_streak():
         assert [await host.send(None), await host.send(UNKNOWN_REPLY)] == ["success", "failure"]
 
 
-async def test_streak_of_one_sender_holds_only_that_sender():
+@pytest.mark.parametrize("reply", [UNKNOWN_REPLY, "554 5.7.1 Account suspended", "550 Account is disabled"])
+async def test_streak_of_one_sender_holds_only_that_sender(reply: str):
     async with smarthost() as host:
-        outcomes = [await host.send(UNKNOWN_REPLY) for _ in range(MAX_STREAK + 1)]
+        outcomes = [await host.send(reply) for _ in range(MAX_STREAK + 1)]
         assert outcomes[-2:] == ["retry", "held"]
         assert await host.send(None, "bob@example.org") == "success"
         host.world.clock.forward(601)
-        assert await host.send(UNKNOWN_REPLY) == "retry"
-        assert await host.send(UNKNOWN_REPLY, "bob@example.org") == "failure"
+        assert await host.send(reply) == "retry"
+        assert await host.send(reply, "bob@example.org") == "failure"
+
+
+@pytest.mark.parametrize(
+    ("recipient", "echo"),
+    [
+        ('"sending disabled now"@example.com', '"sending disabled now"@example.com...'),
+        ('"sending disabled now"@example.com', "<sending disabled now@example.com>:"),
+        ("SubmissionQuotaExceeded@example.com", "SubmissionQuotaExceeded@example.com"),
+    ],
+)
+async def test_echoed_recipient_cannot_pause_other_mail(recipient: str, echo: str):
+    async with smarthost(smarthost_provider="microsoft365", smarthost_security="optional") as host:
+        assert await host.send(f"550 5.1.1 {echo} user unknown", recipient=recipient) == "failure"
+        assert not host.pause_count
 
 
 @pytest.mark.parametrize(
     ("reply", "recipient"),
     [
         ("550 5.1.1 <{recipient}>: user unknown", None),
+        ("550 5.2.1 The email account that you tried to reach is disabled", None),
         ("552 5.3.4 message too big", None),
         (UNKNOWN_REPLY, "always@example.com"),
     ],
@@ -133,9 +149,10 @@ async def test_accepted_message_ends_the_streak():
             assert await host.send(None, "bob@example.org") == "success"
 
 
-async def test_response_pattern_overrides_the_hold():
+@pytest.mark.parametrize("action", ["fail", "other-source"])
+async def test_response_pattern_overrides_the_hold(action):
     async with smarthost() as host:
-        pattern = ResponsePattern(position=1, reply=ReplyPattern(code="554"), action="fail", created_at=START)
+        pattern = ResponsePattern(position=1, reply=ReplyPattern(code="554"), action=action, created_at=START)
         set_entries(host.world.control, "response_patterns", pattern)
         assert {await host.send(UNKNOWN_REPLY) for _ in range(MAX_STREAK + 2)} == {"failure"}
         assert not host.pause_count

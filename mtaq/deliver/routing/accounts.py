@@ -19,7 +19,7 @@ from functools import partial
 from mtaq.config.providers import load_smarthost_providers
 from mtaq.config.smarthost import OAuth2Login
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure
-from mtaq.deliver.category import is_account_blocked, is_account_problem
+from mtaq.deliver.category import is_account_blocked, is_account_problem, strip_addresses
 from mtaq.deliver.routing.credentials import SmarthostCredentials
 from mtaq.deliver.routing.oauth2 import TokenError, TokenSource
 from mtaq.deliver.routing.rejections import RejectionStreaks
@@ -205,7 +205,7 @@ class SmarthostAccounts:
             self._rules, path, code=result.code, status=result.status, text=result.description, state=result.state,
             tags=message.tags,
         )  # fmt: skip
-        if not result.has_remote_reply or (pattern is not None and pattern.action in ("fail", "retry")):
+        if not result.has_remote_reply or (pattern is not None and pattern.action is not None):
             return False
         sender = message.envelope.lower()
         streaks = self.rejection_streaks.setdefault(route.name, RejectionStreaks())
@@ -314,4 +314,4 @@ def _is_quota_reply(route: Route, result: AttemptResult) -> bool:
     provider = load_smarthost_providers()[route.provider]
     if result.status is not None and result.status == provider.quota_status:
         return True
-    return re.search(provider.quota_reply, result.description, re.IGNORECASE) is not None
+    return re.search(provider.quota_reply, strip_addresses(result), re.IGNORECASE) is not None

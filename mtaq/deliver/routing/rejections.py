@@ -18,6 +18,7 @@ from mtaq.deliver.category import (
     failure_category,
     is_account_blocked,
     reply_signature,
+    strip_addresses,
 )
 from mtaq.smtp.client_commands import Transaction
 
@@ -71,7 +72,7 @@ class RejectionStreaks:
         """
         recipient, sent_as = str(transaction.forward_paths[0]), str(transaction.reverse_path or "")
         is_blocked = is_account_blocked(result)
-        if not is_blocked and (blames_recipient(result, sent_as, recipient) or failure_category(result) == "content"):
+        if not is_blocked and _concerns_only_this_mail(result, sent_as, recipient):
             return "none"
         signature = reply_signature(result)
         if len(self._streaks) >= MAX_TRACKED:
@@ -92,6 +93,15 @@ class RejectionStreaks:
         # After a route's pause, only further senders show that it is still needed by all.
         self._streaks[signature] = _Streak(senders=set() if affects_all_senders else streak.senders, is_holding=True)
         return "pause-route" if affects_all_senders else "pause-sender"
+
+
+def _concerns_only_this_mail(result: AttemptResult, sender: str, recipient: str) -> bool:
+    """Return whether a reply blames the recipient or the format. A disabled "account" may be ours instead."""
+    if failure_category(result) == "content":
+        return True
+    has_recipient_status = (result.status or "")[1:4] in (".1.", ".2.")
+    may_be_our_account = not has_recipient_status and "account" in strip_addresses(result).lower()
+    return blames_recipient(result, sender, recipient) and not may_be_our_account
 
 
 def _count_recipient(streak: _Streak, result: AttemptResult, transaction: Transaction) -> None:
