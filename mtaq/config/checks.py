@@ -24,6 +24,7 @@ from mtaq.config.ineffective import (
     check_ineffective,
     check_reduced_durations,
     check_reduced_sizes,
+    check_smarthost_count,
 )
 from mtaq.config.smarthost import LoginError, LoginSettings
 from mtaq.config.table import OPTIONS
@@ -340,6 +341,7 @@ CHECKS: tuple[tuple[tuple[str, ...], Callable[[DraftSettings, ConfigProblems], N
     (("delivery-attempt-timeout",), check_attempt_timeout),
     (("delivery-tls-policies", "dns-trust-ad"), check_dane),
     (("rabbitmq-address",), check_broker_certificates),
+    (("smarthost",), check_smarthost_count),
     (tuple(OPTIONS), check_ineffective),
     (tuple(OPTIONS), check_reduced_sizes),
     (tuple(OPTIONS), check_reduced_durations),

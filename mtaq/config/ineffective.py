@@ -9,6 +9,7 @@ from mtaq.config.errors import ConfigProblems
 from mtaq.config.inbound import ReceiveOptions
 from mtaq.config.queues import max_content_bytes
 from mtaq.config.settings import Settings
+from mtaq.config.smarthost import MAX_HOSTS, parse_smarthosts
 from mtaq.config.table import OPTIONS
 
 #: Space-separated keys, when they have no effect, and whether that is the case.
@@ -133,6 +134,13 @@ def check_reduced_durations(draft: DraftSettings, problems: ConfigProblems) -> N
         if phase != "dot" and timeout_s > max(deliver.delivery_attempt_timeout, getattr(defaults, phase)):
             problem = f"{phase} is limited to {deliver.delivery_attempt_timeout} s by delivery-attempt-timeout"
             draft.report_warning(problems, problem, "delivery-timeouts")
+
+
+def check_smarthost_count(draft: DraftSettings, problems: ConfigProblems) -> None:
+    """Warn if ``smarthost`` lists more hosts than a route can have."""
+    smarthost = draft.settings.deliver.smarthost
+    if smarthost is not None and len(parse_smarthosts(smarthost)) > MAX_HOSTS:
+        draft.report_warning(problems, f"only the first {MAX_HOSTS} hosts are used", "smarthost")
 
 
 def check_broker_certificates(draft: DraftSettings, problems: ConfigProblems) -> None:

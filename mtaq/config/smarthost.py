@@ -28,6 +28,10 @@ class SmarthostAddress(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
+#: Maximum smarthosts per route.
+MAX_HOSTS = 20
+
+
 def parse_smarthosts(text: str) -> tuple[SmarthostAddress, ...]:
     """Parse a list in the syntax of Postfix's ``relayhost``, such as ``[a.example]:587, b.example:submission``."""
     if "@" in text or "/" in text:  # not echoed, since it may hold a password

@@ -11,6 +11,7 @@ from mtaq.config import DeliverOptions, Security
 from mtaq.config.mailboxes import parse_address as mailbox
 from mtaq.config.providers import load_smarthost_providers, parse_provider_name
 from mtaq.config.smarthost import (
+    MAX_HOSTS,
     LoginSettings,
     SmarthostAddress,
     parse_smarthost_list,
@@ -49,8 +50,6 @@ from mtaq.state.values import (
 
 #: The name of the route that the ``smarthost`` keys define.
 DEFAULT_ROUTE = "default"
-#: Maximum hosts per route.
-MAX_HOSTS = 20
 DEFAULT_LMTP_PORT = 24
 #: The site of an LMTP route is this prefix and the route's name.
 LMTP_SITE_PREFIX = "lmtp:"

@@ -41,6 +41,7 @@ def warned_keys(*overrides: str) -> list[str]:
         ("spamassassin-port=784", "smtp-check=spam rspamd-address=http://rspamd.test", "rspamd-address="),
         ("smtp-hook-timeout@26=5", "smtp-port=25,26 smtp-pipeline@25=parse-full", "smtp-pipeline@26=parse-full"),
         ("smtp-tls-min=1.3", "", "smtp-tls-min=1.2"),
+        ("smarthost=" + ",".join(f"h{number}.test" for number in range(21)), "", "smarthost=h1.test"),
         ("smtp-timeout=2h", "", "smtp-session-timeout=3h"),
         ("history-dialogues=2d", "history-age=1d", "history-age=3d"),
         ("delivery-timeouts=rcpt=1600", "", "delivery-attempt-timeout=1600"),
