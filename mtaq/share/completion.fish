@@ -239,7 +239,7 @@ function __mtaq_words
         case 'sender usage'
             printf '%s\n' '--help' '--json' '--config'
         case 'source'
-            printf '%s\n' 'set	set the EHLO name and the proxy of a source IP; replaces its earlier settings' 'list	list all active source rules' 'remove	remove one or more rules; exits with 1 if a rule is not found' 'forget	stop holding mail for a source IP that has left the cluster; exits with 1 if it is unknown or in use'
+            printf '%s\n' 'set	set the EHLO name and the proxy of a source IP; without --proxy, its proxy is kept' 'list	list all active source rules' 'remove	remove one or more rules; exits with 1 if a rule is not found' 'forget	stop holding mail for a source IP that has left the cluster; exits with 1 if it is unknown or in use'
         case 'source set'
             printf '%s\n' '--help' '--json' '--config' '--proxy' '--username' '--password-file'
         case 'source list'

@@ -121,7 +121,7 @@ _mtaq_words() {
         'sender show') found=('--help' '--json' '--config') ;;
         'sender test') found=('--help' '--json' '--config' '--user' '--token') ;;
         'sender usage') found=('--help' '--json' '--config') ;;
-        'source') found=('set:set the EHLO name and the proxy of a source IP; replaces its earlier settings' 'list:list all active source rules' 'remove:remove one or more rules; exits with 1 if a rule is not found' 'forget:stop holding mail for a source IP that has left the cluster; exits with 1 if it is unknown or in use') ;;
+        'source') found=('set:set the EHLO name and the proxy of a source IP; without --proxy, its proxy is kept' 'list:list all active source rules' 'remove:remove one or more rules; exits with 1 if a rule is not found' 'forget:stop holding mail for a source IP that has left the cluster; exits with 1 if it is unknown or in use') ;;
         'source set') found=('--help' '--json' '--config' '--proxy' '--username' '--password-file') ;;
         'source list') found=('--help' '--json' '--config') ;;
         'source remove') found=('--help' '--json' '--config') ;;

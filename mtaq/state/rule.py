@@ -303,6 +303,7 @@ class RuleType:
         repeated_field: A field that accepts several values and creates one rule for each. Users refer to such rules by
             this value instead of an ID, and ``row`` returns all their columns.
         key_fields: The fields that identify a rule when ``repeated_field`` is set.
+        kept_fields: Fields that the CLI copies from the replaced rule if the first of them is not given.
         format_added: Formats the confirmation message, given the added rule and whether it is new.
         arguments: Additional arguments that are not fields, by name.
         exclude: Fields of ``Rule`` that this type does not support.
@@ -327,6 +328,7 @@ class RuleType:
     name_field: str = ""
     repeated_field: str = ""
     key_fields: Sequence[str] = ()
+    kept_fields: Sequence[str] = ()
     format_added: Callable[[Any, bool], str] | None = None
     arguments: Mapping[str, Argument] = field(default_factory=dict)
     exclude: Sequence[str] = ()

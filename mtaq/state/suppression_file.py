@@ -17,8 +17,8 @@ from mtaq.model.table import Column, Table
 from mtaq.model.times import format_time, utc_now
 from mtaq.model.typed_times import parse_human_date
 from mtaq.state.rule import format_sender
-from mtaq.state.suppressions import Suppression
-from mtaq.state.values import parse_future_time, parse_reason, parse_recipients, parse_sender_domain, parse_tag
+from mtaq.state.suppressions import Suppression, parse_new_pattern
+from mtaq.state.values import parse_future_time, parse_reason, parse_sender_domain, parse_tag
 
 _COLUMNS = (
     Column(
@@ -146,7 +146,7 @@ def _parse_pasted_pattern(text: str) -> str:
         local_part = text.rpartition("@")[0]
         if not local_part.startswith('"') and _CHARS_NEEDING_QUOTES.search(local_part):
             raise ValueError(f"{text!r} is not a single address; expected one like ann@example.com")
-    return parse_recipients(text)
+    return parse_new_pattern(text)
 
 
 def export_row(suppression: Suppression) -> dict[str, str]:

@@ -18,9 +18,17 @@ from typing import NamedTuple
 
 from mtaq.model.address import Address
 from mtaq.state.patterns import AddressPatterns, recipient_pattern_kind
-from mtaq.state.rule import cli_field, expiry_field, reason_field, sender_filter_field, tag_filter_field
+from mtaq.state.rule import (
+    Argument,
+    cli_field,
+    declared_arguments,
+    expiry_field,
+    reason_field,
+    sender_filter_field,
+    tag_filter_field,
+)
 from mtaq.state.rule_set import LiveRules
-from mtaq.state.values import normalize_address, parse_recipients
+from mtaq.state.values import check_address_pattern, normalize_address, parse_recipients
 
 #: Maximum number of distinct reasons kept in memory; further ones are only in the database. An imported list usually
 #: has one reason, but a script may write one per address.
@@ -29,6 +37,13 @@ _REASON_BITS = 16
 _REASON_MASK = 2**_REASON_BITS - 1
 
 _KEY_SEPARATOR = "\n"
+
+
+def parse_new_pattern(text: str) -> str:
+    """Parse the pattern of a new suppression, which must be able to match an address."""
+    pattern = parse_recipients(text)
+    check_address_pattern(pattern)
+    return pattern
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,7 +55,7 @@ class Suppression:
     """
 
     pattern: str = cli_field(
-        "", "RECIPIENTS", parse_recipients, "an address, a domain, or a wildcard: *.example.com, info*@example.com",
+        "", "RECIPIENTS", parse_new_pattern, "an address, a domain, or a wildcard: *.example.com, info*@example.com",
         nargs="+",
     )  # fmt: skip
     sender_domain: str | None = sender_filter_field()
@@ -48,6 +63,13 @@ class Suppression:
     reason: str = reason_field()
     expires_at: datetime | None = expiry_field()
     created_at: datetime | None = None
+
+
+def declare_removal_arguments() -> dict[str, Argument]:
+    """Return the arguments that identify a stored suppression, whose pattern need not match any address."""
+    arguments = {name: declared_arguments(Suppression)[name] for name in ("pattern", "sender_domain", "tag")}
+    flags, options = arguments["pattern"]
+    return arguments | {"pattern": Argument(flags, {**options, "type": parse_recipients})}
 
 
 def format_list_tag(list_name: object) -> str:

@@ -196,8 +196,9 @@ def _parse_wildcard(text: str) -> str:
     return f"{local_part.lower()}@{'.'.join(labels)}"
 
 
-def check_address_pattern(pattern: str, kind: PatternKind = "wildcard") -> None:
-    """Raise ``ValueError`` if a well-formed pattern cannot match any address."""
+def check_address_pattern(pattern: str, kind: PatternKind | None = None) -> None:
+    """Raise ``ValueError`` if a well-formed pattern cannot match any address. See ``parse_pattern`` for *kind*."""
+    kind = kind or ("wildcard" if _has_wildcard(pattern) else "exact")
     if kind == "wildcard" and '"' not in pattern and (pattern.count("@") > 1 or re.search("[<>]", pattern)):
         raise ValueError(f"{pattern!r} matches no address; expected a single pattern like *@example.com")
     if kind == "regex" and re.fullmatch(r"\^?@[\w.\\$-]*", pattern):

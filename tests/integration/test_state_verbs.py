@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 import subprocess
@@ -100,6 +101,37 @@ def test_sources(mtaq):
     assert [(row["ip"], row["name"]) for row in listed(mtaq, "source")] == [("2001:db8::1", "b.example.com")]
     assert mtaq("source", "remove", "2001:db8::1") == (exits.OK, "removed 2001:db8::1\n", "")
     assert mtaq("source", "remove", "2001:db8::1")[0] == exits.FAILURE
+
+
+def test_changing_the_ehlo_name_keeps_the_proxy(mtaq, settings, tmp_path):
+    (tmp_path / "password").write_text("secret")
+    login = ("--username", "ann", "--password-file", str(tmp_path / "password"))
+    assert mtaq("source", "set", "192.0.2.1", "a.example.com", "--proxy", "one.test", *login)[0] == exits.OK
+    for options, expected in [
+        ((), ("one.test:1080", "ann", "secret")),
+        (("--proxy", "two.test"), ("two.test:1080", None, None)),
+    ]:
+        assert mtaq("source", "set", "192.0.2.1", "b.example.com", *options)[0] == exits.OK
+        with contextlib.closing(Database(f"sqlite://{settings['data-directory']}/mtaq.db")) as database:
+            [source] = database.list_rules("sources")
+        assert (source.ehlo_name, source.proxy, source.username, source.password) == ("b.example.com", *expected)
+
+
+@pytest.mark.parametrize(
+    "proxy", ["socks5://ann:secret@proxy.test", "proxy.test:1080:ann:secret", "ann:secret@[::1]:1"]
+)
+def test_password_in_a_proxy_address_is_not_echoed(mtaq, proxy):
+    status, _, err = mtaq("source", "set", "192.0.2.1", "a.example.com", "--proxy", proxy)
+    assert status == exits.USAGE
+    assert "secret" not in err
+
+
+def test_suppression_that_matches_nothing_is_rejected_but_can_be_removed(mtaq):
+    pattern = "ann@example.com,*@example.org"
+    assert mtaq("suppress", "add", pattern)[0] == exits.USAGE
+    assert mtaq("suppress", "add", '"ann@home"@example.com')[0] == exits.OK
+    assert mtaq("force-error", "add", '"ann@home"@example.com', "--code", "550")[0] == exits.OK
+    assert json.loads(mtaq("suppress", "remove", pattern, "--json")[1])["missing"] == [pattern]
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import contextlib
 import json
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import fields
+from dataclasses import fields, replace
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -146,6 +146,12 @@ def _add(args: argparse.Namespace, rule_type: RuleType) -> int:
             rules = [restore_secrets(rule, stored_rules.get(rule.id)) for rule in rules]
         except ValueError as error:
             exit_with_usage_error(rule_type.command, error)
+    if rule_type.kept_fields and rule_type.kept_fields[0] not in args:
+        kept_values = {
+            rule.id: {name: getattr(rule, name) for name in rule_type.kept_fields}
+            for rule in list_rules(args, rule_type)
+        }
+        rules = [replace(rule, **kept_values.get(rule.id, {})) for rule in rules]
     new_rules = update_database(args, lambda database: database.put(rules, now=utc_now()))
     if args.json and rule_type.repeated_field:
         _print_rules(rules, rule_type, "", as_json=True)

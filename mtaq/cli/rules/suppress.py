@@ -30,7 +30,7 @@ from mtaq.state.database import Database
 from mtaq.state.rule import Row, build_from_arguments, declared_arguments, format_sender
 from mtaq.state.suppression_file import COLUMN_NAMES, SuppressionFile, export_row
 from mtaq.state.suppression_store import SuppressionStore
-from mtaq.state.suppressions import Suppression
+from mtaq.state.suppressions import Suppression, declare_removal_arguments
 from mtaq.state.values import normalize_address, parse_address
 
 _TIMEOUT_S = 3600.0
@@ -51,7 +51,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
     remove_parser = add_command(
         commands, "remove", _remove, "remove suppressions; exits with 1 if an entry is not found"
     )
-    add_arguments(remove_parser, _KEY_ARGUMENTS)
+    add_arguments(remove_parser, declare_removal_arguments())
     list_parser = add_command(commands, "list", _list, "list active suppressions, sorted by pattern")
     list_parser.add_argument(
         "--limit", metavar="N", type=int, default=1000, help=("maximum number of entries; default: 1000")

@@ -22,8 +22,8 @@ from mtaq.console.problems import FieldError
 from mtaq.console.rules.imports import MAX_UPLOAD_BYTES
 from mtaq.console.schemas import Chip, Effect, ImportEffect, SuppressionList
 from mtaq.model.times import utc_now
-from mtaq.state.rule import build_from_arguments, declared_arguments
-from mtaq.state.suppressions import Suppression
+from mtaq.state.rule import Argument, build_from_arguments, declared_arguments
+from mtaq.state.suppressions import Suppression, declare_removal_arguments
 
 router = APIRouter()
 idempotent_router = APIRouter(route_class=IdempotentRoute)  # imports are idempotent anyway and need no key
@@ -69,7 +69,7 @@ async def suppress(
     console: ConsoleDep, new: NewSuppressions, key: IdempotencyKey = "", dry_run: DryRun = False
 ) -> Effect:
     """Add suppressions, replacing existing entries for the same recipients."""
-    entries, texts = _parse_suppressions(new.model_dump(exclude_none=True))
+    entries, texts = _parse_suppressions(new.model_dump(exclude_none=True), _ARGUMENTS)
     if not dry_run:
         await console.suppressed.put(entries)
     verb = ("was" if len(entries) == 1 else "were") if not dry_run else "would be"
@@ -87,7 +87,8 @@ async def unsuppress(
 ) -> Effect:
     """Remove a suppression."""
     values = {"pattern": pattern, "sender_domain": sender_domain, "tag": tag}
-    [key], texts = _parse_suppressions({name: text for name, text in values.items() if text is not None})
+    given_values = {name: text for name, text in values.items() if text is not None}
+    [key], texts = _parse_suppressions(given_values, declare_removal_arguments())
     existing_entry = await console.suppressed.with_store(lambda store: store.find(key, utc_now()))
     if existing_entry is None:
         raise HTTPException(404, f"There is no matching suppression for {pattern}.")
@@ -97,13 +98,13 @@ async def unsuppress(
     return Effect(sentences=[Chip(text=text)], command=f"mtaq suppress remove {texts}", done=not dry_run, ids=[])
 
 
-def _parse_suppressions(values: dict[str, Any]) -> tuple[list[Suppression], str]:
+def _parse_suppressions(values: dict[str, Any], arguments: dict[str, Argument]) -> tuple[list[Suppression], str]:
     """Parse the request's values into suppressions; also return the equivalent command-line arguments."""
     patterns = values.pop("pattern")
     texts = {name: "<>" if text == "" else text for name, text in values.items()}
     entries = []
     for pattern in dict.fromkeys([patterns] if isinstance(patterns, str) else patterns):
-        parsed_form = parse_arguments(_ARGUMENTS, texts | {"pattern": pattern}, "pattern")
+        parsed_form = parse_arguments(arguments, texts | {"pattern": pattern}, "pattern")
         if parsed_form.errors:
             raise FieldError(*next(iter(parsed_form.errors.items())))
         entries.append(build_from_arguments(Suppression, parsed_form.values, created_at=utc_now()))

@@ -19,10 +19,10 @@ MAX_CREDENTIAL_BYTES = 255
 
 
 def _parse_proxy(text: str) -> str:
-    address = text.removeprefix("socks5://").removesuffix("/")
-    if "@" in address or "/" in address:  # not echoed, since it may hold a password
-        raise ValueError("expected host, host:port or socks5://host:port; the credentials have their own options")
-    host, port = parse_host(address)
+    try:
+        host, port = parse_host(text.removeprefix("socks5://").removesuffix("/"))
+    except ValueError:  # not echoed, since it may hold a password
+        raise ValueError("expected host, host:port or socks5://host:port; credentials have their own options") from None
     return str(SmarthostAddress(host, port or DEFAULT_PROXY_PORT))
 
 
@@ -88,9 +88,10 @@ RuleType(
     table=Sources,
     command="source",
     add_command="set",
-    add_help="set the EHLO name and the proxy of a source IP; replaces its earlier settings",
+    add_help="set the EHLO name and the proxy of a source IP; without --proxy, its proxy is kept",
     repeated_field="ip",
     key_fields=("ip",),
+    kept_fields=("proxy", "username", "password"),
     format_added=_format_added,
     empty_text="no EHLO names configured",
     row=lambda source: {"ip": source.ip, "name": source.ehlo_name, "set": source.created_at, "proxy": source.proxy},
