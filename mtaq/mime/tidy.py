@@ -20,6 +20,7 @@ _RECIPIENT_FIELDS = tuple(
 #: The leading header fields. Anything after them is the body, even if the blank line is missing.
 _LEADING_FIELDS = re.compile(rb"(?>(?:[!-9;-~]++[ \t]*+:[^\n]*+(?:\n[ \t][^\n]*+)*+(?:\n|\Z))*)")
 #: Well-known header names, to tell real headers from body text such as "Error: disk full".
+_MQ_HEADER = re.compile(rb"^x-mq-", re.MULTILINE | re.IGNORECASE)
 _KNOWN_HEADER = re.compile(
     rb"(?im)^(?:(?:resent|x|content|list)-[!-9;-~]*+|from|sender|reply-to|to|cc|bcc|subject|date|message-id"
     rb"|mime-version|received|return-path|in-reply-to|references|auto-submitted|precedence)[ \t]*+:"
@@ -52,10 +53,10 @@ def find_missing_blank_line(content: bytes) -> int | None:
     """Return the offset at which the body starts without a blank line before it, or ``None``.
 
     A malformed line among real headers does not start the body. That would turn the headers after it into text, which
-    breaks the MIME structure and discloses ``Bcc``.
+    breaks the MIME structure and discloses ``Bcc`` and ``x-mq-*`` headers.
     """
     fields_end, section_end = find_fields_end(content), header_end(content)
-    if fields_end == section_end:
+    if fields_end == section_end or _MQ_HEADER.search(content, fields_end, section_end):
         return None
     has_header_section = section_end < len(content) and (fields_end > 0 or content.startswith(_PREAMBLES))
     return None if has_header_section and _KNOWN_HEADER.search(content, fields_end, section_end) else fields_end

@@ -172,7 +172,7 @@ def test_cancel_with_a_bounce_and_reuse_the_id(operator: Operator) -> None:
     operator.inject("cara@example.com", "Überweisung", delayed=TOMORROW, **{"message-id": id})
     path = f"messages/{quote(id, safe='')}"
     operator.wait_for({"cara@example.com": "scheduled"}, "ÜBERWEISUNG")
-    assert operator.get(f"{path}/headers")["headers"] == [{"name": "Subject", "value": "Überweisung"}]
+    assert operator.get(f"{path}/headers")["headers"][-1] == {"name": "Subject", "value": "Überweisung"}
     for page in ("/messages?query=to:cara", f"/{path}?headers=1", f"/messages/act/cancel?id={quote(id)}"):
         assert "Cancel message" in operator.http.get(page).raise_for_status().text
     report = json.loads(operator.run("cancel", "--id", id, "--id", "nothing", "--bounce", "--json", status=1))

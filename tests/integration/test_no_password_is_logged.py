@@ -240,7 +240,7 @@ def test_no_password_is_logged(tmp_path: Path, log_format: str, are_there: bool)
         with Wire(relay.port) as clear:  # says everything before it knows better
             clear.say("EHLO client.test")
             log_in(clear, SECRETS["typed"])
-            assert send(clear, f"Subject: {SECRETS['content']}\r\n\r\n".encode() + CONTENT).startswith("451 4.7.1")
+            assert send(clear, f"X-Secret: {SECRETS['content']}\r\n\r\n".encode() + CONTENT).startswith("451 4.7.1")
         with socket.create_connection(("127.0.0.1", secure), 30) as nonsense:
             nonsense.sendall(f"EHLO a\r\nAUTH PLAIN {SECRETS['typed']}\r\n".encode())
         shown = [told_by_processes(relay), told_by_metrics(relay)]
