@@ -29,7 +29,7 @@ from mtaq.deliver.bounces import DsnMessage, build_dsn, is_undeliverable_bounce
 from mtaq.deliver.cancellation import build_arrival_headers
 from mtaq.deliver.claimed import ClaimedMessage, ensure_id, format_next_amqp_id
 from mtaq.deliver.classify import id_seed
-from mtaq.deliver.delays.parking import Headers, copy_parking_headers, site_headers
+from mtaq.deliver.delays.parking import REASON_HEADER, Headers, copy_parking_headers, site_headers
 from mtaq.deliver.idempotency import copy_owner_headers
 from mtaq.deliver.names import DeliveryNames
 from mtaq.mime.extract import extracted
@@ -165,7 +165,8 @@ class ResultPublisher:
     async def delay_contested(self, delivery: QueueDelivery, delay_s: float) -> bool:
         """Delay a message claimed by another process and ack it; return false if the broker rejects the copy."""
         until = self._clock() + timedelta(seconds=delay_s)
-        if await self._publish(self._names.outbox, _copy_for_republish(delivery), until=until) is not None:
+        headers: Headers = {REASON_HEADER: "other", **copy_parking_headers(delivery.headers)}
+        if await self._publish(self._names.outbox, _copy_for_republish(delivery, "", headers), until=until) is not None:
             return False
         delivery.ack()
         return True

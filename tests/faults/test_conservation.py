@@ -219,6 +219,7 @@ class Scenario:
 
         def flushed() -> bool:  # a worker may park a message again before it learns of the resume
             self.command("flush", "--all")
+            self.command("flush", "--cause", "scheduled")
             return self.depth("results").ready >= len(self.accepted)
 
         wait_until(flushed, "the results of the held messages")

@@ -263,7 +263,7 @@ async def test_a_message_in_other_hands_for_long_is_sent_away_for_a_while():
         assert world.history == ["publish outbox", "ack"]
         [away] = world.queues.stored["outbox"]
         assert (away.delay_s, away.json, away.queue_message.publish_id) == (60, outbox_json(), "m1")
-        assert away.queue_message.headers == {"traceparent": "t", "redelivered": True}
+        assert away.queue_message.headers == {"traceparent": "t", "redelivered": True, "parked-reason": "other"}
         world.claims.try_claim = take
         for _ in range(2):
             await world.deliver(away.queue_message.body, publish_id="m1", headers=dict(away.queue_message.headers))

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from mtaq.client import connect
+from mtaq.client import connect, sync
 from mtaq.model.queue_message import RESULT_TYPE, QueueMessage
 from mtaq.net.control_socket import send_control_request
 from tests.support.instance import Relay, Sink, wait_until
@@ -134,10 +134,21 @@ def test_flush(whole: Whole) -> None:
     wait_until(lambda: "scheduled@late.example" in whole.arrived(), "the one that had time")
 
 
+def test_client_delay_counts_as_scheduled(whole: Whole) -> None:
+    with sync.connect(str(whole.relay.options["rabbitmq-address"])) as queues:
+        mail = "From: a@example.org\nTo: tomorrow@delay.example\n\nlater"
+        queues.send(mail, outbox=str(whole.relay.options["rabbitmq-outbox"]), delay=86400)
+    assert whole.ask("flush", "--domain", "delay.example")["flushed"] == 0
+    assert "scheduled until 2" in whole.run("trace", "--queues", "tomorrow@delay.example")
+    assert whole.ask("flush", "--cause", "scheduled")["flushed"] == 1
+    wait_until(lambda: "tomorrow@delay.example" in whole.arrived(), "the flushed message")
+
+
 def test_flush_says_what_it_needs(whole: Whole) -> None:
     """Nothing is flushed when nothing is asked for."""
     whole.run("flush", status=64)
-    whole.run("flush", "--all", "--domain", "x.example", status=64)
+    result = run_verb("flush", "--all", "--domain", "x.example")
+    assert (result.returncode, "cannot be combined" in result.stderr) == (64, True)
 
 
 def test_show_queues(whole: Whole) -> None:

@@ -76,7 +76,9 @@ def _format_audit_command(args: argparse.Namespace) -> str:
 
 def _build_filter(args: argparse.Namespace) -> RequeueFilter:
     conditions: Sequence[object] = (args.site, args.domain, args.source, args.ids, args.causes)
-    if args.all == any(conditions):
+    if args.all and any(conditions):
+        exit_with_usage_error("flush", "--all cannot be combined with a site, --domain, --source, --id or --cause")
+    if not args.all and not any(conditions):
         exit_with_usage_error("flush", "specify what to flush, or use --all")
     return RequeueFilter(
         site=args.site,

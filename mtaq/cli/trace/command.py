@@ -7,7 +7,7 @@ import json
 import sys
 import time
 from collections.abc import Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +26,7 @@ from mtaq.config import Settings
 from mtaq.deliver.delays.parking import UNTIL_HEADER
 from mtaq.deliver.delays.requeue import QueuedMail
 from mtaq.model.queue_message import ScannedMessage
-from mtaq.model.times import utc_now
+from mtaq.model.times import format_time, utc_now
 from mtaq.runtime import exits
 from mtaq.runtime.logs import history_directory
 from mtaq.smtp.grammar import parse_mailbox
@@ -157,6 +157,8 @@ def _build_queued_row(mail: QueuedMail) -> dict[str, Any]:
     next_attempt_at = mail.headers.get(UNTIL_HEADER) or (
         next_attempt.get("time") if isinstance(next_attempt, dict) else None
     )
+    if not next_attempt_at and mail.raw.delay_s > 0:
+        next_attempt_at = format_time(utc_now() + timedelta(seconds=mail.raw.delay_s))
     return {
         "queue": mail.raw.queue,
         "message-id": mail.id,

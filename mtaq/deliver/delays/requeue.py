@@ -69,7 +69,10 @@ class QueuedMail:
                 return candidate
         if self.properties.get("results"):
             return "retry"
-        return "scheduled" if "nextattempt" in self.properties or "delayed" in self.properties else "other"
+        if "nextattempt" in self.properties or "delayed" in self.properties:
+            return "scheduled"
+        # Workers give a reason for their own delays, so this one was set by the publisher.
+        return "scheduled" if reason is None and self.raw.delay_s > 0 else "other"
 
     @property
     def site(self) -> str:

@@ -32,6 +32,7 @@ class Waits:
     publish_id: str = "amqp-id"
     priority: int = 2
     extra_properties: bytes = b""
+    delay_s: float = 0.0
 
     @property
     def body(self) -> bytes:
@@ -57,6 +58,8 @@ def parked(reason: str, **message: Any) -> Waits:
         (Waits({"recipient": "a@b.example"}), "other"),
         (Waits(b"\xff not json"), "other"),
         (Waits(b"[1]"), "other"),
+        (Waits({"recipient": "a@b.example"}, delay_s=900), "scheduled"),
+        (Waits({"recipient": "a@b.example"}, {"parked-reason": "other"}, delay_s=60), "other"),
     ],
 )
 def test_delay_cause_comes_from_headers_or_body(waits: Waits, cause: DelayReason) -> None:
