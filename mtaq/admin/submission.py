@@ -13,6 +13,7 @@ from mtaq.admin.history import record_injections
 from mtaq.admin.inject import Injection, encode_copy, is_large, open_store_for_writing
 from mtaq.broker.port import Broker
 from mtaq.config import Settings
+from mtaq.mime.edit import edit_headers
 from mtaq.mime.extract import extract_shared_fields
 from mtaq.mime.headers import find_special_headers
 from mtaq.mime.received import build_missing_headers
@@ -104,9 +105,11 @@ class ApiSubmission:
         await asyncio.to_thread(record_injections, self._settings, copies, self._queue, owner, injected_at)
 
     def _complete(self, properties: Properties) -> Properties:
-        """Add the missing headers and, for the script, the properties of received mail."""
+        """Remove ``Bcc``, and add the missing headers and, for the script, the properties of received mail."""
         content = b"" if isinstance(properties.get("mime"), dict) else get_inline_content(properties)
         if content:
+            if not {b"bcc", b"resent-bcc"}.isdisjoint(find_special_headers(content)):
+                content = edit_headers(content, {"remove": ["Bcc", "Resent-Bcc"]})
             content = _build_missing_headers(content, properties, self._transaction_id) + content
             set_inline_content(properties, content)
         if not self._is_for_script:

@@ -63,6 +63,16 @@ def parse(queue_message):
     return email.message_from_string(orjson.loads(queue_message.body)["mime"], policy=email.policy.default)
 
 
+@pytest.mark.parametrize("queue", ["inbox", "outbox"])
+async def test_bcc_header_is_removed(start, queue):
+    api = await start(f"--www-inject-queue={queue}")
+    mime = "BCC: bob@example.com,\r\n eve@example.com\r\nSubject: hello\r\n\r\nBcc: in the body\r\n"
+    await api.inject(RAW | {"recipients": ["ann@example.com", "bob@example.com"], "mime": mime})
+    copies = await api.scan(queue)
+    assert [parse(copy).get_payload() for copy in copies] == ["Bcc: in the body\r\n"] * 2
+    assert not any(b"eve@" in copy.body for copy in copies)
+
+
 async def test_missing_date_and_message_id_are_added(start):
     api = await start()
     await api.inject(RAW | {"recipient": "you@example.com", "envelope": "me@bücher.example"})
