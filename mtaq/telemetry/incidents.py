@@ -33,7 +33,7 @@ _TRACKED_EVENTS = {
     "worker.died": _IncidentSpec(subject_field="role"),
     "store.lost": _IncidentSpec(),
     "delivery.held": _IncidentSpec(),
-    "outbox.dead": _IncidentSpec(),
+    "delivery.proxy_failed": _IncidentSpec(),
     "hook.failed": _IncidentSpec(),
     "login.back_end_lost": _IncidentSpec(),
     "spam.filter_lost": _IncidentSpec(),

@@ -38,11 +38,10 @@ def check_unread_queues(observation: Observation) -> Iterator[Problem]:
     """Report dead letters, and local mail or results that pile up without a consumer."""
     queue_settings, depths = observation.settings.queues, observation.queues.depths
     if (dead_letter_depth := depths.get(queue_settings.rabbitmq_dead)) is not None and dead_letter_depth.ready:
-        incident = observation.processes.latest("outbox.dead")
         yield Problem(
             rule="dead", severity=WARNING, title=f"{count_messages(dead_letter_depth.ready)} in the dead-letter queue",
-            text="Senders are not notified." + ("" if incident is None else f" Last reason: “{incident.reason}”."),
-            fix=f"Inspect them with `mtaq queue peek {queue_settings.rabbitmq_dead}`, fix the cause, and run `mtaq "
+            text="Senders are not notified.",
+            fix=f"See why with `mtaq queue peek {queue_settings.rabbitmq_dead}`, fix the cause, and run `mtaq "
             "requeue`.",
             messages=dead_letter_depth.ready,
         )  # fmt: skip

@@ -23,6 +23,7 @@ _RECENT_FAILURES = {
     "hook.failed": (600, "A hook is failing", "See `hook.failed` in the log; senders get a temporary error."),
     "certificate.refused": (600, "A new certificate cannot be used", "Install a matching certificate and key."),
     "spool.held": (600, "The spool directory cannot be processed", "Check its permissions and free space."),
+    "delivery.proxy_failed": (600, "A SOCKS5 proxy has failed", "Check the proxy that `mtaq source list` shows."),
     "delivery.held": (120, "The broker is rejecting results or retries", "Check the length limits of its queues."),
     "cluster.statement_failed": (60, "PostgreSQL is rejecting statements", "Check the database user's privileges."),
     "worker.died": (60, "A worker crashed and was restarted", "See `worker.died` in the log."),

@@ -197,9 +197,17 @@ def test_stale_unacked_count_does_not_flag_mail_that_script_consumed(scene):
 def test_dead_letters_and_unread_results_are_reported(scene: Scene) -> None:
     scene.log.write(event_types.OUTBOX_DEAD, reason="no recipient")
     scene.depths |= {"dead": QueueDepth(2, 0), "results": QueueDepth(20, 0)}
-    assert ["no recipient" in problem.text for problem in scene.problems()] == [True]
+    [problem] = scene.problems()
+    assert "mtaq queue peek dead" in problem.fix
+    assert "no recipient" not in problem.text  # that message may be gone, and scripts log no reason
     scene.depths |= {"dead": QueueDepth(0, 0), "results": QueueDepth(1882, 0)}
     assert scene.levels() == {"unread results": "warning"}
+
+
+def test_failed_proxy_is_reported_at_once(scene: Scene) -> None:
+    scene.log.write(event_types.DELIVERY_PROXY_FAILED, egress_source="192.0.2.21", reason="192.0.2.21 is unavailable")
+    [problem] = scene.problems()
+    assert (problem.rule, "192.0.2.21" in problem.text) == ("delivery.proxy_failed", True)
 
 
 def test_route_problem_is_reported_instead_of_the_deferrals_it_causes(scene: Scene) -> None:
