@@ -230,7 +230,7 @@ def build_entry(record: Record, detail: EventDetail | None) -> tuple[Record, Rec
     if detail is None:
         return record, None
     entry = dict(record)
-    for name in ("traceparent", "script"):
+    for name in ("traceparent", "script", "imported"):
         if name in detail.headers:
             entry[name] = str(detail.headers[name])[:200]
     header_id = detail.header_id

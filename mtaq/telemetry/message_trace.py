@@ -46,7 +46,7 @@ _STAGE_PHRASES = {
 _HOLD_REASONS = {
     "throttle": "a delivery limit was reached",
     "full": "other messages are queued for the same site",
-    "pause": "delivery is paused",
+    "pause": "delivery is paused, and `mtaq pause list` shows why",
     "warm-up": "today's warm-up cap was reached",
     "storage": "the message store is unavailable",
     "source-ip": "the host that has its source IP is down",
@@ -226,10 +226,12 @@ def _build_trace(
 ) -> MessageTrace:
     events = order_message_events(events, inbound_record)
     steps = [] if inbound_record is None else [_build_inbound_step(inbound_record)]
+    is_dead = any(event.get("event") == "outbox.dead" for event in events)
     for event in events:
-        if "shape" in event and (script_step := _build_script_step(event, inbound_record)) is not None:
+        if "shape" in event and (script_step := _build_script_step(event, inbound_record, _is_injected(events))):
             steps.append(script_step)
-        steps.append(_build_event_step(event, transcripts))
+        if not (is_dead and event.get("event") == "message.consumed"):  # it left the inbox as a dead letter
+            steps.append(_build_event_step(event, transcripts))
     steps.sort(key=lambda step: step.at)
     source_records = [*reversed(events), inbound_record or {}]
     last_event = _find_deciding_event(events)
@@ -314,7 +316,7 @@ def _build_inbound_step(record: Record) -> TraceStep:
     return TraceStep(event_time(record), "message.accepted", "Received", " ".join(parts))
 
 
-def _build_script_step(event: Record, inbound_record: Record | None) -> TraceStep | None:
+def _build_script_step(event: Record, inbound_record: Record | None, is_injected: bool) -> TraceStep | None:
     """Describe the consumer script's processing, or return ``None`` if there is no sign of a script."""
     started_ms, _, finished_ms = str(event.get("script") or "").partition("-")
     started_at = event_time(event) - timedelta(milliseconds=float(event.get("duration_ms") or 0))
@@ -333,7 +335,7 @@ def _build_script_step(event: Record, inbound_record: Record | None) -> TraceSte
             datetime.fromtimestamp(int(finished_ms) / 1000, UTC),
             f"Took {humanize_duration((int(finished_ms) - int(started_ms)) / 1000)}.",
         )
-        title = "Processed by your script" if inbound_record is not None else "Created by your script"
+        title = "Processed by your script" if inbound_record is not None or is_injected else "Created by your script"
     elif changed:
         at, text, title = started_at, "", "Processed by your script"
     else:
@@ -347,7 +349,10 @@ def _build_script_step(event: Record, inbound_record: Record | None) -> TraceSte
         parts = [
             _describe_change(change) for change in changed if not (has_header_changes and change.name == "content")
         ]
-        text = f"{text} It {join_with_and(parts) if parts else 'changed nothing'}.".strip()
+        author = "It"
+        if parts and event.get("imported"):
+            title, author = "Changed before it was imported", "A script or an edit of the export"
+        text = f"{text} {author} {join_with_and(parts) if parts else 'changed nothing'}.".strip()
     return TraceStep(at, "script", title, text, changed=changed)
 
 
@@ -373,10 +378,9 @@ def _build_event_step(event: Record, transcripts: Mapping[tuple[Any, Any], Seque
         )
     if name == "delivery.parked":
         explanation = _HOLD_REASONS.get(str(event.get("reason")), str(event.get("reason")))
-        until_text = (
-            "Until resumed" if event.get("reason") == "pause" else None
-        )  # its time is only that of the next check
-        until_text = until_text or f"Until {format_timestamp(event.get('next_attempt_at'))}"
+        until_text = f"Until {format_timestamp(event.get('next_attempt_at'))}"
+        if event.get("reason") == "pause":  # its time is only that of the next check
+            until_text = "Until the pause expires or is lifted"
         title = "Scheduled" if event.get("reason") == "scheduled" else "Held"
         return TraceStep(at, name, title, f"{until_text}: {explanation}.", "held")
     if name in _FEEDBACK_TITLES:

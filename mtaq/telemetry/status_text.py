@@ -206,6 +206,8 @@ def build_customer_reply(status: MessageStatus) -> str:
     parts = (status.reply_code, status.enhanced_code, reply)
     full_reply = " ".join(str(part) for part in parts if part not in (None, "")) or "no response"
     reason = f"{explanation} (“{full_reply}”)" if explanation else f"“{full_reply}”"
+    if status_suffix == "3.5" and status.reply_code is None:  # the text describes a source IP or its proxy
+        reason = "a technical problem on our side"
     if status.outcome == "deferred":
         return f"{description} is delayed and will be retried on {format_timestamp(status.next_at)}. Reason: {reason}."
     return f"{description} could not be delivered on {timestamp}: {reason}."

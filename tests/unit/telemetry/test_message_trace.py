@@ -6,6 +6,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from mtaq.model.queue_message import IMPORT_HEADER
+from mtaq.telemetry.history import EventDetail, build_entry
 from mtaq.telemetry.message_trace import build_traces
 from mtaq.telemetry.status_text import format_ordinal
 
@@ -94,6 +96,33 @@ def test_each_outcome_has_its_own_summary(events, outcome, answer):
     (trace,) = build_traces(events)
     assert trace.outcome == outcome
     assert answer in trace.answer
+
+
+def test_summary_hides_the_proxy_address():
+    failure = {"state": "bind", "reply_code": None, "enhanced_code": "4.3.5", "reply_text": "proxy 10.0.0.7 is down"}
+    (trace,) = build_traces([DEFERRED | failure])
+    assert "10.0.0.7" in trace.steps[-1].text
+    assert "10.0.0.7" not in trace.answer
+
+
+def test_edited_export_is_not_attributed_to_the_script():
+    entry, _ = build_entry(DEFERRED | {"forward_path": "bob@example.com"}, EventDetail({IMPORT_HEADER: "1f"}))
+    (trace,) = build_traces([ACCEPTED, entry])
+    assert "script" not in trace.steps[1].title
+    assert "an edit of the export set recipient to bob@example.com" in trace.steps[1].text
+
+
+def test_script_does_not_create_injected_mail():
+    envelope = {"message_id": f"{ID}.1", "forward_path": "ann@example.com"}
+    injected = envelope | {"at": ACCEPTED["at"], "event": "message.injected", "queue": "inbox"}
+    (trace,) = build_traces([injected, DEFERRED | {"copy_id": "copy"}])
+    assert [step.title for step in trace.steps[:2]] == ["Injected", "Processed by your script"]
+
+
+def test_dead_letter_is_not_also_consumed():
+    envelope = {"at": DEFERRED["at"], "message_id": f"{ID}.1", "forward_path": "ann@example.com"}
+    (trace,) = build_traces([ACCEPTED, envelope | {"event": "outbox.dead"}, envelope | {"event": "message.consumed"}])
+    assert [step.title for step in trace.steps] == ["Received", "Dead"]
 
 
 def test_long_subject_is_truncated_in_summary():
