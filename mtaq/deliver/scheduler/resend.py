@@ -69,6 +69,8 @@ def _needs_own_transaction(job: Job, result: AttemptResult, route: Route, now: f
         return False
     if result.state == "message" and result.code is None:
         return False  # the server may have the message
+    if result.state == "message" and route.is_lmtp:
+        return False  # each recipient got its own reply
     if now >= job.deadline and not result.final:
         return False
     if _is_cut_off_at_rcpt(result):

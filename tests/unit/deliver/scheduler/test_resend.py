@@ -1,0 +1,20 @@
+"""Which failures of a combined transaction are sent again at once."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from mtaq.deliver.attempt_result import AttemptResult
+from mtaq.deliver.routing.router import Route
+from mtaq.deliver.scheduler.resend import plan_resend
+
+
+@pytest.mark.parametrize(("is_lmtp", "resent"), [(False, 2), (True, 0)], ids=["smtp", "lmtp"])
+def test_failure_after_the_content_is_resent_unless_it_is_per_recipient(is_lmtp, resent):
+    results = [
+        AttemptResult(state="message", result="error", code=452, status="4.2.2", description="Mailbox full"),
+        AttemptResult(state="message", result="error", code=550, status="5.1.1", description="No user", final=True),
+    ]
+    jobs = [SimpleNamespace(deadline=60.0, is_last_attempt=False) for _ in results]
+    plan = plan_resend(jobs, results, Route("mailboxes", (), 24, is_lmtp=is_lmtp), 0.0)
+    assert (len(plan.alone), len(plan.together)) == (resent, 0)
