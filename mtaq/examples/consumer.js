@@ -61,7 +61,9 @@ function parse({ content, properties }) {
 function publish(channel, queue, body, original, options) {
   // Passing messageId on is what lets mtaq discard the duplicate after a crash.
   const { messageId, correlationId } = original.properties;
-  const properties = { persistent: true, mandatory: true, messageId, correlationId, ...options };
+  const traceparent = original.properties.headers?.traceparent;
+  const headers = { ...(traceparent && { traceparent }), ...options.headers };
+  const properties = { persistent: true, mandatory: true, messageId, correlationId, ...options, headers };
   return new Promise((resolve, reject) => {
     channel.sendToQueue(queue, body, properties, (error) => (error ? reject(error) : resolve()));
   });

@@ -72,10 +72,14 @@ function encode(stdClass $message): string
 }
 
 /** Publish a copy of a consumed message, and wait for the broker's confirm. */
-function publish(string $queue, string $body, AMQPMessage $original, array $properties): void
+function publish(string $queue, string $body, AMQPMessage $original, array $properties, array $headers = []): void
 {
     // Passing message_id on is what lets mtaq discard the duplicate after a crash.
     $properties += array_intersect_key($original->get_properties(), array_flip(["message_id", "correlation_id"]));
+    if ($original->has("application_headers")) {
+        $headers += array_intersect_key($original->get("application_headers")->getNativeData(), ["traceparent" => 0]);
+    }
+    $properties["application_headers"] = new AMQPTable($headers);
     $properties["delivery_mode"] = AMQPMessage::DELIVERY_MODE_PERSISTENT;
     $original->getChannel()->basic_publish(new AMQPMessage($body, $properties), "", $queue, mandatory: true);
     $original->getChannel()->wait_for_pending_acks_returns(TIMEOUT_S);
@@ -88,8 +92,8 @@ function forward(AMQPMessage $original): void
         handle($message);
     } catch (BadMessage $error) {
         $properties = array_intersect_key($original->get_properties(), array_flip(["type", "content_encoding"]));
-        $properties["application_headers"] = new AMQPTable(["reason" => $error->getMessage(), "queue" => "inbox"]);
-        publish("dead", $original->getBody(), $original, $properties);
+        $headers = ["reason" => $error->getMessage(), "queue" => "inbox"];
+        publish("dead", $original->getBody(), $original, $properties, $headers);
         $original->ack();
         return;
     } catch (Exception $error) {

@@ -138,7 +138,8 @@ async def test_example_consumer_follows_the_contract(api, rabbitmq, program):
         lost = {"recipient": "bob@example.net", "key": "missing"}
 
         async def publish(document, id):
-            message = QueueMessage(body=json.dumps(document).encode(), type=INBOX_TYPE, publish_id=id)
+            headers = {} if id == "urgent" else {"traceparent": f"00-{id}-01", "tries": 1}
+            message = QueueMessage(body=json.dumps(document).encode(), type=INBOX_TYPE, publish_id=id, headers=headers)
             await broker.publish("inbox", message, timeout_s=PATIENCE_S)
 
         def start():
@@ -169,3 +170,5 @@ async def test_example_consumer_follows_the_contract(api, rabbitmq, program):
     assert json.loads(by_id["stored"].body) == api.message | {"content-sha256": digest}
     assert json.loads(by_id["urgent"].body)["custom"] == {}
     assert (json.loads(by_id["lost"].body), by_id["lost"].headers["queue"]) == (lost, "inbox")
+    assert (by_id["stored"].headers, by_id["urgent"].headers) == ({"traceparent": "00-stored-01"}, {})
+    assert by_id["lost"].headers["traceparent"] == "00-lost-01"
