@@ -167,7 +167,7 @@ def _import(args: argparse.Namespace) -> int:
                     break
                 messages_by_line_number[line_number] = line
             if is_pipe and any(line.origin == origin for line in messages_by_line_number.values()):
-                return "cannot pipe an export into the same queue; save it to a file first"
+                return "cannot pipe an export into the same queue; save it to a file, and import that with `< FILE`"
             if is_first_batch:
                 is_first_batch = False
                 await scan_all(
