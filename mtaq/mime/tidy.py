@@ -20,7 +20,6 @@ _RECIPIENT_FIELDS = tuple(
 #: The leading header fields. Anything after them is the body, even if the blank line is missing.
 _LEADING_FIELDS = re.compile(rb"(?>(?:[!-9;-~]++[ \t]*+:[^\n]*+(?:\n[ \t][^\n]*+)*+(?:\n|\Z))*)")
 #: Well-known header names, to tell real headers from body text such as "Error: disk full".
-_MQ_HEADER = re.compile(rb"^x-mq-", re.MULTILINE | re.IGNORECASE)
 _KNOWN_HEADER = re.compile(
     rb"(?im)^(?:(?:resent|x|content|list)-[!-9;-~]*+|from|sender|reply-to|to|cc|bcc|subject|date|message-id"
     rb"|mime-version|received|return-path|in-reply-to|references|auto-submitted|precedence)[ \t]*+:"
@@ -56,7 +55,7 @@ def find_missing_blank_line(content: bytes) -> int | None:
     breaks the MIME structure and discloses ``Bcc`` and ``x-mq-*`` headers.
     """
     fields_end, section_end = find_fields_end(content), header_end(content)
-    if fields_end == section_end or _MQ_HEADER.search(content, fields_end, section_end):
+    if fields_end == section_end or content[fields_end : fields_end + 5].lower() == b"x-mq-":
         return None
     has_header_section = section_end < len(content) and (fields_end > 0 or content.startswith(_PREAMBLES))
     return None if has_header_section and _KNOWN_HEADER.search(content, fields_end, section_end) else fields_end
