@@ -37,6 +37,8 @@ class OlderThan:
             ValueError: *text* is neither, or is in the future.
         """
         self.undated_count, self._now = 0, now
+        if text.strip().replace(".", "").isdecimal():  # 30 would mean seconds, and delete nearly everything
+            raise ValueError(f"{text!r} has no unit; expected an age such as 12h or 30d")
         try:
             self.cutoff = now - timedelta(seconds=parse_fractional_seconds(text))
         except ValueError:

@@ -286,9 +286,9 @@ def test_purge_by_age(verbs: Verbs) -> None:
     assert len(verbs.waiting(verbs.outbox)) == 5
     assert json.loads(verbs.run(*command, "--yes"))["deleted"] == 2
     assert [each.body for each in verbs.waiting(verbs.outbox)] == sorted(bodies[2:])
-    for age in ("", "-1d", "0", "soon", "9000-01-01"):
+    for age in ("30", "", "-1d", "0", "soon", "9000-01-01"):
         verbs.run("purge", verbs.outbox, f"--older-than={age}", "--yes", status=64)
-    verbs.run("purge", verbs.outbox, "--older-than", "0.000001", "--yes")  # the broker dates the last two
+    verbs.run("purge", verbs.outbox, "--older-than", "0.000001s", "--yes")  # the broker dates the last two
     assert verbs.waiting(verbs.outbox) == []
 
 
