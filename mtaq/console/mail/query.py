@@ -35,6 +35,8 @@ _SQL_BY_EVENT = {
     **{cause: f"{build_state_sql(FAILED)} AND cause = '{cause}'" for cause in ("dropped", "dead", "purged")},
 }
 _TEXT_COLUMNS = ("recipient", "sender", "answer", "host", "tags")
+#: SQLite takes seconds to plan an index lookup for each of several hundred compound alternatives.
+_MAX_INDEXED_ALTERNATIVES = 50
 
 
 class Condition(NamedTuple):
@@ -55,8 +57,11 @@ class Condition(NamedTuple):
 def _any_of(conditions: Iterable[Condition]) -> Condition:
     alternatives = tuple(conditions)
     values = tuple(value for alternative in alternatives for value in alternative.values)
+    sql = f"({' OR '.join(alternative.sql for alternative in alternatives)})"
+    if len(alternatives) > _MAX_INDEXED_ALTERNATIVES and any(" OR " in alternative.sql for alternative in alternatives):
+        return Condition(f"coalesce({sql}, 0)", values)  # hidden from the query planner, so the rows are scanned
     return Condition(
-        f"({' OR '.join(alternative.sql for alternative in alternatives)})", values,
+        sql, values,
         all(alternative.is_selective for alternative in alternatives),
         all(alternative.is_selective or alternative.may_be_selective for alternative in alternatives),
     )  # fmt: skip
