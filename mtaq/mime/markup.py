@@ -14,7 +14,7 @@ _MAX_LIST_DEPTH = 5
 
 _INLINE_TAGS = "a|abbr|b|big|code|del|em|font|i|ins|mark|o:p|s|small|span|strike|strong|sub|sup|tt|u|wbr"
 _INLINE_TAG = re.compile(rf"</?(?:{_INLINE_TAGS})(?:\s[^<>]*+)?/?>", re.IGNORECASE)
-_TAGS = re.compile(r"(?:<[a-z/!?][^<>]*+>\s*+)++", re.IGNORECASE)
+_TAGS = re.compile(r"(?>(?:<[a-z/!?][^<>]*+>\s*+)+)", re.IGNORECASE)
 _INVISIBLE = re.compile(
     r"<!--(?:-?>|.*?(?:-->|\Z))|<(style|script|title|xml)[\s>].*?(?:</\1\s*+>|\Z)", re.IGNORECASE | re.DOTALL
 )

@@ -40,7 +40,7 @@ _match_amqp_id: Final = re.compile(r"mtaq/([0-9a-f]{16})/(\w{0,16})/([\w.-]{1,64
 _is_valid_id: Final = re.compile(r"[\w.-]{1,64}", re.ASCII).fullmatch
 _find_blank_line: Final = re.compile(r"\n\r?\n").search
 _find_identifying_headers: Final = re.compile(r"\n(?i:message-id|subject)[ \t]*:[^\n]*(?:\n[ \t][^\n]*)*").findall
-_find_message_id: Final = re.compile(r"\n(?i:message-id)[ \t]*:(?:[ \t<]|\r?\n[ \t])*+[^\s<>]").search
+_find_message_id: Final = re.compile(r"\n(?i:message-id)[ \t]*:(?>(?:[ \t<]|\r?\n[ \t])*)[^\s<>]").search
 
 
 class CopyIdentity(NamedTuple):
