@@ -13,7 +13,14 @@ from typing import Any, Literal
 
 from mtaq.config.providers import load_smarthost_providers
 from mtaq.deliver.attempt_result import AttemptResult
-from mtaq.reports.categories import ACCOUNT_BLOCKED, ADDRESS, MAX_MATCH_CHARS, RELAY_DENIED, categorize_reply
+from mtaq.reports.categories import (
+    ACCOUNT_BLOCKED,
+    ADDRESS,
+    MAX_MATCH_CHARS,
+    RECIPIENT_CATEGORIES,
+    RELAY_DENIED,
+    categorize_reply,
+)
 
 FailureScope = Literal["message", "recipient", "host", "site", "here"]
 """The scope of a failure: the message, the recipient, one MX host, the whole site, or the local system."""
@@ -27,7 +34,6 @@ _is_plain_word = re.compile(r"\W?[A-Za-z][a-z']*\W?").fullmatch
 #: A quoted local part can contain any text, and some servers echo it without the quotes.
 _ECHOED_ADDRESS = re.compile(rf'"[^"]*"@|<[^<>@]*@[^<>]*>|{ADDRESS.pattern}')
 
-_RECIPIENT_CATEGORIES = ("bad-mailbox", "bad-domain")
 _RECIPIENT_RATE = re.compile(r"receiving (?:e-?)?mail (?:at a rate|too quickly)", re.IGNORECASE)
 _RECIPIENT_MENTION = re.compile(
     r"recip|rcpt|\buser|mail ?box|address|account|domain|customer|person|\w@\w", re.IGNORECASE
@@ -68,7 +74,7 @@ def failure_category(result: AttemptResult, sender: str = "", recipient: str = "
     if result.state == "process" and result.result == "timeout":
         return "other"
     category_name = categorize_reply(result.code, result.status, result.description)
-    if category_name in _RECIPIENT_CATEGORIES:
+    if category_name in RECIPIENT_CATEGORIES:
         if result.state in ("rewrite", "storage", "bind"):
             return "other"
         addresses = ADDRESS.findall(result.description[:MAX_MATCH_CHARS].lower())
@@ -92,7 +98,7 @@ def blames_recipient(result: AttemptResult, sender: str = "", recipient: str = "
     category_name = failure_category(result, sender, recipient)
     if category_name == "quota":  # also the default for 452 and 552, whatever their text
         return (result.status or "").endswith(".2.2") or "mailbox" in result.description.lower()
-    return category_name in _RECIPIENT_CATEGORIES
+    return category_name in RECIPIENT_CATEGORIES
 
 
 def blames_content(result: AttemptResult) -> bool:

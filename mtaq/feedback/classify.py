@@ -8,7 +8,7 @@ from typing import Any
 
 from mtaq.feedback.records import Feedback
 from mtaq.reports import Report
-from mtaq.reports.categories import categorize_reply
+from mtaq.reports.categories import RECIPIENT_CATEGORIES, categorize_reply
 
 MAX_DESCRIPTION_CHARS = 1000
 
@@ -16,6 +16,8 @@ _SMTP_DIAGNOSTIC = re.compile(
     r"(?:[\w-]+\s*;\s*)?(?:([245][0-9]{2})[ -])?(?:([245]\.[0-9]{1,3}\.[0-9]{1,3}) )?(.*)", re.S
 )
 _STATUS = re.compile(r"[245]\.[0-9]{1,3}\.[0-9]{1,3}")
+#: A temporary error that lasted too long: RFC 3463 §3.5, and Exchange's "550 5.4.300 Message expired -> 450 ...".
+_EXPIRED_STATUS = re.compile(r"4\.|5\.4\.(?:7|3[0-9]{2})\b")
 
 
 def list_reported_recipients(report: Report) -> list[str]:
@@ -59,8 +61,8 @@ def _classify_recipient(entry: Mapping[str, str]) -> Feedback:
         return Feedback("success", f"a notice that the message was {action}")
     if action != "failed":
         return Feedback("other", "a DSN that does not say what happened")
-    is_expired = (status or "").startswith("4") or (code or 500) < 500
+    is_expired = (code or 500) < 500 or any(map(_EXPIRED_STATUS.match, (status or "", entry.get("status", ""))))
     category = categorize_reply(code or (450 if is_expired else 554), status, text)
-    if is_expired and category == "bad-mailbox":  # only a permanent error proves that
+    if is_expired and category in RECIPIENT_CATEGORIES:  # only a permanent error proves that
         category = "other"
     return Feedback("bounce", text or "the bounce gives no reason", code, status, category)

@@ -23,6 +23,7 @@ from mtaq.model.codec import encode_content
 from mtaq.model.copies import compute_checksum, derive_copy_id, format_amqp_id
 from mtaq.model.queue_message import DSN_TYPE, REDELIVERED_HEADER, QueueMessage
 from mtaq.reports import Report
+from mtaq.reports.categories import RECIPIENT_CATEGORIES
 from mtaq.reports.original import RETURNED_TYPES
 from mtaq.reports.parts import walk_parts
 from mtaq.reports.report import NotAReport
@@ -70,8 +71,9 @@ class IncomingFeedback:
         if report and report.type == "dsn" and not is_returned and mail.address not in list_reported_recipients(report):
             return None
         feedback = classify_report(report, mail.address)
-        if feedback.category == "bad-mailbox" and token in feedback.description.lower():
-            feedback = feedback._replace(category="policy")  # the return path was rejected
+        if feedback.category in RECIPIENT_CATEGORIES and not mail.is_trusted:
+            # The sender learns the token from any reply that is passed on, and scripts suppress for these categories.
+            feedback = feedback._replace(category="other")
         follow_ups = _forward(content, mail, feedback) if is_returned and (not report or report.type != "arf") else []
         is_new = await self._service.handle(token, mail, feedback, follow_ups)
         details = {"properties": mail.properties, "verified": True, "feedback": feedback.type, "duplicate": not is_new}

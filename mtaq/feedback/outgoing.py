@@ -98,8 +98,7 @@ class OutgoingFeedback:
 
     async def suppress_bad_mailbox(self, message: OutboxMessage, reply: str) -> None:
         """Suppress the recipient of a message that was rejected with *reply*, if ``feedback-suppress`` is on."""
-        return_path_prefix = f"{self._options.feedback_address}".partition("@")[0] + "+"
-        if self._options.feedback_suppress and f"<{return_path_prefix}" not in reply.lower():
+        if self._options.feedback_suppress:
             with contextlib.suppress(StateUnavailable):  # the next message will bounce too
                 await self._service.suppress(self._describe(message), Feedback("bounce", reply))
 

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from mtaq.config.queues import JSON_OVERHEAD_BYTES
 from mtaq.feedback.incoming import IncomingFeedback
 from mtaq.feedback.unverified import UnverifiedLinker
+from mtaq.model.errors import StoreError
 from mtaq.model.message import StoredBody
 from mtaq.receive.message import InboxRecipient, MessageRejected, ReceivedMessage, SessionContext
 from mtaq.reports import Report, may_be_report, parse_report
@@ -86,13 +87,15 @@ class ReportReader:
                     parse_report, content, envelope=message.envelope, recipient=only_recipient
                 )
         except Exception as error:  # on a parser bug, treat the report as ordinary mail
+            if feedback_addresses and isinstance(error, StoreError):  # or a bounce would pass for an automatic reply
+                raise MessageRejected(codes.TRY_LATER, stage="content", reason=str(error)) from error
             self._events.bug(error, message_id=message.transaction_id)
         link, is_handled = None, False
         if feedback is not None:
+            # Each call may search the whole message, and a client can repeat a recipient many times.
+            distinct = {address.local_part.lower(): address for address in feedback_addresses or addresses[:1]}
             try:
-                links = [
-                    await feedback.handle(content, report, address) for address in feedback_addresses or addresses[:1]
-                ]
+                links = [await feedback.handle(content, report, address) for address in distinct.values()]
             except StateUnavailable as error:
                 raise MessageRejected(codes.TRY_LATER, stage="content", reason=str(error)) from error
             link, is_handled = next(filter(None, links), None), all(links) and feedback_addresses == addresses

@@ -9,6 +9,9 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
+#: The categories for which scripts suppress the recipient.
+RECIPIENT_CATEGORIES = ("bad-mailbox", "bad-domain")
+
 #: A bare "try again later", which is typical of greylisting.
 _TRY_LATER = re.compile(r"\b(?:try|come|retry)\b[ \w,]{0,20}\b(?:again|back|later)\b", re.IGNORECASE)
 _SERVER_PROBLEM = re.compile(
@@ -20,6 +23,8 @@ MAX_MATCH_CHARS = 2000
 
 #: An echoed address, whose words (``bulk@``, ``quota@``) mean nothing. T-Online's contact address marks its IP blocks.
 ADDRESS = re.compile(r"(?<![\w.+=%'-])(?!tosa@rx\.)[\w.+=%'-]+@[\w-]+(?:\.[\w-]+)*")
+#: A return path at ``feedback-address``; see ``mtaq.feedback.tokens``.
+_SIGNED_RETURN_PATH = re.compile(r"\+[a-z2-7]{36}@", re.IGNORECASE)
 #: Postfix puts this before any reason that it gives at RCPT.
 _RCPT_PREFIX = re.compile(r"recipient address rejected", re.IGNORECASE)
 
@@ -152,7 +157,14 @@ _CODE_CATEGORIES = {
 
 def categorize_reply(code: int, status: str | None, text: str) -> str:
     """Return the failure category of a negative SMTP reply."""
-    text = ADDRESS.sub("", text[:MAX_MATCH_CHARS])
+    text = text[:MAX_MATCH_CHARS]
+    category_name = _match_category(code, status, ADDRESS.sub("", text))
+    if category_name in RECIPIENT_CATEGORIES and _SIGNED_RETURN_PATH.search(text):
+        return "policy"  # it is our return path that "does not exist"
+    return category_name
+
+
+def _match_category(code: int, status: str | None, text: str) -> str:
     status_suffix = (status or "").partition(".")[2]
     if status_suffix in _PRECISE_STATUSES:
         return _PRECISE_STATUSES[status_suffix]

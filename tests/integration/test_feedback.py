@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import contextlib
 import email
@@ -18,7 +19,6 @@ import httpx
 import jsonschema
 import pytest
 
-from mtaq.client.sync import connect
 from mtaq.state.rules.dkim import build_txt_record, generate
 from tests.benchmarks.postfix import Postfix, can_run_postfix
 from tests.integration.test_message_status import Operator
@@ -26,6 +26,7 @@ from tests.support import compose
 from tests.support.console import town
 from tests.support.guide import blocks, section
 from tests.support.instance import ROOT, Relay, Sink, free_port, wait_until
+from tests.support.other_program import publish_plainly
 
 pytestmark = pytest.mark.slow
 
@@ -326,7 +327,7 @@ def test_docker_recipe_works_with_separate_services_and_no_history(tmp_path):
 
 @pytest.mark.peers("postfix")
 @pytest.mark.skipif(not can_run_postfix(), reason="Postfix needs root")
-def test_postfix_bounces_reach_their_traces_through_another_host(public_path, postgresql):
+def test_postfix_bounces_reach_their_traces_through_another_host(public_path, postgresql, rabbitmq):
     options = {
         "feedback_address": ADDRESS,
         "database_address": postgresql.create_database(),
@@ -334,18 +335,14 @@ def test_postfix_bounces_reach_their_traces_through_another_host(public_path, po
     }
     for name in "ab":
         (public_path / name).mkdir()
-    other_host = Relay(public_path / "b", f"embedded://{public_path}/b/queue", verb="receive", server_id="b", **options)
+    other_host = Relay(public_path / "b", rabbitmq.address, verb="receive", server_id="b", **options)
     settings = (
         "transport_maps = inline:{ { example.com = error:5.1.1 user unknown },"
         " { example.net = error:5.1.1 user unknown } }\n"
         "virtual_alias_maps = inline:{ alias@example.com=target@example.net }\n"
         f"smtpd_reject_unlisted_recipient = no\nrelayhost = [127.0.0.1]:{other_host.port}\n"
     )
-    postfix, address, www_port = (
-        Postfix(public_path, sessions=2, settings=settings),
-        f"embedded://{public_path}/a/queue",
-        free_port(),
-    )
+    postfix, address, www_port = Postfix(public_path, sessions=2, settings=settings), rabbitmq.address, free_port()
     sending_host = Relay(
         public_path / "a", address, smarthost="127.0.0.1", smarthost_port=postfix.port, rabbitmq_inbox="outbox",
         www_port=www_port, **options,
@@ -360,9 +357,9 @@ def test_postfix_bounces_reach_their_traces_through_another_host(public_path, po
         httpx.post(
             f"http://127.0.0.1:{www_port}/api/v1/inject", json=api_mail, timeout=60, trust_env=False
         ).raise_for_status()
-        with connect(address) as queues:
-            for recipient in ("queue@example.com", "alias@example.com"):
-                queues.publish("outbox", mail | {"recipient": recipient})
+        for recipient, amqp_id in (("queue@example.com", None), ("alias@example.com", "order-1187")):
+            body = json.dumps(mail | {"recipient": recipient}).encode()
+            asyncio.run(publish_plainly(address, "outbox", body, amqp_id))
 
         def find_bounced():
             traces = json.loads(run(sending_host, "trace", "from:ada@example.org", "--json"))["stories"]
@@ -373,4 +370,7 @@ def test_postfix_bounces_reach_their_traces_through_another_host(public_path, po
         assert {trace["recipient"]: trace["outcome"] for trace in traces} == {
             f"{name}@example.com": "failed" for name in ("smtp", "api", "queue", "alias")
         }
-        assert [result["results"][0]["category"] for result in peek(other_host, "results")] == ["bad-mailbox"] * 4
+        bounces = [result for result in peek(other_host, "results") if "feedback" in result["results"][0]]
+        assert sorted((result["copy-id"], result["results"][0]["category"]) for result in bounces) == sorted(
+            (trace["copy_id"], "bad-mailbox") for trace in traces
+        )

@@ -4,21 +4,31 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from types import SimpleNamespace
 
 import orjson
 import pytest
 
 from mtaq.broker.setup import create_broker, required_queues
 from mtaq.config import ConfigErrors, load
+from mtaq.deliver.attempt_result import AttemptResult
+from mtaq.deliver.category import failure_category
 from mtaq.deliver.intake import build_transaction, parse_envelope
 from mtaq.deliver.routing.router import Route
 from mtaq.deliver.routing.sender import is_sender_fixed
+from mtaq.feedback.classify import classify_report
+from mtaq.feedback.incoming import IncomingFeedback
 from mtaq.feedback.outgoing import OutgoingFeedback
 from mtaq.feedback.records import Feedback, SentMail
 from mtaq.feedback.service import FeedbackService
-from mtaq.model.errors import BadMessage, BrokerUnavailable
+from mtaq.feedback.tokens import Tokens
+from mtaq.model.address import Address
+from mtaq.model.errors import BadMessage, BrokerUnavailable, StoreUnavailable
 from mtaq.model.outbox import decode_outbox
 from mtaq.model.times import utc_now
+from mtaq.receive.message import MessageRejected
+from mtaq.receive.reports import ReportReader
+from mtaq.reports import Report
 from mtaq.runtime.logs import open_log
 from mtaq.state.rule_set import LiveRules
 from mtaq.templating.render import render_message
@@ -65,8 +75,77 @@ async def test_route_that_fixes_the_sender_gets_only_the_header(broker_and_servi
     transaction = await prepare(broker_and_services[1][0], keeps_sender=True)
     assert (str(transaction.reverse_path), transaction.content[:15]) == (MAIL["envelope"], b"X-Mtaq-Feedback")
     route = Route("relay.example.org", (), 25, is_smarthost=True)
-    routes = (route, replace(route, provider="ses"), replace(route, site="smtp.gmail.com"))
-    assert [is_sender_fixed(route, None) for route in routes] == [False, True, True]
+    assert (is_sender_fixed(route, None), is_sender_fixed(replace(route, provider="ses"), None)) == (False, True)
+    for host in ("smtp.gmail.com", "smtp-relay.gmail.com", "email-smtp.eu-west-1.amazonaws.com"):
+        assert is_sender_fixed(replace(route, site=host), None)
+
+
+def build_dsn(status, diagnostic):
+    entry = {"final-recipient": SENT.address, "action": "failed", "status": status, "diagnostic-code": diagnostic}
+    return Report("dsn", {"recipients": [entry]})
+
+
+@pytest.mark.parametrize("template", ["<{}>: no such user", "{} does not exist", "<{}>: domain not found"])
+def test_rejected_return_path_is_not_blamed_on_the_recipient(template):
+    text = template.format(f"bounces+{Tokens(b'secret').create('c.1', SENT.address)}@feedback.example.org")
+    result = AttemptResult(state="rcptto", result="error", code=550, description=text)
+    assert failure_category(result, MAIL["envelope"], SENT.address) == "policy"
+    assert classify_report(build_dsn("5.0.0", f"smtp; 550 {text}")).category == "policy"
+
+
+@pytest.mark.parametrize(
+    ("status", "reply", "category"),
+    [
+        ("5.4.300", "550 5.4.300 Message expired -> 450 4.1.1 Recipient address rejected: unverified address", "other"),
+        ("5.4.7", "550 5.4.7 delivery time expired; last error: 450 user unknown", "other"),
+        ("4.4.7", "550 5.0.0 gave up: mailbox unavailable", "other"),
+        ("5.4.1", "550 5.4.1 Recipient address rejected: Access denied", "bad-mailbox"),
+    ],
+)
+def test_expired_temporary_error_is_not_a_bad_mailbox(status, reply, category):
+    assert classify_report(build_dsn(status, f"smtp;{reply}")).category == category
+
+
+@pytest.mark.parametrize(("is_trusted", "category"), [(True, "bad-mailbox"), (False, "other")])
+async def test_late_bounce_of_forwarded_mail_cannot_make_a_script_suppress(broker_and_services, is_trusted, category):
+    broker, (service, _) = broker_and_services
+    token, results = service.tokens.create(SENT.copy_id, SENT.address), []
+    await service.record(token, replace(SENT, is_trusted=is_trusted))
+    incoming = IncomingFeedback(service, "bounces@example.org")
+    await incoming.handle(b"", build_dsn("5.1.1", "smtp; 550 no such user"), Address(f"bounces+{token}", "example.org"))
+    await broker.scan("results", lambda message: results.extend(orjson.loads(message.body)["results"]))
+    assert [result["category"] for result in results] == [category]
+
+
+async def read_message(service, incoming, local_parts, stored=None):
+    message = SimpleNamespace(content=b"Subject: x\r\n\r\n", envelope="", stored=stored, transaction_id="t")
+    recipients = [SimpleNamespace(address=Address(local_part, "example.org")) for local_part in local_parts]
+    reader = ReportReader(events=service.events, broker_max_bytes=None, feedback=incoming)
+    return await reader.read(message, recipients, None)
+
+
+async def test_bounce_is_deferred_if_the_store_cannot_return_its_body(broker_and_services):
+    def fail():
+        raise StoreUnavailable("down")
+
+    service = broker_and_services[1][0]
+    incoming = IncomingFeedback(service, "bounces@example.org")
+    with pytest.raises(MessageRejected) as rejection:
+        await read_message(service, incoming, ["bounces"], SimpleNamespace(stream=fail))
+    assert rejection.value.reply.code // 100 == 4
+
+
+async def test_repeated_feedback_recipient_is_handled_once(broker_and_services):
+    class CountingFeedback(IncomingFeedback):
+        calls = 0
+
+        async def handle(self, *args):
+            self.calls += 1
+
+    service = broker_and_services[1][0]
+    incoming = CountingFeedback(service, "bounces@example.org")
+    await read_message(service, incoming, ["bounces", "Bounces", "bounces+token"] * 30)
+    assert incoming.calls == 2
 
 
 async def test_mail_keeps_its_sender_while_the_database_is_unavailable(broker_and_services, tmp_path):

@@ -27,7 +27,9 @@ def is_sender_fixed(route: Route, rule: RouteRule | None) -> bool:
     """Return whether a route must not get a return path at ``feedback-address``. Providers check or replace it."""
     if route.provider is not None or route.is_lmtp or (rule is not None and rule.replace_sender is not None):
         return True
-    return route.is_smarthost and any(provider.host in route.site for provider in load_smarthost_providers().values())
+    # Compare only the domain, because a provider has other hosts too, such as one per region.
+    domains = (".".join(provider.host.split(".")[-2:]) for provider in load_smarthost_providers().values())
+    return route.is_smarthost and any(f".{domain}" in route.site for domain in domains)
 
 
 def replace_sender(transaction: Transaction, address: str) -> Transaction:
