@@ -78,7 +78,7 @@ class OutgoingFeedback:
         link, feedback_address = self._build_link(message, message.message_id), self._options.feedback_address
         if link is not None:
             transaction = replace(transaction, content=_add_unsubscribe_headers(transaction.content, link), copies=1)
-        if not message.envelope or _has_opted_out(message):
+        if not message.envelope or _is_false(self._find_property(message, "feedback")):
             feedback_address = None
         if link is None and feedback_address is None:
             return transaction
@@ -129,8 +129,14 @@ class OutgoingFeedback:
         except ValueError:  # the attempt will fail
             return recipient
 
+    def _find_property(self, message: OutboxMessage, name: str) -> Any:
+        """Return a property as the rewrite rules leave it, which is what the suppression list is checked for."""
+        rewritten = rewrite(self._rules, message.envelope, message.recipient, tags=message.tags)
+        changes = {} if rewritten is None else rewritten.properties
+        return changes.get(name, message.properties.get(name))
+
     def _build_link(self, message: OutboxMessage, message_id: str) -> str | None:
-        url, list_name = self._options.unsubscribe_url, message.properties.get("list")
+        url, list_name = self._options.unsubscribe_url, self._find_property(message, "list")
         if url is None or list_name is None:
             return None
         if not (isinstance(list_name, str) and list_name.isprintable()) or not (
@@ -143,9 +149,9 @@ class OutgoingFeedback:
         return f"{url}/{self._service.tokens.encode_link(subscription)}"
 
 
-def _has_opted_out(message: OutboxMessage) -> bool:
-    """Return whether the property ``feedback`` is false. ``x-mq-feedback`` sets it to a string."""
-    return str(message.properties.get("feedback")).lower() in ("false", "no", "off", "0")
+def _is_false(value: object) -> bool:
+    """Return whether a property is false. An ``x-mq-*`` header sets it to a string."""
+    return str(value).lower() in ("false", "no", "off", "0")
 
 
 def _add_unsubscribe_headers(content: bytes, link: str) -> bytes:

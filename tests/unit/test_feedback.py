@@ -31,6 +31,7 @@ from mtaq.receive.reports import ReportReader
 from mtaq.reports import Report
 from mtaq.runtime.logs import open_log
 from mtaq.state.rule_set import LiveRules
+from mtaq.state.rules.rewrite import RewriteRule, RewriteRules
 from mtaq.templating.render import render_message
 
 MAIL = {"envelope": "ada@example.org", "recipient": "ann@example.com", "copy-id": "c.1", "mime": "Subject: x\r\n\r\nx"}
@@ -55,10 +56,12 @@ async def broker_and_services(tmp_path):
     await asyncio.gather(broker.close(), *(service.close() for service in services))
 
 
-async def prepare(service, keeps_sender=False, **properties):
+async def prepare(service, keeps_sender=False, rewrite_rules=(), **properties):
     message = decode_outbox(orjson.dumps(MAIL | properties))
     transaction = build_transaction(message, *parse_envelope(message, service.settings.deliver))
-    outgoing = OutgoingFeedback(service, LiveRules(utc_now, lambda: None), may_bounce=bool, is_trusted=bool)
+    rules = LiveRules(utc_now, lambda: None)
+    rules.tables["rewrite_rules"] = RewriteRules(rewrite_rules)
+    outgoing = OutgoingFeedback(service, rules, may_bounce=bool, is_trusted=bool)
     return await outgoing.prepare(message, transaction, keeps_sender=keeps_sender)
 
 
@@ -78,6 +81,15 @@ async def test_route_that_fixes_the_sender_gets_only_the_header(broker_and_servi
     assert (is_sender_fixed(route, None), is_sender_fixed(replace(route, provider="ses"), None)) == (False, True)
     for host in ("smtp.gmail.com", "smtp-relay.gmail.com", "email-smtp.eu-west-1.amazonaws.com"):
         assert is_sender_fixed(replace(route, site=host), None)
+
+
+async def test_rewrite_rule_can_opt_out_and_change_the_list(broker_and_services):
+    service, changes = broker_and_services[1][0], {"feedback": False, "list": "new"}
+    rule = RewriteRule(created_at=utc_now(), position=1, kind="exact", recipient=SENT.address, properties=changes)
+    transaction = await prepare(service, rewrite_rules=[rule], list="old")
+    link_token = transaction.content.partition(b">")[0].rpartition(b"/")[2].decode()
+    assert service.tokens.decode_link(link_token).list_name == "new"
+    assert str(transaction.reverse_path) == MAIL["envelope"]
 
 
 def build_dsn(status, diagnostic):
