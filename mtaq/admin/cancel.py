@@ -27,7 +27,7 @@ from mtaq.admin.scan import scan_all
 from mtaq.broker.port import REMOVE, Broker, Removal, ScanSelector
 from mtaq.cluster.history import SYNC_INTERVAL_S, shares_history
 from mtaq.config import Settings
-from mtaq.deliver.cancellation import Candidate, can_match_queued, format_mark
+from mtaq.deliver.cancellation import Candidate, can_match_queued, excludes_by_subject, format_mark
 from mtaq.deliver.claimed import ensure_id
 from mtaq.deliver.delays.auto_requeue import PROPAGATION_S, SweepLock
 from mtaq.deliver.delays.requeue import REPUBLISH_HEADERS
@@ -66,6 +66,7 @@ _NOTIFY_TIMEOUT_S = 1.0
 _HISTORY_DELAY_S = 1.2 * WRITE_INTERVAL_S
 _UNCOUNTED_CAUTION = "Matching mail that a worker or script is holding cannot be counted, but will be cancelled too."
 _HISTORY_CAUTION = "This search needs the history, so it misses mail that has not been recorded yet."
+_SUBJECT_CAUTION = "A negated word or subject spares all mail whose subject is missing or unknown, such as templates."
 
 CancelMode = Literal["count", "preview", "cancel"]
 CancelResult = Literal["cancelled", "deleted", "consumed", "unconfirmed", "not_queued"]
@@ -173,10 +174,11 @@ class _Canceller:
         author: Author,
     ) -> None:
         self._broker, self._settings, self._request, self._author = broker, settings, request, author
-        self._find_pending, self._queues = find_pending, settings.queues
+        self._search_history, self._queues = find_pending, settings.queues
         self._id, self._started_at = uuid.uuid4().hex, utc_now()
         self._query = request.query if request.query is not None and can_match_queued(request.query) else None
         self._needs_history = request.query is not None and self._query is None
+        self._needs_subject = request.query is not None and excludes_by_subject(request.query)
         self._has_workers = True
         self._pending: list[PendingMessage] = []
         self._targets: set[Target] = set()
@@ -193,6 +195,9 @@ class _Canceller:
         if request.outcome not in ("all", outcome):
             return cancellation
         return cancellation._replace(ids=frozenset(request.ids), query=self._query, domains=request.domains)
+
+    async def _find_pending(self) -> list[PendingMessage]:
+        return [message for message in await self._search_history() if message.has_subject or not self._needs_subject]
 
     async def read_history(self) -> None:
         """Add the messages in the history that the condition might not match by itself."""
@@ -369,6 +374,8 @@ class _Canceller:
         messages += [CancelledMessage(id, "", "not_queued") for id in sorted(missing_ids)]
         if self._needs_history:
             self.report.cautions.append(_HISTORY_CAUTION)
+        if self._needs_subject:
+            self.report.cautions.append(_SUBJECT_CAUTION)
 
     async def _record(self, event: Event, receipts: Iterable[Receipt], at: datetime, queue: str | None = None) -> None:
         records = (

@@ -18,7 +18,7 @@ from mtaq.model.times import utc_now
 from mtaq.telemetry.event_types import LEVEL_NAMES, MESSAGE_INJECTED, Event
 from mtaq.telemetry.events import Record
 from mtaq.telemetry.history import MAX_PENDING, HistoryLimits, HistoryWriter
-from mtaq.telemetry.history_fields import describe_content, describe_envelope
+from mtaq.telemetry.history_fields import describe_content, describe_envelope, may_edit_subject
 from mtaq.telemetry.history_files import HistorySearch
 
 #: The history is searched newest first, for this long.
@@ -71,6 +71,7 @@ def record_injections(
     records = (
         describe_envelope(properties)
         | describe_content(properties)
+        | ({"subject": None} if may_edit_subject(properties) else {})
         | {"parent_copy_id": find_parent_id(properties) or None}
         | {"copy_id": copy_id if is_final else None, "queue": queue, "user": owner or None}
         for properties, copy_id in copies

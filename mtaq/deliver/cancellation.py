@@ -20,7 +20,7 @@ from mtaq.state.cancellations import ANY_RECIPIENT, CANCELLATIONS, Cancellation,
 from mtaq.state.rule_set import LiveRules
 from mtaq.telemetry.event_types import CANCELLED
 from mtaq.telemetry.events import Record
-from mtaq.telemetry.history_fields import describe_content, describe_envelope
+from mtaq.telemetry.history_fields import describe_content, describe_envelope, may_edit_subject
 from mtaq.telemetry.message_trace import get_transaction_id
 from mtaq.telemetry.query import Query
 
@@ -116,8 +116,11 @@ class Candidate:
             if self.arrived_ms is None:
                 return False
             record = record | {"at": datetime.fromtimestamp(self.arrived_ms / 1000, UTC)}
-        needs_content = any(term.kind in _CONTENT_TERMS for term in query.terms)
-        return query.matches(record | describe_content(self._properties) if needs_content else record)
+        if any(term.kind in _CONTENT_TERMS for term in query.terms):
+            record = record | describe_content(self._properties)
+        if excludes_by_subject(query) and ("subject" not in record or may_edit_subject(self._properties)):
+            return False
+        return query.matches(record)
 
     def find_legacy_key(self, table: CancellationTable) -> Target | None:
         """Return the key of the mtaq 0.2 cancellation that applies, if any."""
@@ -140,6 +143,11 @@ def can_match_queued(query: Query) -> bool:
         term.kind in _ENVELOPE_TERMS | _CONTENT_TERMS and not (term.negated and term.kind == "text")
         for term in query.terms
     )
+
+
+def excludes_by_subject(query: Query) -> bool:
+    """Return whether a subject can exempt mail from *query*, so that mail with an unknown subject must be spared."""
+    return any(term.negated and term.kind in ("subject", "text") for term in query.terms)
 
 
 def format_mark(cancellation: Cancellation) -> str:

@@ -30,12 +30,17 @@ def describe_content(properties: Mapping[str, Any]) -> Record:
     mime = properties.get("mime")
     headers = mime if isinstance(mime, dict) else extract_shared_fields(read_header_section(properties), "")
     values = {"subject": headers.get("subject"), "header_id": clean_header_id(headers.get("message-id"))}
-    is_template = properties.get("data") is not None
+    is_template = properties.get("data") is not None or headers.get("data") is not None
     return {
         name: value[:MAX_SUBJECT_CHARS]
         for name, value in values.items()
         if value and isinstance(value, str) and not (is_template and "{" in value)
     }
+
+
+def may_edit_subject(properties: Mapping[str, Any]) -> bool:
+    """Return whether a message's ``headers`` edits may change its subject before it is sent."""
+    return "subject" in str(properties.get("headers")).lower()
 
 
 def read_header_section(properties: Mapping[str, Any]) -> bytes:

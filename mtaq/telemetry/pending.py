@@ -37,6 +37,7 @@ class PendingMessage(NamedTuple):
         is_awaiting_script: Whether it has yet to pass the consumer script, which may change its recipient.
         is_dead: Whether it is a dead letter.
         is_cancelled: Whether it has been cancelled, and only its result is pending.
+        has_subject: Whether the history has its subject.
     """
 
     id: str
@@ -46,6 +47,7 @@ class PendingMessage(NamedTuple):
     is_awaiting_script: bool = False
     is_dead: bool = False
     is_cancelled: bool = False
+    has_subject: bool = False
 
     @classmethod
     def from_record(cls, record: Record) -> PendingMessage:
@@ -53,7 +55,7 @@ class PendingMessage(NamedTuple):
         id, recipient, copy_id = (str(record.get(name) or "") for name in ("message_id", "forward_path", "copy_id"))
         event = record.get("event")
         flags = event in ("message.accepted", "message.consumed"), event == "outbox.dead", "is_cancelled" in record
-        return cls(id, recipient, copy_id, event_time(record).timestamp(), *flags)
+        return cls(id, recipient, copy_id, event_time(record).timestamp(), *flags, bool(record.get("subject")))
 
     @property
     def target(self) -> tuple[str, str]:

@@ -20,7 +20,7 @@ from mtaq.console.snapshot import ConsoleState
 from mtaq.model.times import utc_now
 from mtaq.telemetry.pending import IN_FLIGHT_PERIOD, PendingMessage
 
-_COLUMNS = ("id", "recipient", "copy_id", "at", "cause", "noted", "queue", "is_cancelled")
+_COLUMNS = ("id", "recipient", "copy_id", "at", "cause", "noted", "queue", "is_cancelled", "subject")
 #: The wait for the index after the first messages have been cancelled, when there is no hurry.
 _FINAL_CATCH_UP_TIMEOUT_S = 30.0
 
@@ -79,12 +79,13 @@ def _find_pending(index: MailIndex, selection: MessageSelection, state: ConsoleS
         if selection.outcome not in ("all", STATES[row_state]):
             continue
         rows = select_rows(index, selection, row_state, ", ".join(_COLUMNS))
-        for id, recipient, copy_id, at, cause, noted_at, queue, is_cancelled in map(itemgetter(*_COLUMNS), rows):
+        for row in rows:
+            id, recipient, copy_id, at, cause, noted_at, queue, is_cancelled, subject = itemgetter(*_COLUMNS)(row)
             if cause == "script" and not is_in_inbox(queue, inbox):
                 continue
             is_in_flight = row_state == CONSUMED and noted_at > in_flight_since
             if row_state == WAITING or is_in_flight or cause == "dead":
-                flags = cause == "script", cause == "dead", bool(is_cancelled)
+                flags = cause == "script", cause == "dead", bool(is_cancelled), bool(subject)
                 pending_messages.append(PendingMessage(id, recipient, copy_id, at, *flags))
     return pending_messages
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from mtaq.admin.cancel import CancelReport, CancelRequest, cancel_messages
-from mtaq.admin.history import record_events
+from mtaq.admin.history import record_events, record_injections
 from mtaq.admin.inject import encode_copy, new_message_id
 from mtaq.broker.connect import connection
 from mtaq.broker.embedded.operations import MoveMessages
@@ -270,3 +270,27 @@ async def test_cancelling_a_failed_message_leaves_its_bounce_alone(relay: Relay,
     await relay.broker.publish("outbox", bounce, timeout_s=60)
     assert await relay.preview(failed_id) == {failed_id: "not_queued"}
     assert await relay.preview(bounce_id) == {bounce_id: "cancelled"}
+
+
+@pytest.mark.parametrize(
+    ("query", "is_in_history"), [("-subject:invoice", False), ("-subject:invoice", True), ("-invoice", True)]
+)
+async def test_negated_term_spares_mail_whose_subject_is_unknown(relay: Relay, query: str, is_in_history: bool) -> None:
+    contents: dict[str, dict[str, Any]] = {
+        "sale": {"mime": {"subject": "Sale"}},
+        "excluded": {"mime": {"subject": "Invoice"}},
+        "template": {"mime": {"subject": "{$title}"}, "data": {"title": "Invoice"}},
+        "nested": {"mime": {"subject": "{$title}", "data": {"title": "Invoice"}}},
+        "edited": {"mime": {"subject": "Sale"}, "headers": {"update": {"Subject": "Invoice"}}},
+        "stored": {"key": "0" * 32},
+    }
+    for id, content in contents.items():
+        await relay.publish("outbox", id, "ann@example.com", arrived=1, **content)
+        if is_in_history:
+            properties = {"message-id": id, "recipient": "ann@example.com", **content}
+            record_injections(relay.settings, [(properties, "")], "outbox", "", utc_now() - timedelta(minutes=1))
+    request = CancelRequest(query=parse_query(query, now=utc_now()))
+    assert [each.id for each in _find_pending(relay.settings, request) if each.has_subject] == ["sale"] * is_in_history
+    assert await relay.history.catch_up(60)
+    effect = await relay.cancel(query=query, dry_run=False)
+    assert [(each.id, each.result) for each in effect.results] == [("sale", "cancelled")]
