@@ -299,7 +299,7 @@ class _Canceller:
         return receipts
 
     async def scan_dead_letters(self, *, should_delete: bool) -> None:
-        """Find the selected dead letters."""
+        """Find the selected dead letters, or exempt all dead letters from a request for waiting mail."""
         cancellation = self._build_cancellation("failed")
 
         def visit(message: ScannedMessage) -> Removal | None:
@@ -311,8 +311,18 @@ class _Canceller:
             self._dead_letters.append(candidate.receipt)
             return REMOVE if should_delete else None
 
+        def exempt(message: ScannedMessage) -> QueueMessage | None:
+            """Move the arrival past the cutoff, or the condition would stop the message when it is requeued."""
+            candidate = Candidate(message)
+            if candidate.arrived_ms is None or self._was_queued_later(message) or not candidate.matches(cancellation):
+                return None
+            return copy_for_republish(message, {**message.headers, ARRIVED_HEADER: cancellation.cutoff_ms + 1})
+
         if self._request.outcome in ("all", "failed"):
             await self._broker.scan(self._queues.rabbitmq_dead, visit)
+        elif self._request.outcome == "waiting" and should_delete:
+            cancellation = self._build_cancellation()
+            await self._broker.scan(self._queues.rabbitmq_dead, exempt)
 
     def build_preview(self) -> CancelReport:
         """Report what a cancellation would do."""

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Callable
+from dataclasses import replace
+
+import orjson
 
 from mtaq.broker.port import Broker
 from mtaq.deliver.claimed import RETURNED_RESULT_REASON
+from mtaq.deliver.delays.requeue import parse_properties
 from mtaq.model.errors import BadMessage, UnconfirmedPublish
 from mtaq.model.queue_message import (
+    ARRIVED_HEADER,
     OUTBOX_TYPE,
     REDELIVERED_HEADER,
     REPORT_TYPE,
@@ -19,18 +25,28 @@ from mtaq.model.queue_message import (
     copy_for_republish,
     is_outbox_subqueue,
 )
+from mtaq.model.times import to_unix_ms, utc_now
 
 #: Message types that must never enter the outbox. They are dead-lettered when their own queue rejects them.
 NON_MAIL_TYPES = frozenset({RESULT_TYPE, REPORT_TYPE})
 
 #: ``mtaq.client`` sets this header on a dead letter to the queue that the script was consuming.
 _QUEUE_HEADER = "queue"
+_LIFETIME_PROPERTIES = ("seen", "maxdelivertime")
 
 
 async def requeue_dead(
-    broker: Broker, source: str, outbox: str, should_requeue: Callable[[ScannedMessage], bool], *, dry_run: bool = False
+    broker: Broker,
+    source: str,
+    outbox: str,
+    should_requeue: Callable[[ScannedMessage], bool],
+    *,
+    dry_run: bool = False,
+    renew: bool = False,
 ) -> ScanCounts:
     """Requeue the dead letters that the *should_requeue* callback accepts. A dry run calls it but moves nothing.
+
+    With *renew*, they get a new lifetime, and earlier cancellations no longer apply to them.
 
     Raises:
         BadMessage: *source* is the outbox itself.
@@ -52,7 +68,10 @@ async def requeue_dead(
         if (origin_queue == outbox and is_result) or not should_requeue(message):
             return None
         selected_count += 1
-        return None if dry_run else _copy_for_requeue(message)
+        if dry_run:
+            return None
+        copy = _copy_for_requeue(message)
+        return _renew(copy) if renew else copy
 
     total_counts = ScanCounts()
     for destination in destinations:  # the first pass appends any other destinations
@@ -82,3 +101,11 @@ def _copy_for_requeue(message: ScannedMessage) -> QueueMessage:
     """Copy *message* without its dead-letter headers, and mark it as a possible duplicate."""
     headers = {name: value for name, value in message.headers.items() if name not in ("reason", _QUEUE_HEADER)}
     return copy_for_republish(message, {**headers, REDELIVERED_HEADER: True}, type=OUTBOX_TYPE)
+
+
+def _renew(message: QueueMessage) -> QueueMessage:
+    properties, body = parse_properties(message.body), message.body
+    if any(name in properties for name in _LIFETIME_PROPERTIES):
+        with contextlib.suppress(TypeError):  # nested too deeply, so it will be dead-lettered again
+            body = orjson.dumps({name: value for name, value in properties.items() if name not in _LIFETIME_PROPERTIES})
+    return replace(message, body=body, headers={**message.headers, ARRIVED_HEADER: to_unix_ms(utc_now())})

@@ -130,7 +130,9 @@ async def _requeue_dead_letters(
             remaining.remove(copy)
         return copy is not None
 
-    counts = await requeue_dead(broker, queues.rabbitmq_dead, queues.rabbitmq_outbox, should_requeue, dry_run=dry_run)
+    counts = await requeue_dead(
+        broker, queues.rabbitmq_dead, queues.rabbitmq_outbox, should_requeue, dry_run=dry_run, renew=True
+    )
     return [
         ResendResult(id, "", "it could not be moved out of the dead-letter queue", copy.id, copy.recipient)
         if counts.rejected or copy in remaining

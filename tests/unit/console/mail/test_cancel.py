@@ -14,8 +14,10 @@ from typing import Any
 import pytest
 
 from mtaq.admin.cancel import CancelReport, CancelRequest, cancel_messages
+from mtaq.admin.dead_letters import requeue_dead
 from mtaq.admin.history import record_events, record_injections
 from mtaq.admin.inject import encode_copy, new_message_id
+from mtaq.admin.resend import resend_messages
 from mtaq.broker.connect import connection
 from mtaq.broker.embedded.operations import MoveMessages
 from mtaq.broker.port import Broker
@@ -33,11 +35,15 @@ from mtaq.console.queues.monitor import QueueMonitor
 from mtaq.console.schemas.mail import CancelEffect
 from mtaq.console.snapshot import ConsoleState
 from mtaq.console.stats.traffic import TrafficStats
+from mtaq.deliver.cancellation import Candidate, find_cancellation
 from mtaq.model.copies import compute_checksum, format_amqp_id
 from mtaq.model.queue_message import DSN_TYPE, OUTBOX_TYPE, QueueMessage
 from mtaq.model.times import utc_now
 from mtaq.runtime.logs import history_directory
 from mtaq.state.audit_log import Author
+from mtaq.state.cancellations import CancellationSync
+from mtaq.state.database import Database
+from mtaq.state.rule_set import build_live_rules
 from mtaq.telemetry.event_types import DELIVERY_DEFERRED, DELIVERY_DELIVERED, MESSAGE_ACCEPTED, MESSAGE_INJECTED, Event
 from mtaq.telemetry.pending import PendingMessage
 from mtaq.telemetry.query import parse_query
@@ -294,3 +300,43 @@ async def test_negated_term_spares_mail_whose_subject_is_unknown(relay: Relay, q
     assert await relay.history.catch_up(60)
     effect = await relay.cancel(query=query, dry_run=False)
     assert [(each.id, each.result) for each in effect.results] == [("sale", "cancelled")]
+
+
+async def scan(relay: Relay, queue: str) -> list[Any]:
+    messages: list[Any] = []
+    await relay.broker.scan(queue, messages.append)
+    return messages
+
+
+def is_cancelled(relay: Relay, message: Any) -> bool:
+    """Return whether a worker would find a saved cancellation for a message."""
+    rules = build_live_rules({}, utc_now)
+    sync = CancellationSync(rules)
+    with contextlib.closing(Database(relay.settings.database_address)) as database:
+        database.open()
+        sync.install(sync.exchange(database, utc_now()))
+    return find_cancellation(rules, Candidate(message)) is not None
+
+
+async def test_dead_letter_spared_by_a_cancellation_can_be_requeued(relay: Relay) -> None:
+    """Mail that was still waiting at the time stays cancelled, even if it is dead-lettered later."""
+    await relay.publish("dead", "spared", "ann@example.com", arrived=1)
+    await asyncio.sleep(0.002)  # times are in milliseconds
+    selection = MessageSelection(query="to:ann", outcome="waiting")
+    await cancel_selected(relay.state, relay.queries, selection, bounce=False, dry_run=False)
+    await relay.publish("dead", "held", "ann@example.com", arrived=1)
+    await requeue_dead(relay.broker, "dead", "outbox", lambda _: True)
+    requeued = [
+        (json.loads(each.body)["message-id"], is_cancelled(relay, each)) for each in await scan(relay, "outbox")
+    ]
+    assert sorted(requeued) == [("held", True), ("spared", False)]
+
+
+async def test_resent_dead_letter_has_a_new_lifetime_and_is_not_cancelled(relay: Relay) -> None:
+    await relay.cancel(query="to:ann", dry_run=False)
+    lifetime = {"seen": "2020-01-01 00:00:00", "maxdelivertime": "2020-01-02 00:00:00"}
+    await relay.publish("dead", "order", "ann@example.com", arrived=1, **lifetime)
+    await resend_messages(relay.broker, relay.settings, ["order"])
+    [message] = await scan(relay, "outbox")
+    assert json.loads(message.body).keys() == {"message-id", "envelope", "recipient"}
+    assert not is_cancelled(relay, message)
