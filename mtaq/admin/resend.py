@@ -8,6 +8,7 @@ new ID, whose parent is the old copy.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
 from typing import Any, NamedTuple
 
 import orjson
@@ -121,11 +122,16 @@ async def _requeue_dead_letters(
     broker: Broker, settings: Settings, ids: Mapping[Copy, str], *, dry_run: bool
 ) -> list[ResendResult]:
     """Requeue the dead letters of some copies. *ids* has the ID under which each was asked for."""
-    queues, remaining = settings.queues, list(ids)
+    queues, remaining = settings.queues, set(ids)
+    index: dict[str | tuple[str, str], list[Copy]] = {}
+    for copy in ids:
+        for key in (copy.id, (copy.message_id, copy.recipient.lower())):
+            index.setdefault(key, []).append(copy)
 
     def should_requeue(message: ScannedMessage) -> bool:
         mail = QueuedMail(message)
-        copy = next((copy for copy in remaining if copy.is_in(mail)), None)
+        candidates = chain(index.get(mail.copy_id, ()), index.get((mail.id, mail.recipient.lower()), ()))
+        copy = next((copy for copy in candidates if copy in remaining and copy.is_in(mail)), None)
         if copy is not None:
             remaining.remove(copy)
         return copy is not None

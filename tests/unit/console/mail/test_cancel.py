@@ -18,6 +18,7 @@ from mtaq.admin.dead_letters import requeue_dead
 from mtaq.admin.history import record_events, record_injections
 from mtaq.admin.inject import encode_copy, new_message_id
 from mtaq.admin.resend import resend_messages
+from mtaq.admin.resend_search import Copy
 from mtaq.broker.connect import connection
 from mtaq.broker.embedded.operations import MoveMessages
 from mtaq.broker.port import Broker
@@ -340,3 +341,15 @@ async def test_resent_dead_letter_has_a_new_lifetime_and_is_not_cancelled(relay:
     [message] = await scan(relay, "outbox")
     assert json.loads(message.body).keys() == {"message-id", "envelope", "recipient"}
     assert not is_cancelled(relay, message)
+
+
+async def test_resend_does_not_compare_each_dead_letter_with_each_copy(
+    relay: Relay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ids = [await publish_copy(relay, "dead", "ann@example.com") for _ in range(40)]
+    comparisons, is_in = [], Copy.is_in
+    monkeypatch.setattr(Copy, "is_in", lambda copy, mail: comparisons.append(copy) or is_in(copy, mail))
+    results = await resend_messages(relay.broker, relay.settings, ids[20:])
+    assert [result.new_id for result in results] == ids[20:]
+    assert len(await scan(relay, "outbox")) == 20
+    assert len(comparisons) <= 2 * len(ids)
