@@ -19,6 +19,8 @@ from mtaq.model.queue_message import REDELIVERED_HEADER, QueueDelivery, is_outbo
 
 #: A result that was sent back to the outbox after this many rejections is going round in a loop.
 MAX_RETURNED_FAILURES: Final = 10
+#: The same for attempts of any kind. It is higher because a script may schedule its own retries.
+MAX_RETURNED_RESULTS: Final = 100
 #: Starts the reason of a result that is dead-lettered because it came back to the outbox.
 RETURNED_RESULT_REASON: Final = "this is the result of"
 
@@ -133,6 +135,11 @@ def _reject_result_loop(message: OutboxMessage, is_returned_result: bool) -> Non
         raise BadMessage(
             f"{RETURNED_RESULT_REASON} a delivery that was rejected {MAX_RETURNED_FAILURES} times; check whether your "
             "script forwards results to the outbox"
+        )
+    if is_returned_result and len(results) >= MAX_RETURNED_RESULTS:
+        raise BadMessage(
+            f"{RETURNED_RESULT_REASON} a delivery that was attempted {MAX_RETURNED_RESULTS} times or more; check "
+            "whether your script forwards results to the outbox"
         )
 
 

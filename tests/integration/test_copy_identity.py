@@ -172,6 +172,16 @@ async def test_returned_failure_result_is_attempted_again_but_not_forever():
         assert "rejected 10 times" in world.queues.stored["dead"][-1].queue_message.headers["reason"]
 
 
+@pytest.mark.parametrize(
+    ("count", "is_returned", "is_sent"), [(99, True, True), (100, True, False), (100, False, True)]
+)
+async def test_returned_result_is_dead_lettered_after_100_attempts_of_any_kind(count, is_returned, is_sent):
+    message = MAIL | {"results": [{"state": "connect", "result": "timeout"}] * count, "maxattempts": 1000}
+    async with relay() as (world, mx):
+        await world.deliver(message | ({"copy-id": "earlier"} if is_returned else {}))
+        assert (len(mx.mail), len(world.queues.stored["dead"])) == (is_sent, not is_sent)
+
+
 async def test_identical_messages_without_an_id_are_both_sent_after_a_queue_scan():
     async with relay() as (world, mx):
         for _ in range(2):
