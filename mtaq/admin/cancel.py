@@ -239,7 +239,7 @@ class _Canceller:
         self._counted = await self._scan_inbox(cancellation)
         for receipt in self._counted.values():
             self._targets.add((receipt.copy_id, ANY_RECIPIENT))
-            self._targets.add(build_inbox_target(receipt.id or receipt.copy_id, receipt.recipient))
+            self._targets.add(_build_target(receipt))
         if self._request.cutoff is None:
             await self._scan_outbox(visit)
             self.report.cutoff = utc_now()
@@ -284,13 +284,14 @@ class _Canceller:
 
     async def _scan_inbox(self, cancellation: Cancellation) -> dict[str, Receipt]:
         """Return the selected messages in the inbox. A script's copy of one without an arrival time is new mail."""
-        cancelled_ids, receipts = {message.id for message in self._pending if message.is_cancelled}, {}
+        cancelled = {build_inbox_target(each.id, each.recipient) for each in self._pending if each.is_cancelled}
+        receipts = {}
 
         def visit(message: ScannedMessage) -> None:
             candidate = Candidate(message)
             if candidate.arrived_ms is not None and candidate.matches(cancellation):
                 receipt = candidate.receipt._replace(copy_id=ensure_id(candidate.identity).id)
-                if receipt.id not in cancelled_ids:
+                if _build_target(receipt) not in cancelled:
                     receipts[receipt.copy_id] = receipt
 
         inbox = self._queues.rabbitmq_inbox
@@ -346,8 +347,10 @@ class _Canceller:
                 break
         cancelled = self._confirmed | {receipt.copy_id: receipt for receipt in receipts}
         copied_ids = {id for receipt in cancelled.values() for id in (receipt.id, receipt.parent_id)}
-        # An inbox message counts only if its copies don't.
-        cancelled |= {id: receipt for id, receipt in self._in_inbox.items() if copied_ids.isdisjoint((id, receipt.id))}
+        copied_targets = set(map(_build_target, cancelled.values()))
+        for id, receipt in self._in_inbox.items():  # it counts only if its copies don't
+            if id not in copied_ids and _build_target(receipt) not in copied_targets:
+                cancelled[id] = receipt
         self._pending = await self._find_pending()
         # A crash can leave mail queued after it, or the script's copy of it, was delivered.
         for delivery in await asyncio.to_thread(find_deliveries, self._settings, cancelled.keys()):
@@ -410,6 +413,10 @@ class _Canceller:
                 return operation(database)
 
         return await run_in_thread(run, timeout_s=DATABASE_TIMEOUT_S)
+
+
+def _build_target(receipt: Receipt) -> Target:
+    return build_inbox_target(receipt.id or receipt.copy_id, receipt.recipient)
 
 
 def _copy_with_header(

@@ -94,10 +94,12 @@ def fold_pending(records: Iterable[Record], now: datetime, inbox: str | None, ou
     script.
     """
     pending: dict[tuple[str, str], list[Record]] = {}
-    awaiting_script: dict[str, Record] = {}
+    awaiting_script: dict[tuple[str, str], Record] = {}  # with a recipient if other mail may share the ID
     local_ids: set[str] = set()
     for record in records:
         event, id = record.get("event"), str(record.get("message_id") or "")
+        address = str(record.get("forward_path") or "").lower()
+        inbox_key = (id, address) if (id, address) in awaiting_script else (id, "")
         if event == "message.accepted":
             is_local = {inbox, outbox}.isdisjoint(str(record.get("queue")).split())
             for recipient_number, recipient in enumerate(split_recipients(record), 1):
@@ -106,34 +108,37 @@ def fold_pending(records: Iterable[Record], now: datetime, inbox: str | None, ou
                     "message_id": f"{id}.{recipient_number}",
                     "forward_path": recipient,
                 }
-                awaiting_script[recipient_fields["message_id"]] = _select_kept_fields(record) | recipient_fields
+                awaiting_script[recipient_fields["message_id"], ""] = _select_kept_fields(record) | recipient_fields
                 if is_local:
                     local_ids.add(recipient_fields["message_id"])
         elif is_injected_for_script(record, outbox):
-            awaiting_script[id] = _select_kept_fields(record) | {"at": record["at"], "event": "message.accepted"}
-        elif event == "message.cancelled" and id in awaiting_script:
-            awaiting_script[id]["is_cancelled"] = True
+            inbox_key = build_inbox_target(id, address)
+            awaiting_script[inbox_key] = _select_kept_fields(record) | {"at": record["at"], "event": "message.accepted"}
+        elif event == "message.cancelled" and inbox_key in awaiting_script:
+            awaiting_script[inbox_key]["is_cancelled"] = True
         elif event == "message.cancelled" and id:
-            for copy in pending.get((id, str(record.get("forward_path") or "").lower()), ()):
+            for copy in pending.get((id, address), ()):
                 if _find_copy([copy], record) is not None:
                     copy["is_cancelled"] = True
-        elif event == "message.consumed" and id in awaiting_script:
+        elif event == "message.consumed" and inbox_key in awaiting_script:
             if inbox not in str(record.get("queue")).split() or now - event_time(record) > IN_FLIGHT_PERIOD:
-                del awaiting_script[id]
+                del awaiting_script[inbox_key]
             else:
-                awaiting_script[id]["event"] = event
+                awaiting_script[inbox_key]["event"] = event
         elif event in _PENDING_EVENTS or event in _FINAL_EVENTS or is_recovered_result(record):
-            key = "" if id.startswith(SYNTHETIC_ID_PREFIX) else id, str(record.get("forward_path") or "").lower()
+            key = "" if id.startswith(SYNTHETIC_ID_PREFIX) else id, address
             copies = pending.pop(key, [])
             index = _find_copy(copies, record)
-            earlier_record = awaiting_script.pop(id, {"at": record["at"]}) if index is None else copies.pop(index)
+            earlier_record = (
+                awaiting_script.pop(inbox_key, {"at": record["at"]}) if index is None else copies.pop(index)
+            )
             if event == "message.injected":  # a new message that reuses the ID
                 earlier_record.pop("is_cancelled", None)
             if event in _PENDING_EVENTS:
                 copies.append(earlier_record | _select_kept_fields(record))
             if copies:
                 pending[key] = copies
-    inbox_records = (record for id, record in awaiting_script.items() if id not in local_ids)
+    inbox_records = (record for (id, _), record in awaiting_script.items() if id not in local_ids)
     return [*inbox_records, *(record for copies in pending.values() for record in copies)]
 
 

@@ -353,3 +353,18 @@ async def test_resend_does_not_compare_each_dead_letter_with_each_copy(
     assert [result.new_id for result in results] == ids[20:]
     assert len(await scan(relay, "outbox")) == 20
     assert len(comparisons) <= 2 * len(ids)
+
+
+async def test_inbox_mail_that_shares_a_custom_id_is_counted_by_recipient(relay: Relay) -> None:
+    recipients = ["ann@example.com", "bob@example.com", "eve@example.com"]
+    for recipient in recipients:
+        await publish_copy(relay, "outbox" if recipient == recipients[2] else "inbox", recipient, "newsletter")
+        await relay.record(MESSAGE_INJECTED, "newsletter", recipient, queue="inbox")
+    assert [each.recipient for each in _find_pending(relay.settings, CancelRequest(ids=["newsletter"]))] == recipients
+    assert (await relay.cancel(query="to:ann", dry_run=False)).count == 1
+    pending = _find_pending(relay.settings, CancelRequest(ids=["newsletter"]))
+    assert [each.is_cancelled for each in pending] == [True, False, False]
+    effect = await relay.cancel("newsletter", dry_run=False)
+    assert sorted((each.recipient, each.result) for each in effect.results) == [
+        (recipient, "cancelled") for recipient in recipients[1:]
+    ]
