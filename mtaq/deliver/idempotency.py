@@ -3,13 +3,14 @@
 The first message claims its key and recipient before anything is sent. While the claim lasts, duplicates fail with
 ``process``/``invalid`` and name the original. The claim's owner is identified by its ``message-id`` or, failing that,
 by its queue message. This identity survives redelivery and parking. Retries skip the check, so they can outlive the
-claim. Cancelling a message releases its claim.
+claim. Cancelling a message releases its claim, and so does dead-lettering it before its first attempt.
 
 While a cluster's database is unavailable, messages with a key are parked, so that other mail keeps flowing.
 """
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import time
 import uuid
@@ -83,6 +84,15 @@ class DuplicateFilter:
         has_lost_id = owner_id.startswith(_KEY_PREFIX) and (has_claimed or message.attempts > 0)
         if has_lost_id or _is_own_claim(owner_id, our_id, delivery):
             await self._call_store(partial(self._keys.release, digest, owner_id), {})
+
+    async def release_unsent(self, delivery: QueueDelivery, message: OutboxMessage) -> None:
+        """Release the key of an invalid message that has passed ``check``, because its dead letter may be deleted.
+
+        If it is requeued, it claims the key again. A retry would not, so it keeps the key.
+        """
+        if not message.attempts:
+            with contextlib.suppress(Postponed):  # the claim expires instead
+                await self.release(delivery, message, True)
 
     async def _call_store(self, call: Callable[[], Awaitable[T]], parking_headers: Headers) -> T:
         while True:

@@ -258,6 +258,7 @@ class DeliveryService:
             ShuttingDown: No attempt was made.
         """
         claimed_message: ClaimedMessage | None = None
+        claim: Claim | None = None
         try:
             claimed_message = self._read(delivery)
             if not is_first_delivery(delivery) or claimed_message.message.attempts or IMPORT_HEADER in delivery.headers:
@@ -279,6 +280,8 @@ class DeliveryService:
                     return None
         except BadMessage as error:
             reason = str(error)  # compiled code must not await inside a handler
+        if claim is not None and claim.has_idempotency_key:
+            await self._duplicate_filter.release_unsent(delivery, claim.claimed.message)
         await self._publisher.dead_letter(delivery, reason, claimed_message)
         return delivery.ack()
 

@@ -57,6 +57,18 @@ async def test_cancelling_a_duplicate_keeps_the_key_of_the_original(keys, messag
         assert len(mx.mail) == 1
 
 
+@pytest.mark.parametrize("message_id", ["one", None])
+async def test_dead_letter_holds_no_idempotency_key_until_it_is_requeued(keys, message_id):
+    async with relay(keys=keys) as (world, mx):
+        await world.deliver(order(message_id) | {"mime": None, "key": "needs-a-store.eml"})
+        [dead_letter] = world.queues.stored["dead"]
+        await world.deliver(order("corrected"))
+        assert len(mx.mail) == 1
+        message = dead_letter.queue_message
+        await world.deliver(message.body, publish_id=message.publish_id, headers={"redelivered": True})
+        assert "duplicate of message corrected" in world.result("failure")["description"]
+
+
 async def test_arrival_time_survives_parking_and_retries():
     async with relay(Script(replies={"RCPT": b"450 4.2.0 later\r\n"})) as (world, _):
         pause(world)
