@@ -195,6 +195,7 @@ class ResultPublisher:
             headers={
                 **_get_trace_headers(delivery),
                 **copy_owner_headers(delivery),
+                **({ARRIVED_HEADER: delivery.headers[ARRIVED_HEADER]} if ARRIVED_HEADER in delivery.headers else {}),
                 "reason": reason[:MAX_REASON_CHARS],
             },
         )

@@ -69,6 +69,12 @@ async def test_dead_letter_holds_no_idempotency_key_until_it_is_requeued(keys, m
         assert "duplicate of message corrected" in world.result("failure")["description"]
 
 
+async def test_arrival_time_survives_dead_lettering():
+    async with relay() as (world, _):
+        await world.deliver(outbox_json(maxattempts="lots"), headers={ARRIVED_HEADER: 4711})
+        assert world.queues.stored["dead"][0].queue_message.headers[ARRIVED_HEADER] == 4711
+
+
 async def test_arrival_time_survives_parking_and_retries():
     async with relay(Script(replies={"RCPT": b"450 4.2.0 later\r\n"})) as (world, _):
         pause(world)
