@@ -55,6 +55,7 @@ async def requeue_dead(
     if source == outbox or is_outbox_subqueue(source, outbox):
         raise BadMessage("cannot requeue from the outbox; to retry deferred mail, use mtaq flush")
     destinations = [outbox]
+    prepare_copy = _copy_for_resend if renew else _copy_for_requeue
     selected_count = 0
 
     def visit(message: ScannedMessage, destination: str) -> QueueMessage | None:
@@ -68,10 +69,7 @@ async def requeue_dead(
         if (origin_queue == outbox and is_result) or not should_requeue(message):
             return None
         selected_count += 1
-        if dry_run:
-            return None
-        copy = _copy_for_requeue(message)
-        return _renew(copy) if renew else copy
+        return None if dry_run else prepare_copy(message)
 
     total_counts = ScanCounts()
     for destination in destinations:  # the first pass appends any other destinations
@@ -103,9 +101,9 @@ def _copy_for_requeue(message: ScannedMessage) -> QueueMessage:
     return copy_for_republish(message, {**headers, REDELIVERED_HEADER: True}, type=OUTBOX_TYPE)
 
 
-def _renew(message: QueueMessage) -> QueueMessage:
-    properties, body = parse_properties(message.body), message.body
+def _copy_for_resend(message: ScannedMessage) -> QueueMessage:
+    copy, properties, body = _copy_for_requeue(message), parse_properties(message.body), message.body
     if any(name in properties for name in _LIFETIME_PROPERTIES):
         with contextlib.suppress(TypeError):  # nested too deeply, so it will be dead-lettered again
             body = orjson.dumps({name: value for name, value in properties.items() if name not in _LIFETIME_PROPERTIES})
-    return replace(message, body=body, headers={**message.headers, ARRIVED_HEADER: to_unix_ms(utc_now())})
+    return replace(copy, body=body, headers={**copy.headers, ARRIVED_HEADER: to_unix_ms(utc_now())})
