@@ -90,7 +90,7 @@ def read_body(data: bytes) -> tuple[str, str] | None:
                 values.setdefault(mapi.MAPI_BODY, tnef_object.data)
             elif tnef_object.name == TNEF.ATTMAPIPROPS:
                 properties = _decode_properties(tnef_object, codepage)
-                is_complete = len(properties) >= int.from_bytes(tnef_object.data[:4], "little")  # it stops at an error
+                is_complete &= len(properties) >= int.from_bytes(tnef_object.data[:4], "little")  # it stops at an error
                 values |= {each.name: each.data for each in properties if each.name in _BODY_PROPERTIES}
         text = values.get(mapi.MAPI_BODY) or values.get(mapi.MAPI_UNCOMPRESSED_BODY, "")
         text = decode(text, codepage) if isinstance(text, bytes) else text
