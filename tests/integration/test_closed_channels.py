@@ -159,7 +159,7 @@ async def test_consumer_scripts(broker: RabbitMQBroker, rabbitmq: RabbitNode) ->
             async with message:
                 await asyncio.sleep(0.01)
                 if name == queue and message["number"] % 10 == 5 and not message.redelivered:
-                    close_channel_of(message.consumed)
+                    close_channel_of(message.consumed._delivery)
             if {each["number"] for each in seen} == set(range(50)):
                 return
 

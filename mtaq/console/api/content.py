@@ -11,7 +11,7 @@ from mtaq.console.mail.content import open_content
 
 router = APIRouter()
 
-_MEDIA_TYPE = "message/rfc822"
+_MEDIA_TYPE = "application/octet-stream"  # client generators skip a message/rfc822 response
 _RESPONSES: dict[int | str, dict[str, Any]] = {
     200: {"content": {_MEDIA_TYPE: {"schema": {"type": "string", "format": "binary"}}}},
     410: {"description": "The content is no longer in the message store."},
