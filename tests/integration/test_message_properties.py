@@ -425,7 +425,7 @@ def names_of(rows: Sequence[Property], before: str = "") -> Iterator[str]:
 
 def test_every_property_of_the_outbox_has_a_case() -> None:
     """And every case is about one."""
-    assert set(CASES) == set(names_of(OUTBOX))
+    assert set(CASES) == set(names_of(OUTBOX)) - {"feedback", "list"}  # see test_feedback.py
 
 
 @pytest.mark.parametrize("function", dict.fromkeys(CASES.values()), ids=lambda function: function.__name__)

@@ -61,7 +61,7 @@ async def test_a_result_over_tls_and_with_a_login_has_every_property():
         message = outbox_json(smarthost=login)
         await world.deliver(message)
         result = world.result("success")
-        assert set(result) == {row.name for row in ATTEMPT} - {"category", "notice"}
+        assert set(result) == {row.name for row in ATTEMPT} - {"category", "notice", "feedback"}
         fixed = {
             "attempt": 1, "time": "2026-01-02 03:04:05", "state": "message", "result": "accepted", "mta": "mx.test",
             "from": "127.0.0.1", "to": "127.0.0.1", "code": 250, "status": "2.0.0", "description": "queued as 42",
