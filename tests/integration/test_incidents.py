@@ -418,9 +418,10 @@ def test_script_hung_slow_and_crashing(request: pytest.FixtureRequest, tmp_path:
         assert status_of(oldest_id) == "awaiting_script"
         assert [oldest_id in each["text"] for each in site.status()["problems"]] == [True]
         assert oldest_id in site.run("doctor").stdout
-        assert 'mtaq_concerns{rule="inbox"} 1' in site.metrics()
-        assert "falling behind" in site.api("queues")["headline"]["text"]
-        assert 'mtaq_queue_messages{queue="inbox"} 1' in site.metrics()
+        # These come from samples that are taken at their own intervals.
+        poll(lambda: 'mtaq_concerns{rule="inbox"} 1' in site.metrics(), "the alert metric")
+        poll(lambda: "falling behind" in site.api("queues")["headline"]["text"], "the Queues page")
+        poll(lambda: 'mtaq_queue_messages{queue="inbox"} 1' in site.metrics(), "the queue metric")
 
         site.send()
         poll(lambda: (find_alert() or {}).get("messages") == MESSAGES + 1, "unacknowledged mail to be counted")

@@ -123,7 +123,8 @@ def test_numeric_password_is_masked_in_result() -> None:
 
 
 def test_every_outbox_property_has_a_coercer() -> None:
-    assert set(_COERCERS) == {row.name for row in OUTBOX} - {*CONTENT_PROPERTIES, *STORED_PROPERTIES, "route"}
+    newer_names = {"route", "list", "feedback"}  # released scripts may have their own, of any type
+    assert set(_COERCERS) == {row.name for row in OUTBOX} - {*CONTENT_PROPERTIES, *STORED_PROPERTIES, *newer_names}
 
 
 JSON = st.recursive(

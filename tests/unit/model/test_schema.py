@@ -14,7 +14,6 @@ from reference.forms import Property
 from reference.schema import ATTEMPT, CATEGORIES, OUTBOX, RESULT, TABLES, MessageKind, schema
 
 from mtaq.config import DeliverOptions
-from mtaq.deliver import category
 from mtaq.deliver.attempt_result import AttemptResult, PeerInfo, result_from_reply
 from mtaq.deliver.classify import build_outcome
 from mtaq.deliver.delays.schedule import Schedule
@@ -25,6 +24,7 @@ from mtaq.model.message import OutboxMessage
 from mtaq.model.outbox import decode_outbox, encode_outbox, encode_result
 from mtaq.model.reply import Reply
 from mtaq.model.stored_key import StoredKey, parse_key
+from mtaq.reports import categories
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
 TEXT = b"From: ada@example.org\r\nTo: grace@example.com\r\nSubject: hello\r\n\r\nit works\r\n"
@@ -65,6 +65,8 @@ FULL_RESULT = result_of(
 )  # fmt: skip
 
 FULL_OUTBOX: dict[str, Any] = {
+    "list": "news",
+    "feedback": False,
     "dkim": [
         {
             "domain": "example.org",
@@ -133,7 +135,8 @@ def test_result_schema_lists_every_property_that_delivery_writes() -> None:
 
 
 def test_published_categories_match_classification_rules() -> None:
-    selected = {word for word, _ in (*category._PRIMARY_RULES, *category._FALLBACK_RULES, *category._STATUS_CATEGORIES)}
+    rules = (*categories._PRIMARY_RULES, *categories._FALLBACK_RULES, *categories._STATUS_CATEGORIES)
+    selected = {word for word, _ in rules}
     assert selected | {"other"} == set(CATEGORIES)
 
 

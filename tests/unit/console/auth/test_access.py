@@ -305,7 +305,7 @@ def test_every_outbox_property_was_considered_for_the_send_scope() -> None:
     assert {row.name for row in OUTBOX} - set(PRIVILEGED_PROPERTIES) == {
         "recipient", "envelope", "pool", "tags", "nextattempt", "delayed", "maxdelivertime", "maxattempts", "retries",
         "priority", "headers", "keepmime", "body", "smtputf8", "requiretls", "dsn", "idempotency-key", "dkim", "mime",
-        "mime-base64", "data", "inlinecss",
+        "mime-base64", "data", "inlinecss", "list", "feedback",
     }  # fmt: skip
 
 
