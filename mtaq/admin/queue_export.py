@@ -200,7 +200,7 @@ async def publish_exported(broker: Broker, queue: str, messages: Sequence[Export
     """Publish the messages to *queue* concurrently, and wait for all publisher confirms.
 
     Mail that mtaq has identified is marked as imported, so that it gets another attempt if it has since failed.
-    All mail arrives anew, so earlier cancellations don't apply to it.
+    All mail gets a new arrival time, so earlier cancellations don't apply to it.
     """
     now, import_header = utc_now(), {IMPORT_HEADER: secrets.token_hex(8)}
 

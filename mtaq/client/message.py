@@ -54,7 +54,7 @@ ORIGIN_HEADER = "origin"  #: AMQP message_id of the first copy; mtaq 0.2 gave ea
 DUE_HEADER = "due"  #: retry time, in Unix milliseconds
 RETRY_HEADERS = frozenset((TRIES_HEADER, ORIGIN_HEADER, REDELIVERED_HEADER, DUE_HEADER))
 
-#: Without the last two, a copy of imported mail would share the fate of the exported original, such as a cancellation.
+#: Without the last two, cancelling an exported message would also cancel the copies made after its import.
 _PROPAGATED_HEADERS = (TRACE_HEADER, ARRIVED_HEADER, IMPORT_HEADER)
 _UUID_NAMESPACE = uuid.uuid5(uuid.NAMESPACE_URL, "urn:mtaq:republished")
 
