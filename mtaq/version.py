@@ -1,3 +1,3 @@
 """mtaq's version number."""
 
-__version__ = "0.1.0"
+__version__ = "0.3.0"

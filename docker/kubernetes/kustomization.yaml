@@ -6,7 +6,7 @@ namespace: mtaq
 images:
   - name: mtaq
     newName: registry.example.com/mtaq
-    newTag: "1"
+    newTag: "0.3.0"
 
 resources:
   - namespace.yaml
