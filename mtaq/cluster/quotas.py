@@ -2,7 +2,7 @@
 
 Charges are made in the database, where they are exact. Each process also keeps a snapshot of every account's usage.
 While the database is unavailable, it charges the host's local counts instead, up to a share of the quota remaining in
-the snapshot, and uploads them afterwards. See "Sender quotas in a cluster" in docs/develop/scheduler.md.
+the snapshot, and uploads them afterwards. See "Sender quotas in a cluster" in docs/develop/cluster.md.
 """
 
 from __future__ import annotations
