@@ -16,12 +16,12 @@ from bootstrap import ROOT, VENV
 
 #: A quick selection that uses the main dependencies.
 TESTS = (
-    "tests/integration/test_end_to_end.py",
-    "tests/integration/test_console.py",
-    "tests/integration/test_check_domain.py",
-    "tests/integration/test_signing.py",
-    "tests/integration/test_store.py",
-    "tests/integration/test_traces.py",
+    "tests/integration/runtime/test_end_to_end.py",
+    "tests/integration/console/test_console.py",
+    "tests/integration/mailauth/test_check_domain.py",
+    "tests/integration/mailauth/test_signing.py",
+    "tests/integration/store/test_store.py",
+    "tests/integration/telemetry/test_opentelemetry.py",
     "tests/unit/mime",
     "tests/unit/net",
 )

@@ -15,9 +15,9 @@ from hypothesis import HealthCheck, find, settings, strategies
 from tests.support import forkserver
 from tests.support import postgresql as postgres
 from tests.support.directories import public_directory
-from tests.support.patience import PATIENCE_S
 from tests.support.programs import has_program
 from tests.support.rabbitmq import PACKAGE, RabbitNode, is_installed, running_node
+from tests.support.waiting import PATIENCE_S
 
 pytest_plugins = ["tests.support.workers"]
 

@@ -31,12 +31,12 @@ from mtaq.broker.address import parse_addresses
 from mtaq.client.sync import Message, Queues, connect
 from mtaq.model.queue_message import QueueDepth
 from mtaq.model.times import utc_now
+from tests.support.cli import run_verb
 from tests.support.dns_thread import running_dns
 from tests.support.fake_mx import FakeMx, Script
 from tests.support.instance import Relay, free_port, wait_until
 from tests.support.pairwise import Row, pairwise
-from tests.support.patience import PATIENCE_S
-from tests.support.verbs import run_verb
+from tests.support.waiting import PATIENCE_S
 
 pytestmark = pytest.mark.faults
 

@@ -27,11 +27,11 @@ from aiosmtpd.controller import Controller
 import mtaq.client
 from mtaq.client.sync import connect
 from mtaq.model.queue_message import QueueMessage
+from tests.support.amqp_publisher import publish_plainly
+from tests.support.cli import run_verb
 from tests.support.instance import ROOT, Relay, free_port, wait_until
 from tests.support.ledger import ReceivingServer, Submission
-from tests.support.other_program import publish_plainly
-from tests.support.patience import PATIENCE_S
-from tests.support.verbs import run_verb
+from tests.support.waiting import PATIENCE_S
 
 pytestmark = [pytest.mark.faults, pytest.mark.extended]
 

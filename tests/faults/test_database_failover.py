@@ -13,9 +13,9 @@ from mtaq.client import connect
 from tests.support.hosts import message
 from tests.support.instance import Relay, Sink, wait_until
 from tests.support.load import Load
-from tests.support.patience import PATIENCE_S
 from tests.support.postgresql import running_server
 from tests.support.queues import fresh_name
+from tests.support.waiting import PATIENCE_S
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 

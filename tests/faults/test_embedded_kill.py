@@ -14,7 +14,7 @@ import pytest
 
 from mtaq.broker.embedded import EmbeddedBroker
 from mtaq.model.queue_message import QueueDelivery
-from tests.support.patience import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
 
 pytestmark = pytest.mark.faults
 

@@ -22,11 +22,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.amqp_publisher import OtherProgram
 from tests.support.instance import ROOT, Program, Relay, Sink, free_port, wait_until
 from tests.support.load import Ledger, Load, wait_for_arrivals
-from tests.support.other_program import OtherProgram
-from tests.support.patience import PATIENCE_S
 from tests.support.rabbitmq import RabbitNode, is_installed, running_node
+from tests.support.waiting import PATIENCE_S
 
 LONG = bool(os.environ.get("LONG"))
 ROUNDS = 20 if LONG else 2

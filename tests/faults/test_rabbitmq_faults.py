@@ -13,9 +13,9 @@ from mtaq.broker import Broker, BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
 from mtaq.model.errors import BrokerError, BrokerUnavailable, TooLarge
 from mtaq.model.queue_message import BrokerState, QueueSpec
-from tests.support.patience import PATIENCE_S
 from tests.support.queues import Inbox, fresh_queue, parcel, publish_all
 from tests.support.rabbitmq import PACKAGE, RabbitNode, is_installed, running_node
+from tests.support.waiting import PATIENCE_S
 
 pytestmark = [
     pytest.mark.faults,

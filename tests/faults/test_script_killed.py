@@ -19,8 +19,8 @@ from tests.benchmarks.processes import Group, cpu_s, memory_bytes
 from tests.faults.test_no_mail_is_lost import LONG, PAUSE_S, RECOVERY_S, ROUNDS, check, running
 from tests.support.instance import ROOT
 from tests.support.load import Load
-from tests.support.patience import PATIENCE_S
 from tests.support.script_queues import ScriptQueues, mail, script_queues, start_example_consumer
+from tests.support.waiting import PATIENCE_S
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 

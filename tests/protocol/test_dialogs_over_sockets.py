@@ -27,7 +27,7 @@ from mtaq.smtp import codes
 from mtaq.smtp.scram import ScramKeys
 from mtaq.smtp.server_options import SessionOptions
 from tests.support.dialog import SCRAM_KEYS, USERS, Dialog, read_dialog, run_dialog
-from tests.support.patience import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
 from tests.unit.receive.fakes import Counts, Names, State, event_log, facilities, settings
 
 FILES = sorted((Path(__file__).parent / "dialogs").glob("*.txt"))

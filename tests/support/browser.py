@@ -13,7 +13,7 @@ from typing import Any
 from playwright.sync_api import Browser, BrowserContext, ConsoleMessage, Error, Page, ViewportSize, sync_playwright
 
 from tests.support.instance import ROOT
-from tests.support.patience import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
 
 AXE = ROOT / ".venv" / "peers" / "node_modules" / "axe-core" / "axe.min.js"
 

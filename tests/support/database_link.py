@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from urllib.parse import urlsplit
 
 from mtaq.cluster.database import SharedDatabase
-from tests.support.patience import until
+from tests.support.waiting import until
 
 
 class DatabaseLink:

@@ -34,8 +34,8 @@ from mtaq.net.tls import client_context
 from mtaq.state.rule_set import LiveRules, build_index
 from mtaq.store.content import MessageStore
 from mtaq.telemetry.events import EventLog
-from tests.support.meters import new_meters
-from tests.support.patience import PATIENCE_S as PATIENCE_S
+from tests.support.counters import new_meters
+from tests.support.waiting import PATIENCE_S as PATIENCE_S
 
 START = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 

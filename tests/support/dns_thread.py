@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from typing import Any
 
 from tests.support.dns_server import DnsServer, Zones
-from tests.support.patience import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
 
 
 @contextlib.contextmanager

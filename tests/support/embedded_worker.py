@@ -15,7 +15,7 @@ from pathlib import Path
 
 from mtaq.broker.embedded import EmbeddedBroker
 from mtaq.model.queue_message import QueueDelivery, QueueMessage, QueueSpec
-from tests.support.patience import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
 
 
 def say(*words: object) -> None:

@@ -8,8 +8,8 @@ import subprocess
 import time
 from pathlib import Path
 
-from tests.support.patience import PATIENCE_S
 from tests.support.programs import program_path
+from tests.support.waiting import PATIENCE_S
 
 PROGRAM = shutil.which(program_path("haproxy"))
 

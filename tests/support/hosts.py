@@ -29,14 +29,14 @@ from urllib.parse import urlsplit
 import pytest
 
 from mtaq.client import connect
+from tests.support.cli import run_verb
 from tests.support.dns_server import DnsServer
 from tests.support.fake_mx import FakeMx, Mail
 from tests.support.instance import Relay, wait_until
 from tests.support.namespaces import Network, can_create_namespaces, dropping_packets
-from tests.support.patience import PATIENCE_S
 from tests.support.ports import free_port
 from tests.support.queues import fresh_name
-from tests.support.verbs import run_verb
+from tests.support.waiting import PATIENCE_S
 
 SUBNET = "198.51.100"
 #: The addresses of the hub. SMTP clients that run in it connect from the first one.

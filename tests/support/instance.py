@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from mtaq.telemetry.event_types import EVENTS
-from tests.support.patience import PATIENCE_S
 from tests.support.ports import free_port as free_port
+from tests.support.waiting import PATIENCE_S
 
 ROOT = Path(__file__).resolve().parents[2]
 

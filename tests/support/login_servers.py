@@ -18,10 +18,10 @@ from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from tests.support.patience import PATIENCE_S
 from tests.support.ports import free_port
 from tests.support.processes import go_on, running, wait_for_tcp
 from tests.support.programs import program_path
+from tests.support.waiting import PATIENCE_S
 
 SLAPD = program_path("slapd")
 FREERADIUS = program_path("freeradius")

@@ -19,8 +19,8 @@ from contextlib import AbstractAsyncContextManager
 from functools import cache
 from typing import Any, TypeVar
 
-from tests.support.patience import PATIENCE_S
 from tests.support.programs import has_program, program_path
+from tests.support.waiting import PATIENCE_S
 
 T = TypeVar("T")
 Endpoint = tuple[str, int]

@@ -7,8 +7,8 @@ import re
 import subprocess
 from pathlib import Path
 
-from tests.support.patience import PATIENCE_S
 from tests.support.programs import program_path
+from tests.support.waiting import PATIENCE_S
 
 OPENDKIM = Path(program_path("opendkim"))
 

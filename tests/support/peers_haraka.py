@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.benchmarks.peers import end, wait_listening
 from tests.support.instance import ROOT
-from tests.support.peers_mail import LATER, MOST_BYTES, NOBODY, Peer, certificate
+from tests.support.peers_base import LATER, MOST_BYTES, NOBODY, Peer, certificate
 from tests.support.ports import free_port
 
 #: Where ``scripts/test`` has npm put it.

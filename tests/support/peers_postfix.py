@@ -7,7 +7,7 @@ import threading
 from pathlib import Path
 
 from tests.benchmarks.postfix import Postfix
-from tests.support.peers_mail import DOMAIN, LATER, MOST_BYTES, NOBODY, Peer, certificate
+from tests.support.peers_base import DOMAIN, LATER, MOST_BYTES, NOBODY, Peer, certificate
 from tests.support.ports import free_port
 
 #: Who is let in only the second time.

@@ -9,10 +9,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-from tests.support.patience import PATIENCE_S
 from tests.support.ports import free_port
 from tests.support.processes import running, wait_for_tcp
 from tests.support.programs import program_path
+from tests.support.waiting import PATIENCE_S
 
 # Resetting the session after every transaction makes any reliance on session state fail reliably.
 _CONFIGURATION = """\

@@ -20,8 +20,8 @@ from pathlib import Path
 
 import psycopg
 
-from tests.support.patience import PATIENCE_S
 from tests.support.ports import free_port
+from tests.support.waiting import PATIENCE_S
 
 #: What to install when ``is_installed()`` says no.
 PACKAGE = "postgresql"

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from mtaq.broker import Broker
 from mtaq.model.queue_message import OUTBOX_TYPE, QueueDelivery, QueueMessage, QueueSpec
-from tests.support.patience import PATIENCE_S as PATIENCE_S
+from tests.support.waiting import PATIENCE_S as PATIENCE_S
 
 
 class Inbox:

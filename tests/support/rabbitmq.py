@@ -31,9 +31,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from tests.support import rabbitmq_server as servers
-from tests.support.patience import PATIENCE_S
 from tests.support.ports import free_port
 from tests.support.rabbitmq_server import PACKAGE
+from tests.support.waiting import PATIENCE_S
 
 _NOTE = "node.json"
 _LOCK = "in-use"

@@ -19,8 +19,8 @@ from mtaq.broker import Broker, BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
 from mtaq.client.message import TRIES_HEADER
 from mtaq.model.queue_message import INBOX_TYPE, QueueDelivery, QueueMessage, QueueSpec
-from tests.support.patience import PATIENCE_S, until
 from tests.support.queues import Inbox
+from tests.support.waiting import PATIENCE_S, until
 
 PROJECT = Path(__file__).parents[2]
 QUEUES = ("inbox", "outbox", "results", "failure", "reports", "dead")

@@ -11,10 +11,10 @@ import socket
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.support.patience import PATIENCE_S
 from tests.support.ports import free_port
 from tests.support.processes import running, wait_for_tcp
 from tests.support.programs import program_path
+from tests.support.waiting import PATIENCE_S
 
 SPAMD = program_path("spamd")
 RSPAMD = program_path("rspamd")

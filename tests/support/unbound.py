@@ -15,9 +15,9 @@ import dns.query
 import dns.zone
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from tests.support.patience import PATIENCE_S
 from tests.support.ports import free_port
 from tests.support.programs import program_path
+from tests.support.waiting import PATIENCE_S
 
 PROGRAM = shutil.which(program_path("unbound"))
 

@@ -9,7 +9,7 @@ from subprocess import CompletedProcess
 import pytest
 
 from mtaq.runtime import exits
-from tests.support.verbs import run_verb
+from tests.support.cli import run_verb
 
 MESSAGE = {"envelope": "ann@example.com", "recipient": "bob@example.org", "mime": "Subject: x\r\n\r\n"}
 

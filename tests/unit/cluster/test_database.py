@@ -17,7 +17,7 @@ from mtaq.cluster.quota_tables import QuotaTables
 from mtaq.model.times import utc_now
 from mtaq.state.database import Database, StateUnavailable
 from mtaq.state.tables import MIGRATIONS
-from tests.support.patience import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
 
 TABLE = "CREATE TABLE IF NOT EXISTS mtaq_example (value int PRIMARY KEY)"
 

@@ -17,9 +17,9 @@ from mtaq.config import load
 from mtaq.model.times import utc_now
 from mtaq.telemetry.event_types import MESSAGE_INJECTED
 from mtaq.telemetry.events import EventLog, format_json_line, open_sink
-from tests.support.patience import PATIENCE_S
 from tests.support.pgbouncer import running_pgbouncer
 from tests.support.ports import free_port
+from tests.support.waiting import PATIENCE_S
 
 
 class Host:

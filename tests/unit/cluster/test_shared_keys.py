@@ -6,7 +6,7 @@ import pytest
 
 from mtaq.cluster.idempotency import SharedIdempotencyKeys
 from mtaq.localdb.idempotency import IdempotencyKeys
-from tests.integration.test_outcomes import order, relay
+from tests.integration.deliver.test_outcomes import order, relay
 from tests.support.database_link import database_links, wait_for_no_rows
 from tests.support.delivery import outbox_json
 

@@ -10,7 +10,7 @@ from mtaq.cluster.quotas import SharedQuotaStore
 from mtaq.localdb.quotas import Quota, QuotaExceeded, QuotaStore, QuotaUsage
 from mtaq.model.errors import BrokerUnavailable
 from tests.support.database_link import database_links, wait_for_no_rows
-from tests.support.patience import until
+from tests.support.waiting import until
 
 ADA = Quota("user ada", per_hour=0, per_day=30)
 

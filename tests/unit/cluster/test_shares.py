@@ -28,8 +28,8 @@ from mtaq.state.scopes import DeliveryPath, Scope
 from mtaq.telemetry.events import EventLog
 from tests.conftest import LONG
 from tests.support.delivery import START, Lines, live_control, options, set_entries
-from tests.support.patience import until
 from tests.support.pgbouncer import running_pgbouncer
+from tests.support.waiting import until
 from tests.unit.deliver.scheduler.test_dispatch import ACCEPTED, Bench, FakeOpener
 
 pytestmark = pytest.mark.plain  # its connections are fakes

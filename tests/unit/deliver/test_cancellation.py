@@ -7,7 +7,7 @@ from mtaq.model.queue_message import ARRIVED_HEADER, CANCELLED_HEADER
 from mtaq.model.times import format_time
 from mtaq.state.rules.pause import Pause
 from mtaq.state.scopes import Scope
-from tests.integration.test_outcomes import order, relay
+from tests.integration.deliver.test_outcomes import order, relay
 from tests.support.delivery import START, outbox_json, set_entries
 from tests.support.fake_mx import Script
 

@@ -15,8 +15,8 @@ from mtaq.model.dns import MxHost
 from mtaq.model.outbox import decode_outbox
 from mtaq.state.rules.tls import TlsLevel, TlsRuleSecurity
 from mtaq.state.scopes import Scope
-from tests.support.control import about
 from tests.support.delivery import outbox_json
+from tests.support.rules import about
 
 
 def demanded(

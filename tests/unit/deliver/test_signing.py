@@ -34,9 +34,9 @@ from mtaq.smtp.client_commands import PeerExtensions, Transaction, find_incompat
 from mtaq.smtp.client_session import ClientSession
 from mtaq.state.rules.dkim import DkimKey, parse_key_fields
 from mtaq.telemetry.events import EventLog
-from tests.support.control import about, control
 from tests.support.delivery import NAMES, Lines, options
 from tests.support.keys import ed25519_pem, ed25519_record, rsa_pem, rsa_record, signing_key
+from tests.support.rules import about, control
 from tests.support.zones import Zones, answer_from, driven
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)

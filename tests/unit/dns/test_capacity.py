@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from mtaq.dns.capacity import QueryLimiter
-from tests.support.patience import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
 
 FOREVER_S = 3600.0
 

@@ -12,7 +12,7 @@ from mtaq.localdb import group_commit
 from mtaq.localdb.group_commit import GroupCommit
 from mtaq.model.errors import BrokerUnavailable, ConfigError
 from mtaq.model.queue_message import BrokerState
-from tests.support.patience import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
 
 
 class MemoryStore:

@@ -16,7 +16,7 @@ from mtaq.localdb import idempotency as module
 from mtaq.localdb.idempotency import IdempotencyKeys
 from mtaq.localdb.local_store import StoreSpec
 from mtaq.model.errors import BrokerUnavailable, ConfigError
-from tests.support.patience import until
+from tests.support.waiting import until
 
 PROJECT = Path(__file__).parents[3]
 KEY = b"k" * 32

@@ -10,7 +10,7 @@ import pytest
 
 from mtaq.localdb.file_locks import RangeLocks
 from mtaq.localdb.sqlite_file import SqliteFile
-from tests.support.patience import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
 
 SCHEMA = "CREATE TABLE t (x INTEGER)"
 

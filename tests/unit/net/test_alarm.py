@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from mtaq.net.alarm import DeadlineTimer
-from tests.support.patience import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
 
 
 async def test_timer_fires_at_earliest_deadline_and_can_be_reused() -> None:

@@ -14,7 +14,7 @@ from mtaq.config.message_checks import CHECKS, Check
 from mtaq.receive import checks as module
 from mtaq.receive.check_report import CheckReport
 from mtaq.receive.checks import CheckRunner
-from tests.support.patience import PATIENCE_S, until
+from tests.support.waiting import PATIENCE_S, until
 from tests.unit.receive.checking import CONTENT, HAM, ORIGIN, RECORDS, Dns, Filter
 from tests.unit.receive.fakes import Lines, event_log
 

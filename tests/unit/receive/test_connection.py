@@ -14,7 +14,7 @@ from mtaq.receive.policy import PortPolicy
 from mtaq.receive.proxy import ProxyHeader
 from mtaq.smtp.scram import ScramKeys
 from tests.unit.receive.fakes import policy
-from tests.unit.receive.scene import TRANSACTION, Scene
+from tests.unit.receive.harness import TRANSACTION, Scene
 
 
 async def test_pipelined_commands_are_ignored_after_client_disconnects() -> None:

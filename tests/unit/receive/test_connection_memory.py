@@ -11,7 +11,7 @@ from mtaq.receive import connection
 from mtaq.receive.connection import SmtpConnection
 from mtaq.smtp import codes
 from tests.unit.receive.fakes import policy
-from tests.unit.receive.scene import Client, Scene
+from tests.unit.receive.harness import Client, Scene
 
 EHLO = b"EHLO client.test\r\n"
 ENVELOPE = b"MAIL FROM:<ada@example.org>%b\r\nRCPT TO:<grace@example.com>\r\n"

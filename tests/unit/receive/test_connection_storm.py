@@ -20,7 +20,7 @@ from mtaq.receive.policy import PortPolicy
 from mtaq.smtp import codes
 from mtaq.smtp.scram import ScramKeys
 from tests.unit.receive.fakes import policy
-from tests.unit.receive.scene import Client, Scene
+from tests.unit.receive.harness import Client, Scene
 
 ROUNDS = 40
 ENVELOPE = b"EHLO client.test\r\nMAIL FROM:<a@example.org>\r\nRCPT TO:<b@example.com>\r\n"

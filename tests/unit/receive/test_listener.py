@@ -20,7 +20,7 @@ from mtaq.receive import listener
 from mtaq.receive.listener import Acceptor, HandshakeOptions
 from mtaq.receive.proxy import ProxyHeader
 from tests.support.instance import wait_until
-from tests.support.patience import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
 
 PROXY, HONEST = "127.0.0.2", "127.0.0.1"
 V1 = b"PROXY TCP4 192.0.2.1 198.51.100.2 40112 25\r\n"

@@ -6,7 +6,7 @@ import asyncio
 
 from mtaq.receive.service import REPLY_BATCHING_THRESHOLD
 from mtaq.smtp import codes
-from tests.unit.receive.scene import Scene
+from tests.unit.receive.harness import Scene
 
 
 async def with_a_waiting_reply() -> Scene:

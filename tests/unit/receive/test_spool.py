@@ -22,7 +22,7 @@ from mtaq.receive.spool import SpoolWatcher
 from mtaq.receive.spool_directory import FileStillChanging, SpoolDirectory, SpooledMessage
 from mtaq.smtp import codes
 from mtaq.telemetry.events import EventLog
-from tests.support.patience import PATIENCE_S, until
+from tests.support.waiting import PATIENCE_S, until
 
 MESSAGE = b"From: ada@example.org\nTo: grace@example.com\nSubject: hello\n\nhello\n"
 

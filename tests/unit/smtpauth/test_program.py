@@ -12,7 +12,7 @@ import pytest
 from mtaq.model.login import AuthVerdict
 from mtaq.smtpauth.authenticator import Authenticator
 from mtaq.smtpauth.program import ProgramBackend
-from tests.support.patience import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
 
 ACCEPTED, REFUSED = AuthVerdict.ACCEPTED, AuthVerdict.REFUSED
 

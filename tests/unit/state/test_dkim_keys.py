@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from mtaq.state.rules.dkim import DkimKey, build_txt_record, format_zone_line, generate, parse_key_fields
-from tests.support.control import about
+from tests.support.rules import about
 
 
 def pem(key, encryption=None) -> str:

@@ -18,7 +18,7 @@ from mtaq.state.rules.throttle import Limits, Throttle
 from mtaq.state.rules.tls import TlsLevel
 from mtaq.state.rules.warm_up import WarmUp, build_growth_steps
 from mtaq.state.scopes import Scope
-from tests.support.control import about
+from tests.support.rules import about
 
 EVERYWHERE = Scope()
 ANY_REPLY = ReplyPattern()

@@ -11,7 +11,7 @@ from mtaq.state import suppressions
 from mtaq.state.rule_set import LiveRules
 from mtaq.state.rules.force_error import ForcedError, find_forced_error
 from mtaq.state.suppressions import Suppressions, find_suppression
-from tests.support.control import START, Clock, about, control, suppression
+from tests.support.rules import START, Clock, about, control, suppression
 
 ANN = Address("Ann", "example.com")
 

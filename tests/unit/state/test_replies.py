@@ -8,7 +8,7 @@ from mtaq.state.replies import ReplyPattern
 from mtaq.state.rules.flood import FloodPattern, find_flood_pattern
 from mtaq.state.rules.response import ResponsePattern, find_response_pattern
 from mtaq.state.scopes import Scope
-from tests.support.control import about, control, place
+from tests.support.rules import about, control, place
 
 EVERYWHERE = Scope()
 

@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from mtaq.state.rules.rewrite import MAX_ADDRESS_LENGTH, MAX_APPLIED_RULES, RewriteRule, rewrite
-from tests.support.control import START, Clock, about, control
+from tests.support.rules import START, Clock, about, control
 
 
 def rule(position: int = 1, **fields: object):

@@ -29,7 +29,7 @@ from mtaq.state.rules.tls import TlsLevel
 from mtaq.state.rules.token import ApiToken
 from mtaq.state.rules.warm_up import WarmUp
 from mtaq.state.scopes import Scope
-from tests.support.control import START, about
+from tests.support.rules import START, about
 
 ONE_OF_EACH = [
     LocalAddress(pattern="*@example.com", kind="wildcard", created_at=START),

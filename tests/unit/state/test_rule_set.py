@@ -17,7 +17,7 @@ from mtaq.state.rules.throttle import Limits, compute_limits
 from mtaq.state.rules.tls import TlsLevel, tls_level
 from mtaq.state.rules.warm_up import WarmUp, daily_cap
 from mtaq.state.scopes import DeliveryPath, Scope
-from tests.support.control import START, Clock, about, control, place
+from tests.support.rules import START, Clock, about, control, place
 
 PEM = generate("ed25519-sha256")
 

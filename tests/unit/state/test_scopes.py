@@ -6,7 +6,7 @@ import pytest
 
 from mtaq.state.rules.pause import Pause
 from mtaq.state.scopes import DeliveryPath, Scope, ScopeTable
-from tests.support.control import about
+from tests.support.rules import about
 
 SITE = "mx1.example.net,mx2.example.net"
 

@@ -11,7 +11,7 @@ from mtaq.state.rule import declared_arguments
 from mtaq.state.rule_set import build_live_rules
 from mtaq.state.rules.sender import Account, Permissions, SenderPermission, find_permissions
 from mtaq.state.values import parse_address
-from tests.support.control import START
+from tests.support.rules import START
 
 ARGUMENTS = declared_arguments(SenderPermission)
 

@@ -9,7 +9,7 @@ import pytest
 from mtaq.state.rules import RULE_TYPES
 from mtaq.state.rules.throttle import NO_LIMITS, Limits, Throttle, compute_limits
 from mtaq.state.scopes import Scope
-from tests.support.control import START, Clock, about, control, place
+from tests.support.rules import START, Clock, about, control, place
 
 EVERYWHERE = Scope()
 

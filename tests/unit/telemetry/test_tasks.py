@@ -13,7 +13,7 @@ from mtaq.telemetry import tasks as tasks_module
 from mtaq.telemetry.events import EventLog
 from mtaq.telemetry.libraries import BUG_LOGGER, LibraryHandler
 from mtaq.telemetry.tasks import BackgroundTasks
-from tests.support.patience import until
+from tests.support.waiting import until
 
 
 class ListSink(list):

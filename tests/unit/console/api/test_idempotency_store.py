@@ -17,7 +17,7 @@ from mtaq.console.app import create_app
 from mtaq.console.console import Console
 from mtaq.console.problems import FieldError
 from mtaq.telemetry.tasks import BackgroundTasks
-from tests.support.patience import until
+from tests.support.waiting import until
 from tests.unit.receive.fakes import event_log
 
 KEY = {"Idempotency-Key": "a"}

@@ -18,7 +18,7 @@ from mtaq.model.copies import identify_body
 from mtaq.model.queue_message import INBOX_TYPE, QueueSpec
 from mtaq.model.times import utc_now
 from mtaq.telemetry.pending import PendingMessage, fold_pending, read_history
-from tests.support.patience import until
+from tests.support.waiting import until
 from tests.unit.receive.fakes import event_log
 
 RAW = {"envelope": "me@example.org", "mime": "From: me@example.org\r\nSubject: hello\r\n\r\nit works\r\n"}

@@ -23,7 +23,7 @@ from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.outbox import decode_outbox
 from mtaq.state.rules.sender import SenderPermission
 from mtaq.templating.render import render_message
-from tests.support.control import START
+from tests.support.rules import START
 
 SETTINGS = load(path="/dev/null", environ={}, overrides=[])
 RULE = SenderPermission(token="shop", allowed_senders=("ada@example.com",), per_day=1, created_at=START)

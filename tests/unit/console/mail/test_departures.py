@@ -6,8 +6,8 @@ from datetime import timedelta
 from mtaq.console.mail import departures
 from mtaq.model.queue_message import INBOX_TYPE, QueueDepth, QueueMessage
 from mtaq.telemetry.event_types import MESSAGE_ACCEPTED
-from tests.support.patience import PATIENCE_S
 from tests.support.queues import Inbox
+from tests.support.waiting import PATIENCE_S
 from tests.unit.console.mail.test_cancel import relay  # noqa: F401
 
 # ruff: noqa: F811 - the imported fixture is used as an argument

@@ -17,8 +17,8 @@ from mtaq.state.rules.pause import Pause
 from mtaq.state.rules.throttle import Limits, Throttle, compute_limits
 from mtaq.state.scopes import DeliveryPath, Scope
 from mtaq.telemetry.events import EventLog
+from tests.support.counters import new_meters
 from tests.support.delivery import START, Clock, Lines, live_control, options, set_entries
-from tests.support.meters import new_meters
 from tests.unit.deliver.delays.test_requeue import Waits
 
 OUT = Scope(domain="example.com")

@@ -11,7 +11,7 @@ import pytest
 from mtaq.deliver.delays.parking import Postponed
 from mtaq.deliver.routing import lookups
 from mtaq.deliver.routing.lookups import MAX_WAITING_PER_DOMAIN, SlowLookupLimiter
-from tests.support.patience import until
+from tests.support.waiting import until
 
 
 @pytest.fixture(autouse=True)

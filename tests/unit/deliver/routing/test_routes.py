@@ -24,8 +24,8 @@ from mtaq.state.rules.flood import find_flood_pattern
 from mtaq.state.rules.route import RouteRule, default_route, match_route
 from mtaq.state.rules.throttle import Limits, Throttle
 from mtaq.state.scopes import DeliveryPath, Scope
-from tests.support.control import about, control
-from tests.support.verbs import run_verb
+from tests.support.cli import run_verb
+from tests.support.rules import about, control
 
 OAUTH2 = ("username=a@example.com", "oauth2-client-id=id", "oauth2-client-secret=hunter2")
 

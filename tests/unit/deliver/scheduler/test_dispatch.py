@@ -21,9 +21,9 @@ from mtaq.model.dns import MxHost
 from mtaq.smtp.client_commands import PeerExtensions, Transaction
 from mtaq.state.rules.throttle import EffectiveLimits, Limit
 from mtaq.state.rules.warm_up import DailyCap
+from tests.support.counters import new_meters
 from tests.support.delivery import START, FakeSlots, options
-from tests.support.meters import new_meters
-from tests.support.patience import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.plain  # its connections are fakes
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from mtaq.deliver.scheduler.limiter import MINUTE_S, PathLimiter
 from mtaq.state.rules.throttle import NO_LIMITS, EffectiveLimits, Limit
 from mtaq.state.rules.warm_up import DailyCap
-from tests.support.meters import new_meters
+from tests.support.counters import new_meters
 
 
 class Clock:

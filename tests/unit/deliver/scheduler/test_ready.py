@@ -20,8 +20,8 @@ from mtaq.deliver.scheduler.ready import ConnectionGroup, Job, ReadyQueue
 from mtaq.deliver.tls.policy import TlsRequirement
 from mtaq.smtp.client_commands import Transaction
 from mtaq.state.rules.throttle import NO_LIMITS
+from tests.support.counters import new_meters
 from tests.support.delivery import START, FakeSlots
-from tests.support.meters import new_meters
 
 
 def ready_queue() -> ReadyQueue:

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from mtaq.deliver.tls.certificate import public_key_info
 from mtaq.deliver.tls.certificate_chain import MAX_CHAIN_LENGTH
 from mtaq.deliver.tls.dane import DANE_EE, DANE_TA, Tlsa, usable_records, verify_chain
-from tests.support.chains import NOW, Issued, issue
+from tests.support.certificates import NOW, Issued, issue
 
 MX = "mx.test"
 WRONG = Tlsa(DANE_EE, 1, 1, bytes(32))

@@ -1,0 +1,115 @@
+"""Reading a RabbitMQ queue does not delete from it, whatever set its delivery limit."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import aio_pika
+import pytest
+
+from mtaq.broker import Broker, BrokerOptions, open_broker
+from mtaq.broker.address import parse_addresses
+from mtaq.broker.rabbitmq.delivery_limit import DEFAULT_RENEWAL_COUNT
+from mtaq.model.errors import BrokerUnavailable
+from mtaq.model.queue_message import ScannedMessage, copy_for_republish
+from tests.support.cli import run_verb
+from tests.support.queues import PATIENCE_S, fresh_name, fresh_queue, parcel
+from tests.support.rabbitmq import RabbitNode
+
+pytestmark = [pytest.mark.rabbitmq, pytest.mark.both_brokers]
+
+
+@pytest.fixture
+async def broker(rabbitmq: RabbitNode) -> AsyncIterator[Broker]:
+    broker = open_broker(BrokerOptions(addresses=parse_addresses(rabbitmq.address), max_size_bytes=1000))
+    await broker.start()
+    yield broker
+    await broker.close()
+
+
+async def foreign_queue(node: RabbitNode, limit: int | None, bodies: list[bytes]) -> str:
+    """Declare and fill a quorum queue as another program would."""
+    name = fresh_name()
+    async with await aio_pika.connect(node.address) as connection:
+        channel = await connection.channel()
+        limits = {} if limit is None else {"x-delivery-limit": limit}
+        await channel.declare_queue(name, durable=True, arguments={"x-queue-type": "quorum", **limits})
+        messages = [
+            aio_pika.Message(body, headers={"reason": "x"}, priority=n % 2 * 6) for n, body in enumerate(bodies)
+        ]
+        await asyncio.gather(*(channel.default_exchange.publish(message, name) for message in messages))
+    return name
+
+
+async def read(broker: Broker, queue: str, limit: int | None = None) -> list[bytes]:
+    """Return the sorted bodies that one scan sees."""
+    messages: list[ScannedMessage] = []
+    await broker.scan(queue, messages.append, limit=limit)
+    assert all(message.headers.keys() - {"redelivered"} == {"reason"} for message in messages)
+    return sorted(message.body for message in messages)
+
+
+@pytest.mark.parametrize(("limit", "size", "scans"), [(None, 10, 25), (5, 1200, 8)])
+async def test_full_scans(rabbitmq: RabbitNode, broker: Broker, limit: int | None, size: int, scans: int) -> None:
+    """Every scan sees every message exactly once."""
+    bodies = [b"%04d" % n for n in range(size)]
+    queue = await foreign_queue(rabbitmq, limit, bodies)
+    for _ in range(scans):
+        assert await read(broker, queue) == bodies
+
+
+async def test_partial_scans(rabbitmq: RabbitNode, broker: Broker) -> None:
+    """Messages beyond the end of a peek survive too."""
+    bodies = [b"%04d" % n for n in range(40)]
+    queue = await foreign_queue(rabbitmq, 5, bodies)
+    for limit in [40] * 5 + [1, 10, 25] * 6:
+        assert len(set(await read(broker, queue, limit))) == limit
+    assert await read(broker, queue) == bodies
+
+
+async def test_rejected_moves(rabbitmq: RabbitNode, broker: Broker) -> None:
+    """A message that its destination keeps rejecting stays in the queue."""
+    queue = await foreign_queue(rabbitmq, 5, [b"a"])
+    for _ in range(8):
+        assert (
+            await broker.scan(queue, lambda message: copy_for_republish(message, {}), destination=fresh_name())
+        ).rejected == 1
+    assert await read(broker, queue) == [b"a"]
+
+
+async def test_previews_stop_when_renewal_fails(rabbitmq: RabbitNode, broker: Broker) -> None:
+    """This message is too large to republish. It can still be exported."""
+    queue = await foreign_queue(rabbitmq, 20, [bytes(2000)])
+    for _ in range(DEFAULT_RENEWAL_COUNT + 1):
+        await read(broker, queue, 1)
+    with pytest.raises(BrokerUnavailable):
+        await read(broker, queue, 1)
+    assert await read(broker, queue) == [bytes(2000)]
+
+
+@pytest.mark.parametrize("command", ["peek", "export"])
+async def test_commands(rabbitmq: RabbitNode, broker: Broker, tmp_path: Path, command: str) -> None:
+    """The protection needs no state from earlier runs."""
+    body = b'{"recipient": "ann@example.com"}'
+    queue = await foreign_queue(rabbitmq, 5, [body])
+    options = (f"--rabbitmq-address={rabbitmq.address}", f"--data-directory={tmp_path}", f"--run-directory={tmp_path}")
+    for _ in range(8):
+        result = await asyncio.to_thread(run_verb, "queue", command, queue, "--user=", *options)
+        assert result.stdout.count("ann@example.com") == 1, result.stderr
+    assert await read(broker, queue) == [body]
+
+
+async def test_delay_queues(rabbitmq: RabbitNode, broker: Broker) -> None:
+    """A delayed message that exceeds a policy's limit reaches the outbox early instead of being lost."""
+    queue = await fresh_queue(broker, ladder=True)
+    await asyncio.to_thread(rabbitmq.ctl, "set_policy", queue, rf"^{queue}\.delay\.12$", '{"delivery-limit": 2}')
+    try:
+        await broker.publish(queue, parcel(b"a", headers={"reason": "x"}), timeout_s=PATIENCE_S, delay_s=2**12)
+        async with asyncio.timeout(PATIENCE_S):
+            while not (bodies := await read(broker, queue)):
+                await broker.scan(queue, lambda message: None, delayed=True)
+        assert bodies == [b"a"]
+    finally:
+        await asyncio.to_thread(rabbitmq.ctl, "clear_policy", queue)

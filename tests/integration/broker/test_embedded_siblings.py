@@ -1,0 +1,43 @@
+"""The embedded queue gives the messages of one submission to one consumer."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from pathlib import Path
+
+import pytest
+
+from mtaq.broker.embedded import EmbeddedBroker, store
+from mtaq.model.queue_message import QueueMessage
+from tests.integration.broker.test_embedded import Taker, opened
+from tests.support.waiting import PATIENCE_S, until
+
+
+async def publish(broker: EmbeddedBroker, submission: str, numbers: Iterable[int]) -> None:
+    messages = [
+        QueueMessage(body=submission.encode(), type="test", correlation_id=f"{submission}.{n}") for n in numbers
+    ]
+    await asyncio.gather(*(broker.publish("outbox", message, timeout_s=PATIENCE_S) for message in messages))
+
+
+async def test_siblings_stay_together(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(store, "_SIBLING_WAIT_S", 3600.0)
+    async with opened(tmp_path) as first, opened(tmp_path) as second:
+        takers = [Taker(first, "outbox"), Taker(second, "outbox")]
+        for broker in (first, second):
+            await broker.depths(["outbox"])  # the consumer is registered by now
+        await publish(first, "a", range(1, 21))
+        for number in range(21, 27):  # a process sees its own publishes first
+            await publish((first, second)[number % 2], "a", [number])
+        await until(lambda: sum(len(taker.messages) for taker in takers) == 26)
+        assert sorted(len(taker.messages) for taker in takers) == [0, 26]
+
+
+async def test_a_consumer_without_capacity_does_not_hold_up_the_rest(tmp_path: Path):
+    async with opened(tmp_path) as first, opened(tmp_path) as second:
+        full = Taker(first, "outbox", prefetch=2)
+        await publish(first, "a", range(1, 6))
+        await until(lambda: len(full.messages) == 2)
+        other = Taker(second, "outbox")
+        await until(lambda: len(other.messages) == 3)

@@ -1,0 +1,345 @@
+"""The scripts of mtaq.examples on both kinds of queue, each stopped and started again in the middle of its work."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import hashlib
+import hmac
+import json
+import sqlite3
+import subprocess
+import sys
+import threading
+from collections.abc import AsyncIterator, Callable, Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import orjson
+import pytest
+
+from tests.support.queues import Inbox
+from tests.support.script_queues import PROJECT, ScriptQueues, mail, script_queues
+from tests.support.waiting import PATIENCE_S, until
+
+
+@pytest.fixture(params=["embedded", "rabbitmq"])
+async def relay(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[ScriptQueues]:
+    """The queues, empty."""
+    is_embedded = request.param == "embedded"
+    address = f"embedded://{tmp_path / 'queues'}" if is_embedded else request.getfixturevalue("rabbitmq").address
+    async with script_queues(address) as queues:
+        yield queues
+
+
+def rows(database: Path, sql: str) -> list[Any]:
+    """What *sql* finds; nothing while the tables are not there."""
+    with (
+        contextlib.closing(sqlite3.connect(database, timeout=PATIENCE_S)) as connection,
+        contextlib.suppress(sqlite3.OperationalError),
+        connection,
+    ):
+        return connection.execute(sql).fetchall()
+    return []
+
+
+async def test_inbox_to_sqlite(relay: ScriptQueues, tmp_path: Path) -> None:
+    """Stopped in the middle, every message is in the table once; what is done is deleted, and does not come back."""
+    database = tmp_path / "mail.db"
+    arguments = (str(database), "--inbox", relay.names["inbox"])
+    await relay.put("inbox", map(mail, range(200)))
+    async with relay.script("inbox_to_sqlite", *arguments):
+        await until(lambda: rows(database, "SELECT 1 FROM mtaq_mail"))
+    assert rows(database, "SELECT subject, text, recipient FROM mtaq_mail LIMIT 1") == [
+        ("0", "body\r\n", "bob@example.net")
+    ]
+    rows(database, "UPDATE mtaq_mail SET done = 1 WHERE id = 'srv.0'")
+    await relay.put("inbox", [mail(0), mail(200)])  # the first as if it had not been acknowledged
+    async with relay.script("inbox_to_sqlite", *arguments):
+        await until(lambda: rows(database, "SELECT 1 FROM mtaq_mail WHERE id = 'srv.200'"))
+    assert sorted(rows(database, "SELECT id FROM mtaq_mail")) == sorted((f"srv.{n}",) for n in range(1, 201))
+    assert await relay.is_empty("inbox")
+
+
+async def test_inbox_to_sqlite_with_a_table_of_the_application(relay: ScriptQueues, tmp_path: Path) -> None:
+    """While the table is missing the message waits, and no try is counted; then it is there, whatever its charset."""
+    database = tmp_path / "shop.db"
+    insert = "INSERT INTO tickets (title, body) VALUES (:subject, :text)"
+    arguments = (str(database), "--inbox", relay.names["inbox"], "--insert", insert)
+    odd = "Subject: =?utf-8?q?Gr=C3=BC=C3=9Fe?=\r\nContent-Type: text/plain; charset=no-such\r\n\r\nhello"
+    await relay.put("inbox", [mail(1, mime=odd)])
+    async with relay.script("inbox_to_sqlite", *arguments, status=1) as process:
+        await process.wait()
+    [message] = await relay.take("inbox", 1)
+    assert message.headers == {}
+    await relay.put("inbox", [mail(1, mime=odd, subject="set by X-MQ-Subject")])
+    rows(database, "CREATE TABLE tickets (title, body)")
+    async with relay.script("inbox_to_sqlite", *arguments):
+        await until(lambda: rows(database, "SELECT 1 FROM tickets"))
+    assert rows(database, "SELECT * FROM tickets") == [("Grüße", "hello")]
+    markup = "Subject: 2\r\nContent-Type: text/html\r\n\r\n<style>p{color:red}</style><p>good &amp; bad</p>"
+    await relay.put("inbox", [mail(2, mime=markup)])
+    async with relay.script("inbox_to_sqlite", *arguments):
+        await until(lambda: rows(database, "SELECT 1 FROM tickets WHERE title = '2'"))
+    [(text,)] = rows(database, "SELECT body FROM tickets WHERE title = '2'")
+    assert text.strip() == "good & bad"
+    assert await relay.is_empty("inbox")
+
+
+class WebService:
+    """A web service that checks signatures as standardwebhooks.com describes, and answers as *status* says."""
+
+    def __init__(self, secret: bytes) -> None:
+        self.taken: list[str] = []
+        self.bodies: list[Any] = []
+        self.refused = 0
+        self.status: Callable[[list[dict[str, Any]]], int] = lambda _messages: 200
+        service = self
+
+        class Handler(BaseHTTPRequestHandler):
+            def do_POST(self) -> None:
+                body = self.rfile.read(int(self.headers["Content-Length"]))
+                signed = f"{self.headers['webhook-id']}.{self.headers['webhook-timestamp']}.".encode() + body
+                digest = base64.b64encode(hmac.new(secret, signed, hashlib.sha256).digest()).decode()
+                service.bodies.append(messages := json.loads(body))
+                messages = messages if isinstance(messages, list) else [messages]
+                status = service.status(messages) if self.headers["webhook-signature"] == f"v1,{digest}" else 401
+                if status == 200:
+                    service.taken += [message["message-id"] for message in messages]
+                else:
+                    service.refused += 1
+                if status == 0:
+                    return  # without an answer
+                self.send_response(status)
+                self.send_header("Location", "/elsewhere")
+                self.end_headers()
+
+            def do_GET(self) -> None:  # what a followed redirect would come to
+                self.send_response(200)
+                self.end_headers()
+
+            def log_message(self, *_: object) -> None:
+                """Say nothing."""
+
+        self.server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+        self.url = f"http://127.0.0.1:{self.server.server_port}/mail?from=mtaq"
+        threading.Thread(target=self.server.serve_forever, daemon=True).start()
+
+
+@pytest.fixture
+def service(tmp_path: Path) -> Iterator[WebService]:
+    """A web service whose secret is in the file ``key``."""
+    secret = b"0123456789abcdef01234567"
+    (tmp_path / "key").write_text(f"whsec_{base64.b64encode(secret).decode()}\n")
+    service = WebService(secret)
+    yield service
+    service.server.shutdown()
+    service.server.server_close()
+
+
+@pytest.mark.parametrize(("script", "queue"), [("inbox_to_webhook", "inbox"), ("results_to_webhook", "results")])
+async def test_webhook(relay: ScriptQueues, service: WebService, tmp_path: Path, script: str, queue: str) -> None:
+    """Stopped in the middle, and with a service that fails at first, every message arrives once, in signed requests."""
+    arguments = (service.url, "--key", str(tmp_path / "key"), "--queue", relay.names[queue], "--batch", "20")
+    requests: list[int] = []
+
+    def status(messages: list[dict[str, Any]]) -> int:
+        requests.append(len(messages))
+        return 500 if len(requests) == 4 else 200
+
+    service.status = status
+    await relay.put(queue, map(mail, range(300)))
+    async with relay.script(script, *arguments):
+        await until(lambda: service.taken)
+    assert len(service.taken) < 300
+    async with relay.script(script, *arguments):
+        await until(lambda: len(service.taken) >= 300)
+    assert sorted(service.taken) == sorted(f"srv.{n}" for n in range(300))
+    assert 1 < max(requests) <= 20
+    assert await relay.is_empty(queue)
+
+
+@pytest.mark.parametrize("relay", ["embedded"], indirect=True)
+async def test_parsed_webhook_posts_one_flat_object_per_message(relay, service, tmp_path):
+    content = (
+        "From: Ann <ann@example.org>\r\nSubject: =?utf-8?q?Gr=C3=BC=C3=9Fe?=\r\n"
+        "Content-Type: multipart/mixed; boundary=b\r\n\r\n--b\r\nContent-Type: text/html\r\n\r\n12<div>34\r\n"
+        "--b\r\nContent-Type: image/png; name=a.png\r\nContent-Transfer-Encoding: base64\r\n\r\nAP8=\r\n--b--\r\n"
+    )
+    await relay.put("inbox", [mail(1, mime=content, connection={"remote-ip": "192.0.2.7"}), mail(2), mail(3)])
+    arguments = (service.url, f"--key={tmp_path}/key", f"--queue={relay.names['inbox']}", "--format=parsed")
+    async with relay.script("inbox_to_webhook", *arguments):
+        await until(lambda: len(service.taken) == 3)
+    assert [body["message-id"] for body in service.bodies] == ["srv.1", "srv.2", "srv.3"]
+    assert service.bodies[0].pop("headers")["from"] == "Ann <ann@example.org>"
+    assert service.bodies[0] == {
+        "message-id": "srv.1",
+        "envelope": mail(1)["envelope"],
+        "from": "ann@example.org",
+        "to": "bob@example.net",
+        "subject": "Grüße",
+        "body": "12\n34",
+        "html": "12<div>34",
+        "remoteAddr": "192.0.2.7",
+        "attachments": [{"filename": "a.png", "content_type": "image/png", "content": "AP8="}],
+    }
+    assert await relay.is_empty("inbox")
+
+
+@pytest.mark.parametrize("status", [0, 302, 401, 500])
+async def test_messages_wait_for_a_web_service_that_fails(
+    relay: ScriptQueues, service: WebService, tmp_path: Path, status: int
+) -> None:
+    """No try is counted, whatever is wrong with the service, and a redirect is no success."""
+    service.status = lambda _messages: status
+    await relay.put("inbox", [mail(1)])
+    async with relay.script(
+        "inbox_to_webhook", service.url, f"--key={tmp_path}/key", f"--queue={relay.names['inbox']}"
+    ):
+        await until(lambda: service.refused)
+    [message] = await relay.take("inbox", 1)
+    assert (orjson.loads(message.body), message.headers) == (mail(1), {})
+
+
+async def test_a_slow_answer_is_waited_for_when_the_script_stops(
+    relay: ScriptQueues, service: WebService, tmp_path: Path
+) -> None:
+    """The messages that were stored meanwhile are not posted again."""
+    asked, released = threading.Event(), threading.Event()
+
+    def status(_messages: list[dict[str, Any]]) -> int:
+        asked.set()
+        released.wait(PATIENCE_S)
+        return 200
+
+    service.status = status
+    await relay.put("inbox", [mail(1)])
+    async with relay.script(
+        "inbox_to_webhook", service.url, f"--key={tmp_path}/key", f"--queue={relay.names['inbox']}"
+    ) as process:
+        await until(asked.is_set)
+        process.terminate()
+        await asyncio.sleep(0.2)
+        released.set()
+        await process.wait()
+    assert service.taken == ["srv.1"]
+    assert await relay.is_empty("inbox")
+
+
+@pytest.mark.parametrize("relay", ["embedded"], indirect=True)
+async def test_a_message_that_the_web_service_refuses(relay: ScriptQueues, service: WebService, tmp_path: Path) -> None:
+    """It holds up no others, and after five tries goes to the dead queue."""
+    refused = {"srv.3", "srv.4"}
+    service.status = lambda messages: 400 if refused & {message["message-id"] for message in messages} else 200
+    await relay.put("inbox", map(mail, range(3)))
+    await relay.put("inbox", [mail(3)], tries=4)  # the pauses between them are minutes
+    await relay.put("inbox", map(mail, range(4, 50)))
+    async with relay.script(
+        "inbox_to_webhook", service.url, f"--key={tmp_path}/key", f"--queue={relay.names['inbox']}"
+    ):
+        [dead] = await relay.take("dead", 1)
+        await until(lambda: len(service.taken) == 48)
+    [resting] = await relay.take("inbox", 1)
+    assert (orjson.loads(resting.body), resting.headers["tries"] < 5) == (mail(4), True)
+    assert orjson.loads(dead.body) == mail(3)
+
+
+def failure(recipient: str, category: str = "bad-mailbox") -> dict[str, Any]:
+    last = {"state": "rcptto", "result": "error", "code": 550, "status": "5.1.1", "category": category}
+    return {"recipient": recipient, "results": [{"state": "connect", "result": "timeout"}, last]}
+
+
+async def test_failures_to_suppression(relay: ScriptQueues, tmp_path: Path) -> None:
+    """Stopped in the middle, every mailbox that does not exist is on the list, and nobody else."""
+    config = tmp_path / "mtaq.conf"
+    config.write_text(f"data-directory: {tmp_path / 'data'}\nrabbitmq-address: {relay.address}\n")
+    verb = (sys.executable, "-m", "mtaq", "suppress", "export", "--config", str(config))
+
+    def suppressed() -> list[str]:
+        lines = subprocess.run(verb, cwd=PROJECT, capture_output=True, text=True, check=True).stdout.splitlines()
+        return [line.rpartition(",20")[0].removeprefix("'") for line in lines[1:]]  # the export escapes formulas
+
+    people = ["ann@gone.example", "--json@gone.example", "eve@gone.example"]
+    others = [failure("*@good.example"), failure("bob@good.example", "policy"), failure("full@good.example", "quota")]
+    for last in ({"state": "process", "code": 553}, {"state": "rcptto", "code": 450}):
+        others.append({"recipient": "cem@good.example", "results": [last | {"category": "bad-mailbox"}]})
+    await relay.put("failure", [*others, *map(failure, people)])
+    arguments = ("--config", str(config), "--queue", relay.names["failure"])
+    async with relay.script("failures_to_suppression", *arguments):
+        while not await asyncio.to_thread(suppressed):
+            pass
+    async with relay.script("failures_to_suppression", *arguments):
+        while len(await asyncio.to_thread(suppressed)) < len(people):
+            pass
+    assert sorted(suppressed()) == sorted(f"{person},bad-mailbox 5.1.1" for person in people)
+    assert await relay.is_empty("failure")
+
+
+PROGRAMS = [
+    {"envelope": ""},
+    {"envelope": "MAILER-DAEMON@example.org"},
+    {"envelope": "owner-list@example.org"},
+    {"envelope": "list-bounces+bob=example.net@example.org"},
+    {"checks": [{"spf": "fail"}]},
+    {"checks": [{"spf": "pass"}, {"spam": "spam", "score": 9}]},
+    {"mime": "To: list@example.org\r\n\r\n"},
+    *(
+        {"mime": f"To: bob@example.net\r\n{field}\r\n\r\n"}
+        for field in (
+            "Auto-Submitted: auto-replied; x=y", "AUTO-SUBMITTED:\r\n auto-generated", "List-Id: <a.example.org>",
+            "Precedence: list", "X-Auto-Response-Suppress: DR, OOF", "X-Autoreply: yes",
+            "Content-Type: multipart/report; report-type=delivery-status",
+        )
+    ),
+]  # fmt: skip
+
+
+async def test_autoreply(relay: ScriptQueues, tmp_path: Path) -> None:
+    """Stopped in the middle, everything is passed on once, and people alone are answered."""
+    (tmp_path / "text").write_text("I am away.\n")
+    odd = (
+        "to: Bob <BOB@example.net>\r\nAuto-Submitted: no\r\nMessage-ID: <1@a>\r\nSubject: =?utf-8?q?a=0AB:_b?=\r\n\r\n"
+    )
+    messages = [
+        mail(number, **changes)
+        for number, changes in enumerate([{"mime": odd, "recipient": "Bob@example.net"}, *PROGRAMS])
+    ]
+    messages.append(mail(99, recipient="carol@example.net"))
+    arguments = ("bob@example.net", str(tmp_path / "text"), "--inbox", relay.names["inbox"], "--outbox")
+    passed = Inbox(ack=True)
+    relay.broker.consume(relay.names["outbox"], prefetch=100, on_message=passed)
+    await relay.put("inbox", messages)
+    for count in (1, len(messages) + 1):
+        async with relay.script("autoreply", *arguments, relay.names["outbox"]):
+            await passed.wait(count)
+    assert await relay.is_empty("inbox")
+    reply, *others = map(orjson.loads, passed.bodies)
+    assert sorted(others, key=lambda message: int(message["message-id"][4:])) == messages
+    assert reply == {
+        "recipient": "ann@example.org",
+        "mime": {
+            "from": "Bob@example.net",
+            "subject": "Auto: a B: b",
+            "text": "I am away.\n",
+            "headers": {"Auto-Submitted": "auto-replied", "In-Reply-To": "<1@a>", "References": "<1@a>"},
+        },
+        "idempotency-key": "autoreply bob@example.net",
+    }
+
+
+@pytest.mark.parametrize("relay", ["embedded"], indirect=True)
+async def test_lost_content_does_not_stop_the_webhook(
+    relay: ScriptQueues, service: WebService, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "store").mkdir()
+    (tmp_path / "store" / ".mtaq-store").touch()
+    monkeypatch.setenv("MTAQ_STORAGE_ADDRESS", f"dir://{tmp_path / 'store'}")
+    await relay.put("inbox", [{"recipient": "bob@example.net", "key": "lost.eml"}], tries=4)
+    await relay.put("inbox", map(mail, range(3)))
+    async with relay.script(
+        "inbox_to_webhook", service.url, f"--key={tmp_path}/key", f"--queue={relay.names['inbox']}"
+    ):
+        await relay.take("dead", 1)
+        await until(lambda: len(service.taken) == 3)

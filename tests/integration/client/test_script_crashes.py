@@ -1,0 +1,232 @@
+"""A message that kills its script is dead-lettered; other mail and orderly restarts are not blamed."""
+
+import asyncio
+import contextlib
+import signal
+import sys
+from collections import Counter
+
+import orjson
+import pytest
+
+from mtaq.broker import BrokerOptions, open_broker
+from mtaq.broker.address import parse_addresses
+from mtaq.client import connect, isolation
+from mtaq.client.isolation import CRASHES_HEADER, MAX_CRASHES
+from mtaq.model.queue_message import INBOX_TYPE, QueueMessage, QueueSpec
+from tests.support.queues import Inbox
+from tests.support.script_queues import PROJECT, mail, script_queues
+from tests.support.waiting import PATIENCE_S, until
+
+pytestmark = pytest.mark.slow
+
+HEADER = """
+import asyncio, os, sys, time
+from mtaq.client import connect, sync
+address, inbox, outbox, dead = sys.argv[1:]
+
+def process(message):
+    if message.get("poison"):
+        os._exit(137)
+    if message.get("hang"):
+        print("hanging", flush=True)
+        time.sleep(message["hang"])
+    message.forward(outbox)
+"""
+ASYNC_MAIN = """
+async def main():
+    async with connect(address) as queues:
+        {setup}
+        messages = queues.consume(inbox, dead=dead)
+        await asyncio.gather(*(work(messages) for _ in range({tasks})))
+
+asyncio.run(main())
+"""
+SCRIPTS = {
+    "sync": """
+with sync.connect(address) as queues:
+    {setup}
+    for message in queues.consume(inbox, dead=dead):
+        with message:
+            process(message)
+""",
+    "batch": """
+with sync.connect(address) as queues:
+    {setup}
+    for batch in queues.consume(inbox, dead=dead, batch=50, batch_wait_s=0.1):
+        with batch:
+            for message in batch:
+                process(message)
+""",
+    "blocking": """
+async def work(messages):
+    async for message in messages:
+        async with message:
+            process(message)
+"""
+    + ASYNC_MAIN.replace("{tasks}", "1"),
+    "tasks": """
+async def work(messages):
+    async for message in messages:
+        async with message:
+            if message.get("hang"):
+                print("hanging", flush=True)
+            await asyncio.sleep(message.pop("hang", 0 if message.get("poison") else 0.05))
+            process(message)
+"""
+    + ASYNC_MAIN.replace("{tasks}", "20"),
+}
+
+
+def on_rabbitmq(*values):
+    return pytest.param(*values, marks=pytest.mark.rabbitmq)
+
+
+@contextlib.asynccontextmanager
+async def open_queues(request, tmp_path, kind):
+    address = f"embedded://{tmp_path}/queue" if kind == "embedded" else request.getfixturevalue("rabbitmq").address
+    async with script_queues(address) as queues:
+        if kind == "classic":
+            queues.names["inbox"] += "-classic"
+            broker = open_broker(BrokerOptions(addresses=parse_addresses(address), type="classic"))
+            await broker.start()
+            await broker.declare([QueueSpec(name=queues.names["inbox"])])
+            await broker.close()
+        yield queues
+
+
+@contextlib.asynccontextmanager
+async def running(queues, style, setup="pass"):
+    names = [queues.names[name] for name in ("inbox", "outbox", "dead")]
+    source = HEADER + SCRIPTS[style].replace("{setup}", setup)
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", source, queues.address, *names, cwd=PROJECT, stdout=asyncio.subprocess.PIPE
+    )
+    try:
+        yield process
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        await process.wait()
+
+
+async def put(queues, properties, headers=None):
+    message = QueueMessage(body=orjson.dumps(properties), type=INBOX_TYPE, headers=headers or {})
+    await queues.broker.publish(queues.names["inbox"], message, timeout_s=PATIENCE_S)
+
+
+def ids(messages):
+    return [orjson.loads(message.body)["message-id"] for message in messages]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("kind", "style"),
+    [
+        ("embedded", "sync"),
+        ("embedded", "batch"),
+        on_rabbitmq("quorum", "blocking"),
+        on_rabbitmq("classic", "tasks"),
+    ],
+)
+async def test_poison_message_is_dead_lettered_within_ten_restarts(request, tmp_path, kind, style):
+    async with open_queues(request, tmp_path, kind) as queues:
+        await queues.put("inbox", [mail(number, poison=number == 12) for number in range(21)])
+        forwarded, dead = Inbox(ack=True), Inbox(ack=True)
+        queues.broker.consume(queues.names["outbox"], prefetch=100, on_message=forwarded)
+        queues.broker.consume(queues.names["dead"], prefetch=100, on_message=dead)
+        for _ in range(11):
+            async with running(queues, style) as process:
+                await until(lambda: process.returncode is not None or dead.messages)
+            if dead.messages:
+                break
+        assert ids(dead.messages) == ["srv.12"]
+        assert dead.messages[0].headers["queue"] == queues.names["inbox"]
+        assert CRASHES_HEADER not in dead.messages[0].headers
+        await until(lambda: len(set(ids(forwarded.messages))) == 20)
+        # Delivery sends one message per AMQP message_id.
+        copies = {message.publish_id: message for message in forwarded.messages}
+        assert Counter(ids(copies.values())) == {f"srv.{number}": 1 for number in range(21) if number != 12}
+
+
+@pytest.mark.parametrize(
+    ("kind", "style", "setup"),
+    [
+        ("embedded", "sync", "pass"),
+        ("embedded", "batch", "pass"),
+        ("embedded", "tasks", "pass"),
+        ("embedded", "blocking", "pass"),
+        on_rabbitmq("quorum", "blocking", "queues.stop_on_signals()"),
+    ],
+)
+async def test_sigterm_on_the_last_try_clears_the_count(request, tmp_path, kind, style, setup):
+    async with open_queues(request, tmp_path, kind) as queues:
+        await put(queues, mail(1, hang=1000), {CRASHES_HEADER: MAX_CRASHES - 1})
+        async with running(queues, style, setup) as process, asyncio.timeout(PATIENCE_S):
+            await process.stdout.readline()
+            process.send_signal(signal.SIGTERM)
+            await process.wait()
+        [message] = await queues.take("inbox", 1)
+        assert CRASHES_HEADER not in message.headers
+
+
+@pytest.mark.parametrize("kind", ["embedded", on_rabbitmq("quorum"), on_rabbitmq("classic")])
+async def test_orderly_restarts_dead_letter_nothing(request, tmp_path, kind):
+    async with open_queues(request, tmp_path, kind) as queues:
+        await queues.put("inbox", [mail(1), mail(2)])
+        inbox, dead = queues.names["inbox"], queues.names["dead"]
+        for _ in range(3 * MAX_CRASHES):
+            async with connect(queues.address) as client, asyncio.timeout(PATIENCE_S):
+                (await anext(client.consume(inbox, dead=dead))).requeue()
+        assert await queues.is_empty("dead")
+        assert sorted(ids(await queues.take("inbox", 2))) == ["srv.1", "srv.2"]
+
+
+@pytest.mark.rabbitmq
+async def test_script_that_exits_after_each_message_dead_letters_nothing(request, tmp_path):
+    """A classic queue redelivers a requeued message just as it does after a crash."""
+    async with open_queues(request, tmp_path, "classic") as queues:
+        inbox, dead = queues.names["inbox"], queues.names["dead"]
+        await put(queues, mail(0))
+        for number in range(1, 2 * MAX_CRASHES):
+            await put(queues, mail(number))
+            async with connect(queues.address) as client, asyncio.timeout(PATIENCE_S):
+                messages = client.consume(inbox, dead=dead)
+                message = await anext(messages)
+                assert await queues.is_empty("dead")
+                await until(lambda unacked=messages.unacked: len(unacked.snapshot()) == 2)
+                message.ack()
+
+
+async def test_script_that_acknowledges_in_groups_is_not_stalled(request, tmp_path, monkeypatch):
+    monkeypatch.setattr(isolation, "MAX_WAIT_S", 0.05)
+    async with open_queues(request, tmp_path, "embedded") as queues:
+        for number in range(3):
+            await put(queues, mail(number), {CRASHES_HEADER: 0})
+        async with connect(queues.address) as client, asyncio.timeout(PATIENCE_S):
+            messages = client.consume(queues.names["inbox"])
+            for message in [await anext(messages) for _ in range(3)]:
+                message.ack()
+        assert await queues.is_empty("inbox")
+
+
+@pytest.mark.parametrize("kind", ["embedded", on_rabbitmq("quorum")])
+@pytest.mark.parametrize("style", ["sync", "blocking"])
+async def test_relay_sees_what_a_hung_script_holds(request, tmp_path, kind, style):
+    async with open_queues(request, tmp_path, kind) as queues:
+        inbox = queues.names["inbox"]
+
+        async def publish(number, hang_s):
+            body = orjson.dumps(mail(number, hang=hang_s))
+            message = QueueMessage(body=body, type=INBOX_TYPE, correlation_id=f"srv.{number}")
+            await queues.broker.publish(inbox, message, timeout_s=PATIENCE_S)
+
+        async with running(queues, style) as process, asyncio.timeout(PATIENCE_S):
+            await publish(1, 1000)
+            await process.stdout.readline()
+            await publish(2, 0)
+            sees_socket = kind == "embedded" or style == "sync"
+            while (depth := await queues.broker.inspect(inbox)).unacked != (2 if sees_socket else 1):
+                await asyncio.sleep(0.1)
+        assert depth.oldest.id == "srv.1"
+        assert depth.unacked_ids == ({"srv.1", "srv.2"} if sees_socket else None)

@@ -1,0 +1,598 @@
+"""Delivery services with separate disks that share their journal through a real PostgreSQL."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import orjson
+import pytest
+
+from mtaq.cluster import journal_copy, journal_gaps, lease
+from mtaq.cluster.database import SharedDatabase
+from mtaq.cluster.journal_table import JournalTable
+from mtaq.deliver import other_instances, shared_journal
+from mtaq.deliver.idempotency import OWNER_HEADER
+from mtaq.deliver.other_instances import PeerInstances
+from mtaq.deliver.shared_journal import SharedJournal
+from mtaq.localdb.claims import Claims
+from mtaq.localdb.idempotency import IdempotencyKeys
+from mtaq.localdb.journal import Journal
+from mtaq.model.errors import BrokerUnavailable
+from mtaq.model.queue_message import BrokerState
+from mtaq.telemetry.events import EventLog
+from tests.support import postgresql as postgres
+from tests.support.delivery import Clock, FakeConsumed, Lines, World, options, outbox_json
+from tests.support.fake_mx import FakeMx, Script
+from tests.support.pgbouncer import running_pgbouncer
+from tests.support.waiting import PATIENCE_S, until
+
+FLAGGED = {"redelivered": True}
+
+
+class Link:
+    """A TCP forwarder to the database that can be cut."""
+
+    def __init__(self, target_port: int) -> None:
+        self.is_cut = False
+        self._target_port = target_port
+        self._writers: list[asyncio.StreamWriter] = []
+
+    async def forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.CancelledError):
+            target_reader, target_writer = await asyncio.open_connection("127.0.0.1", self._target_port)
+            with contextlib.closing(target_writer):
+                if not self.is_cut:
+                    self._writers += [writer, target_writer]
+                    await asyncio.gather(self._pipe(reader, target_writer), self._pipe(target_reader, writer))
+
+    async def _pipe(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer):
+            while data := await reader.read(65536):
+                writer.write(data)
+
+    def cut(self) -> None:
+        self.is_cut = True
+        for writer in self._writers:
+            writer.transport.abort()
+
+
+class Host:
+    """One delivery process with its own disk and database connection. It stands in for the broker's broadcasts."""
+
+    state = BrokerState.UP
+
+    def __init__(self, cluster: Cluster, directory: Path) -> None:
+        self.cluster, self.directory = cluster, directory
+        self.can_broadcast = True
+        self.lines = Lines()
+        self.link = Link(urlsplit(cluster.address).port or 0)
+        self.stack = contextlib.AsyncExitStack()
+
+    async def start(self, *, is_shared: bool, **changes: Any) -> None:
+        cluster, stack = self.cluster, self.stack
+        self.directory.mkdir(exist_ok=True)
+        self.local, claims = Journal(self.directory), Claims(self.directory / "claims")
+        stack.callback(claims.close)
+        await self.local.start()
+        stack.push_async_callback(self.local.close)
+        journal = None
+        if is_shared:
+            server = await asyncio.start_server(self.link.forward, "127.0.0.1")
+            stack.callback(server.close)
+            stack.callback(self.link.cut)
+            port = server.sockets[0].getsockname()[1]
+            self.database = SharedDatabase(cluster.address.replace(f":{urlsplit(cluster.address).port}/", f":{port}/"))
+            stack.push_async_callback(self.database.close)
+            self.lease = lease.Lease(self.database, instance="test", role="deliver", broker=None, exchange=None)
+            events = EventLog(self.lines, node="test", clock=Clock(), level="debug")
+            broker: Any = self
+            journal = self.journal = SharedJournal(
+                self.directory, self.local, claims,
+                database=self.database, lease=self.lease, broker=broker, exchange="cluster", events=events,
+            )  # fmt: skip
+            cluster.listeners.append(self.on_broadcast)
+            self.on_broadcast(b"")
+            await self.lease.start()
+            stack.push_async_callback(self.lease.stop)
+            await self.journal.start()
+            stack.push_async_callback(self.journal.stop)
+        keys = IdempotencyKeys(self.directory / "idempotency")
+        await keys.start()
+        stack.push_async_callback(keys.close)
+        self.wait_count = 0
+        deliver_options = options(delivery_port=cluster.mx.port, **changes)
+        self.world = World(
+            options=deliver_options,
+            journal=self.local,
+            claims=claims,
+            shared_journal=journal,
+            keys=keys,
+            sleep=self.sleep,
+        )
+        self.world.resolver.add("example.com", (10, "mx.example.com", cluster.mx.ip))
+        self.world.service.start()
+        stack.push_async_callback(self.world.service.stop, 0)
+
+    async def sleep(self, seconds: float) -> None:
+        self.wait_count += 1
+        await asyncio.sleep(seconds / 10)
+
+    def on_broadcast(self, body: bytes) -> None:
+        if not self.journal.handle_broadcast(body):
+            self.journal.peers.handle_announcement(body)
+
+    async def broadcast(self, exchange: str, body: bytes, *, timeout_s: float) -> None:
+        if not self.can_broadcast:
+            raise BrokerUnavailable("cut off")
+        await self.cluster.broadcast(body)
+
+    def consume(self, name: str, **properties: Any) -> FakeConsumed:
+        message = outbox_json(f"{name}@example.com", message_id=f"test.{'0' * 26}.{len(name) + 1}")
+        consumed: FakeConsumed = self.world.queues.hand_out(message, **{"publish_id": name, **properties})
+        return consumed
+
+    async def deliver(self, name: str, **properties: Any) -> None:
+        assert await self.consume(name, **properties).outcome() == "ack"
+
+    async def cut_off(self) -> None:
+        self.link.cut()
+        await until(lambda: not self.database.is_available)
+
+    async def kill(self) -> None:
+        """Stop without telling anyone, and let the lease run out."""
+        self.link.cut()
+        self.can_broadcast = False
+        await self.stack.aclose()
+        await self.cluster.database.query("UPDATE mtaq_processes SET expires_at = now() WHERE id = %s", [self.lease.id])
+
+    @property
+    def uncertain(self) -> list[tuple[str, str]]:
+        lines = [*self.world.lines.of("delivery.uncertain"), *self.lines.of("delivery.uncertain")]
+        return sorted((line["forward_path"].partition("@")[0], line["reason"]) for line in lines)
+
+
+class Cluster:
+    def __init__(self, address: str, mx: FakeMx, directory: Path) -> None:
+        self.address, self.mx, self.directory = address, mx, directory
+        self.database = SharedDatabase(address)
+        self.hosts: list[Host] = []
+        self.listeners: list[Callable[[bytes], None]] = []
+
+    async def add(self, disk: str, *, is_shared: bool = True, **changes: Any) -> Host:
+        host = Host(self, self.directory / disk)
+        self.hosts.append(host)
+        await host.start(is_shared=is_shared, **changes)
+        return host
+
+    async def broadcast(self, body: bytes) -> None:
+        for listener in self.listeners:
+            listener(body)
+
+    async def until_count(self, count: int, rows: str) -> None:
+        async with asyncio.timeout(PATIENCE_S):
+            while await self.database.query(f"SELECT count(*) FROM {rows}") != [(count,)]:
+                await asyncio.sleep(0.01)
+
+    async def until_gaps(self, count: int) -> None:
+        await self.until_count(count, "mtaq_journal_gaps WHERE opened > closed")
+
+    @property
+    def received(self) -> Counter[str]:
+        return Counter(line.partition("<")[2].partition("@")[0] for mail in self.mx.mail for line in mail.commands[1:])
+
+
+@contextlib.asynccontextmanager
+async def running_cluster(address: str, directory: Path) -> AsyncIterator[Cluster]:
+    async with FakeMx() as mx:
+        cluster = Cluster(address, mx, directory)
+        try:
+            yield cluster
+        finally:
+            for host in cluster.hosts:
+                await host.stack.aclose()
+            await cluster.database.close()
+        assert not [line for host in cluster.hosts for line in host.lines.of("bug") + host.world.lines.of("bug")]
+
+
+@pytest.fixture(autouse=True)
+def short_intervals(monkeypatch):
+    monkeypatch.setattr(lease, "RENEW_INTERVAL_S", 0.05)
+    monkeypatch.setattr(lease, "SETTLE_S", 0)
+    monkeypatch.setattr("mtaq.cluster.database.RECONNECT_INTERVAL_S", 0.05)
+    monkeypatch.setattr(shared_journal, "POLL_S", 0.02)
+    monkeypatch.setattr(shared_journal, "MAX_DOUBT_S", 0.05)
+    monkeypatch.setattr(journal_gaps, "REPORT_INTERVAL_S", 0.2)
+
+
+@pytest.fixture
+async def cluster(postgresql, tmp_path):
+    async with running_cluster(postgresql.create_database(), tmp_path) as running:
+        yield running
+
+
+STALLED = Script(stall=frozenset({"content"}))
+
+
+@pytest.mark.compiled
+async def test_after_a_kill_only_the_message_past_its_final_dot_is_repeated_and_logged(cluster):
+    cluster.mx.scripts = [Script(close_after=frozenset({"content"})), STALLED, Script()]
+    dying, survivor = await cluster.add("a", delivery_connections_per_site=1), await cluster.add("b")
+    await dying.deliver("sent")
+    for name in ("dot", "waiting"):
+        dying.consume(name)
+    await until(lambda: cluster.received["dot"])
+    await dying.kill()
+    await asyncio.gather(*(survivor.deliver(name, redelivered=True) for name in ("sent", "dot", "waiting")))
+    assert cluster.received == {"sent": 1, "dot": 2, "waiting": 1}
+    assert survivor.uncertain == [("dot", "interrupted")]
+    await cluster.until_count(3, "mtaq_journal WHERE state = 'd' AND outcome = 'delivered'")
+    assert await survivor.local.list_entries(since=0, after=None, limit=1) == []
+
+
+async def test_a_message_killed_before_its_content_is_not_logged(cluster):
+    cluster.mx.scripts = [Script(stall=frozenset({"RCPT"})), Script()]
+    dying, survivor = await cluster.add("a"), await cluster.add("b")
+    dying.consume("bob")
+    await until(lambda: cluster.mx.dialogs and cluster.mx.dialogs[0][-1:] == ["RCPT TO:<bob@example.com>"])
+    await dying.kill()
+    await survivor.deliver("bob", redelivered=True)
+    assert (cluster.received, survivor.uncertain) == ({"bob": 1}, [])
+
+
+async def test_every_recipient_of_an_interrupted_combined_transaction_is_logged(cluster):
+    cluster.mx.scripts = [STALLED, Script()]
+    dying, survivor = await cluster.add("a", delivery_max_recipients=3), await cluster.add("b")
+    names = ["x", "yy", "zzz"]
+    for name in names:
+        dying.consume(name)
+    await until(lambda: cluster.mx.mail)
+    assert cluster.received == Counter(names)
+    await dying.kill()
+    await asyncio.gather(*(survivor.deliver(name, redelivered=True) for name in names))
+    assert survivor.uncertain == [(name, "interrupted") for name in names]
+
+
+async def test_the_results_of_a_killed_process_are_published_without_sending_again(cluster):
+    cluster.mx.scripts = [Script(replies={"content": "250 2.0.0 reçu \\ 100%\r\n".encode()})]
+    dying, survivor = await cluster.add("a"), await cluster.add("b")
+    dying.world.queues.down = True
+    dying.consume("bob")
+    await cluster.until_count(1, "mtaq_journal WHERE state = 'r'")
+    [(outcome,)] = await cluster.database.query("SELECT outcome FROM mtaq_journal")
+    await dying.kill()
+    await survivor.deliver("bob", redelivered=True)
+    assert survivor.world.result("success") == orjson.loads(outcome)["result"]
+    await survivor.deliver("bob", redelivered=True)
+    assert (cluster.received, survivor.uncertain) == ({"bob": 1}, [])
+    assert len(survivor.world.queues.stored["success"]) == 1
+
+
+@pytest.mark.compiled
+async def test_a_redelivery_waits_for_the_live_owner(cluster):
+    owner, other = await cluster.add("a"), await cluster.add("b")
+    cluster.mx.gate.clear()
+    original = owner.consume("bob")
+    await cluster.until_count(1, "mtaq_journal WHERE state = 's'")
+    original.is_stale = True
+    redelivered = other.consume("bob", redelivered=True)
+    await until(lambda: other.wait_count > 1)
+    cluster.mx.gate.set()
+    assert await redelivered.outcome() == "ack"
+    assert (cluster.received, len(cluster.mx.dialogs), other.uncertain) == ({"bob": 1}, 1, [])
+    assert (len(owner.world.queues.stored["success"]), dict(other.world.queues.stored)) == (1, {})
+
+
+async def test_a_transaction_cut_off_by_shutdown_is_logged_by_the_next_host(cluster):
+    cluster.mx.scripts = [STALLED, Script()]
+    owner, other = await cluster.add("a"), await cluster.add("b")
+    owner.consume("bob")
+    await until(lambda: cluster.mx.mail)
+    await owner.world.service.stop(0)  # its lease is still alive
+    await other.deliver("bob", redelivered=True)
+    assert other.uncertain == [("bob", "interrupted")]
+
+
+async def test_waiting_messages_that_the_broker_took_back_are_dropped(cluster):
+    cluster.mx.scripts = [Script(stall=frozenset({"banner"}))]
+    consumed = (await cluster.add("a")).consume("bob")
+    await until(lambda: cluster.mx.dialogs)
+    consumed.is_stale = True
+    assert await consumed.outcome() == "requeue"
+
+
+@pytest.mark.parametrize("script", [Script(), Script(replies={"RCPT": b"450 4.2.0 later\r\n"})])
+async def test_an_unflagged_copy_is_neither_sent_nor_retried(cluster, script):
+    """A first delivery skips the lookup, so only the conditional write can stop it."""
+    cluster.mx.scripts = [Script(), script]
+    first, second = await cluster.add("a"), await cluster.add("b")
+    await first.deliver("bob", headers=FLAGGED)
+    await second.deliver("bob")
+    assert (cluster.received, second.uncertain, dict(second.world.queues.stored)) == ({"bob": 1}, [], {})
+
+
+@pytest.mark.compiled
+async def test_a_conflict_in_a_combined_transaction_does_not_affect_the_other_recipients(cluster):
+    first, second = await cluster.add("a"), await cluster.add("b", delivery_max_recipients=3)
+    await first.deliver("yy")
+    await asyncio.gather(*map(second.deliver, ("x", "yy", "zzz")))
+    assert sum(line.startswith("RCPT") for line in cluster.mx.dialogs[1]) == 3
+    assert (cluster.received, second.uncertain) == ({"x": 1, "yy": 1, "zzz": 1}, [])
+    assert len(second.world.queues.stored["success"]) == 2
+
+
+@pytest.mark.compiled
+async def test_a_message_that_starts_over_keeps_its_idempotency_key(cluster):
+    """Without a ``message-id``, nothing else tells it from a duplicate."""
+    first, second = await cluster.add("a"), await cluster.add("b")
+    message = outbox_json(idempotency_key="order-1")
+    del message["message-id"]
+    for host in (first, second):  # each host has its own keys here, so both may send
+        assert await host.world.deliver(message, publish_id="") == "ack"
+    assert (cluster.received, second.wait_count) == ({"bob": 2}, 1)
+
+
+@pytest.mark.peers("pgbouncer")
+async def test_the_journal_works_through_a_transaction_pooler(postgresql, tmp_path):
+    with running_pgbouncer(postgresql.create_database()) as address:
+        async with running_cluster(address, tmp_path) as cluster:
+            first, second = await cluster.add("a"), await cluster.add("b")
+            for name in ("one", "two"):
+                await first.deliver(name)
+                await second.deliver(name, redelivered=True)
+            assert (cluster.received, second.uncertain) == ({"one": 1, "two": 1}, [])
+
+
+async def test_identical_messages_without_an_id_are_all_sent_once(cluster):
+    cluster.mx.scripts = [Script(close_after=frozenset({"content"})), Script(stall=frozenset({"banner"})), Script()]
+    dying, survivor = await cluster.add("a"), await cluster.add("b")
+    await dying.deliver("bob", publish_id="")
+    for _ in range(2):
+        dying.consume("bob", publish_id="")
+    await cluster.until_count(1, "mtaq_journal_copies WHERE copies = 3")
+    await until(lambda: len(cluster.mx.dialogs) == 2)
+    await dying.kill()
+    await asyncio.gather(*(survivor.deliver("bob", publish_id="", redelivered=True) for _ in range(3)))
+    assert cluster.received == {"bob": 3}
+    await (await cluster.add("c")).deliver("bob", publish_id="")
+    assert cluster.received == {"bob": 4}
+
+
+async def test_uncounted_identical_messages_are_not_dropped(cluster):
+    host = await cluster.add("a")
+    for _ in range(2):
+        await host.deliver("bob", publish_id="", redelivered=True)
+    assert (cluster.received, host.uncertain) == ({"bob": 2}, [("bob", "elsewhere")])
+
+
+async def test_a_first_delivery_without_an_id_is_logged_if_its_redelivery_overtook_it(cluster):
+    unaware, other = await cluster.add("a"), await cluster.add("b")
+    await other.deliver("bob", publish_id="", redelivered=True)
+    await unaware.deliver("bob", publish_id="")
+    assert (cluster.received, unaware.uncertain) == ({"bob": 2}, [("bob", "elsewhere")])
+    for host in (unaware, other):  # separate messages, which are counted
+        await host.deliver("twice", publish_id="")
+    assert (cluster.received["twice"], other.uncertain) == (2, [])
+
+
+async def test_a_message_delayed_by_a_live_owner_keeps_its_idempotency_key(cluster):
+    owner, other = await cluster.add("a"), await cluster.add("b")
+    other.world.service._resources.sleep = lambda seconds: asyncio.sleep(0)
+    headers = {**FLAGGED, OWNER_HEADER: "key:00:11"}
+    cluster.mx.gate.clear()
+    owner.consume("bob", headers=headers)
+    await cluster.until_count(1, "mtaq_journal WHERE state = 's'")
+    await other.deliver("bob", headers=headers, redelivered=True)
+    cluster.mx.gate.set()
+    [delayed] = other.world.queues.stored["outbox"]
+    assert delayed.queue_message.headers[OWNER_HEADER] == "key:00:11"
+
+
+# Outages.
+
+
+async def test_mail_flows_while_cut_off_and_is_copied_afterwards(cluster):
+    host, other = await cluster.add("a"), await cluster.add("b")
+    cluster.mx.gate.clear()
+    claimed = host.consume("claimed")
+    await cluster.until_count(1, "mtaq_journal WHERE state = 's'")
+    await host.cut_off()
+    cluster.mx.gate.set()
+    await claimed.outcome()
+    await host.deliver("local")
+    await host.deliver("local", redelivered=True)
+    await cluster.until_gaps(1)
+    host.link.is_cut = False
+    await cluster.until_gaps(0)
+    for name in ("claimed", "local", "waiting"):
+        await other.deliver(name, redelivered=True)
+    assert cluster.received == {"claimed": 1, "local": 1, "waiting": 1}
+    assert host.uncertain == other.uncertain == []
+
+
+async def test_redeliveries_are_logged_if_a_host_dies_while_cut_off(cluster):
+    host, _ = await cluster.add("a"), await cluster.add("witness")
+    await host.cut_off()
+    await host.deliver("bob")
+    await host.kill()
+    await cluster.until_gaps(1)
+    replacement = await cluster.add("b")
+    await replacement.deliver("bob", redelivered=True)
+    await replacement.deliver("fresh")
+    assert replacement.uncertain == [("bob", "elsewhere")]
+
+
+async def test_a_host_that_is_cut_off_logs_redeliveries_that_it_cannot_check(cluster):
+    host, other = await cluster.add("a"), await cluster.add("b")
+    await other.deliver("bob")
+    await host.cut_off()
+    await host.deliver("bob", redelivered=True)
+    await host.deliver("parked", headers=FLAGGED)
+    assert host.uncertain == [("bob", "elsewhere")]
+
+
+async def test_a_duplicate_sent_during_an_outage_is_logged_when_the_journal_is_copied(cluster):
+    host, other = await cluster.add("a"), await cluster.add("b")
+    await host.cut_off()
+    await asyncio.gather(host.deliver("bob"), other.deliver("bob", headers=FLAGGED))
+    await cluster.until_gaps(1)
+    host.link.is_cut = False
+    await cluster.until_gaps(0)
+    assert (cluster.received, host.uncertain) == ({"bob": 2}, [("bob", "elsewhere")])
+
+
+async def test_a_duplicate_is_logged_if_one_process_sent_both_copies_around_an_outage(cluster):
+    host, _ = await cluster.add("a"), await cluster.add("witness")
+    await host.deliver("bob", headers=FLAGGED)
+    await cluster.until_count(1, "mtaq_journal WHERE state = 'd'")
+    await host.cut_off()
+    await host.deliver("bob", headers=FLAGGED)
+    await cluster.until_gaps(1)
+    host.link.is_cut = False
+    await cluster.until_gaps(0)
+    assert (cluster.received, host.uncertain) == ({"bob": 2}, [("bob", "elsewhere")])
+
+
+async def test_a_host_that_reaches_neither_server_sends_nothing(cluster):
+    host = await cluster.add("a")
+    await host.cut_off()
+    host.can_broadcast = False
+    consumed = host.consume("bob")
+    await until(lambda: cluster.mx.dialogs and cluster.mx.dialogs[0][-1:] == ["DATA"])
+    await asyncio.sleep(0.1)
+    consumed.is_stale = True
+    assert (await consumed.outcome(), cluster.received) == ("requeue", {})
+
+
+async def test_a_restarted_host_copies_what_it_recorded_while_cut_off(cluster):
+    host = await cluster.add("a")
+    await host.cut_off()
+    await host.deliver("bob")
+    await host.kill()
+    await cluster.add("a")
+    await cluster.until_count(1, "mtaq_journal")
+    await (await cluster.add("b")).deliver("bob", redelivered=True)
+    assert cluster.received == {"bob": 1}
+
+
+async def test_after_a_database_restart_dead_processes_are_in_doubt_unless_a_peer_listened(postgresql, tmp_path):
+    with postgres.running_server() as server:
+        async with running_cluster(server.create_database(), tmp_path) as cluster:
+
+            async def restart(*hosts: Host) -> None:
+                await asyncio.to_thread(server.stop)
+                for host in hosts:
+                    await host.deliver("during")
+                    await host.stack.aclose()  # too late to leave a trace
+                await asyncio.to_thread(server.start)
+                await cluster.database.close()
+                cluster.database = SharedDatabase(cluster.address)
+
+            witness = await cluster.add("a")
+            await (await cluster.add("b")).kill()
+            await restart()
+            await cluster.until_count(0, "mtaq_journal_gaps WHERE server_started_at <> pg_postmaster_start_time()")
+            await cluster.until_gaps(0)
+            await until(lambda: witness.database.is_available)
+            await witness.deliver("waiting", redelivered=True)
+            assert witness.uncertain == []
+
+            await restart(witness)
+            replacement = await cluster.add("c")
+            await replacement.deliver("during", redelivered=True)
+            assert replacement.uncertain == [("during", "elsewhere")]
+
+
+# Upgrades.
+
+
+async def test_an_existing_local_journal_is_honoured_by_every_host(cluster, monkeypatch):
+    monkeypatch.setattr(journal_copy, "PAGE_ENTRIES", 2)
+    old = await cluster.add("a", is_shared=False)
+    names = ["one", "two", "three", "four"]
+    await asyncio.gather(*map(old.deliver, names), old.deliver("anonymous", publish_id=""))
+    old.world.queues.down = True
+    old.consume("unpublished")
+    await until(lambda: len(old.world.lines.of("delivery.delivered")) == 6)
+    await old.stack.aclose()
+
+    upgraded, other = await cluster.add("a"), await cluster.add("b")
+    await upgraded.deliver("one", redelivered=True)
+    await cluster.until_count(6, "mtaq_journal")
+    await cluster.until_gaps(0)
+    await asyncio.gather(*(other.deliver(name, redelivered=True) for name in [*names, "unpublished"]))
+    await other.deliver("anonymous", publish_id="", redelivered=True)
+    assert (set(cluster.received.values()), other.uncertain) == ({1}, [])
+    assert [stored.json["recipient"] for stored in other.world.queues.stored["success"]] == ["unpublished@example.com"]
+
+
+async def test_redeliveries_are_logged_while_an_instance_keeps_its_own_journal(cluster, tmp_path):
+    old = PeerInstances(tmp_path, cluster.broadcast)
+    cluster.listeners.append(old.handle_announcement)
+    await cluster.add("a")
+    await cluster.until_gaps(1)
+    assert old.may_have_sent()
+    cluster.listeners.remove(old.handle_announcement)
+    later = await cluster.add("b")
+    await later.deliver("during", redelivered=True)
+    await old.announce_shutdown()
+    await cluster.until_gaps(0)
+    await later.deliver("after", redelivered=True)
+    assert later.uncertain == [("during", "elsewhere")]
+
+
+async def test_peers_from_before_the_upgrade_matter_only_at_first(cluster, tmp_path, monkeypatch):
+    marker = tmp_path / "a" / "neighbours"
+    marker.parent.mkdir()
+    marker.touch()
+    host = await cluster.add("a")
+    await host.deliver("early", redelivered=True)
+    monkeypatch.setattr(other_instances, "UPGRADE_WINDOW_S", 0)
+    host.journal.peers.start()
+    await until(lambda: not marker.exists())
+    await host.deliver("late", redelivered=True)
+    assert host.uncertain == [("early", "elsewhere")]
+
+
+# Costs.
+
+
+async def test_concurrent_first_deliveries_share_statements_and_read_nothing(cluster, monkeypatch):
+    host, statements = await cluster.add("a"), []
+    query = host.database.query
+
+    async def record_query(sql, *arguments):
+        statements.append(sql)
+        return await query(sql, *arguments)
+
+    monkeypatch.setattr(host.database, "query", record_query)
+    await asyncio.gather(*(host.deliver(f"r{number}") for number in range(40)))
+    journal_statements = [sql for sql in statements if re.search(r"mtaq_journal(_write)?\b", sql)]
+    assert 0 < len(journal_statements) < 40
+    assert all("mtaq_journal_write" in sql for sql in journal_statements)
+
+
+async def test_old_rows_are_deleted(cluster, monkeypatch):
+    table = JournalTable(cluster.database, 1)
+    await cluster.database.query(
+        """INSERT INTO mtaq_journal SELECT md5(state || days)::uuid, 1, now() - days * interval '1 day', 1,
+        state::"char" FROM unnest(ARRAY['d', 'u']) state, unnest(ARRAY[6, 8, 61]) days"""
+    )
+    await cluster.database.query("INSERT INTO mtaq_journal_copies SELECT key, written_at, 1 FROM mtaq_journal")
+    assert not await table.prune()
+    remaining = "SELECT state::text, extract(day FROM now() - written_at)::int FROM mtaq_journal ORDER BY 1, 2"
+    assert await cluster.database.query(remaining) == [("d", 6), ("u", 6), ("u", 8)]
+    await cluster.until_count(2, "mtaq_journal_copies")
+
+    await (await cluster.add("a")).kill()
+    await cluster.database.query("UPDATE mtaq_journal_gaps SET opened = 1, seen_at = now() - interval '1 day'")
+    monkeypatch.setattr(shared_journal, "GAP_RETENTION_S", 0)
+    await cluster.add("b")
+    await cluster.until_gaps(0)
+    await cluster.until_count(1, "mtaq_journal_gaps")

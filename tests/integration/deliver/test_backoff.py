@@ -1,0 +1,156 @@
+"""Automatic backoff after rate and concurrency replies, against a real server on loopback."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from mtaq.deliver.attempt_result import AttemptResult, PeerInfo, result_from_reply
+from mtaq.deliver.scheduler import backoff
+from mtaq.deliver.scheduler.backoff import RECOVERY_INTERVAL_S, classify_overload, early_retry_s
+from mtaq.model.message import OutboxMessage
+from mtaq.smtp.client_reply import ReplyParser
+from mtaq.state.rules.throttle import Limits, Throttle
+from mtaq.state.scopes import Scope
+from tests.support.counters import new_meters
+from tests.support.delivery import START, World, options, outbox_json, set_entries
+from tests.support.fake_mx import FakeMx, Script
+from tests.support.waiting import until
+
+CONCURRENCY = "432 4.3.2 Concurrent connections limit exceeded"
+RATE = "454 Throttling failure: Maximum sending rate exceeded."
+
+
+def result_of(line: str) -> AttemptResult:
+    [reply] = ReplyParser().feed(f"{line}\r\n".encode())
+    return result_from_reply("rcptto", reply, PeerInfo("mx.test"))
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        (CONCURRENCY, "concurrency"),
+        ("432 4.3.2 STOREDRV.ClientSubmit; sender thread limit exceeded", "concurrency"),
+        ("421 4.7.0 mx.test Error: too many connections from 192.0.2.1", "concurrency"),
+        ("421 Too many concurrent SMTP connections; please try again later.", "concurrency"),
+        (RATE, "rate"),
+        ("451 4.7.500 Server busy. Please try again later", "rate"),
+        ("421 4.7.28 Our system has detected an unusual rate of unsolicited mail", "rate"),
+        ("450 4.7.1 Error: too much mail from 192.0.2.1", "rate"),
+        ("450 4.2.1 The user you are trying to contact is receiving mail at a rate that prevents delivery", None),
+        ("450 4.7.1 <news@example.org>: Sender address rejected: rate limit reached", None),
+        ("451 4.7.1 Rate limit exceeded for this sender", None),
+        ("452 4.5.3 Too many recipients", None),
+        ("421 4.7.0 too many errors", None),
+        ("421 too many messages in this connection", None),
+        ("454 Throttling failure: Daily message quota exceeded", None),
+        ("550 5.4.5 Daily user sending limit exceeded", None),
+        ("432 4.7.12 A password transition is needed", None),
+        ("451 4.2.0 greylisted", None),
+    ],
+)
+def test_replies_that_report_overload(line: str, expected: str | None):
+    assert classify_overload(result_of(line)) == expected
+
+
+def test_early_retries_grow_into_the_normal_schedule_and_yield_to_explicit_settings():
+    message = OutboxMessage(properties={}, envelope="", recipient="bob@example.com", content=b"")
+
+    def delay_s(result: AttemptResult, **changes: Any) -> int | None:
+        return early_retry_s(result, replace(message, **changes), options(retry_interval=(30,)))
+
+    rate = result_of(RATE)
+    assert [delay_s(rate, attempts=attempts) for attempts in range(4)] == [5, 10, 20, None]
+    assert [delay_s(rate, attempts=attempts, max_attempts=3) for attempts in range(2)] == [5, None]
+    assert delay_s(rate, retries_s=(900,)) is None
+    assert delay_s(replace(rate, changes={})) is None  # a response pattern matched
+
+
+@asynccontextmanager
+async def relay(*scripts: Script, **changes: Any) -> AsyncIterator[tuple[World, FakeMx]]:
+    """A delivery service with a smarthost that has answered enough messages for any number of connections."""
+    async with FakeMx(*scripts) as mx:
+        settings = options(smarthost="127.0.0.1", smarthost_port=mx.port, delivery_max_recipients=1, **changes)
+        async with World(options=settings, meters=new_meters(lambda: 1000.0)) as world:
+            for _ in range(5):
+                await world.deliver(outbox_json())
+            yield world, mx
+
+
+async def send_concurrently(world: World, mx: FakeMx, *, count: int, connections: int) -> None:
+    """Deliver *count* messages, holding back the replies until that many connections have sent their content."""
+    mx.gate.clear()
+    deliveries = asyncio.gather(*(world.deliver(outbox_json()) for _ in range(count)))
+    await until(lambda: sum(dialog[-1:] == ["DATA"] for dialog in mx.dialogs) >= connections)
+    mx.gate.set()
+    await deliveries
+
+
+@pytest.mark.parametrize(("reply", "rejecting", "limit"), [(CONCURRENCY, 3, 3), (RATE, 1, 3)])
+async def test_the_connection_limit_drops_and_recovers_gradually(reply: str, rejecting: int, limit: int):
+    overloaded = Script(replies={"content": f"{reply}\r\n".encode()})
+    scripts = [*[Script()] * (6 - rejecting), *[overloaded] * rejecting, Script()]
+    async with relay(*scripts, delivery_idle=3600) as (world, mx):
+        await send_concurrently(world, mx, count=6, connections=6)
+        assert [stored.delay_s <= 5 for stored in world.queues.stored["outbox"]] == [True] * rejecting
+        assert world.lines.of("delivery.backoff")[-1]["connections"] == limit
+        assert [row["backoff"] for row in world.service.show("sites")] == [limit]
+
+        await asyncio.gather(*(world.deliver(outbox_json()) for _ in range(20)))
+        await until(lambda: mx.open == limit)
+        opened = len(mx.dialogs)
+        await asyncio.gather(*(world.deliver(outbox_json()) for _ in range(20)))
+        assert len(mx.dialogs) == opened
+
+        world.meters.now = lambda: 1000.0 + RECOVERY_INTERVAL_S
+        await until(lambda: world.service.show("sites")[0]["backoff"] == limit + 1)
+        await asyncio.gather(*(world.deliver(outbox_json()) for _ in range(20)))
+        assert len(mx.dialogs) == opened + 1
+
+
+@pytest.mark.parametrize("together", [False, True])
+async def test_other_processes_connections_count_unless_sites_share_the_limit(together: bool):
+    async with relay() as (world, mx):
+        mx.scripts = [Script(replies={"MAIL": f"{CONCURRENCY}\r\n".encode()})]
+        throttle = Throttle(scope=Scope(), limits=Limits(connections=20), one_for_sites=together, created_at=START)
+        set_entries(world.control, "throttles", throttle)
+        world.slots.count_claimed = lambda counter: 8
+        await world.deliver(outbox_json())
+        assert world.lines.of("delivery.backoff")[-1]["connections"] == (1 if together else 7)
+
+
+async def test_a_rejected_greeting_is_retried_early():
+    async with (
+        FakeMx(Script(replies={"banner": b"421 4.7.0 too many connections\r\n"})) as mx,
+        World(options=options(smarthost="127.0.0.1", smarthost_port=mx.port)) as world,
+    ):
+        await world.deliver(outbox_json())
+    assert world.queues.stored["outbox"][0].delay_s == backoff.EARLY_RETRY_S["concurrency"]
+    assert world.lines.of("delivery.backoff")[0]["connections"] == 1
+
+
+async def test_rate_limit_that_names_the_sender_does_not_slow_the_site():
+    async with relay(Script(replies={"MAIL": b"450 4.7.1 rate limit reached: Ada@example.org\r\n"})) as (world, _):
+        assert not world.lines.of("delivery.backoff")
+        await world.deliver(outbox_json(envelope="other@example.org"))
+        assert world.lines.of("delivery.backoff")
+
+
+async def test_other_senders_overtake_a_sender_whose_mail_is_rate_limited():
+    async with FakeMx(Script(replies={"content": b"450 4.7.1 rate limit reached\r\n"})) as mx:
+        settings = options(smarthost="127.0.0.1", smarthost_port=mx.port, delivery_connections_per_site=1)
+        async with World(options=settings) as world:
+            mx.gate.clear()
+            for _ in range(20):
+                world.queues.hand_out(outbox_json(envelope="news@example.org"))
+            reset = world.queues.hand_out(outbox_json(envelope="accounts@example.org"))
+            await until(lambda: mx.dialogs and "DATA" in mx.dialogs[0])
+            mx.gate.set()
+            await reset.outcome()
+    senders = [command for dialog in mx.dialogs for command in dialog if command.startswith("MAIL")]
+    assert "accounts@" in senders[1]

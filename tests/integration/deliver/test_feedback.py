@@ -1,0 +1,376 @@
+"""Late bounces, complaints and unsubscribes, through real relays."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import email
+import json
+import re
+import smtplib
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import dkim
+import httpx
+import jsonschema
+import pytest
+
+from mtaq.state.rules.dkim import build_txt_record, generate
+from tests.benchmarks.postfix import Postfix, can_run_postfix
+from tests.integration.console.test_message_status import Operator
+from tests.support import compose
+from tests.support.amqp_publisher import publish_plainly
+from tests.support.console import town
+from tests.support.guide import blocks, section
+from tests.support.instance import ROOT, Relay, Sink, free_port, wait_until
+
+pytestmark = pytest.mark.slow
+
+RECIPE = section("feedback.md", "Setup in Docker")
+ADDRESS = "bounces@feedback.example.org"
+RESULT_SCHEMA = json.loads((ROOT / "docs/schema/result.json").read_text())
+
+
+def recipe_options():
+    options = dict(line.split(": ") for line in blocks(RECIPE)[0].splitlines())
+    return options | {"unsubscribe-port": free_port()}
+
+
+@pytest.fixture(scope="module")
+def operator(tmp_path_factory):
+    options = recipe_options() | {"rabbitmq_reports": "reports", "rabbitmq_local": "local", "rabbitmq_dsn": "outbox"}
+    with (
+        town(tmp_path_factory.mktemp("feedback"), **options) as relay,
+        httpx.Client(base_url=relay.url, timeout=60, trust_env=False) as http,
+    ):
+        yield Operator(relay, http)
+
+
+def receive(sink, recipient, count=1):
+    """Wait for the *count*-th message to *recipient*, and return its return path and content."""
+
+    def find():
+        return [note for note in sink.notes() if recipient in note["forward-paths"]][count - 1 :]
+
+    note = wait_until(find, f"mail to {recipient}")[0]
+    return note["reverse-path"], (sink.maildir / "new" / Path(note["file"]).name).read_bytes()
+
+
+def send(operator, recipient, **properties):
+    message_id = operator.inject(recipient, **properties)
+    return message_id, *receive(operator.town.sink, recipient)
+
+
+def build_report(report_type, media_type, fields, original):
+    head = original.replace(b"\r\n", b"\n").partition(b"\n\n")[0]
+    return (
+        f"From: MAILER-DAEMON@example.com\nSubject: Report\nMIME-Version: 1.0\n"
+        f"Content-Type: multipart/report; report-type={report_type}; boundary=b\n\n--b\n\nSorry.\n"
+        f"--b\nContent-Type: {media_type}\n\n{fields}\n\n--b\nContent-Type: text/rfc822-headers\n"
+        f"Content-Transfer-Encoding: base64\n\n{base64.encodebytes(head).decode()}\n--b--\n"
+    )
+
+
+def dsn(recipient, original=b"", action="failed", status="5.1.1", text="550 5.1.1 no such user"):
+    fields = (
+        f"Reporting-MTA: dns; mx.example.com\n\nFinal-Recipient: rfc822; {recipient}\nAction: {action}\n"
+        f"Status: {status}\nDiagnostic-Code: smtp; {text}"
+    )
+    return build_report("delivery-status", "message/delivery-status", fields, original)
+
+
+def redacted_arf(original, feedback_type="abuse"):
+    original = re.sub(rb"\S+@example\.com", b"redacted@example.com", original)
+    return build_report("feedback-report", "message/feedback-report", f"Feedback-Type: {feedback_type}", original)
+
+
+def microsoft_complaint(original):
+    return (
+        "From: staff@hotmail.com\nSubject: complaint about message from 192.0.2.10\nMIME-Version: 1.0\n"
+        "Content-Type: multipart/mixed; boundary=b\n\n--b\nContent-Type: message/rfc822\n\n"
+        f"X-HmXmrOriginalRecipient: someone@hotmail.com\n{original.decode()}\n--b--\n"
+    )
+
+
+def report_to(relay, address, content, sender=""):
+    with smtplib.SMTP("127.0.0.1", relay.port, timeout=60) as client:
+        client.sendmail(sender, [address], content)
+
+
+def run(relay, *arguments):
+    command = [sys.executable, "-m", "mtaq", *arguments, "--config", str(relay.configuration)]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout
+
+
+def peek(relay, queue):
+    return [
+        json.loads(line)["message"] for line in run(relay, "queue", "peek", queue, "--json", "--limit=999").splitlines()
+    ]
+
+
+def feedback_results(relay, recipient):
+    results = [result for result in peek(relay, "results") if "feedback" in result["results"][-1]]
+    return [result for result in results if result["recipient"] == recipient]
+
+
+def suppressed(operator):
+    return operator.run("suppress", "list")
+
+
+def wait_for_step(operator, message_id, title, **fields):
+    """Wait until a trace has a step and its row has *fields*. The index may lag behind the trace."""
+
+    def find():
+        trace = operator.http.get(f"/api/v1/messages/{message_id}").json()
+        has_step = title in [step["title"] for step in trace.get("steps", ())]
+        return has_step and all(trace["message"][name] == value for name, value in fields.items())
+
+    wait_until(find, f"the step {title} and {fields}")
+
+
+def test_late_bounce_is_traced_published_suppressed_and_passed_on_once(operator):
+    relay, recipient = operator.town.relay, "late@example.com"
+    message_id, return_path, content = send(operator, recipient, tags=["invoice"], order=1187)
+    assert re.fullmatch(r"[a-z0-9+]{1,64}@feedback\.example\.org", return_path)
+    for address in (return_path, return_path.upper()):
+        report_to(relay, address, dsn("bystander@example.com", content))
+
+    [result] = feedback_results(relay, recipient)
+    jsonschema.validate(result, RESULT_SCHEMA)
+    assert (result["message-id"], result["tags"], result["order"]) == (message_id, ["invoice"], 1187)
+    assert (result["results"][0]["feedback"], result["results"][0]["category"]) == ("bounce", "bad-mailbox")
+    links = [message["report"]["linked"] for message in peek(relay, "reports")]
+    assert [(link["properties"], link["duplicate"]) for link in links if link["message-id"] == message_id] == [
+        ({"order": 1187}, False),
+        ({"order": 1187}, True),
+    ]
+    wait_for_step(
+        operator, message_id, "Bounced after delivery", status="failed", feedback=["bounce"], enhanced_code="5.1.1"
+    )
+    [trace] = json.loads(operator.run("trace", message_id, "--json"))["stories"]
+    assert trace["outcome"] == "failed"
+    assert message_id in suppressed(operator)
+    assert "bystander" not in suppressed(operator)
+    sender, bounce = receive(operator.town.sink, "ada@example.com")
+    assert (sender, b"bystander@example.com" in bounce, operator.town.arrivals("ada@example.com")) == ("", True, 1)
+    metrics = httpx.get(f"http://127.0.0.1:{relay.metrics_port}/metrics", trust_env=False).text
+    assert 'mtaq_feedback_total{type="bounce"} 1.0' in metrics
+
+
+def test_forged_and_altered_tokens_change_nothing(operator):
+    relay, recipient = operator.town.relay, "victim@example.com"
+    header = "Message-ID: <forged-1@example.com>\r\nSubject: x\r\n\r\nx\r\n"
+    message_id = operator.post("inject", envelope="ada@example.com", recipient=recipient, mime=header, tags=["t"])[
+        "ids"
+    ][0]
+    return_path, content = receive(operator.town.sink, recipient)
+    token = return_path.partition("+")[2].partition("@")[0]
+    other_token = send(operator, "other@example.com")[1].partition("+")[2].partition("@")[0]
+    forgeries = ["a" * 36, token[:-1], token[:20] + other_token[20:], ("a" if token[0] != "a" else "b") + token[1:], ""]
+    for forgery in forgeries:
+        with pytest.raises(smtplib.SMTPRecipientsRefused):
+            report_to(relay, return_path.replace(token, forgery), dsn(recipient, content))
+    report_to(relay, ADDRESS, dsn(recipient, content.replace(token.encode(), forgeries[2].encode())))
+    report_to(relay, ADDRESS, dsn("colleague@example.com", content))  # the recipient sent the message on
+
+    wait_for_step(operator, message_id, "Unverified report", status="delivered")
+    link = {"message-id": message_id, "copy-id": message_id, "recipient": recipient, "tags": ["t"], "verified": False}
+    assert [message["report"]["linked"] for message in peek(relay, "reports")[-2:]] == [link, link]
+    assert "Unverified report" in operator.run("trace", message_id)
+    assert (feedback_results(relay, recipient), recipient in suppressed(operator)) == ([], False)
+
+
+@pytest.mark.parametrize("build", [redacted_arf, microsoft_complaint])
+def test_complaint_suppresses_the_recipient_of_its_token(operator, build):
+    relay, recipient = operator.town.relay, f"{build.__name__}@example.com"
+    message_id, _, content = send(operator, recipient, tags=["spring"])
+    for _ in range(2):
+        report_to(relay, ADDRESS, build(content), sender="fbl@example.com")
+    assert [result["results"][0]["feedback"] for result in feedback_results(relay, recipient)] == ["complaint"]
+    wait_for_step(operator, message_id, "Complaint", status="delivered", feedback=["complaint"])
+    assert recipient in suppressed(operator)
+    report = operator.get("reports/feedback")
+    assert (report["headline"]["tone"], "spring" in report["headline"]["text"]) == ("lost", True)
+
+
+def test_delay_notices_auto_replies_and_full_mailboxes_suppress_nobody(operator):
+    relay, recipient = operator.town.relay, "away@example.com"
+    message_id, return_path, content = send(operator, recipient, dsn={"notify": "NEVER"})
+    report_to(relay, return_path, dsn(recipient, content, "delayed", "4.1.1", "450 4.1.1 no such user"))
+    report_to(relay, return_path, f"From: {recipient}\nAuto-Submitted: auto-replied\nSubject: Away\n\nUser unknown.\n")
+    report_to(relay, ADDRESS, redacted_arf(content, "auth-failure"))
+    wait_for_step(operator, message_id, "Message to the return path", status="delivered")
+    assert feedback_results(relay, recipient) == []
+    report_to(relay, return_path, dsn(recipient, content, status="5.2.2", text="552 5.2.2 mailbox full"))
+    assert feedback_results(relay, recipient)[0]["results"][0]["category"] == "quota"
+    assert recipient not in suppressed(operator)
+
+
+def test_immediate_bad_mailbox_is_suppressed(operator):
+    message_id = operator.inject("old@clinic.example", dsn={"notify": "NEVER"})
+    wait_for_step(operator, message_id, "Recipient suppressed")
+    assert "old@clinic.example" in suppressed(operator)
+
+
+def test_null_sender_and_opt_out_keep_their_return_path(operator):
+    operator.town.send("null@example.com", sender="")
+    operator.town.send("optout@example.com", fields={"x-mq-feedback": "false"})
+    for recipient, sender in (("null@example.com", ""), ("optout@example.com", "ada@example.org")):
+        return_path, content = receive(operator.town.sink, recipient)
+        assert (return_path, b"X-Mtaq-Feedback" in content) == (sender, False)
+
+
+@pytest.mark.peers("curl")
+@pytest.mark.parametrize("form_option", ["--data", "--form"])
+def test_one_click_unsubscribe(operator, form_option):
+    relay, recipient, key = operator.town.relay, f"reader{form_option}@example.com", generate("rsa-sha256")
+    newsletter = json.loads(blocks(section("feedback.md", "One-click unsubscribe"), "json")[0])
+    newsletter |= {"recipient": recipient, "dsn": {"notify": "NEVER"}}
+    signing = {"dkim": {"domain": "example.org", "selector": "s", "key": key}}
+    message_id = operator.post("inject", **newsletter, **signing)["ids"][0]
+    content = receive(operator.town.sink, recipient)[1]
+    verifier = dkim.DKIM(content)
+    assert verifier.verify(dnsfunc=lambda name, timeout=0: build_txt_record(key).encode())
+    assert {b"list-unsubscribe", b"list-unsubscribe-post", b"x-mtaq-feedback"} <= set(verifier.include_headers)
+    mail = email.message_from_bytes(content)
+    link = mail["List-Unsubscribe"].strip("<>")
+    assert link.encode() in mail.get_payload(decode=True)
+    url = link.replace("https://feedback.example.org", f"http://127.0.0.1:{relay.options['unsubscribe-port']}")
+
+    def curl(*arguments):
+        command = ["curl", "-s", "--noproxy", "*", "-o", "/dev/null", "-w", "%{http_code}", *arguments]
+        return subprocess.run(command, capture_output=True, text=True, check=False).stdout
+
+    post = (form_option, "List-Unsubscribe=One-Click")
+    assert [curl(url), curl(*post, url[:-2]), curl(*post, f"{url}A"), curl("--data", "x" * 17_000, url)] == [
+        "200", "404", "404", "413",
+    ]  # fmt: skip
+    assert recipient not in suppressed(operator)
+    assert [curl(*post, url), curl(*post, url)] == ["200", "200"]
+    [result] = feedback_results(relay, recipient)
+    assert (result["results"][0]["feedback"], result["list"]) == ("unsubscribe", "Weekly news")
+    wait_for_step(operator, message_id, "Unsubscribed", feedback=["unsubscribe"])
+
+    def is_blocked():
+        operator.post("inject", **newsletter)
+        return any(row["status"] == "suppressed" for row in operator.get("messages", query=f"to:{recipient}")["rows"])
+
+    wait_until(is_blocked, "the suppression to take effect")
+    for properties in ({}, {"list": "Product updates"}):
+        wait_for_step(operator, operator.inject(recipient, **properties), "Attempt 1: delivered")
+
+
+def test_unsubscribe_port_exposes_nothing_else_and_limits_guessing(operator):
+    port = operator.town.relay.options["unsubscribe-port"]
+    transport = httpx.HTTPTransport(local_address="127.0.0.9")
+    with httpx.Client(base_url=f"http://127.0.0.1:{port}", transport=transport, trust_env=False) as http:
+        assert {http.get(path).status_code for path in ("/", "/metrics", "/api/v1/messages", "/%ff")} == {404}
+        wait_until(lambda: 429 in [http.post("/guess").status_code for _ in range(60)], "the rate limit")
+    with socket.create_connection(("127.0.0.1", port)) as client:
+        client.sendall(b"\x16\x03\x01 nonsense\r\n\r\n")
+        assert client.recv(100).startswith(b"HTTP/1.1 400")
+
+
+def test_forwarding_recipe_rewrites_the_return_path(operator):
+    operator.post("local-addresses", pattern="info@example.org")
+    script = blocks(section("feedback.md", "Forwarding mail"), "python")[0]
+    environment = {"MTAQ_RABBITMQ_ADDRESS": operator.town.address}
+    with subprocess.Popen([sys.executable, "-c", script], cwd=ROOT, env=environment) as process:
+        try:
+            wait_until(
+                lambda: operator.town.send("info@example.org") or operator.town.arrived("ann@example.com"), "mail"
+            )
+        finally:
+            process.terminate()
+    assert receive(operator.town.sink, "ann@example.com")[0].endswith("@feedback.example.org")
+
+
+def start(stack, *programs):
+    for program in programs:
+        stack.callback(program.cleanup)
+        program.start()
+    for program in programs:
+        if isinstance(program, Relay):
+            program.wait_ready()
+
+
+def test_docker_recipe_works_with_separate_services_and_no_history(tmp_path):
+    override = tmp_path / "override.yml"
+    override.write_text(blocks(RECIPE, "yaml")[0])
+    services = compose.load(ROOT / "docker-compose.yml", override)["services"]
+    service, port = services["unsubscribe-proxy"]["command"].split()[-1].split(":")
+    assert (services[service]["command"], f"unsubscribe-port: 0.0.0.0:{port}" in RECIPE) == (["receive"], True)
+
+    sink, address = Sink(tmp_path, "--rule", "rcpt connection=1: 451 4.3.0 later"), f"embedded://{tmp_path}/queue"
+    options = recipe_options() | {"rabbitmq_inbox": "outbox", "rabbitmq_results": "results", "history_size": 0}
+    options |= {"smarthost": "127.0.0.1", "smarthost_port": sink.port, "retry_interval": 1}
+    receiver, deliverer = (
+        Relay(tmp_path, address, verb=verb, name=verb, run_directory=tmp_path / verb, **options)
+        for verb in ("receive", "deliver")
+    )
+    with contextlib.ExitStack() as stack:
+        start(stack, sink, receiver, deliverer)
+        report_to(receiver, "ann@example.com", "x-mq-list: news\nSubject: x\n\nx\n", sender="ada@example.org")
+        return_path, content = receive(sink, "ann@example.com")
+        link_token = email.message_from_bytes(content)["List-Unsubscribe"].strip("<>").rpartition("/")[2]
+        httpx.post(f"http://127.0.0.1:{options['unsubscribe-port']}/{link_token}", trust_env=False).raise_for_status()
+        report_to(receiver, return_path, dsn("ann@example.com"))
+        results = feedback_results(receiver, "ann@example.com")
+        assert [result["results"][0]["feedback"] for result in results] == ["unsubscribe", "bounce"]
+        assert len(receiver.events("message.accepted")) == 2
+        assert len(deliverer.events("delivery.delivered")) == 1  # the bounce was not relayed to its own recipient
+
+
+@pytest.mark.peers("postfix")
+@pytest.mark.skipif(not can_run_postfix(), reason="Postfix needs root")
+def test_postfix_bounces_reach_their_traces_through_another_host(public_path, postgresql, rabbitmq):
+    options = {
+        "feedback_address": ADDRESS,
+        "database_address": postgresql.create_database(),
+        "rabbitmq_results": "results",
+    }
+    for name in "ab":
+        (public_path / name).mkdir()
+    other_host = Relay(public_path / "b", rabbitmq.address, verb="receive", server_id="b", **options)
+    settings = (
+        "transport_maps = inline:{ { example.com = error:5.1.1 user unknown },"
+        " { example.net = error:5.1.1 user unknown } }\n"
+        "virtual_alias_maps = inline:{ alias@example.com=target@example.net }\n"
+        f"smtpd_reject_unlisted_recipient = no\nrelayhost = [127.0.0.1]:{other_host.port}\n"
+    )
+    postfix, address, www_port = Postfix(public_path, sessions=2, settings=settings), rabbitmq.address, free_port()
+    sending_host = Relay(
+        public_path / "a", address, smarthost="127.0.0.1", smarthost_port=postfix.port, rabbitmq_inbox="outbox",
+        www_port=www_port, **options,
+    )  # fmt: skip
+    mail = {"envelope": "ada@example.org", "mime": "Subject: x\r\n\r\nx\r\n"}
+    with contextlib.ExitStack() as stack:
+        postfix.start()
+        stack.callback(postfix.stop)
+        start(stack, other_host, sending_host)
+        report_to(sending_host, "smtp@example.com", mail["mime"], sender=mail["envelope"])
+        api_mail = mail | {"recipient": "api@example.com"}
+        httpx.post(
+            f"http://127.0.0.1:{www_port}/api/v1/inject", json=api_mail, timeout=60, trust_env=False
+        ).raise_for_status()
+        for recipient, amqp_id in (("queue@example.com", None), ("alias@example.com", "order-1187")):
+            body = json.dumps(mail | {"recipient": recipient}).encode()
+            asyncio.run(publish_plainly(address, "outbox", body, amqp_id))
+
+        def find_bounced():
+            traces = json.loads(run(sending_host, "trace", "from:ada@example.org", "--json"))["stories"]
+            bounced = [trace for trace in traces if "feedback.bounce" in [step["event"] for step in trace["steps"]]]
+            return len(bounced) == 4 and bounced
+
+        traces = wait_until(find_bounced, f"four bounces; see {postfix.log}")
+        assert {trace["recipient"]: trace["outcome"] for trace in traces} == {
+            f"{name}@example.com": "failed" for name in ("smtp", "api", "queue", "alias")
+        }
+        bounces = [result for result in peek(other_host, "results") if "feedback" in result["results"][0]]
+        assert sorted((result["copy-id"], result["results"][0]["category"]) for result in bounces) == sorted(
+            (trace["copy_id"], "bad-mailbox") for trace in traces
+        )

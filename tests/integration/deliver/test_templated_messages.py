@@ -1,0 +1,72 @@
+"""Messages made of data, on their way out: what arrives, what a later attempt sends, and what reaches nobody."""
+
+from __future__ import annotations
+
+import email
+import email.policy
+from typing import Any
+
+import pytest
+
+from tests.integration.deliver.test_deliver import relay
+from tests.support.delivery import outbox_json
+from tests.support.fake_mx import Script
+
+LETTER: dict[str, Any] = {
+    "mime": {"from": "Shop <shop@example.org>", "subject": "Hi {$name}", "text": "Hi {$name}, {$recipient}"},
+    "data": {"name": "{$secret}", "secret": "s3cret"},
+}
+BUSY = Script(replies={"content": (b"451 4.3.0 later\r\n", b"250 2.0.0 ok\r\n")})
+
+
+@pytest.mark.parametrize("named", [True, False])
+async def test_each_attempt_sends_the_same_message(named):
+    """The queue keeps template and data; what a value holds is no template, and Message-ID stays what it was."""
+    async with relay(BUSY) as (world, mx):
+        message = outbox_json(**LETTER, keepmime=True, inlinecss=False)
+        if not named:
+            del message["message-id"]
+        assert await world.deliver(message) == "ack"
+        [waiting] = world.queues.stored["outbox"]
+        assert {name: waiting.json[name] for name in LETTER} == LETTER
+        [retry] = world.queues.stored["retry"]
+        world.clock.forward(100_000)
+        assert await world.deliver(waiting.json) == "ack"
+        [result] = world.queues.stored["success"]
+        for told in (retry.json, result.json):
+            assert told["extracted"]["subject"] == "Hi {$secret}"
+            assert told["mime"] == LETTER["mime"]
+        [arrived] = [email.message_from_bytes(mail.content, policy=email.policy.default) for mail in mx.mail]
+        assert arrived["to"] == "bob@example.com"
+        assert arrived.get_content().strip() == "Hi {$secret}, bob@example.com"
+        assert result.json["extracted"]["headers"]["message-id"] == retry.json["extracted"]["headers"]["message-id"]
+        assert arrived["message-id"] == retry.json["extracted"]["headers"]["message-id"]
+        assert arrived["date"] == retry.json["extracted"]["headers"]["date"]
+
+
+async def test_a_complete_message_is_filled_in_and_its_styles_moved():
+    """``data`` and ``inlinecss`` work on MIME from anywhere."""
+    mime = "Subject: x\r\nContent-Type: text/html\r\n\r\n<style>p {color: red}</style><p>{$name}</p>\r\n"
+    async with relay() as (world, mx):
+        assert await world.deliver(outbox_json(mime=mime, data={"name": "Ann"}, inlinecss=True)) == "ack"
+        assert b'<p style="color: red;">Ann</p>' in mx.mail[0].content
+
+
+@pytest.mark.parametrize(
+    ("changes", "named"),
+    [
+        ({"mime": {"from": "a@example.org", "text": "Hi {$name}"}, "data": {}}, "name"),
+        ({"mime": "Subject: Hi {$name}\r\n\r\n", "data": []}, "name"),
+        ({"mime": {"from": "a@example.org"}}, "text"),
+        ({"mime": {"from": "a@example.org", "text": "{foreach $a in $l}{foreach $b in $l}{/foreach}{/foreach}"},
+          "data": {"l": [0] * 3000}}, "text"),
+    ],
+)  # fmt: skip
+async def test_what_cannot_be_written_reaches_nobody(changes, named):
+    """It goes to the dead queue as it came, with the name of what is missing."""
+    async with relay() as (world, mx):
+        assert await world.deliver(outbox_json(**changes)) == "ack"
+        [dead] = world.queues.stored["dead"]
+        assert named in dead.queue_message.headers["reason"]
+        assert dead.json["mime"] == changes["mime"]
+        assert mx.mail == []

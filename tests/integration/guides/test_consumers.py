@@ -1,0 +1,75 @@
+"""The examples of docs/guide/consumers.md, run as they stand there."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import orjson
+import pytest
+
+from mtaq.broker.embedded import EmbeddedBroker
+from mtaq.model.queue_message import INBOX_TYPE, RESULT_TYPE, QueueDelivery, QueueMessage, QueueSpec
+from tests.support.waiting import PATIENCE_S
+
+PROJECT = Path(__file__).parents[3]
+GUIDE = (PROJECT / "docs/guide/consumers.md").read_text("utf-8")
+BLOCKS = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
+EXAMPLES = [block for block in BLOCKS if "def test_" not in block]
+INBOX = {"envelope": "a@example.org", "recipient": "b@example.net", "message-id": "srv.1", "mime": "Subject: x\r\n\r\n"}
+RESULT = {
+    "recipient": "b@example.net",
+    "results": [{"attempt": 1, "time": "2026-03-01 12:00:00", "state": "message", "result": "accepted", "code": 250}],
+}
+
+
+@pytest.mark.parametrize("example", EXAMPLES, ids=range(1, len(EXAMPLES) + 1))
+async def test_example(example: str, tmp_path: Path) -> None:
+    """It puts mail into the outbox: what waits in the inbox, or its own; and it ends with 0."""
+    broker = EmbeddedBroker(tmp_path / "queues", max_size_bytes=1 << 20)
+    await broker.start()
+    await broker.declare([QueueSpec(name=name) for name in ("inbox", "results", "dead")])
+    await broker.declare([QueueSpec(name="outbox", ladder=True)])
+    await broker.publish("inbox", QueueMessage(body=orjson.dumps(INBOX), type=INBOX_TYPE), timeout_s=PATIENCE_S)
+    await broker.publish("results", QueueMessage(body=orjson.dumps(RESULT), type=RESULT_TYPE), timeout_s=PATIENCE_S)
+    process = await asyncio.create_subprocess_exec(
+        sys.executable,
+        *("-c", example),
+        env=os.environ | {"MTAQ_RABBITMQ_ADDRESS": f"embedded://{tmp_path / 'queues'}"},
+        cwd=PROJECT,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+    )
+    async with asyncio.timeout(PATIENCE_S):
+        if 'consume("inbox"' in example:
+            arrived: asyncio.Queue[QueueDelivery] = asyncio.Queue()
+            broker.consume("outbox", prefetch=10, on_message=arrived.put_nowait)
+            message = await arrived.get()
+            assert orjson.loads(message.body)["recipient"] == INBOX["recipient"]
+            process.send_signal(signal.SIGTERM)
+        if "queues.results(" in example:
+            assert process.stdout is not None
+            assert await process.stdout.readline() == b"b@example.net delivered 250 \n"
+            process.send_signal(signal.SIGTERM)
+        _, errors = await process.communicate()
+    assert (process.returncode, errors) == (0, b"")
+    await broker.close()
+
+
+def test_there_are_examples() -> None:
+    """The pattern that finds them fits the document."""
+    assert len(EXAMPLES) == 7
+
+
+def test_the_pytest_example_passes() -> None:
+    """It needs no relay."""
+    [example] = [block for block in BLOCKS if block not in EXAMPLES]
+    namespace: dict[str, Any] = {}
+    exec(example, namespace)
+    namespace["test_invoices_are_held"]()

@@ -1,0 +1,79 @@
+"""The commands of the guides that change or show the runtime state, run as they stand there."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.cli import run_verb
+from tests.support.guide import GUIDES, commands, section
+from tests.support.waiting import PATIENCE_S
+
+PROJECT = Path(__file__).parents[3]
+
+
+@pytest.mark.peers
+@pytest.mark.parametrize(
+    ("page", "heading"),
+    [
+        ("access-control.md", "Local addresses"),
+        ("access-control.md", "IP blocklist"),
+        ("delivery-rules.md", None),
+        ("operations.md", None),
+        ("delivery.md", "Source IPs"),
+        ("tls.md", "Outbound TLS"),
+    ],
+)
+def test_examples(page: str, heading: str | None, tmp_path: Path) -> None:
+    """Each command of the page ends with 0, in the order written, and the last one prints what stands below."""
+    if shutil.which("jq") is None:
+        pytest.skip("install jq (Debian package) to run this")
+    examples = commands(section(page, heading) if heading else (GUIDES / page).read_text("utf-8"))
+    assert examples
+    for lines, printed in examples:
+        *before, last = lines.splitlines()
+        for command in before:
+            run(command, tmp_path)
+        shown = run(last, tmp_path)
+        if printed:
+            assert comparable(shown) == comparable(printed)
+
+
+def run(command: str, folder: Path) -> str:
+    """Run one line on a database of the test's own; return what it prints. Only pipes and the like need a shell."""
+    settings = {
+        "MTAQ_DATA_DIRECTORY": str(folder),
+        "MTAQ_RUN_DIRECTORY": str(folder / "run"),
+        "MTAQ_RABBITMQ_ADDRESS": f"embedded://{folder}/queue",
+    }
+    if command.startswith("mtaq ") and not re.search(r"[|&;<>$`~(){}*?#\\]", re.sub("'[^']*'", "", command)):
+        with contextlib.chdir(folder):
+            verb = run_verb(*shlex.split(command)[1:], environment=settings)
+        assert verb.returncode == 0, verb.stderr
+        return verb.stdout
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("MTAQ_")} | settings
+    script = f'set -o pipefail; mtaq() {{ "{sys.executable}" -m mtaq "$@"; }}; {command}'
+    done = subprocess.run(
+        ["bash", "-c", script],
+        env=environment | {"PYTHONPATH": str(PROJECT)},
+        cwd=folder,
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE_S,
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def comparable(text: str) -> str:
+    """Times and days are not the page's, and how wide a column is does not matter."""
+    without_times = re.sub(r"\d{4}-\d\d-\d\d(?: \d\d:\d\d:\d\d)?", "WHEN", text)
+    return re.sub(" {2,}", "  ", without_times).strip()

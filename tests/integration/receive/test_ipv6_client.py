@@ -1,0 +1,30 @@
+"""Addresses of IPv6 sockets have four parts, which compiled code does not take for two."""
+
+from __future__ import annotations
+
+import smtplib
+import socket
+from pathlib import Path
+
+import pytest
+
+from tests.support.instance import Relay
+from tests.support.waiting import PATIENCE_S
+
+
+@pytest.mark.compiled
+def test_a_client_of_ipv6_is_served(tmp_path: Path) -> None:
+    """Its message is accepted, and logged with its address."""
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("this machine has no IPv6")
+    relay = Relay(tmp_path, f"embedded://{tmp_path}/queue", verb="receive", smtp_ip="::1", smtp_range="::1")
+    try:
+        relay.start()
+        relay.wait_ready()
+        with smtplib.SMTP("::1", relay.port, "client.test", timeout=PATIENCE_S) as client:
+            client.sendmail("ada@example.org", ["grace@example.com"], b"Subject: a\r\n\r\nb\r\n")
+        assert [event["peer_ip"] for event in relay.events("message.accepted")] == ["::1"]
+    finally:
+        relay.cleanup()

@@ -1,0 +1,280 @@
+"""Mail of any size: in by SMTP, through a script, and out, while its content is in the message store."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+import os
+import smtplib
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from mtaq.client.sync import connect
+from mtaq.examples.webhook import as_posted
+from tests.support.cli import run_verb
+from tests.support.instance import Relay, Sink, wait_until
+from tests.support.s3_server import CannotInstall, S3Server
+
+MB = 1_000_000
+#: With dots, umlauts, and lines that end on no round number.
+LINE = b".." + b"x" * 300 + "Grüße".encode() + b"\r\n"
+HEADER = b"From: ada@example.org\r\nTo: bob@example.com\r\nSubject: large\r\nX-MQ-Tag: film\r\n\r\n"
+
+
+def large(size_bytes: int) -> bytes:
+    """Return a message of about that size."""
+    return HEADER + LINE * (size_bytes // len(LINE))
+
+
+def body_hash(content: bytes) -> str:
+    return hashlib.sha256(content[content.index(b"\r\n\r\n") :]).hexdigest()
+
+
+@pytest.fixture
+def sink(tmp_path: Path) -> Iterator[Sink]:
+    """Where mail goes."""
+    there = Sink(tmp_path)
+    there.start()
+    yield there
+    there.cleanup()
+
+
+def started(folder: Path, sink: Sink, **options: object) -> Relay:
+    """A relay with a store."""
+    usual: dict[str, object] = {
+        "smtp_threads": 1,
+        "smtp_maxsize": "200MB",
+        "smtp_sink_address": "127.0.0.1",
+        "smtp_sink_port": sink.port,
+        "rabbitmq_results": "results",
+        "storage_address": f"dir://{folder / 'store'}",
+        "storage_reschedule": 1,
+        "retry_interval": 1,
+    }
+    relay = Relay(folder, f"embedded://{folder / 'queue'}", **usual | options)
+    relay.start()
+    relay.wait_ready()
+    return relay
+
+
+def send(relay: Relay, content: bytes, *recipients: str) -> None:
+    with smtplib.SMTP("127.0.0.1", relay.port, timeout=300) as client:
+        client.sendmail("ada@example.org", recipients or ["bob@example.com"], content)
+
+
+def objects(folder: Path) -> list[Path]:
+    return [path for path in (folder / "store").rglob("*") if len(path.name) == 32]
+
+
+def test_through_a_script_and_out(tmp_path: Path, sink: Sink):
+    """The script knows nothing of the store, and passes the JSON on; another one reads the content."""
+    relay = started(tmp_path, sink)
+    try:
+        content = large(5 * MB)
+        send(relay, content, "bob@example.com", "eve@example.com")
+        with connect(relay.options["rabbitmq-address"], storage="") as queues:
+            for number, message in enumerate(queues.consume("inbox", prefetch=1), 1):
+                with message:
+                    assert "mime" not in message
+                    assert message["extracted"]["subject"] == "large"
+                    assert message["tags"] == ["film"]
+                    assert message["size"] == len(content)
+                    queues.publish("outbox", message)
+                if number == 2:
+                    break
+        wait_until(lambda: sum(len(note["forward-paths"]) for note in sink.notes()) == 2, "both copies")
+        assert {body_hash(each) for each in sink.contents()} == {body_hash(content)}
+        assert b"X-MQ-" not in sink.contents()[0]
+        assert len(objects(tmp_path)) == 1
+        checked = run_verb("store", "check", "--config", str(relay.configuration))
+        assert "OK: 1 objects" in checked.stdout, checked.stderr
+    finally:
+        relay.cleanup()
+
+
+def test_scripts_read_and_write_large_content(tmp_path: Path, sink: Sink):
+    """As if all of it were in the queue."""
+    relay = started(tmp_path, sink)
+    try:
+        content = large(10 * MB)
+        send(relay, content)
+        with connect(relay.options["rabbitmq-address"], storage=str(relay.options["storage-address"])) as queues:
+            message = next(iter(queues.consume("inbox")))
+            with message:
+                assert body_hash(message.content) == body_hash(content)
+                assert b"".join(message.blocks()) == message.content
+                message.content = message.content + b"-- \r\nseen by a script\r\n"
+                queues.publish("outbox", message)
+        wait_until(lambda: sink.notes(), "the message")
+        [arrived] = sink.contents()
+        assert body_hash(arrived) == body_hash(content + b"-- \r\nseen by a script\r\n")
+        assert len(objects(tmp_path)) == 2
+    finally:
+        relay.cleanup()
+
+
+@pytest.mark.parametrize("ending", [b"", b"\xff\r\n"])
+def test_a_web_service_gets_all_of_it(tmp_path: Path, sink: Sink, ending: bytes):
+    """What the webhook scripts post has the content, whatever the queue had."""
+    relay = started(tmp_path, sink)
+    try:
+        content = large(3 * MB) + ending
+        send(relay, content)
+        with connect(relay.options["rabbitmq-address"], storage=str(relay.options["storage-address"])) as queues:
+            posted = as_posted(next(iter(queues.consume("inbox"))))
+        assert "key" not in posted
+        assert "mime-header" not in posted
+        got = base64.b64decode(posted["mime-base64"]) if ending else posted["mime"].encode()
+        assert body_hash(got) == body_hash(content)
+    finally:
+        relay.cleanup()
+
+
+def verb(relay: Relay, *arguments: str, given: bytes = b"") -> bytes:
+    """Run a verb of ``mtaq`` on the configuration of *relay*; return what it prints."""
+    done = run_verb(*arguments, "--config", str(relay.configuration), given=given)
+    assert done.returncode == 0, done.stderr
+    return done.stdout.encode()
+
+
+def test_verbs_know_where_the_content_is(tmp_path: Path, sink: Sink):
+    """A waiting message is shown with its key, and can be taken to another queue."""
+    relay = started(tmp_path, sink)
+    content = large(2 * MB)
+    try:
+        send(relay, content)
+        [shown] = [json.loads(line) for line in verb(relay, "queue", "peek", "inbox", "--json").splitlines()]
+        assert verb(relay, "store", "get", shown["message"]["key"]) == content
+        if "FAKETIME" not in os.environ:  # files keep their real times, and would be too old
+            assert json.loads(verb(relay, "store", "sweep", "--json"))["deleted"] == 0
+        exported = verb(relay, "queue", "export", "inbox", "--no-store")
+        assert len(exported) < 5000
+        verb(relay, "queue", "import", "outbox", given=exported)
+        wait_until(lambda: sink.notes(), "the message")
+        assert body_hash(sink.contents()[0]) == body_hash(content)
+    finally:
+        relay.cleanup()
+
+
+def test_content_stays_while_a_script_stands_still(tmp_path: Path, sink: Sink):
+    """Mail that has waited in the inbox for two months keeps its content; what left it without a result does not."""
+    relay = started(tmp_path, sink)
+    try:
+        send(relay, large(2 * MB))
+        exported = json.loads(verb(relay, "queue", "export", "inbox"))
+        del exported["from"]  # it is imported where it came from
+        exported["body"] = json.dumps(json.loads(exported["body"]) | {"received": "2026-01-01 00:00:00"})
+        verb(relay, "queue", "purge", "inbox", "--yes")
+        verb(relay, "queue", "import", "inbox", given=json.dumps(exported).encode())
+        for path in (tmp_path / "store").rglob("*"):
+            os.utime(path, (time.time() - 60 * 86400,) * 2)
+        if "FAKETIME" not in os.environ:  # files keep their real times, and would be too old
+            assert json.loads(verb(relay, "store", "sweep", "--json"))["deleted"] == 0
+        verb(relay, "queue", "purge", "inbox", "--yes")
+        assert json.loads(verb(relay, "store", "sweep", "--json"))["deleted"] == 1
+    finally:
+        relay.cleanup()
+
+
+class FolderThatGoes:
+    """A store on a disk that can be unmounted."""
+
+    def __init__(self, folder: Path) -> None:
+        self.address = f"dir://{folder / 'store'}"
+        self._folder = folder
+
+    def go(self) -> None:
+        """Be gone."""
+        (self._folder / "store").rename(self._folder / "away")
+
+    def come(self) -> None:
+        """Be there again."""
+        (self._folder / "away").rename(self._folder / "store")
+
+
+class BucketThatGoes:
+    """A store whose server can be killed."""
+
+    def __init__(self, folder: Path) -> None:
+        try:
+            self._server = S3Server(folder)
+        except CannotInstall as reason:
+            pytest.skip(str(reason))
+        self._server.start()
+        self.address = self._server.address
+        self.go, self.come = self._server.kill, self._server.start
+
+
+@pytest.fixture(params=[FolderThatGoes, pytest.param(BucketThatGoes, marks=pytest.mark.peers)])
+def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[FolderThatGoes | BucketThatGoes]:
+    """Each kind of store."""
+    there = request.param(tmp_path)
+    yield there
+    if isinstance(there, BucketThatGoes):
+        there.go()
+
+
+def test_a_store_that_is_away_is_451_and_delays(tmp_path: Path, sink: Sink, store: FolderThatGoes | BucketThatGoes):
+    """Small mail goes on; what is in the queues waits for its content, also over a restart."""
+    relay = started(tmp_path, sink, rabbitmq_inbox="outbox", smtp_sink_port=1, storage_address=store.address)
+    content = large(3 * MB)
+    try:
+        send(relay, content)
+        wait_until(lambda: relay.events("delivery.deferred"), "the first attempt")  # nobody listens on port 1
+        store.go()
+        with pytest.raises(smtplib.SMTPDataError) as refused:
+            send(relay, content)
+        assert refused.value.smtp_code == 451
+        assert relay.events("store.lost")
+        send(relay, b"Subject: small\r\n\r\nhello\r\n")
+        relay.stop()
+        relay.options["smtp-sink-port"] = sink.port
+        relay.start()
+        relay.wait_ready()
+        wait_until(lambda: sink.notes(), "the small one")
+        wait_until(lambda: [line for line in relay.events("store.lost") if "message_id" in line], "the large one")
+        store.come()
+        wait_until(lambda: len(sink.notes()) == 2, "both")
+        assert body_hash(content) in {body_hash(each) for each in sink.contents()}
+    finally:
+        relay.cleanup()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a small disk")
+def test_a_full_store_is_452(tmp_path: Path, sink: Sink):
+    """What fits is taken, before and after."""
+    disk = tmp_path / "store"
+    disk.mkdir()
+    mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "none", str(disk)], capture_output=True)
+    if mounted.returncode:
+        pytest.skip(f"no small disk here: {mounted.stderr.decode().strip()}")
+    relay = started(tmp_path, sink, rabbitmq_inbox="outbox")
+    try:
+        send(relay, large(3 * MB))
+        with pytest.raises(smtplib.SMTPDataError) as refused:
+            send(relay, large(9 * MB))
+        assert refused.value.smtp_code == 452
+        send(relay, large(2 * MB))
+        wait_until(lambda: len(sink.notes()) == 2, "both")
+    finally:
+        relay.cleanup()
+        subprocess.run(["umount", str(disk)], check=True)
+
+
+@pytest.mark.parametrize("options", [{"smtp_parse": "full"}, {"smtp_pipeline": "sanitize-html=basic,parse-full"}])
+def test_large_messages_are_parsed_and_sanitized(tmp_path: Path, sink: Sink, options: dict[str, str]):
+    relay = started(tmp_path, sink, storage_threshold="10KB", **options)
+    try:
+        send(relay, b"Content-Type: text/html\r\n" + HEADER + b"<p>Hello</p><script>x()</script>\r\n" + LINE * 2000)
+        with connect(relay.options["rabbitmq-address"], storage=str(relay.options["storage-address"])) as queues:
+            message = next(iter(queues.consume("inbox")))
+            assert "key" in message
+            assert "Hello" in message["extracted"]["html"]
+            assert (b"<script>" in message.content) == ("smtp_pipeline" not in options)
+    finally:
+        relay.cleanup()
