@@ -37,66 +37,6 @@ settings.register_profile(
 )
 settings.load_profile("mtaq")
 
-#: Path prefixes of quick tests that reach the rare branches of compiled modules.
-COMPILED = (
-    "conformance/test_address", "conformance/test_smtp", "protocol/", "unit/broker/", "unit/deliver/", "unit/receive/",
-    "unit/localdb/", "unit/smtp/", "unit/telemetry/",
-    "integration/test_deliver.", "integration/test_deliver_", "integration/test_dsn",
-    "integration/test_fault_matrix", "integration/test_message_properties", "integration/test_net",
-    "integration/test_outcomes", "integration/test_tls_policies", "integration/test_tricks",
-)  # fmt: skip
-
-#: Prefixes of tests that need only Python, but are too expensive for the default run.
-EXTENDED = (
-    "integration/test_aiosmtpd_handlers",
-    "integration/test_by_mx",
-    "integration/test_caps.py::test_the_client_beyond",
-    "integration/test_caps.py::test_the_sum_never",
-    "integration/test_change_log",
-    "integration/test_check_domain",
-    "integration/test_checks_over_smtp",
-    "integration/test_compose_topology.py::test_upgrade",
-    "integration/test_console.",
-    "integration/test_console_acting",
-    "integration/test_console_api",
-    "integration/test_console_isolation",
-    "integration/test_console_pages",
-    "integration/test_console_watching",
-    "integration/test_descriptors",
-    "integration/test_early_talkers",
-    "integration/test_embedded_in_use",
-    "integration/test_end_to_end.py::test_a_thousand",
-    "integration/test_example_scripts",
-    "integration/test_example_stores",
-    "integration/test_guide_",
-    "integration/test_hooks_over_smtp",
-    "integration/test_hostile_dns",
-    "integration/test_incidents",
-    "integration/test_instance.",
-    "integration/test_large_messages",
-    "integration/test_large_queues",
-    "integration/test_logins_in_sessions",
-    "integration/test_message_status",
-    "integration/test_no_password_is_logged",
-    "integration/test_ports_and_users",
-    "integration/test_quickstart",
-    "integration/test_reception_attacks",
-    "integration/test_recipes",
-    "integration/test_resolver_hostile",
-    "integration/test_send.",
-    "integration/test_show",
-    "integration/test_slow_loris",
-    "integration/test_state_control_verbs",
-    "integration/test_state_verbs",
-    "integration/test_throttles",
-    "integration/test_tricks",
-    "integration/test_waiting_for_database",
-    "protocol/test_dialogs_over_sockets.py::test_dialog_behind",
-    "protocol/test_dialogs_over_sockets.py::test_dialog_inside",
-    "test_compiled.py::test_no_module_has",
-    "unit/cluster/test_share_turns",
-)
-
 #: The marker that a test gets for using a fixture, directly or through a parameter of the same name.
 FIXTURE_MARKERS = {
     "rabbitmq": "rabbitmq",
@@ -151,17 +91,13 @@ def source_matches(module: Path, pattern: re.Pattern[str]) -> bool:
 
 
 def pytest_itemcollected(item: pytest.Function) -> None:
-    """Add the markers that follow from a test's path and fixtures."""
+    """Add the markers that follow from a test's fixtures and imports."""
     path = item.nodeid.removeprefix("tests/")
     needs = set(item.fixturenames)
     if hasattr(item, "callspec") and path.startswith(("integration/", "faults/")):
         needs |= {value for value in item.callspec.params.values() if isinstance(value, str)}
     for name in needs & FIXTURE_MARKERS.keys():
         item.add_marker(FIXTURE_MARKERS[name])
-    if path.startswith(COMPILED):
-        item.add_marker("compiled")
-    if path.startswith(EXTENDED):
-        item.add_marker("extended")
     if source_matches(item.path, USES_AMQP):
         item.add_marker("both_brokers")
     limit_duration(item)

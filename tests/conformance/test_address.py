@@ -11,6 +11,8 @@ from mtaq.smtp.grammar import parse_mailbox, to_a_label_domain
 from tests.conformance.vectors import cases, departs
 from tests.support.dialog import DEFAULT_OPTIONS, SessionTransport
 
+pytestmark = pytest.mark.compiled
+
 CASES = [(suite, case) for suite in ("address/email-validator", "address/isemail") for case in cases(suite)]
 each_case = pytest.mark.parametrize(
     ("suite", "case"), CASES, ids=lambda value: value if isinstance(value, str) else str(value["id"])

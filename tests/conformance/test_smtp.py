@@ -17,6 +17,8 @@ from mtaq.smtp.server_options import SessionOptions
 from tests.conformance.vectors import cases, departs
 from tests.support.dialog import DEFAULT_OPTIONS, SessionTransport
 
+pytestmark = pytest.mark.compiled
+
 LOOSE = replace(DEFAULT_OPTIONS, strict_addresses=False)
 #: The limits that the original server had in each test.
 CASE_OPTIONS = {

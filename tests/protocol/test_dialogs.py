@@ -10,6 +10,8 @@ import pytest
 from mtaq.smtp import codes, server_session
 from tests.support.dialog import SessionTransport, read_dialog, run_dialog
 
+pytestmark = pytest.mark.compiled
+
 SMTP = Path(server_session.__file__).parent
 FILES = sorted((Path(__file__).parent / "dialogs").glob("*.txt"))
 DIALOGS = [path for path in FILES if read_dialog(path).only != "direct"]

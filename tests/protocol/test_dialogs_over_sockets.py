@@ -30,6 +30,8 @@ from tests.support.dialog import SCRAM_KEYS, USERS, Dialog, read_dialog, run_dia
 from tests.support.waiting import PATIENCE_S
 from tests.unit.receive.fakes import Counts, Names, State, event_log, facilities, settings
 
+pytestmark = pytest.mark.compiled
+
 FILES = sorted((Path(__file__).parent / "dialogs").glob("*.txt"))
 #: Dialogs that need a rejected sender cannot be set up over a socket; only the session tests run them.
 DIALOGS = [path for path in FILES if not read_dialog(path).only]
@@ -226,6 +228,7 @@ async def test_dialog_passes_after_starttls(path: Path, authority: tuple[Path, s
         await run_dialog(path, transport)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("path", TLS_DIALOGS, ids=lambda path: path.stem)
 async def test_dialog_inside_tls_from_first_byte_passes(
     path: Path, authority: tuple[Path, ssl.SSLContext], tmp_path: Path
@@ -235,6 +238,7 @@ async def test_dialog_inside_tls_from_first_byte_passes(
         await run_dialog(path, transport)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("header", HEADERS.values(), ids=HEADERS)
 @pytest.mark.parametrize("path", PLAIN_DIALOGS, ids=lambda path: path.stem)
 async def test_dialog_behind_proxy_protocol_passes(
@@ -245,6 +249,7 @@ async def test_dialog_behind_proxy_protocol_passes(
         await run_dialog(path, transport)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("header", HEADERS.values(), ids=HEADERS)
 @pytest.mark.parametrize("path", TLS_DIALOGS, ids=lambda path: path.stem)
 async def test_dialog_behind_proxy_protocol_passes_with_implicit_tls(

@@ -24,6 +24,8 @@ from tests.support.instance import ROOT
 from tests.support.queues import fresh_name, parcel
 from tests.support.waiting import PATIENCE_S
 
+pytestmark = pytest.mark.extended
+
 LONG = bool(os.environ.get("LONG"))
 FEW, MANY, SIZE_BYTES = (20_000, 1_000_000, 10) if LONG else (8_000, 24_000, 5_000)
 AT_ONCE = 5_000

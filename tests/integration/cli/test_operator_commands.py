@@ -19,7 +19,7 @@ from tests.support.instance import Relay, Sink, wait_until
 from tests.support.queues import fresh_name
 from tests.support.waiting import PATIENCE_S
 
-pytestmark = [pytest.mark.slow]
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 
 class Whole:

@@ -20,6 +20,8 @@ from mtaq.state.database import Database
 from tests.integration.runtime.test_ports_and_users import python_for_everybody
 from tests.support.queues import PATIENCE_S, fresh_name
 
+pytestmark = pytest.mark.extended
+
 PROJECT = Path(__file__).parents[3]
 
 Mtaq = Callable[..., tuple[int, str, str]]

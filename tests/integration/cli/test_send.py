@@ -33,6 +33,8 @@ from tests.support.instance import Relay, free_port, wait_until
 from tests.support.raw_smtp import Wire
 from tests.support.waiting import PATIENCE_S
 
+pytestmark = pytest.mark.extended
+
 MESSAGE = (
     b"Date: d\nFrom: f@x.test\nMessage-ID: m\nTo: to@x.test\nBcc: Secret <bcc@x.test>\nSubject: test\n\n.dot\n.\nrest\n"
 )

@@ -29,6 +29,8 @@ from tests.support.queues import Inbox
 from tests.support.script_queues import ScriptQueues, mail, script_queues
 from tests.support.waiting import PATIENCE_S, until
 
+pytestmark = pytest.mark.extended
+
 MANY = 300
 
 

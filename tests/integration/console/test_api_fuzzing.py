@@ -6,10 +6,13 @@ import os
 import urllib.request
 from pathlib import Path
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 
 from tests.support.console import town
 from tests.support.instance import Relay, free_port, wait_until
+
+pytestmark = pytest.mark.extended
 
 #: What never ends by itself.
 STREAMS = "/(live|tail)$"

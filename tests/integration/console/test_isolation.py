@@ -12,6 +12,8 @@ from tests.support.console import Town, town
 from tests.support.instance import wait_until
 from tests.support.waiting import PATIENCE_S
 
+pytestmark = pytest.mark.extended
+
 MAIL = {"envelope": "ada@example.org", "recipient": "order@example.com", "mime": "Subject: hi\r\n\r\nhi\r\n"}
 
 

@@ -26,7 +26,7 @@ from mtaq.model.queue_message import OUTBOX_TYPE, RESULT_TYPE, QueueMessage
 from tests.support.console import Town, town
 from tests.support.instance import ROOT, wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 TOMORROW = (datetime.now(UTC) + timedelta(days=1)).strftime("%Y-%m-%d %H:%M:%S")
 OUTCOMES = {

@@ -13,6 +13,8 @@ import pytest
 from tests.support.console import Town, town
 from tests.support.instance import wait_until
 
+pytestmark = pytest.mark.extended
+
 SITE = "mx1.example.com"
 
 

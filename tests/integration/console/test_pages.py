@@ -12,6 +12,8 @@ import pytest
 from tests.support.console import Town, town
 from tests.support.instance import wait_until
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="module")
 def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Town]:

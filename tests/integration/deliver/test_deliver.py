@@ -21,6 +21,8 @@ from tests.support.delivery import NAMES, World, options, outbox_json, surroundi
 from tests.support.fake_mx import OK, FakeMx, Script
 from tests.support.waiting import PATIENCE_S
 
+pytestmark = pytest.mark.compiled
+
 #: Short enough for a test that waits for it, long enough for a slow machine that does not.
 PHASES = {"banner": "banner", "EHLO": "ehlo", "MAIL": "mail", "RCPT": "rcpt", "DATA": "data", "content": "dot"}
 

@@ -22,6 +22,8 @@ from mtaq.state.suppressions import Suppression, Suppressions
 from tests.support.delivery import START, World, options, outbox_json, set_entries
 from tests.support.fake_mx import FakeMx, Script
 
+pytestmark = pytest.mark.compiled
+
 BASICS: Any = {"created_at": START}
 
 

@@ -17,6 +17,8 @@ from mtaq.state.rules.force_error import ForcedError
 from tests.support.delivery import NAMES, START, Stored, World, options, outbox_json, set_entries
 from tests.support.fake_mx import OK, FakeMx, Script
 
+pytestmark = pytest.mark.compiled
+
 DSN = {"EHLO": OK["EHLO"].replace(b"250-PIPELINING", b"250-DSN\r\n250-PIPELINING")}
 NO_USER = {"RCPT": b"550 5.1.1 no such user\r\n"}
 LATER = {"RCPT": b"450 4.2.0 mailbox busy\r\n"}

@@ -20,6 +20,8 @@ from mtaq.net.tls import client_context
 from tests.support.delivery import PATIENCE_S, World, options, outbox_json, surroundings
 from tests.support.in_process_sink import SinkHere, scripted
 
+pytestmark = pytest.mark.compiled
+
 #: Short enough for a test that waits for it; everything else has longer.
 SOON_S = 0.5
 #: The time-out that ends a stalled stage.

@@ -9,6 +9,8 @@ import pytest
 from tests.support.delivery import NAMES, World, options, outbox_json
 from tests.support.fake_mx import FakeMx, Script
 
+pytestmark = pytest.mark.compiled
+
 
 @pytest.mark.parametrize(
     ("stage", "reply", "queue"),

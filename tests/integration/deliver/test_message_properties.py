@@ -31,6 +31,8 @@ from tests.support.delivery import NAMES, START, World, options, outbox_json, se
 from tests.support.in_process_sink import SinkHere, scripted
 from tests.support.keys import ed25519_pem, rsa_pem
 
+pytestmark = pytest.mark.compiled
+
 # The JSON of the outbox.
 
 

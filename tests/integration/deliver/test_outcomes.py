@@ -27,6 +27,8 @@ from mtaq.state.scopes import Scope
 from tests.support.delivery import NAMES, START, World, options, outbox_json, set_entries, surroundings
 from tests.support.fake_mx import OK, FakeMx, Script
 
+pytestmark = pytest.mark.compiled
+
 GREYLISTED = Script(replies={"RCPT": b"450 4.7.1 Greylisted, please come back in 300 seconds\r\n"})
 
 

@@ -21,6 +21,8 @@ from mtaq.model.times import format_time
 from tests.support.delivery import NAMES, START, World, options, outbox_json
 from tests.support.fake_mx import FakeMx, Script
 
+pytestmark = pytest.mark.compiled
+
 
 @asynccontextmanager
 async def relay(*scripts: Script, **changes) -> AsyncIterator[tuple[World, FakeMx]]:

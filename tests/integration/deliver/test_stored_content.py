@@ -25,6 +25,8 @@ from tests.support.fake_mx import OK, FakeMx, Script
 from tests.support.keys import rsa_pem, rsa_record
 from tests.support.zones import driven
 
+pytestmark = pytest.mark.compiled
+
 HEADER = b"From: Ada <ada@example.org>\r\nTo: bob@example.com\r\nSubject: large\r\n\r\n"
 #: 3 MB, so three blocks, with dots at the beginning of lines and on the borders of blocks.
 BODY = b".".join([b"x" * 90 + b"\r\n"] * 33_000) + b".\r\n"

@@ -31,7 +31,7 @@ from tests.support.delivery_worker import DeliveryProcess
 from tests.support.fake_mx import FakeMx, Mail, Script
 from tests.support.waiting import PATIENCE_S
 
-pytestmark = [pytest.mark.slow]
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 NOW = datetime(2026, 1, 2, tzinfo=UTC)
 PROCESSES = 4

@@ -268,6 +268,7 @@ def test_console_shows_trial_mail_and_stored_queued_mail(project, domain, status
     assert "Trial mode" in page
 
 
+@pytest.mark.extended
 def test_upgrade_merges_the_old_receive_volume(tmp_path: Path) -> None:
     """Nothing is lost, the rule that was in effect wins a conflict, and the import happens only once."""
     project = Project(tmp_path)

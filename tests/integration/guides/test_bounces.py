@@ -8,12 +8,15 @@ import json
 import re
 from dataclasses import replace
 
+import pytest
 from reference.schema import CATEGORIES
 
 from mtaq.receive.properties import HEADER_SPECS
 from tests.support.delivery import NAMES, World, options
 from tests.support.fake_mx import FakeMx, Script
 from tests.support.guide import blocks, section
+
+pytestmark = pytest.mark.extended
 
 NOTICES = section("delivery.md", "Bounces and DSNs")
 REASONS = section("delivery.md", "Bounce categories")

@@ -27,6 +27,8 @@ from tests.support.ports import free_port
 from tests.support.providers import ProviderSink, TokenServer
 from tests.support.rabbitmq import RabbitNode
 
+pytestmark = pytest.mark.extended
+
 ROOT = Path(__file__).resolve().parents[3]
 LONG = bool(os.environ.get("LONG"))
 TEXT = (ROOT / "docs" / "guide" / "recipes.md").read_text(encoding="utf-8")

@@ -18,6 +18,8 @@ from tests.integration.client.test_example_scripts import rows
 from tests.support.guide import GUIDES, blocks
 from tests.support.instance import ROOT, Relay, Sink, wait_until
 
+pytestmark = pytest.mark.extended
+
 GUIDE = (GUIDES / "replies.md").read_text("utf-8")
 
 

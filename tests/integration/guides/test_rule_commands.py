@@ -17,6 +17,8 @@ from tests.support.cli import run_verb
 from tests.support.guide import GUIDES, commands, section
 from tests.support.waiting import PATIENCE_S
 
+pytestmark = pytest.mark.extended
+
 PROJECT = Path(__file__).parents[3]
 
 

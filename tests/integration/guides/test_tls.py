@@ -32,6 +32,7 @@ pytestmark = [
     pytest.mark.peers,
     pytest.mark.slow,
     pytest.mark.skipif(PROGRAM is None, reason="install unbound (Debian package) to run this"),
+    pytest.mark.extended,
 ]
 
 

@@ -13,6 +13,8 @@ from mtaq.client.sync import connect
 from tests.support.instance import ROOT, Relay, free_port, wait_until
 from tests.support.raw_smtp import Wire
 
+pytestmark = pytest.mark.extended
+
 CONTENT = b"Subject: hello\r\n\r\nhello\r\n"
 OWN = """
 import aiosmtpd.handlers

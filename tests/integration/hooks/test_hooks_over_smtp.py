@@ -19,6 +19,8 @@ from tests.support.instance import ROOT, Relay, free_port, wait_until
 from tests.support.raw_smtp import Wire
 from tests.support.waiting import PATIENCE_S
 
+pytestmark = pytest.mark.extended
+
 CONTENT = b"Subject: hello\r\n\r\nhello\r\n"
 
 HOOK = """#!/usr/bin/env python3

@@ -23,7 +23,7 @@ from tests.support.queues import fresh_name
 from tests.support.rabbitmq import RabbitNode
 from tests.support.zones import openspf_zones, split_zones
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 CONTENT = b"From: ada@example.org\r\nSubject: hello\r\n\r\nhello\r\n"
 

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.checking_relay import Checking, Client, inbox, running_checks
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 #: Sessions that wait for silent servers, and plain ones beside them; so many of these end first on any machine.
 HOSTILE, PLAIN, FIRST = 30, 60, 3

@@ -20,6 +20,8 @@ from tests.support.dns_server import DnsServer
 from tests.support.dns_thread import running_dns
 from tests.support.waiting import PATIENCE_S
 
+pytestmark = pytest.mark.extended
+
 ANSWER = {"A": ["127.0.0.9"]}
 POINTER = b"\xc0\x0c"
 """A name that is the one of the question."""

@@ -28,6 +28,8 @@ from mtaq.net.slots import ConnectionSlots
 from mtaq.net.tls import client_context, server_context, tls_info
 from tests.support.waiting import PATIENCE_S
 
+pytestmark = pytest.mark.compiled
+
 Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 

@@ -26,6 +26,8 @@ from mtaq.net.connect import connect
 from mtaq.receive.listener import Acceptor, HandshakeOptions
 from tests.support.dns_thread import running_dns
 
+pytestmark = pytest.mark.extended
+
 #: Given up of each kind on each loop, so many at a time. A leak in 1 of 25 is found; with --long, in 1 of 500.
 ABANDONED = 10_000 if os.environ.get("LONG") else 500
 AT_A_TIME = 250

@@ -17,6 +17,8 @@ from tests.support.instance import Relay, free_port, wait_until
 from tests.support.raw_smtp import Wire
 from tests.support.waiting import PATIENCE_S
 
+pytestmark = pytest.mark.extended
+
 #: The beginning of a TLS record that never comes to its end.
 HALF_A_HELLO = b"\x16\x03\x01\x02\x00"
 CAP = 3

@@ -190,6 +190,7 @@ async def filled(relay: Relay, tally: Tally, *, sites: int) -> list[Client]:
     return clients
 
 
+@pytest.mark.extended
 async def test_the_client_beyond_the_cap_waits_and_delivery_has_the_rest(
     relay: Relay, tally: Tally, locks: LockTable
 ) -> None:
@@ -229,6 +230,7 @@ async def test_the_slots_of_killed_workers_are_used_at_once(relay: Relay, tally:
     assert (locks.held(), locks.held(MAX_SLOTS)) == (TOTAL, IN)
 
 
+@pytest.mark.extended
 async def test_the_sum_never_exceeds_the_total_in_a_storm(
     relay: Relay, tally: Tally, sink: SlowSink, locks: LockTable
 ) -> None:

@@ -18,6 +18,8 @@ from tests.support.raw_smtp import Wire
 from tests.support.received import example
 from tests.support.waiting import PATIENCE_S
 
+pytestmark = pytest.mark.extended
+
 EARLY = b"EHLO client.test\r\n"
 
 #: As the guide has it.

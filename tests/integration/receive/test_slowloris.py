@@ -16,7 +16,7 @@ from tests.support.instance import Relay
 from tests.support.load import read_reply
 from tests.support.waiting import PATIENCE_S
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 SLOW = 2000
 #: They come from so many addresses, each of which keeps to the usual cap of 100.

@@ -25,6 +25,8 @@ from mtaq.client.sync import connect
 from tests.support.instance import Relay, free_port, wait_until
 from tests.support.raw_smtp import Wire
 
+pytestmark = [pytest.mark.compiled, pytest.mark.extended]
+
 CONTENT = b"Subject: hello\r\n\r\nhello\r\n"
 FORGED = "192.0.2.66"
 PROBE = "double-bounce@relay.example"

@@ -13,6 +13,8 @@ from mtaq.telemetry.history import build_entry
 from tests.support.delivery import World, options, outbox_json
 from tests.support.fake_mx import FakeMx, Script
 
+pytestmark = pytest.mark.compiled
+
 SECRET = "pa-ss-word"
 PLAIN = b64encode(f"\0ada\0{SECRET}".encode()).decode()
 

@@ -154,6 +154,7 @@ def test_fifty_megabytes_arrive(whole: Whole) -> None:
     assert arrived.endswith(content)
 
 
+@pytest.mark.extended
 def test_a_thousand_recipients_get_one_message_each(whole: Whole) -> None:
     """One transaction for 1,000 recipients becomes 1,000 deliveries; the reply names the range of their ids."""
     recipients = [f"r{number}@example.com" for number in range(1000)]

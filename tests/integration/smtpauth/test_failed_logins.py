@@ -17,6 +17,8 @@ from tests.support.cli import run_verb
 from tests.support.instance import Relay, wait_until
 from tests.support.raw_smtp import Wire
 
+pytestmark = pytest.mark.extended
+
 #: Says which files it has, and takes everybody.
 LOOK_AROUND = """#!{python}
 import json, os

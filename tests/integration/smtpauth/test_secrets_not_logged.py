@@ -28,6 +28,8 @@ from tests.support.raw_smtp import Wire
 from tests.support.waiting import PATIENCE_S
 from tests.unit.smtp.test_scram import client_final
 
+pytestmark = pytest.mark.extended
+
 CONTENT = b"Subject: hello\r\n\r\nhello\r\n"
 
 #: What each is for → the secret; all of them look different when they are encoded.

@@ -12,7 +12,7 @@ from tests.support.cli import run_verb
 from tests.support.instance import Relay, wait_until
 from tests.support.ports import free_port
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 
 def test_health_and_status_name_the_database(tmp_path: Path) -> None:

@@ -20,6 +20,8 @@ from tests.support.cli import run_verb
 from tests.support.instance import Relay, Sink, wait_until
 from tests.support.s3_server import CannotInstall, S3Server
 
+pytestmark = pytest.mark.extended
+
 MB = 1_000_000
 #: With dots, umlauts, and lines that end on no round number.
 LINE = b".." + b"x" * 300 + "Grüße".encode() + b"\r\n"

@@ -35,6 +35,7 @@ from tests.support.unbound import PROGRAM, Unbound
 pytestmark = [
     pytest.mark.peers,
     pytest.mark.skipif(PROGRAM is None, reason="install unbound (Debian package) to run this"),
+    pytest.mark.compiled,
 ]
 
 PORT = free_port()

@@ -8,7 +8,11 @@ import sys
 import urllib.request
 from pathlib import Path
 
+import pytest
+
 from tests.support.instance import ROOT, wait_until
+
+pytestmark = pytest.mark.extended
 
 #: The script in a folder of its own, with the packages that are there.
 START = """

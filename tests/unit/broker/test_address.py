@@ -14,6 +14,8 @@ from mtaq.broker.options import BrokerOptions
 from mtaq.broker.rabbitmq.link import connection_url
 from mtaq.model.errors import ConfigError
 
+pytestmark = pytest.mark.compiled
+
 
 def _rabbitmq(text: str) -> RabbitMQAddress:
     address = parse_addresses(text)

@@ -10,6 +10,8 @@ import pytest
 
 from mtaq.broker.rabbitmq.content import application_headers, deflate, generate_message_ids, inflate
 
+pytestmark = pytest.mark.compiled
+
 
 def test_message_ids_are_unique_uuids() -> None:
     ids = [*itertools.islice(generate_message_ids(), 1000), *itertools.islice(generate_message_ids(), 1000)]

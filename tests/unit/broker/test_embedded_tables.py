@@ -5,11 +5,15 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+import pytest
+
 from mtaq.broker.embedded import tables
 from mtaq.broker.embedded.operations import Publish
 from mtaq.localdb.file_locks import RangeLocks
 from mtaq.localdb.sqlite_file import SqliteFile
 from mtaq.model.queue_message import QueueSpec
+
+pytestmark = pytest.mark.compiled
 
 
 def test_vacuum_shrinks_emptied_database(tmp_path: Path) -> None:

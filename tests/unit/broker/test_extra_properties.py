@@ -13,6 +13,8 @@ from mtaq.broker.rabbitmq.extra_properties import extract_extra_properties, merg
 from mtaq.broker.rabbitmq.frames import content_header, read_properties
 from mtaq.model.queue_message import QueueMessage
 
+pytestmark = pytest.mark.compiled
+
 
 def long(raw: bytes) -> bytes:
     return struct.pack(">I", len(raw)) + raw

@@ -29,6 +29,8 @@ from mtaq.broker.rabbitmq.frames import (
 )
 from mtaq.model.queue_message import INBOX_TYPE, QueueMessage
 
+pytestmark = pytest.mark.compiled
+
 TIME_S = 1_777_777_777
 CHANNEL = 7
 SHORT = st.text(st.characters(codec="utf-8"), max_size=60)

@@ -17,6 +17,8 @@ from mtaq.broker.rabbitmq.ladder import (
     urgent_binding_key,
 )
 
+pytestmark = pytest.mark.compiled
+
 
 def _matches(binding_key: str, routing_key: str) -> bool:
     """Topic matching without ``#`` (AMQP 0-9-1 §3.1.3.3)."""

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from mtaq.broker.rabbitmq.ledger import AckLedger, Settlement
+
+pytestmark = pytest.mark.compiled
 
 
 class _Channel:

@@ -10,6 +10,8 @@ from aiormq.exceptions import AMQPConnectionError, ConnectionClosed
 
 from mtaq.broker.rabbitmq.log_filter import SUPPRESS_REPEATS_S, OutageFilter
 
+pytestmark = pytest.mark.compiled
+
 
 class Clock:
     now = 1000.0

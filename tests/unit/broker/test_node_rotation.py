@@ -11,6 +11,8 @@ from mtaq.broker import BrokerOptions
 from mtaq.broker.address import parse_addresses
 from mtaq.broker.rabbitmq.link import _NodeRotation, connection_url
 
+pytestmark = pytest.mark.compiled
+
 
 async def test_error_names_the_timeout_of_each_silent_node(monkeypatch):
     monkeypatch.setattr(TCPTransportFactory, "create", lambda *_, **__: asyncio.Event().wait())

@@ -10,6 +10,8 @@ from mtaq.broker.rabbitmq.ladder import RUNGS
 from mtaq.broker.rabbitmq.topology import TopologyPlan, describe_mismatch, plan_topology
 from mtaq.model.queue_message import QueueSpec
 
+pytestmark = pytest.mark.compiled
+
 _ADDRESS = RabbitMQAddress(nodes=(("h", 5672),), tls=False, user="u", password="p")
 _SPECS = [QueueSpec(name="outbox", ladder=True, dead_letter_to="dead"), QueueSpec(name="dead")]
 

@@ -24,6 +24,8 @@ from mtaq.broker.rabbitmq.holding import ScanChannel
 from mtaq.broker.rabbitmq.wire import Wire
 from mtaq.model.queue_message import INBOX_TYPE, QueueMessage
 
+pytestmark = pytest.mark.compiled
+
 CHANNEL = 3
 
 

@@ -22,6 +22,8 @@ from mtaq.model.reply import Reply
 from mtaq.reports import parse_report
 from tests.support.delivery import NAMES, START, options, outbox_json
 
+pytestmark = pytest.mark.compiled
+
 SCHEDULE = Schedule("attempt", START, START + timedelta(minutes=1))
 KEY = b"k" * 32
 

@@ -11,6 +11,8 @@ from tests.integration.deliver.test_outcomes import order, relay
 from tests.support.delivery import START, outbox_json, set_entries
 from tests.support.fake_mx import Script
 
+pytestmark = pytest.mark.compiled
+
 DAY_S = 86_400
 CANCELLED = {CANCELLED_HEADER: "request"}
 

@@ -14,6 +14,8 @@ from mtaq.model.reply import Reply
 from mtaq.reports.categories import categorize_reply
 from mtaq.sink.script import PROVIDER_REPLIES
 
+pytestmark = pytest.mark.compiled
+
 
 def refusal(state: State, code: int, status: str | None = None, text: str = "") -> AttemptResult:
     return result_from_reply(state, Reply(code, status, (text,)))

@@ -17,6 +17,8 @@ from mtaq.model.reply import Reply
 from mtaq.model.times import format_time
 from tests.support.delivery import START, options
 
+pytestmark = pytest.mark.compiled
+
 MESSAGE = OutboxMessage(properties={}, message_id="", envelope="", recipient="", content=b"")
 
 

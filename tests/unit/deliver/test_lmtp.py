@@ -15,6 +15,8 @@ from mtaq.state.rules.route import RouteRule
 from mtaq.telemetry.transcript import RECEIVED, SENT
 from tests.unit.smtp.test_client_session import BOB, CEM, DAN, EHLO, begun, codes, sent
 
+pytestmark = pytest.mark.compiled
+
 NOW = datetime(2026, 3, 1, tzinfo=UTC)
 ENVELOPE_REPLIES = b"250 sender\r\n250 bob\r\n550 cem\r\n250 dan\r\n354 go\r\n"
 

@@ -11,6 +11,8 @@ import pytest
 
 from mtaq.deliver.other_instances import PEER_RETENTION_S, PeerInstances
 
+pytestmark = pytest.mark.compiled
+
 
 @pytest.fixture
 def join() -> Callable[[Path], PeerInstances]:

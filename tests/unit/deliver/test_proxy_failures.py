@@ -13,6 +13,8 @@ from tests.support.fake_mx import FakeMx
 from tests.support.ports import free_port
 from tests.unit.deliver.routing.test_reroute import View, take_rerouted
 
+pytestmark = pytest.mark.compiled
+
 PUBLIC_IP = "192.0.2.10"
 METHOD_SELECTED = b"\x05\x00"
 

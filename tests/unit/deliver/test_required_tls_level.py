@@ -18,6 +18,8 @@ from mtaq.state.scopes import Scope
 from tests.support.delivery import outbox_json
 from tests.support.rules import about
 
+pytestmark = pytest.mark.compiled
+
 
 def demanded(
     level: TlsRuleSecurity | None,

@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 from datetime import timedelta
 
+import pytest
+
 from mtaq.deliver.attempt_result import AttemptResult, PeerInfo
 from mtaq.deliver.rules import DeliveryPath, DeliveryRules
 from mtaq.model.outbox import decode_outbox
@@ -13,6 +15,8 @@ from mtaq.state.rules.flood import FloodPattern
 from mtaq.state.rules.throttle import Limits
 from mtaq.telemetry.events import EventLog
 from tests.support.delivery import START, Lines, live_control, set_entries
+
+pytestmark = pytest.mark.compiled
 
 BUSY = AttemptResult(state="mailfrom", result="error", code=421, description="too many", peer=PeerInfo(host="mx"))
 

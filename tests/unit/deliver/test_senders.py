@@ -10,6 +10,8 @@ import pytest
 from mtaq.config import load
 from mtaq.deliver.senders import is_sender_credible
 
+pytestmark = pytest.mark.compiled
+
 CONNECTION = {"remote-ip": "192.0.2.7", "local-port": 25}
 
 

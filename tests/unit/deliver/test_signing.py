@@ -39,6 +39,8 @@ from tests.support.keys import ed25519_pem, ed25519_record, rsa_pem, rsa_record,
 from tests.support.rules import about, control
 from tests.support.zones import Zones, answer_from, driven
 
+pytestmark = pytest.mark.compiled
+
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 CONTENT = "From: Ada <ada@example.com>\r\nSubject: x\r\n\r\nhello\r\n"
 ZONES: Zones = {

@@ -13,6 +13,8 @@ import pytest
 
 from mtaq.localdb.claims import Claims
 
+pytestmark = pytest.mark.compiled
+
 PROJECT = Path(__file__).parents[3]
 ONE, OTHER = b"\x01" * 32, b"\xff" * 32
 

@@ -14,6 +14,8 @@ from mtaq.model.errors import BrokerUnavailable, ConfigError
 from mtaq.model.queue_message import BrokerState
 from tests.support.waiting import PATIENCE_S
 
+pytestmark = pytest.mark.compiled
+
 
 class MemoryStore:
     """An in-memory store that waits at a gate before each batch and can be made to fail."""

@@ -18,6 +18,8 @@ from mtaq.localdb.local_store import StoreSpec
 from mtaq.model.errors import BrokerUnavailable, ConfigError
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.compiled
+
 PROJECT = Path(__file__).parents[3]
 KEY = b"k" * 32
 

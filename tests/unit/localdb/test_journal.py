@@ -17,6 +17,8 @@ from mtaq.localdb.journal import Journal, JournalEntry
 from mtaq.model.errors import BrokerUnavailable, ConfigError
 from mtaq.model.queue_message import BrokerState
 
+pytestmark = pytest.mark.compiled
+
 PROJECT = Path(__file__).parents[3]
 KEY, OTHER = b"k" * 32, b"o" * 32
 ENTRY = {"reply": {"code": 250, "text": "größer"}, "at": "2026-01-02 03:04:05"}

@@ -11,6 +11,8 @@ import pytest
 from mtaq.localdb.quotas import Quota, QuotaExceeded, QuotaStore, QuotaUsage
 from mtaq.model.errors import BrokerUnavailable
 
+pytestmark = pytest.mark.compiled
+
 ADA = Quota("user ada", per_hour=3, per_day=5)
 
 CHARGE_REPEATEDLY = """

@@ -12,6 +12,8 @@ from mtaq.localdb.file_locks import RangeLocks
 from mtaq.localdb.sqlite_file import SqliteFile
 from tests.support.waiting import PATIENCE_S
 
+pytestmark = pytest.mark.compiled
+
 SCHEMA = "CREATE TABLE t (x INTEGER)"
 
 

@@ -16,6 +16,8 @@ from mtaq.spam.rspamd import parse_response
 from tests.unit.receive.checking import CONTENT, HAM, ORIGIN, SPAM, Dns
 from tests.unit.receive.fakes import event_log
 
+pytestmark = pytest.mark.compiled
+
 ALL: tuple[RejectingCheck, ...] = ("spf", "dmarc", "spam")
 
 FAILED = DmarcResult("fail", "example.org", "reject", "example.org", reason="neither SPF nor DKIM passed")

@@ -18,6 +18,8 @@ from tests.support.waiting import PATIENCE_S, until
 from tests.unit.receive.checking import CONTENT, HAM, ORIGIN, RECORDS, Dns, Filter
 from tests.unit.receive.fakes import Lines, event_log
 
+pytestmark = pytest.mark.compiled
+
 
 async def run(
     wanted: Collection[Check] = CHECKS, *, dns: Dns | None = None, spam: Filter | None = None, **options: Any

@@ -17,6 +17,8 @@ from mtaq.receive.checks import CheckRunner
 from tests.unit.receive.checking import ORIGIN, Dns
 from tests.unit.receive.fakes import event_log
 
+pytestmark = pytest.mark.compiled
+
 #: Much longer than an immediate answer, but short enough for a test.
 TIMEOUT_S = 1.0
 

@@ -9,6 +9,8 @@ from mtaq.receive.clients import MAX_ABUSIVE_SESSIONS, AbuseTracker, is_abuse
 from mtaq.smtp import codes
 from tests.unit.receive.fakes import Counts, State
 
+pytestmark = pytest.mark.compiled
+
 
 def make_tracker() -> tuple[AbuseTracker, State]:
     """Return an abuse tracker and its rules."""

@@ -16,6 +16,8 @@ from mtaq.smtp.scram import ScramKeys
 from tests.unit.receive.fakes import policy
 from tests.unit.receive.harness import TRANSACTION, Scene
 
+pytestmark = pytest.mark.compiled
+
 
 async def test_pipelined_commands_are_ignored_after_client_disconnects() -> None:
     scene = Scene().open()

@@ -13,6 +13,8 @@ from mtaq.smtp import codes
 from tests.unit.receive.fakes import policy
 from tests.unit.receive.harness import Client, Scene
 
+pytestmark = pytest.mark.compiled
+
 EHLO = b"EHLO client.test\r\n"
 ENVELOPE = b"MAIL FROM:<ada@example.org>%b\r\nRCPT TO:<grace@example.com>\r\n"
 

@@ -22,6 +22,8 @@ from mtaq.smtp.scram import ScramKeys
 from tests.unit.receive.fakes import policy
 from tests.unit.receive.harness import Client, Scene
 
+pytestmark = pytest.mark.compiled
+
 ROUNDS = 40
 ENVELOPE = b"EHLO client.test\r\nMAIL FROM:<a@example.org>\r\nRCPT TO:<b@example.com>\r\n"
 WORDS = (

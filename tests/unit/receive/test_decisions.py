@@ -14,6 +14,8 @@ from mtaq.receive.message import MessageDropped, MessageRejected, ReceivedMessag
 from mtaq.smtp.server_events import MailTransaction
 from tests.unit.receive.fakes import NOW, facts, policy
 
+pytestmark = pytest.mark.compiled
+
 
 class Code:
     """A hook or pipeline that returns *says*, or merges it into the message if it is a dictionary."""

@@ -12,6 +12,8 @@ from mtaq.model.address import Address
 from mtaq.model.errors import NoSuchDomain, ResolverTimeout
 from mtaq.receive.domains import DomainCheck
 
+pytestmark = pytest.mark.compiled
+
 POSTMASTER = Address("Postmaster", "")
 BARE = Address("ada", "")
 

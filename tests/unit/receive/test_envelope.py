@@ -19,6 +19,8 @@ from mtaq.smtp import codes
 from mtaq.smtp.server_events import Mail, MailTransaction, Rcpt
 from tests.unit.receive.fakes import Counts, Domains, ManualBroker, Names, State, event_log, facts, no_evidence, policy
 
+pytestmark = pytest.mark.compiled
+
 ADA, GRACE, LOCAL = Address("ada", "example.org"), Address("grace", "example.com"), Address("box", "here.test")
 NOWHERE, POSTMASTER = Address("x", "nowhere.test"), Address("postmaster", "")
 

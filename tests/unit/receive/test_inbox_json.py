@@ -16,6 +16,8 @@ from mtaq.model.codec import decode_content
 from mtaq.receive import message as module
 from mtaq.receive.message import InboxRecipient, encode_inbox
 
+pytestmark = pytest.mark.compiled
+
 PIECE = module._CHUNK_BYTES
 SHARED = {"envelope": "ada@example.org", "size": 1}
 

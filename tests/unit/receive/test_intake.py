@@ -20,6 +20,8 @@ from mtaq.smtp.grammar import parse_mailbox
 from mtaq.smtp.server_events import MailTransaction
 from tests.unit.receive.fakes import NOW, ManualBroker, State, event_log, facts, no_evidence, policy
 
+pytestmark = pytest.mark.compiled
+
 CONTENT = b"Subject: hello\r\n\r\nhello\r\n"
 GRACE = Address("grace", "example.com")
 

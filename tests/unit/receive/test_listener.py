@@ -22,6 +22,8 @@ from mtaq.receive.proxy import ProxyHeader
 from tests.support.instance import wait_until
 from tests.support.waiting import PATIENCE_S
 
+pytestmark = pytest.mark.compiled
+
 PROXY, HONEST = "127.0.0.2", "127.0.0.1"
 V1 = b"PROXY TCP4 192.0.2.1 198.51.100.2 40112 25\r\n"
 LOCAL = bytes.fromhex("0d0a0d0a000d0a515549540a20000000")

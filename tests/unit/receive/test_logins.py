@@ -17,6 +17,8 @@ from mtaq.smtp.scram import ScramKeys, make_fake_keys
 from mtaq.smtp.server_events import PasswordLogin, ScramFinished, ScramKeysRequest
 from tests.unit.receive.fakes import Counts, Lines, State, event_log, facts, policy
 
+pytestmark = pytest.mark.compiled
+
 LOGIN = PasswordLogin("PLAIN", "ada", "hunter2")
 WANTED = ScramKeysRequest("SCRAM-SHA-256", "ada")
 

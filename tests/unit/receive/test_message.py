@@ -13,6 +13,8 @@ from mtaq.smtp.dsn import RecipientDsn
 from mtaq.smtp.server_events import MailTransaction
 from tests.unit.receive.fakes import NOW, facts, policy
 
+pytestmark = pytest.mark.compiled
+
 ONE, TWO, THREE, NEW = (Address(name, "example.com") for name in ("one", "two", "three", "new"))
 CONTENT = b"Subject: hello\r\n\r\nhello\r\n"
 

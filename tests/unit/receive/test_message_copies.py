@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from mtaq.model.address import Address
 from mtaq.receive.message import ReceivedMessage, encode_inbox
 from mtaq.smtp.server_events import MailTransaction
 from tests.unit.receive.fakes import NOW, facts, policy
+
+pytestmark = pytest.mark.compiled
 
 JOURNAL = Address("journal", "archive.test")
 

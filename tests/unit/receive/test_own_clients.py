@@ -10,6 +10,8 @@ from mtaq.smtp.dsn import RecipientDsn
 from mtaq.smtp.server_events import MailTransaction
 from tests.unit.receive.fakes import policy
 
+pytestmark = pytest.mark.compiled
+
 
 @pytest.mark.parametrize(
     ("options", "ip", "logged_in", "is_own"),

@@ -8,6 +8,8 @@ from mtaq.model.queue_message import BrokerState
 from mtaq.receive.policy import advertised_size
 from tests.unit.receive.fakes import policy
 
+pytestmark = pytest.mark.compiled
+
 
 def test_all_clients_are_rejected_by_default() -> None:
     refusal = policy().check_connection("127.0.0.1", BrokerState.UP)

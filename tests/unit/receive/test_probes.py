@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from mtaq.config import load
 from mtaq.model.address import Address
 from mtaq.receive.probes import is_probe
+
+pytestmark = pytest.mark.compiled
 
 
 def test_probe_is_recognized_by_envelope_sender() -> None:

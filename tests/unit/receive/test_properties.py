@@ -29,6 +29,8 @@ from mtaq.receive.properties import (
     merge_properties,
 )
 
+pytestmark = pytest.mark.compiled
+
 NOW = datetime(2026, 5, 1, 12, tzinfo=UTC)
 BODY = b"Subject: x\r\n\r\nbody\r\n"
 

@@ -15,6 +15,8 @@ from mtaq.model.message import TlsInfo
 from mtaq.receive.proxy import MAX_BYTES, V2_MAX_PAYLOAD_BYTES, HeaderParser, MalformedHeader, ProxyHeader, crc32c
 from mtaq.receive.proxy_reader import read_header
 
+pytestmark = pytest.mark.compiled
+
 SIGNATURE = bytes.fromhex("0d0a0d0a000d0a515549540a")
 TCP4 = bytes([192, 0, 2, 1, 198, 51, 100, 2]) + struct.pack("!HH", 40112, 25)
 HERE = ProxyHeader(source=("192.0.2.1", 40112), destination=("198.51.100.2", 25))

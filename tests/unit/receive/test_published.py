@@ -22,6 +22,8 @@ from mtaq.smtp.server_events import MailTransaction
 from tests.unit.model.test_schema import problems, undescribed
 from tests.unit.receive.fakes import NOW, ManualBroker, State, event_log, facts, no_evidence, policy
 
+pytestmark = pytest.mark.compiled
+
 CONTENT = b"From: Ada <ada@example.org>\r\nSubject: hello\r\n\r\nit works\r\n"
 ORDERS = {
     "envelope": "<>", "ip": "192.0.2.1", "pool": "bulk", "tag": "spring", "delayed": "2026-05-01 06:00:00",

@@ -14,6 +14,8 @@ from mtaq.receive.rejected_mail import JSON_OVERHEAD_BYTES, RejectedMailSaver
 from mtaq.smtp import codes
 from tests.unit.receive.fakes import NOW, ManualBroker, facts, policy
 
+pytestmark = pytest.mark.compiled
+
 REFUSAL = MessageRejected(codes.RELAY_DENIED, stage="rcpt")
 
 

@@ -18,6 +18,8 @@ from tests.unit.receive.checking import CONTENT, Dns
 from tests.unit.receive.fakes import NOW, ManualBroker, event_log, facts, policy
 from tests.unit.receive.test_intake import GRACE, intake
 
+pytestmark = pytest.mark.compiled
+
 ADA = Address("ada", "example.org")
 TRUSTED = {"smtp_range": "198.51.100.0/24"}
 MALFORMED = b"To: a@example.com\r\nTo: b@example.com\r\nThe backup has finished\r\n"

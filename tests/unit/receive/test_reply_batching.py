@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from mtaq.receive.service import REPLY_BATCHING_THRESHOLD
 from mtaq.smtp import codes
 from tests.unit.receive.harness import Scene
+
+pytestmark = pytest.mark.compiled
 
 
 async def with_a_waiting_reply() -> Scene:

@@ -16,6 +16,8 @@ from mtaq.smtp.server_events import MailTransaction
 from tests.unit.receive.fakes import NOW, PromptBroker, State, event_log, facts, no_evidence, policy
 from tests.unit.reports.mails import AGGREGATE, aggregate_mail, dsn_mail
 
+pytestmark = pytest.mark.compiled
+
 OURS = Address("bounces", "local.example")
 VERP = Address("bounces+gone=remote.example", "local.example")
 GRACE = Address("grace", "example.com")

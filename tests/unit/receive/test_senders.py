@@ -6,6 +6,8 @@ import asyncio
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 from mtaq.localdb.quotas import QuotaStore
 from mtaq.model.address import Address
 from mtaq.model.errors import BrokerUnavailable
@@ -15,6 +17,8 @@ from mtaq.smtp.server_events import MailTransaction
 from mtaq.state.rule_set import build_live_rules
 from mtaq.state.rules.sender import SenderPermission
 from tests.unit.receive.fakes import NOW, ManualBroker, State, event_log, facts, no_evidence, policy
+
+pytestmark = pytest.mark.compiled
 
 ADA = Address("ada", "example.com")
 

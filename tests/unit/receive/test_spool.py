@@ -24,6 +24,8 @@ from mtaq.smtp import codes
 from mtaq.telemetry.events import EventLog
 from tests.support.waiting import PATIENCE_S, until
 
+pytestmark = pytest.mark.compiled
+
 MESSAGE = b"From: ada@example.org\nTo: grace@example.com\nSubject: hello\n\nhello\n"
 
 

@@ -7,6 +7,8 @@ import pytest
 from mtaq.model.address import Address
 from mtaq.receive.spool_content import InvalidSpoolFile, LineEndingConverter, parse_spool_file
 
+pytestmark = pytest.mark.compiled
+
 ADA, GRACE, BOB = Address("ada", "example.org"), Address("grace", "example.com"), Address("bob", "example.net")
 FROM_TO = b"From: Ada <ada@example.org>\r\nTo: grace@example.com\r\n"
 BODY = b"\r\nhello\r\n"

@@ -22,6 +22,8 @@ from mtaq.smtp.server_events import MailTransaction
 from tests.unit.receive.checking import SPAM, Dns, Filter
 from tests.unit.receive.fakes import NOW, Names, PromptBroker, State, event_log, facts, no_evidence, policy, settings
 
+pytestmark = pytest.mark.compiled
+
 CONTENT = b"Subject: hello\r\nX-MQ-Tag: a\r\nX-MQ-Mime: evil\r\n\r\nhello\r\n"
 HTML = b"Content-Type: text/html\r\n\r\n<p>hello</p>\r\n"
 

@@ -12,6 +12,8 @@ from mtaq.smtp.server_events import MailTransaction
 from tests.unit.receive.checking import CONTENT, ORIGIN, Dns
 from tests.unit.receive.fakes import NOW, event_log, facts, policy
 
+pytestmark = pytest.mark.compiled
+
 
 def names(fields: bytes) -> list[str]:
     """Return the header names."""

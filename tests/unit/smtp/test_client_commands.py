@@ -14,6 +14,8 @@ from mtaq.smtp.client_commands import (
     parse_extensions,
 )
 
+pytestmark = pytest.mark.compiled
+
 ALL = PeerExtensions(
     pipelining=True, size=True, eightbitmime=True, smtputf8=True, chunking=True, binarymime=True, starttls=True
 )

@@ -10,6 +10,8 @@ from mtaq.model.errors import RemoteProtocolError
 from mtaq.model.reply import Reply
 from mtaq.smtp.client_reply import MAX_LINE_BYTES, MAX_LINES, ReplyParser, sanitize_text
 
+pytestmark = pytest.mark.compiled
+
 
 def parse_all(*blocks: bytes) -> list[Reply]:
     parser = ReplyParser()

@@ -12,6 +12,8 @@ from mtaq.smtp.client_commands import Transaction
 from mtaq.smtp.client_reply import ReplyParser
 from mtaq.smtp.client_session import BLOCK_BYTES, MAX_PIPELINED, ClientSession, HostReply, is_recipient_limit
 
+pytestmark = pytest.mark.compiled
+
 ADA = Address("ada", "example.org")
 BOB, CEM, DAN = (Address(name, "example.com") for name in ("bob", "cem", "dan"))
 CONTENT = b"Subject: hi\r\n\r\n.dot\r\n"

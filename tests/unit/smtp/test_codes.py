@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from mtaq.model.reply import Reply
 from mtaq.smtp import codes
+
+pytestmark = pytest.mark.compiled
 
 READY = {name: value for name, value in vars(codes).items() if isinstance(value, Reply)}
 

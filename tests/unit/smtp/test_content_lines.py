@@ -10,6 +10,8 @@ from mtaq.smtp import codes
 from mtaq.smtp.content_lines import ContentDecoder
 from mtaq.smtp.data import ChunkedContent, DataContent, validate_content
 
+pytestmark = pytest.mark.compiled
+
 REPAIRS = ("line-ends", "long-lines")
 PIECES = st.lists(
     st.sampled_from([b".", b"..", b"\r\n", b"\n", b"\r", b"a", b"\r\n.\r\nx", b"y" * 999, b"\r\n\r\n", b"\0"])

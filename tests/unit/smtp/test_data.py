@@ -16,6 +16,8 @@ from mtaq.smtp.data import (
     stuff_dots,
 )
 
+pytestmark = pytest.mark.compiled
+
 #: Byte strings with many dots and line endings.
 wild = st.lists(st.sampled_from([b"\r", b"\n", b"\r\n", b".", b"a", b"\0"]), max_size=40).map(b"".join)
 

@@ -18,6 +18,8 @@ from mtaq.smtp.dsn import (
     parse_ret,
 )
 
+pytestmark = pytest.mark.compiled
+
 
 @pytest.mark.parametrize(
     ("text", "octets"),

@@ -19,6 +19,8 @@ from mtaq.smtp.extensions import (
 )
 from tests.support.dialog import DEFAULT_OPTIONS
 
+pytestmark = pytest.mark.compiled
+
 PLAIN = replace(DEFAULT_OPTIONS, max_size_bytes=5)
 ALL = replace(PLAIN, auth_mechanisms=("PLAIN", "LOGIN"), dsn=True, requiretls=True, limits=True)
 

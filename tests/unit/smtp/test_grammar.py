@@ -19,6 +19,8 @@ from mtaq.smtp.grammar import (
     to_a_label_domain,
 )
 
+pytestmark = pytest.mark.compiled
+
 ATEXT = "abcXYZ019!#$%&'*+-/=?^_`{|}~"
 atoms = st.text(ATEXT, min_size=1, max_size=10)
 dot_strings = st.lists(atoms, min_size=1, max_size=4).map(".".join)

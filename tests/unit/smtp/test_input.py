@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from mtaq.smtp.input import InputBuffer
+
+pytestmark = pytest.mark.compiled
 
 octets = st.lists(st.sampled_from([b"\r", b"\n", b"\r\n", b"x", b"y" * 9, b"z" * 19]), max_size=20).map(b"".join)
 

@@ -13,6 +13,8 @@ from mtaq.smtp.sasl import MECHANISMS, Mechanism, SaslError, ScramSha256
 from mtaq.smtp.server_events import PasswordLogin, ScramFinished, ScramKeysRequest
 from tests.unit.smtp.test_scram import CLIENT_FINAL, CLIENT_FIRST, PENCIL, SERVER_FINAL, SERVER_NONCE
 
+pytestmark = pytest.mark.compiled
+
 
 def refusal(mechanism: Mechanism, response: bytes) -> str:
     with pytest.raises(SaslError) as caught:

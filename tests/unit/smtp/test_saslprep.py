@@ -10,6 +10,8 @@ from hypothesis import strategies as st
 
 from mtaq.smtp.saslprep import saslprep
 
+pytestmark = pytest.mark.compiled
+
 
 @pytest.mark.parametrize(
     ("text", "prepared"),

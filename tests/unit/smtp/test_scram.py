@@ -22,6 +22,8 @@ from mtaq.smtp.scram import (
     new_nonce,
 )
 
+pytestmark = pytest.mark.compiled
+
 SALT = b64decode("W22ZaJ0SNY7soEsUEjb6gQ==")
 PENCIL = derive_keys("pencil", salt=SALT)
 CLIENT_NONCE, SERVER_NONCE = "rOprNGfwEbeRWgbNEkqO", "%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0"

@@ -17,6 +17,8 @@ from mtaq.smtp.server_session import ServerSession
 from tests.support.dialog import DEFAULT_OPTIONS, SCRAM_KEYS, SCRAM_NONCE, respond
 from tests.unit.smtp.test_scram import CLIENT_FINAL, CLIENT_FIRST
 
+pytestmark = pytest.mark.compiled
+
 OPTIONS = replace(
     DEFAULT_OPTIONS, auth_mechanisms=("PLAIN", "LOGIN", "SCRAM-SHA-256"), dsn=True, requiretls=True, limits=True
 )

@@ -9,6 +9,8 @@ from mtaq.smtp.server_events import Mail, MessageComplete
 from mtaq.smtp.server_session import ServerSession
 from tests.support.dialog import DEFAULT_OPTIONS, decide
 
+pytestmark = pytest.mark.compiled
+
 ENVELOPE = b"EHLO c.test\r\nMAIL FROM:<a@b.test>\r\nRCPT TO:<c@d.test>\r\n"
 
 

@@ -19,6 +19,8 @@ from mtaq.smtp.server_options import SessionOptions
 from mtaq.smtp.server_session import ServerSession
 from tests.support.dialog import DEFAULT_OPTIONS, decide
 
+pytestmark = pytest.mark.compiled
+
 ENVELOPE = b"EHLO c.test\r\nMAIL FROM:<a@b.test>\r\nRCPT TO:<c@d.test>\r\n"
 SECOND = b"MAIL FROM:<smuggled@evil.test>\r\nRCPT TO:<victim@d.test>\r\nDATA\r\nSubject: smuggled\r\n\r\nx\r\n.\r\n"
 

@@ -15,6 +15,8 @@ from mtaq.telemetry.event_types import BROKER_LOST, EVENTS, LEVELS, MESSAGE_ACCE
 from mtaq.telemetry.events import EventLog
 from tests.support.sources import SOURCES, parse_file
 
+pytestmark = pytest.mark.compiled
+
 AT = datetime(2026, 11, 21, 9, 30, tzinfo=UTC)
 
 

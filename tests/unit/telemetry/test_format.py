@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 
 from mtaq.telemetry.events import format_console_line, format_json_line
 
+pytestmark = pytest.mark.compiled
+
 AT = datetime(2026, 11, 21, 9, 30, 1, 5000, tzinfo=UTC)
 ANYTHING = st.text() | st.text(st.characters(categories=["Cc", "Cf", "Cs", "Zl", "Zp"])) | st.integers() | st.none()
 

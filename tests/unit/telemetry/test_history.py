@@ -12,6 +12,8 @@ from mtaq.telemetry.history import EventDetail, HistoryLimits, HistoryWriter
 from mtaq.telemetry.history_files import HistoryFollower, HistorySearch, list_history_files
 from mtaq.telemetry.transcript import RECEIVED
 
+pytestmark = pytest.mark.compiled
+
 NOW = datetime(2026, 12, 15, 14, 0, tzinfo=UTC)
 MB = 1024 * 1024
 LIMITS = HistoryLimits(100 * MB, timedelta(days=30), timedelta(hours=12))

@@ -8,6 +8,8 @@ import pytest
 
 from mtaq.telemetry.libraries import LibraryHandler, capture_library_logs
 
+pytestmark = pytest.mark.compiled
+
 
 class Events:
     """An event log that records the fields of each event."""

@@ -11,6 +11,8 @@ from mtaq.telemetry.history import EventDetail, build_entry
 from mtaq.telemetry.message_trace import build_traces
 from mtaq.telemetry.status_text import format_ordinal
 
+pytestmark = pytest.mark.compiled
+
 ID = "relay1.06eaih8a000020g30g2gc1o814"
 TRACE = "00-517201bc570199d268ecb49624099701-7353bf584d225500-00"
 SHAPE = {"properties": {"envelope": "billing@shop.example"}, "size_bytes": 900, "fields": ["subject"]}

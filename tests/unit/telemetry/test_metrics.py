@@ -6,7 +6,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from mtaq.telemetry import metrics
+
+pytestmark = pytest.mark.compiled
 
 ROOT = Path(__file__).resolve().parents[3]
 

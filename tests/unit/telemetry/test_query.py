@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 
 from mtaq.telemetry.query import QueryError, Term, parse_query
 
+pytestmark = pytest.mark.compiled
+
 NOW = datetime(2026, 12, 15, 14, 6, tzinfo=UTC)
 DEFERRED = {
     "at": NOW - timedelta(minutes=5),

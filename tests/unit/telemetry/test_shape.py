@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from mtaq.telemetry.shape import MAX_PREFIX_BYTES, Difference, build_shape, diff_shapes, field_names
+
+pytestmark = pytest.mark.compiled
 
 RECEIVED = {"envelope": "a@example.org", "connection": {"remote-ip": "192.0.2.1"}, "tags": ["one"], "body": "7bit"}
 

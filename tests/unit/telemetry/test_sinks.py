@@ -13,6 +13,8 @@ import pytest
 from mtaq.telemetry.event_types import ERROR, INFO
 from mtaq.telemetry.events import DescriptorSink, FileSink, SyslogSink, format_json_line, open_sink
 
+pytestmark = pytest.mark.compiled
+
 
 class Clock:
     """A manually advanced clock."""

@@ -15,6 +15,8 @@ from mtaq.telemetry.libraries import BUG_LOGGER, LibraryHandler
 from mtaq.telemetry.tasks import BackgroundTasks
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.compiled
+
 
 class ListSink(list):
     def write(self, level, record):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import orjson
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -17,6 +18,8 @@ from mtaq.telemetry.transcript import (
     transcript_lines,
     unpack_transcript,
 )
+
+pytestmark = pytest.mark.compiled
 
 OPENING = [(10.0, NOTE, "connected to mx1"), (10.1, RECEIVED, b"220 mx1 ready\r\n"), (10.1, SENT, b"EHLO relay\r\n")]
 

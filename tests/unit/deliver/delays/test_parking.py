@@ -15,6 +15,8 @@ from mtaq.deliver.delays.parking import (
     parse_parking_headers,
 )
 
+pytestmark = pytest.mark.compiled
+
 NOW = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 LATER = NOW + timedelta(minutes=5)
 

@@ -21,6 +21,8 @@ from tests.support.counters import new_meters
 from tests.support.delivery import START, Clock, Lines, live_control, options, set_entries
 from tests.unit.deliver.delays.test_requeue import Waits
 
+pytestmark = pytest.mark.compiled
+
 OUT = Scope(domain="example.com")
 
 

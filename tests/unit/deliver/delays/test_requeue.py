@@ -19,6 +19,8 @@ from mtaq.deliver.delays.requeue import (
 )
 from mtaq.model.queue_message import REDELIVERED_HEADER
 
+pytestmark = pytest.mark.compiled
+
 
 @dataclass
 class Waits:

@@ -9,6 +9,8 @@ import pytest
 from mtaq.deliver.delays.schedule import schedule_message
 from mtaq.model.message import OutboxMessage
 
+pytestmark = pytest.mark.compiled
+
 NOW = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 DAY = timedelta(days=1)
 

@@ -5,9 +5,13 @@ from __future__ import annotations
 import random
 from datetime import UTC, datetime
 
+import pytest
+
 from mtaq.deliver.routing.egress import SourceIps, choose_sources
 from mtaq.model.message import OutboxMessage
 from mtaq.state.rules.pool import Pool, PoolMember
+
+pytestmark = pytest.mark.compiled
 
 DEFAULTS = ("192.0.2.1", "192.0.2.2")
 

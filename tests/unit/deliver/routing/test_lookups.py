@@ -13,6 +13,8 @@ from mtaq.deliver.routing import lookups
 from mtaq.deliver.routing.lookups import MAX_WAITING_PER_DOMAIN, SlowLookupLimiter
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.compiled
+
 
 @pytest.fixture(autouse=True)
 def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,6 +8,8 @@ from mtaq.deliver.routing import offline
 from mtaq.deliver.routing.offline import FAILURE_THRESHOLD, MIN_FAILURE_SPAN_S, OFFLINE_S, OfflineAddresses
 from mtaq.deliver.routing.router import Target
 
+pytestmark = pytest.mark.compiled
+
 FIRST, SECOND = Target("mx1", "192.0.2.1", 25), Target("mx2", "192.0.2.2", 25)
 
 

@@ -16,6 +16,8 @@ from mtaq.model.queue_message import REDELIVERED_HEADER, QueueMessage
 from tests.support.delivery import Stored, World, options, outbox_json
 from tests.support.fake_mx import FakeMx, Script
 
+pytestmark = pytest.mark.compiled
+
 #: Any host can bind these, so the MX server would see mail that left from the wrong one.
 A, B, C = "127.0.0.11", "127.0.0.12", "127.0.0.13"
 UNBINDABLE = "192.0.2.1"

@@ -13,6 +13,8 @@ from mtaq.model.errors import NoSuchDomain, ResolverTimeout
 from mtaq.state.rules.dns_override import DnsOverride, OverrideHost
 from tests.support.delivery import START, FakeResolver, live_control, options, set_entries, surroundings
 
+pytestmark = pytest.mark.compiled
+
 OWN = "198.51.100.1"
 
 

@@ -27,6 +27,8 @@ from mtaq.state.scopes import DeliveryPath, Scope
 from tests.support.cli import run_verb
 from tests.support.rules import about, control
 
+pytestmark = pytest.mark.compiled
+
 OAUTH2 = ("username=a@example.com", "oauth2-client-id=id", "oauth2-client-secret=hunter2")
 
 

@@ -25,7 +25,7 @@ from tests.support.counters import new_meters
 from tests.support.delivery import START, FakeSlots, options
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.plain  # its connections are fakes
+pytestmark = [pytest.mark.plain, pytest.mark.compiled]  # plain: its connections are fakes
 
 ACCEPTED = AttemptResult(state="message", result="accepted", code=250, description="ok")
 STALE = AttemptResult(state="mailfrom", result="lost", description="gone", stale=True)

@@ -13,6 +13,8 @@ from mtaq.state.rules.throttle import NO_LIMITS, EffectiveLimits, Limit
 from mtaq.state.rules.warm_up import DailyCap
 from tests.support.counters import new_meters
 
+pytestmark = pytest.mark.compiled
+
 
 class Clock:
     """A manually advanced clock."""

@@ -23,6 +23,8 @@ from mtaq.state.rules.throttle import NO_LIMITS
 from tests.support.counters import new_meters
 from tests.support.delivery import START, FakeSlots
 
+pytestmark = pytest.mark.compiled
+
 
 def ready_queue() -> ReadyQueue:
     """Return a queue without limits, created at time 0."""

@@ -8,6 +8,8 @@ from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.routing.router import Route
 from mtaq.deliver.scheduler.resend import plan_resend
 
+pytestmark = pytest.mark.compiled
+
 
 @pytest.mark.parametrize(("is_lmtp", "resent"), [(False, 2), (True, 0)], ids=["smtp", "lmtp"])
 def test_failure_after_the_content_is_resent_unless_it_is_per_recipient(is_lmtp, resent):

@@ -12,6 +12,8 @@ from hypothesis import strategies as st
 
 from mtaq.deliver.tls.certificate import parse_certificate_fields
 
+pytestmark = pytest.mark.compiled
+
 
 @pytest.fixture(scope="module")
 def der() -> bytes:

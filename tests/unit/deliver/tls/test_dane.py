@@ -16,6 +16,8 @@ from mtaq.deliver.tls.certificate_chain import MAX_CHAIN_LENGTH
 from mtaq.deliver.tls.dane import DANE_EE, DANE_TA, Tlsa, usable_records, verify_chain
 from tests.support.certificates import NOW, Issued, issue
 
+pytestmark = pytest.mark.compiled
+
 MX = "mx.test"
 WRONG = Tlsa(DANE_EE, 1, 1, bytes(32))
 

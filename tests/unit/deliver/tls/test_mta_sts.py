@@ -17,6 +17,8 @@ from mtaq.deliver.tls.mta_sts import (
 )
 from mtaq.model.dns import DnsAnswer, DnsStatus
 
+pytestmark = pytest.mark.compiled
+
 GOOD = b"version: STSv1\nmode: enforce\nmx: a.test\nmx: *.b.test\nmax_age: 86400\n"
 
 

@@ -20,6 +20,8 @@ from mtaq.telemetry.events import EventLog
 from tests.support.delivery import START, Clock, Lines
 from tests.support.policy_server import policy
 
+pytestmark = pytest.mark.compiled
+
 ENFORCE = policy("enforce", "mx.a.test")
 TESTING = policy("testing", "mx.a.test")
 

@@ -21,6 +21,8 @@ from mtaq.model.errors import ResolverTimeout
 from mtaq.smtp.client_commands import Transaction
 from mtaq.state.rules.tls import TlsRuleSecurity
 
+pytestmark = pytest.mark.compiled
+
 MX = "mx.test"
 TARGET = Target(MX, "192.0.2.1", 25)
 ROUTE = Route(MX, (MxHost(10, MX),), 25)

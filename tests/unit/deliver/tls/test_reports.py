@@ -20,6 +20,8 @@ from mtaq.reports.tlsrpt_compose import Submitter
 from mtaq.telemetry.events import EventLog
 from tests.support.delivery import Clock, FakeQueues, Lines
 
+pytestmark = pytest.mark.compiled
+
 STS = AppliedPolicy("sts", ("version: STSv1", "mode: testing"), ("mx.a.test",))
 DAY = "2026-01-02"
 
