@@ -17,14 +17,14 @@ from tests.support import postgresql as postgres
 from tests.support.directories import public_directory
 from tests.support.programs import has_program
 from tests.support.rabbitmq import PACKAGE, RabbitNode, is_installed, running_node
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 pytest_plugins = ["tests.support.workers"]
 
 LONG = bool(os.environ.get("LONG"))
 
 #: A backstop. A wait fails earlier with its own message, and a busy machine must not reach this.
-TIMEOUT_S = 4 * PATIENCE_S
+TIMEOUT_S = 4 * MAX_WAIT_S
 LONG_TIMEOUT_S = 7200
 
 # Every run tries the same examples, whatever the machine's speed. --long tries more, and new ones.

@@ -14,10 +14,10 @@ from mtaq.broker.options import BrokerOptions
 from mtaq.broker.rabbitmq.broker import RabbitMQBroker
 from mtaq.model.queue_message import QueueMessage, QueueSpec
 from mtaq.runtime.loop import run_in_loop
-from tests.benchmarks.front_door import FrontDoor
+from tests.benchmarks.front_door import InboundRelay
 
 
-class BareIntake(FrontDoor):
+class BareIntake(InboundRelay):
     """One process of this program."""
 
     name = "bare"

@@ -39,7 +39,7 @@ def _strings(text: str) -> list[str]:
     return [text[at : at + 255] for at in range(0, len(text), 255)]
 
 
-def write_signed(folder: Path, size_bytes: int) -> Path:
+def write_signed(directory: Path, size_bytes: int) -> Path:
     """Write a message with a body of that size and two signatures, its lines as smtp-source wants them."""
     head = (
         f"From: Sender <sender@{DOMAIN}>\r\nTo: <recipient@destination.test>\r\nSubject: performance test\r\n"
@@ -50,7 +50,7 @@ def write_signed(folder: Path, size_bytes: int) -> Path:
     content = (head + line * (size_bytes // len(line))).encode()
     for selector in ("s1", "s2"):
         content = signed(content, _key(), {"d": DOMAIN, "s": selector, "h": _NAMES})
-    path = folder / f"signed-{size_bytes}"
+    path = directory / f"signed-{size_bytes}"
     path.write_bytes(content.replace(b"\r\n", b"\n"))
     return path
 
@@ -60,9 +60,9 @@ class MtaqChecks(MtaqIntake):
 
     name = "mtaq-checks"
 
-    def __init__(self, folder: Path, node: RabbitNode, *, nameserver: str) -> None:
+    def __init__(self, directory: Path, node: RabbitNode, *, nameserver: str) -> None:
         """Keep everything in *folder*, which nobody else uses."""
-        super().__init__(folder, node, smtp_threads=1, smtp_check=",".join(_EXPECTED), dns_nameserver=nameserver)
+        super().__init__(directory, node, smtp_threads=1, smtp_check=",".join(_EXPECTED), dns_nameserver=nameserver)
 
     def collect(self) -> int:
         """

@@ -113,15 +113,15 @@ def fill(path: Path, count: int) -> None:
 def measure_console(count: int, seconds: float) -> Load:
     """Start a console with *count* finished messages, keep it busy for *seconds*, and ask it meanwhile."""
     with tempfile.TemporaryDirectory() as name:
-        folder, port = Path(name), free_port()
-        (folder / "data" / "history").mkdir(parents=True)
-        fill(folder / "data" / "console.db", count)
-        with _console(folder, port) as pid:
+        directory, port = Path(name), free_port()
+        (directory / "data" / "history").mkdir(parents=True)
+        fill(directory / "data" / "console.db", count)
+        with _console(directory, port) as pid:
             site = wait_until(lambda: _ask(port, "sites")[1]["sites"], "the console to know what waits")[0]["site"]
             names = {"id": _ask(port, "messages")[1]["rows"][0]["id"], "site": site}
             work = {question: _work_ms(port, pid, question.format(**names)) for question in _QUESTIONS}
             ending = multiprocessing.Event()  # in a thread, the load would delay the timed requests
-            busy = multiprocessing.Process(target=_keep_busy, args=(folder, ending), daemon=True)
+            busy = multiprocessing.Process(target=_keep_busy, args=(directory, ending), daemon=True)
             busy.start()
             answers: dict[str, list[float]] = {question: [] for question in _QUESTIONS}
             began, before, memory = time.monotonic(), cpu_s(Group((pid,))), 0.0
@@ -136,10 +136,10 @@ def measure_console(count: int, seconds: float) -> Load:
 
 
 @contextlib.contextmanager
-def _console(folder: Path, port: int) -> Iterator[int]:
+def _console(directory: Path, port: int) -> Iterator[int]:
     command = [
-        sys.executable, "-m", "mtaq", "console", f"--www-port={port}", f"--data-directory={folder}/data",
-        f"--run-directory={folder}/run", f"--rabbitmq-address=embedded://{folder}/queue", "--history-size=4GB",
+        sys.executable, "-m", "mtaq", "console", f"--www-port={port}", f"--data-directory={directory}/data",
+        f"--run-directory={directory}/run", f"--rabbitmq-address=embedded://{directory}/queue", "--history-size=4GB",
     ]  # fmt: skip
     process = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     try:
@@ -150,14 +150,14 @@ def _console(folder: Path, port: int) -> Iterator[int]:
         process.wait()
 
 
-def _keep_busy(folder: Path, ending: Event) -> None:
+def _keep_busy(directory: Path, ending: Event) -> None:
     """Be the processes of a relay: a frame a second each, and their part of the history."""
     rng, second = random.Random(2), 0
-    lines = [folder / "data" / "history" / f"mail.20260101T000000.deliver-{each}.jsonl" for each in range(PROCESSES)]
+    lines = [directory / "data" / "history" / f"mail.20260101T000000.deliver-{each}.jsonl" for each in range(PROCESSES)]
     with contextlib.ExitStack() as stack:
         sockets = [stack.enter_context(socket.socket(socket.AF_UNIX)) for _ in lines]
         for each in sockets:
-            each.connect(str(folder / "run" / "console.sock"))
+            each.connect(str(directory / "run" / "console.sock"))
         while not ending.is_set():
             began = time.monotonic()
             for number, (path, sock) in enumerate(zip(lines, sockets, strict=True)):
@@ -210,10 +210,10 @@ def _memory_mb(pid: int) -> float:
 def measure_relay(batch: int, rounds: int) -> dict[str, list[float]]:
     """Return the processor time for each message in microseconds, with and without a console, in turn."""
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        sink = Sink(folder, keep=False)
+        directory = Path(name)
+        sink = Sink(directory, keep=False)
         relay = Relay(
-            folder, f"embedded://{folder}/queue", rabbitmq_inbox="outbox", smtp_threads=1,
+            directory, f"embedded://{directory}/queue", rabbitmq_inbox="outbox", smtp_threads=1,
             smtp_sink_address="127.0.0.1", smtp_sink_port=sink.port,
         )  # fmt: skip
         try:
@@ -225,7 +225,7 @@ def measure_relay(batch: int, rounds: int) -> dict[str, list[float]]:
             found: dict[str, list[float]] = {"without": [], "with": []}
             for _ in range(rounds):
                 found["without"].append(_pass_on(relay, sink, batch, workers))
-                with _listening(folder):
+                with _listening(directory):
                     found["with"].append(_pass_on(relay, sink, batch, workers))
                 time.sleep(2)  # until the processes have noticed that nobody listens
             return found
@@ -235,11 +235,11 @@ def measure_relay(batch: int, rounds: int) -> dict[str, list[float]]:
 
 
 @contextlib.contextmanager
-def _listening(folder: Path) -> Iterator[None]:
+def _listening(directory: Path) -> Iterator[None]:
     port = free_port()
     command = [
-        sys.executable, "-m", "mtaq", "console", f"--www-port={port}", f"--data-directory={folder}/data",
-        f"--run-directory={folder}/instance", f"--rabbitmq-address=embedded://{folder}/queue",
+        sys.executable, "-m", "mtaq", "console", f"--www-port={port}", f"--data-directory={directory}/data",
+        f"--run-directory={directory}/instance", f"--rabbitmq-address=embedded://{directory}/queue",
     ]  # fmt: skip
     process = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     try:

@@ -15,18 +15,18 @@ from tests.support.ports import free_port
 from tests.support.rabbitmq import RabbitNode
 
 
-class FrontDoor:
+class InboundRelay:
     """One process, its output in a file; the queue has its name."""
 
     name: str
 
-    def __init__(self, folder: Path, node: RabbitNode) -> None:
+    def __init__(self, directory: Path, node: RabbitNode) -> None:
         self.port = free_port()
         self._node = node
-        self._folder = folder / self.name
-        self._output = self._folder / "output"
+        self._directory = directory / self.name
+        self._output = self._directory / "output"
         self._process: subprocess.Popen[bytes] | None = None
-        self._folder.mkdir()
+        self._directory.mkdir()
 
     def _run(self, command: Sequence[str], variables: Mapping[str, str]) -> None:
         with self._output.open("wb") as output:

@@ -68,15 +68,15 @@ def _compared(what: str, counts: list[int], costs: list[Cost]) -> Iterator[str]:
 def _delivered(node: RabbitNode, batch: int, *, waiting: int, sites: int, **options: object) -> Cost:
     """Deliver the first *batch* messages of a queue in which *waiting* more stand behind them."""
     with tempfile.TemporaryDirectory(prefix="mtaq-growth-", ignore_cleanup_errors=True) as name:
-        folder = Path(name)
-        folder.chmod(0o711)
+        directory = Path(name)
+        directory.chmod(0o711)
         first = FIRST * batch // BATCH
         with contextlib.ExitStack() as stack:
-            sink = SmtpSink(folder, sessions=100)
+            sink = SmtpSink(directory, sessions=100)
             stack.callback(sink.stop)
             sink.start()
             relay = Relay(
-                folder, node.address, verb="deliver", smtp_threads=1, rabbitmq_outbox="growth",
+                directory, node.address, command="deliver", smtp_threads=1, rabbitmq_outbox="growth",
                 smtp_sink_address="127.0.0.1", smtp_sink_port=sink.port, **options,
                 delivery_max_recipients=1,  # the sink counts transactions
             )  # fmt: skip
@@ -118,7 +118,7 @@ def _idle(node: RabbitNode, sessions: int) -> str:
     """Say how much memory *sessions* take that have been greeted and say nothing."""
     with tempfile.TemporaryDirectory(prefix="mtaq-growth-", ignore_cleanup_errors=True) as name:
         relay = Relay(
-            Path(name), node.address, verb="receive", smtp_threads=1, smtp_connections=2 * sessions,
+            Path(name), node.address, command="receive", smtp_threads=1, smtp_connections=2 * sessions,
             smtp_connections_per_ip=2 * sessions,
         )  # fmt: skip
         relay.start()

@@ -8,7 +8,7 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from tests.benchmarks.front_door import FrontDoor
+from tests.benchmarks.front_door import InboundRelay
 from tests.support.peers_haraka import CONNECTION, PROGRAM, can_run_haraka
 from tests.support.rabbitmq import RabbitNode
 
@@ -44,25 +44,25 @@ exports.hook_queue = (next, connection) => {
 """
 
 
-class HarakaIntake(FrontDoor):
+class HarakaIntake(InboundRelay):
     """One process per core, like mtaq. It logs to a file at the default level."""
 
     name = "haraka"
 
-    def __init__(self, folder: Path, node: RabbitNode) -> None:
-        super().__init__(folder, node)
-        (self._folder / "config").mkdir(parents=True)
-        (self._folder / "plugins").mkdir()
+    def __init__(self, directory: Path, node: RabbitNode) -> None:
+        super().__init__(directory, node)
+        (self._directory / "config").mkdir(parents=True)
+        (self._directory / "plugins").mkdir()
         for name, text in {
             "me": "haraka.test\n",
             "plugins": "rabbitmq\n",
             "smtp.ini": f"listen=127.0.0.1:{self.port}\nnodes=cpus\n",
             "connection.ini": CONNECTION,
         }.items():
-            (self._folder / "config" / name).write_text(text)
-        (self._folder / "plugins" / "rabbitmq.js").write_text(_PLUGIN)
+            (self._directory / "config" / name).write_text(text)
+        (self._directory / "plugins" / "rabbitmq.js").write_text(_PLUGIN)
 
     def start(self) -> None:
         """Start it and wait until it listens."""
         node = shutil.which("node") or "node"
-        self._run([node, str(PROGRAM), "-c", str(self._folder)], {"BROKER": self._node.address, "QUEUE": self.name})
+        self._run([node, str(PROGRAM), "-c", str(self._directory)], {"BROKER": self._node.address, "QUEUE": self.name})

@@ -72,39 +72,45 @@ def measured(messages: int) -> Iterator[Letters]:
 
 def _sent(queue: str, address: str | None, messages: int) -> Letters:
     with tempfile.TemporaryDirectory(prefix="mtaq-letters-", ignore_cleanup_errors=True) as name:
-        folder = Path(name)
-        address = address or f"embedded://{folder / 'queue'}"
-        (folder / "news.json").write_text(json.dumps(TEMPLATE))
+        directory = Path(name)
+        address = address or f"embedded://{directory / 'queue'}"
+        (directory / "news.json").write_text(json.dumps(TEMPLATE))
         people = "".join(f"reader{each}@site{each % DOMAINS}.test,Reader {each},gold\n" for each in range(messages))
-        (folder / "people.csv").write_text(f"email,name,plan\n{people}")
+        (directory / "people.csv").write_text(f"email,name,plan\n{people}")
         with contextlib.ExitStack() as stack:
             port, sites = free_port(), range(DOMAINS)
             zones = {f"site{n}.test": {"MX": [[10, f"mx.site{n}.test"]]} for n in sites}
             zones |= {f"mx.site{n}.test": {"A": [address_of(n)]} for n in sites}
             dns = stack.enter_context(running_dns(zones))
-            sink = Sink(folder, *(f"--listen={address_of(n)}:{port}" for n in sites), keep=False)
+            sink = Sink(directory, *(f"--listen={address_of(n)}:{port}" for n in sites), keep=False)
             stack.callback(sink.cleanup)
             sink.start()
             relay = Relay(
-                folder, address, verb="deliver", delivery_port=port, delivery_allow_private="true",
+                directory, address, command="deliver", delivery_port=port, delivery_allow_private="true",
                 dns_nameserver=f"127.0.0.1:{dns.port}",
                 smtp_threads=2,
             )  # fmt: skip
             stack.callback(relay.cleanup)
             relay.start()
             relay.wait_ready()
-            return _watched(queue, address, folder, relay, Noted(sink.noted), messages)
+            return _watched(queue, address, directory, relay, Noted(sink.noted), messages)
 
 
-def _watched(queue: str, address: str, folder: Path, relay: Relay, noted: Noted, messages: int) -> Letters:
-    command = [sys.executable, "-m", "mtaq.examples.newsletter", str(folder / "news.json"), str(folder / "people.csv")]
+def _watched(queue: str, address: str, directory: Path, relay: Relay, noted: Noted, messages: int) -> Letters:
+    command = [
+        sys.executable,
+        "-m",
+        "mtaq.examples.newsletter",
+        str(directory / "news.json"),
+        str(directory / "people.csv"),
+    ]
     workers = relay.worker_pids("deliver")
     began, idle_s = time.monotonic(), cpu_s(Group(tuple(workers)))
-    with (folder / "script.log").open("wb") as log:
+    with (directory / "script.log").open("wb") as log:
         script = subprocess.Popen(command, cwd=ROOT, stdout=log, env=os.environ | {"MTAQ_RABBITMQ_ADDRESS": address})
     script_bytes = peak_while_running(script)
     script_s = time.monotonic() - began
-    assert script.returncode == 0, (folder / "script.log").read_text()
+    assert script.returncode == 0, (directory / "script.log").read_text()
     while len(set(noted.read())) < messages and time.monotonic() - began < LIMIT_S:
         time.sleep(0.1)
     return Letters(

@@ -132,26 +132,26 @@ class Noted:
 
 def measured(messages: int, *, domains: int = DOMAINS, limit_s: float = LIMIT_S) -> Newsletter:
     """Send *messages* until all that can arrive have arrived, or *limit_s* seconds are over; prints each sample."""
-    with tempfile.TemporaryDirectory(prefix="mtaq-newsletter-", ignore_cleanup_errors=True) as folder:
-        return _run(Path(folder), messages, domains, limit_s)
+    with tempfile.TemporaryDirectory(prefix="mtaq-newsletter-", ignore_cleanup_errors=True) as directory:
+        return _run(Path(directory), messages, domains, limit_s)
 
 
-def _run(folder: Path, messages: int, domains: int, limit_s: float) -> Newsletter:
+def _run(directory: Path, messages: int, domains: int, limit_s: float) -> Newsletter:
     numbers = range(domains)
     zones = {name_of(n): {"MX": [[10, f"mx.{name_of(n)}"]]} for n in numbers}
     zones |= {f"mx.{name_of(n)}": {"A": [address_of(n)]} for n in numbers}
     with contextlib.ExitStack() as stack:
         port = free_port()
-        script = folder / "receivers.sink"
+        script = directory / "receivers.sink"
         script.write_text("".join(f"{rule}\n" for rule in rules(domains)))
         listening = [f"--listen={address_of(n)}:{port}" for n in numbers if kind_of(n) != "dead"]
-        sink = Sink(folder, "--script", str(script), *listening, keep=False)
+        sink = Sink(directory, "--script", str(script), *listening, keep=False)
         stack.callback(sink.cleanup)
         sink.start()
         dns = stack.enter_context(running_dns(zones))
-        node = stack.enter_context(running_node(folder / "rabbitmq"))
+        node = stack.enter_context(running_node(directory / "rabbitmq"))
         relay = Relay(
-            folder, node.address, verb="deliver", delivery_port=port, delivery_allow_private="true",
+            directory, node.address, command="deliver", delivery_port=port, delivery_allow_private="true",
             dns_nameserver=f"127.0.0.1:{dns.port}", retry_interval="20", rabbitmq_results="results",
             smtp_threads=2,
         )  # fmt: skip

@@ -72,11 +72,11 @@ class SmtpSink:
 
     name = "smtp-sink"
 
-    def __init__(self, folder: Path, *, sessions: int) -> None:
+    def __init__(self, directory: Path, *, sessions: int) -> None:
         self.port = free_port()
-        self._counter = folder / "smtp-sink.count"
+        self._counter = directory / "smtp-sink.count"
         self._sessions = sessions
-        self._kept = folder / "smtp-sink.kept"
+        self._kept = directory / "smtp-sink.kept"
         self._process = self._started("-c")
         self._before = 0
 
@@ -163,9 +163,9 @@ class RecipientSink(SmtpSink):
     With *certificate*, a PEM file that includes the key, it accepts mail only after STARTTLS.
     """
 
-    def __init__(self, folder: Path, *, recipients: int, certificate: Path | None) -> None:
+    def __init__(self, directory: Path, *, recipients: int, certificate: Path | None) -> None:
         self._arguments = [str(recipients), *([str(certificate)] if certificate else [])]
-        super().__init__(folder, sessions=0)
+        super().__init__(directory, sessions=0)
 
     def _started(self, *options: str) -> subprocess.Popen[bytes]:
         command = [sys.executable, "-IS", str(Path(__file__).with_name("recipient_sink.py")), str(self.port)]

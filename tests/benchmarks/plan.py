@@ -82,16 +82,16 @@ def running(what: str, names: Sequence[str], *, sessions: int, variant: Variant 
     """Start those of the servers of a benchmark that *names* says; afterwards nothing of them is left."""
     names = [name for name in SERVERS[what] if name in names]
     with contextlib.ExitStack() as stack:
-        folder = Path(
+        directory = Path(
             stack.enter_context(tempfile.TemporaryDirectory(prefix="mtaq-bench-", ignore_cleanup_errors=True))
         )
-        folder.chmod(0o711)  # Postfix's user goes through it
-        certificate = _create_certificate(folder) if variant.starttls else None
+        directory.chmod(0o711)  # Postfix's user goes through it
+        certificate = _create_certificate(directory) if variant.starttls else None
         sink: SmtpSink
         if variant.starttls or variant.recipients > 1:
-            sink = RecipientSink(folder, recipients=variant.recipients, certificate=certificate)
+            sink = RecipientSink(directory, recipients=variant.recipients, certificate=certificate)
         else:
-            sink = SmtpSink(folder, sessions=sessions)
+            sink = SmtpSink(directory, sessions=sessions)
         stack.callback(sink.stop)
         sink.start()
         servers: list[Server] = [sink] if "smtp-sink" in names else []
@@ -99,46 +99,46 @@ def running(what: str, names: Sequence[str], *, sessions: int, variant: Variant 
         if peers and not can_run_postfix():
             print("postfix is left out: to start one of our own takes root", file=sys.stderr)
         elif peers:
-            servers += [_postfix(stack, what, name, folder, sessions, sink, certificate) for name in peers]
+            servers += [_postfix(stack, what, name, directory, sessions, sink, certificate) for name in peers]
         node = None
         if what == "relay" and "mtaq" in names:
-            node = None if variant.embedded else stack.enter_context(running_node(folder / "rabbitmq"))
-            servers.append(_mtaq_relay(stack, folder, node, sink, variant, certificate))
+            node = None if variant.embedded else stack.enter_context(running_node(directory / "rabbitmq"))
+            servers.append(_mtaq_relay(stack, directory, node, sink, variant, certificate))
         elif with_node := [name for name in names if name.startswith(("haraka", "bare", "mtaq"))]:
-            node = stack.enter_context(running_node(folder / "rabbitmq"))
-            servers += [_beside(node, stack, what, name, folder, sink) for name in with_node]
+            node = stack.enter_context(running_node(directory / "rabbitmq"))
+            servers += [_beside(node, stack, what, name, directory, sink) for name in with_node]
         if what == "signing":
             for server in servers:
                 sink.expect(b"DKIM-Signature:", partial(send, server.port, Case(1024, False, 1), 1))
-        yield Running(servers, node, partial(write_signed, folder) if what == "checks" else None)
+        yield Running(servers, node, partial(write_signed, directory) if what == "checks" else None)
 
 
 def _postfix(
     stack: contextlib.ExitStack,
     what: str,
     name: str,
-    folder: Path,
+    directory: Path,
     sessions: int,
     sink: SmtpSink,
     certificate: Path | None,
 ) -> Server:
     peer: PostfixHold | PostfixDiscard | PostfixRelay
     if what == "signing":
-        peer = PostfixSigning(folder, sessions=sessions, sink=sink)
+        peer = PostfixSigning(directory, sessions=sessions, sink=sink)
     elif what == "relay":
-        peer = PostfixRelay(folder, sessions=sessions, sink=sink, certificate=certificate)
+        peer = PostfixRelay(directory, sessions=sessions, sink=sink, certificate=certificate)
     elif name == PostfixHold.name:
-        peer = PostfixHold(folder, sessions=sessions)
+        peer = PostfixHold(directory, sessions=sessions)
     else:
-        peer = PostfixDiscard(folder, sessions=sessions)
+        peer = PostfixDiscard(directory, sessions=sessions)
     stack.callback(peer.stop)
     peer.start()
     return peer
 
 
-def _create_certificate(folder: Path) -> Path:
+def _create_certificate(directory: Path) -> Path:
     """Return a PEM file with a new key and its self-signed certificate."""
-    path = folder / "certificate.pem"
+    path = directory / "certificate.pem"
     command = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=relay.test", "-keyout", "-"]
     path.write_bytes(subprocess.run(command, check=True, capture_output=True).stdout)
     return path
@@ -146,7 +146,7 @@ def _create_certificate(folder: Path) -> Path:
 
 def _mtaq_relay(
     stack: contextlib.ExitStack,
-    folder: Path,
+    directory: Path,
     node: RabbitNode | None,
     sink: SmtpSink,
     variant: Variant,
@@ -156,39 +156,39 @@ def _mtaq_relay(
     if certificate is not None:
         options |= {"smtp_certificate": certificate, "smtp_key": certificate}
     if variant.store:
-        options |= {"storage_address": f"dir://{folder / 'store'}", "storage_threshold": "10KB"}
-    server = (MtaqScript if variant.script else MtaqRelay)(folder, node, sink=sink, **options)
+        options |= {"storage_address": f"dir://{directory / 'store'}", "storage_threshold": "10KB"}
+    server = (MtaqScript if variant.script else MtaqRelay)(directory, node, sink=sink, **options)
     stack.callback(server.stop)
     server.start()
     return server
 
 
 def _beside(
-    node: RabbitNode, stack: contextlib.ExitStack, what: str, name: str, folder: Path, sink: SmtpSink
+    node: RabbitNode, stack: contextlib.ExitStack, what: str, name: str, directory: Path, sink: SmtpSink
 ) -> Server:
     """Start what writes to *node*."""
     server: HarakaIntake | BareIntake | MtaqIntake | MtaqRelay
     if name == "mtaq-checks":
         dns = stack.enter_context(running_dns(zones()))
-        own = folder / "checks"
+        own = directory / "checks"
         own.mkdir()
         server = MtaqChecks(own, node, nameserver=f"127.0.0.1:{dns.port}")
     elif name == "mtaq-dkim":
-        server = MtaqSigning(folder, node, sink=sink)
+        server = MtaqSigning(directory, node, sink=sink)
     elif name == MtaqShared.name:
-        own = folder / "shared"
+        own = directory / "shared"
         own.mkdir()
         server = MtaqShared(own, node, sink=sink, database=stack.enter_context(running_server(durable=True)))
     elif what == "cluster":
-        server = MtaqRelay(folder, node, sink=sink)
+        server = MtaqRelay(directory, node, sink=sink)
     elif name == "haraka":
-        server = HarakaIntake(folder, node)
+        server = HarakaIntake(directory, node)
     elif name == "bare":
-        server = BareIntake(folder, node)
+        server = BareIntake(directory, node)
     elif what == "checks":
-        server = MtaqIntake(folder, node, smtp_threads=1)
+        server = MtaqIntake(directory, node, smtp_threads=1)
     else:
-        server = MtaqIntake(folder, node)
+        server = MtaqIntake(directory, node)
     stack.callback(server.stop)
     server.start()
     return server

@@ -20,10 +20,10 @@ _DAEMONS = Path("/usr/lib/postfix/sbin")
 #: what makes it safe: a message is on disk (fsync) before it is answered 250. It logs to a file, as mtaq does.
 _MAIN = """\
 compatibility_level = 3.6
-queue_directory = {folder}/queue
-data_directory = {folder}/data
-maillog_file = {folder}/log
-maillog_file_prefixes = {folder}
+queue_directory = {directory}/queue
+data_directory = {directory}/data
+maillog_file = {directory}/log
+maillog_file_prefixes = {directory}
 myhostname = postfix.test
 mydestination =
 local_recipient_maps =
@@ -74,22 +74,22 @@ class Postfix:
 
     name = "postfix"
 
-    def __init__(self, folder: Path, *, sessions: int, settings: str) -> None:
+    def __init__(self, directory: Path, *, sessions: int, settings: str) -> None:
         self.port = free_port()
-        self.folder = folder / self.name
-        self.log = self.folder / "log"
-        self._configuration = self.folder / "conf"
+        self.directory = directory / self.name
+        self.log = self.directory / "log"
+        self._configuration = self.directory / "conf"
         self._process: subprocess.Popen[bytes] | None = None
         for name in ("conf", "queue", "data"):
-            (self.folder / name).mkdir(parents=True)
-        shutil.chown(self.folder / "data", USER)
-        main = _MAIN.format(folder=self.folder, processes=max(100, 4 * sessions))
+            (self.directory / name).mkdir(parents=True)
+        shutil.chown(self.directory / "data", USER)
+        main = _MAIN.format(directory=self.directory, processes=max(100, 4 * sessions))
         (self._configuration / "main.cf").write_text(main + settings)
         (self._configuration / "master.cf").write_text(_MASTER.format(port=self.port))
 
     def start(self) -> None:
         """Start it and wait until it listens."""
-        with (self.folder / "output").open("wb") as output:
+        with (self.directory / "output").open("wb") as output:
             self._process = subprocess.Popen(
                 ["postfix", "-c", str(self._configuration), "start-fg"],
                 stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True,
@@ -111,7 +111,7 @@ class Postfix:
         return {"postfix": Group((self._process.pid,), tree=True)}
 
     def _told(self) -> str:
-        return "".join(path.read_text() for path in (self.folder / "output", self.log) if path.exists())
+        return "".join(path.read_text() for path in (self.directory / "output", self.log) if path.exists())
 
 
 class PostfixHold(Postfix):
@@ -123,8 +123,8 @@ class PostfixHold(Postfix):
 
     name = "postfix-hold"
 
-    def __init__(self, folder: Path, *, sessions: int) -> None:
-        super().__init__(folder, sessions=sessions, settings="smtpd_client_restrictions = static:HOLD\n")
+    def __init__(self, directory: Path, *, sessions: int) -> None:
+        super().__init__(directory, sessions=sessions, settings="smtpd_client_restrictions = static:HOLD\n")
         self._before = 0
 
     def begin(self) -> None:
@@ -140,14 +140,14 @@ class PostfixHold(Postfix):
         return self._count() - self._before
 
     def _count(self) -> int:
-        return sum(len(files) for _, _, files in os.walk(self.folder / "queue" / "hold"))
+        return sum(len(files) for _, _, files in os.walk(self.directory / "queue" / "hold"))
 
 
 class PostfixDiscard(Postfix):
     """Postfix that accepts and works on its queue, with the least work there is: everything is discarded."""
 
-    def __init__(self, folder: Path, *, sessions: int) -> None:
-        super().__init__(folder, sessions=sessions, settings="default_transport = discard\n")
+    def __init__(self, directory: Path, *, sessions: int) -> None:
+        super().__init__(directory, sessions=sessions, settings="default_transport = discard\n")
         self._offset = 0
 
     def begin(self) -> None:
@@ -173,7 +173,7 @@ class PostfixRelay(Postfix):
     """
 
     def __init__(
-        self, folder: Path, *, sessions: int, sink: SmtpSink, settings: str = "", certificate: Path | None = None
+        self, directory: Path, *, sessions: int, sink: SmtpSink, settings: str = "", certificate: Path | None = None
     ) -> None:
         settings += (
             f"relayhost = [127.0.0.1]:{sink.port}\n"
@@ -186,7 +186,7 @@ class PostfixRelay(Postfix):
                 f"smtpd_tls_security_level = may\nsmtpd_tls_chain_files = {certificate}\n"
                 "smtp_tls_security_level = may\nsmtp_tls_connection_reuse = yes\n"
             )
-        super().__init__(folder, sessions=sessions, settings=settings)
+        super().__init__(directory, sessions=sessions, settings=settings)
         self._sink = sink
 
     def groups(self) -> Groups:

@@ -29,10 +29,12 @@ class Mtaq:
 
     name = "mtaq"
 
-    def __init__(self, folder: Path, node: RabbitNode | None, *, verb: str, **options: object) -> None:
+    def __init__(self, directory: Path, node: RabbitNode | None, *, command: str, **options: object) -> None:
         self._node = node
-        self._address = f"embedded://{folder / 'queue'}" if node is None else node.address
-        self._relay = Relay(folder, self._address, verb=verb, name="mtaq", **{"rabbitmq_inbox": _QUEUE, **options})
+        self._address = f"embedded://{directory / 'queue'}" if node is None else node.address
+        self._relay = Relay(
+            directory, self._address, command=command, name="mtaq", **{"rabbitmq_inbox": _QUEUE, **options}
+        )
         if "smtp_threads" not in options:
             del self._relay.options["smtp-threads"]  # it has as many processes as it chooses itself
         self.port = self._relay.port
@@ -84,8 +86,8 @@ def messages_purged(node: RabbitNode, queue: str) -> int:
 class MtaqIntake(Mtaq):
     """Reception alone: the inbox fills, nobody consumes it."""
 
-    def __init__(self, folder: Path, node: RabbitNode, **options: object) -> None:
-        super().__init__(folder, node, verb="receive", **options)
+    def __init__(self, directory: Path, node: RabbitNode, **options: object) -> None:
+        super().__init__(directory, node, command="receive", **options)
 
     def begin(self) -> None:
         """Nothing is there."""
@@ -103,9 +105,9 @@ class MtaqIntake(Mtaq):
 class MtaqRelay(Mtaq):
     """Reception and delivery, inbox and outbox the same queue; everything goes to a sink."""
 
-    def __init__(self, folder: Path, node: RabbitNode | None, *, sink: SmtpSink, **options: object) -> None:
+    def __init__(self, directory: Path, node: RabbitNode | None, *, sink: SmtpSink, **options: object) -> None:
         options = {"rabbitmq_outbox": _QUEUE, "smtp_sink_address": "127.0.0.1", "smtp_sink_port": sink.port} | options
-        super().__init__(folder, node, verb="run", **options)
+        super().__init__(directory, node, command="run", **options)
         self._sink = sink
 
     def groups(self) -> Groups:
@@ -130,9 +132,9 @@ class MtaqShared(MtaqRelay):
 
     name = "mtaq-postgresql"
 
-    def __init__(self, folder: Path, node: RabbitNode, *, sink: SmtpSink, database: PostgresServer) -> None:
+    def __init__(self, directory: Path, node: RabbitNode, *, sink: SmtpSink, database: PostgresServer) -> None:
         super().__init__(
-            folder, node, sink=sink, database_address=database.create_database(), rabbitmq_inbox="shared",
+            directory, node, sink=sink, database_address=database.create_database(), rabbitmq_inbox="shared",
             rabbitmq_outbox="shared", rabbitmq_dead="shared-dead", cluster_exchange="shared-cluster",
         )  # fmt: skip
         self._database = database
@@ -146,8 +148,8 @@ class MtaqShared(MtaqRelay):
 class MtaqScript(MtaqRelay):
     """A relay with the README's consumer script between its inbox and its outbox."""
 
-    def __init__(self, folder: Path, node: RabbitNode | None, *, sink: SmtpSink, **options: object) -> None:
-        super().__init__(folder, node, sink=sink, rabbitmq_inbox="inbox", rabbitmq_outbox="outbox", **options)
+    def __init__(self, directory: Path, node: RabbitNode | None, *, sink: SmtpSink, **options: object) -> None:
+        super().__init__(directory, node, sink=sink, rabbitmq_inbox="inbox", rabbitmq_outbox="outbox", **options)
         self._script: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:

@@ -125,9 +125,9 @@ def run_facts(run: Measurement) -> dict[str, Any]:
     }
 
 
-def write_json(folder: Path, report: dict[str, Any], *, began_at: datetime) -> Path:
+def write_json(directory: Path, report: dict[str, Any], *, began_at: datetime) -> Path:
     """Write *report* to a file of its own in *folder*."""
-    folder.mkdir(parents=True, exist_ok=True)
-    path = folder / f"{report['what']}-{began_at:%Y%m%d-%H%M%S}.json"
+    directory.mkdir(parents=True, exist_ok=True)
+    path = directory / f"{report['what']}-{began_at:%Y%m%d-%H%M%S}.json"
     path.write_text(json.dumps(report, indent=1) + "\n")
     return path

@@ -21,12 +21,12 @@ _OPENDKIM = """\
 Mode s
 Domain {domain}
 Selector {selector}
-KeyFile {folder}/opendkim.pem
+KeyFile {directory}/opendkim.pem
 RequireSafeKeys no
 Canonicalization relaxed/relaxed
 InternalHosts 127.0.0.1
 Socket inet:{port}@127.0.0.1
-PidFile {folder}/opendkim.pid
+PidFile {directory}/opendkim.pid
 UserID root
 Syslog no
 """
@@ -37,18 +37,18 @@ class PostfixSigning(PostfixRelay):
 
     name = "postfix-opendkim"
 
-    def __init__(self, folder: Path, *, sessions: int, sink: SmtpSink) -> None:
+    def __init__(self, directory: Path, *, sessions: int, sink: SmtpSink) -> None:
         self._milter_port = free_port()
         milter = f"smtpd_milters = inet:127.0.0.1:{self._milter_port}\nmilter_default_action = tempfail\n"
-        super().__init__(folder, sessions=sessions, sink=sink, settings=milter)
+        super().__init__(directory, sessions=sessions, sink=sink, settings=milter)
         self._milter: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
         """Start both."""
-        settings, output = self.folder / "opendkim.conf", self.folder / "opendkim.output"
-        (self.folder / "opendkim.pem").write_bytes(private_pem(rsa_key(2048)))
+        settings, output = self.directory / "opendkim.conf", self.directory / "opendkim.output"
+        (self.directory / "opendkim.pem").write_bytes(private_pem(rsa_key(2048)))
         settings.write_text(
-            _OPENDKIM.format(domain=DOMAIN, selector=_SELECTOR, folder=self.folder, port=self._milter_port)
+            _OPENDKIM.format(domain=DOMAIN, selector=_SELECTOR, directory=self.directory, port=self._milter_port)
         )
         with output.open("wb") as file:
             self._milter = subprocess.Popen(
@@ -74,8 +74,8 @@ class MtaqSigning(MtaqRelay):
 
     name = "mtaq-dkim"
 
-    def __init__(self, folder: Path, node: RabbitNode, *, sink: SmtpSink) -> None:
-        own = folder / self.name
+    def __init__(self, directory: Path, node: RabbitNode, *, sink: SmtpSink) -> None:
+        own = directory / self.name
         own.mkdir()
         super().__init__(own, node, sink=sink)
 

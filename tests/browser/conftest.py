@@ -9,8 +9,8 @@ import pytest
 from playwright.sync_api import Browser, Page, expect
 
 from tests.support.browser import can_browse, chromium, reader
-from tests.support.console import Town, town
-from tests.support.waiting import PATIENCE_S
+from tests.support.console import ConsoleStack, console_stack
+from tests.support.waiting import MAX_WAIT_S
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -23,7 +23,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.skipif(not can_browse(), reason="needs chromium"))
 
 
-expect.set_options(timeout=PATIENCE_S * 1000)
+expect.set_options(timeout=MAX_WAIT_S * 1000)
 
 
 @pytest.fixture(scope="module")
@@ -34,14 +34,14 @@ def browser() -> Iterator[Browser]:
 
 
 @pytest.fixture(scope="module")
-def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Town]:
+def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConsoleStack]:
     """A whole instance."""
-    with town(tmp_path_factory.mktemp("town")) as running:
+    with console_stack(tmp_path_factory.mktemp("console")) as running:
         yield running
 
 
 @pytest.fixture
-def page(browser: Browser, relay: Town) -> Iterator[Page]:
+def page(browser: Browser, relay: ConsoleStack) -> Iterator[Page]:
     """The console in a wide, light window."""
     with reader(browser, relay.url) as opened:
         yield opened

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from playwright.sync_api import Browser, Page, expect
 
-from tests.support.browser import barriers, reader
-from tests.support.console import Town
+from tests.support.browser import accessibility_violations, reader
+from tests.support.console import ConsoleStack
 from tests.support.instance import wait_until
 
 #: Pages that are not in the menu.
@@ -37,21 +37,21 @@ CONTRAST = "color-contrast"
     ids=["light", "dark", "phone"],
 )
 def test_every_page_is_accessible(
-    browser: Browser, relay: Town, phone: bool, dark: bool, choice: dict[str, object]
+    browser: Browser, relay: ConsoleStack, phone: bool, dark: bool, choice: dict[str, object]
 ) -> None:
     """axe-core finds nothing serious on any page, and no page is wider than its window."""
     relay.send("ann@example.com")
-    wait_until(lambda: relay.ask("sites")["sites"], "a site")
+    wait_until(lambda: relay.api_get("sites")["sites"], "a site")
     with reader(browser, relay.url, phone=phone, dark=dark) as page:
         found = {}
         for address in menu(page):
             page.goto(address)
-            found[address] = barriers(page, **choice)
+            found[address] = accessibility_violations(page, **choice)
             assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), address
         assert not any(found.values()), found
 
 
-def test_theme_switch_without_javascript(browser: Browser, relay: Town) -> None:
+def test_theme_switch_without_javascript(browser: Browser, relay: ConsoleStack) -> None:
     """The theme follows the system until the user selects one."""
     with reader(browser, relay.url, dark=True, scripts=False) as page:
         page.goto("/settings")

@@ -6,14 +6,14 @@ import smtplib
 
 from playwright.sync_api import Page, expect
 
-from tests.support.console import Town
+from tests.support.console import ConsoleStack
 from tests.support.instance import wait_until
 
 #: No other test connects from this address.
 CLIENT = "127.0.0.9"
 
 
-def test_block_and_unblock_a_client(relay: Town, page: Page) -> None:
+def test_block_and_unblock_a_client(relay: ConsoleStack, page: Page) -> None:
     """A blocked client is rejected and listed as such."""
 
     def connect() -> smtplib.SMTP:
@@ -34,7 +34,7 @@ def test_block_and_unblock_a_client(relay: Town, page: Page) -> None:
         session.get_by_role("button", name="Block").click()
         expect(page.get_by_text(f"{CLIENT} is blocked for one day.")).to_be_visible()
     wait_until(is_refused, "the client to be refused")
-    wait_until(lambda: relay.ask("clients")["refused"], "the refusal to be counted")
+    wait_until(lambda: relay.api_get("clients")["refused"], "the refusal to be counted")
     page.goto("/clients")
     refused = page.get_by_role("region", name="Rejected clients").get_by_role("row", name=CLIENT)
     refused.get_by_role("button", name="Unblock").click()

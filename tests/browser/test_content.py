@@ -10,8 +10,8 @@ import httpx2
 import pytest
 from playwright.sync_api import expect
 
-from tests.support.browser import barriers
-from tests.support.console import SCRIPT, town
+from tests.support.browser import accessibility_violations
+from tests.support.console import SCRIPT, console_stack
 from tests.support.instance import wait_until
 
 ROLES = {"admin": "admin", "operator": "operate", "viewer": "view", "teacher": "view@school.example"}
@@ -21,7 +21,7 @@ ROLES = {"admin": "admin", "operator": "operate", "viewer": "view", "teacher": "
 def relay(tmp_path_factory):
     users = "hardcoded://" + ",".join(f"{user}:secret" for user in ROLES)
     roles = ",".join(f"{user}={role}" for user, role in ROLES.items())
-    with town(tmp_path_factory.mktemp("town"), www_auth=users, www_roles=roles) as running:
+    with console_stack(tmp_path_factory.mktemp("console"), www_auth=users, www_roles=roles) as running:
         yield running
 
 
@@ -66,7 +66,7 @@ def test_html_is_shown_without_scripts_or_remote_content(browser, relay, tracker
         assert page.locator("pre").inner_text() == f"first line\n{SCRIPT}\n"
         frame = page.frame_locator("iframe")
         expect(frame.get_by_text("Hello")).to_have_css("color", "rgb(1, 2, 3)")
-        assert barriers(page, iframes=False) == []
+        assert accessibility_violations(page, iframes=False) == []
         with context.expect_page() as new_tab:
             frame.get_by_role("link", name="Reset").click()
         expect(new_tab.value.locator("body")).to_have_text("alive")

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from playwright.sync_api import Page, expect
 
-from tests.support.console import Town
+from tests.support.console import ConsoleStack
 from tests.support.instance import wait_until
 
 
-def test_new_dkim_key_is_checked_in_dns(relay: Town, page: Page) -> None:
+def test_new_dkim_key_is_checked_in_dns(relay: ConsoleStack, page: Page) -> None:
     """The page updates when the DNS lookup finishes."""
     page.goto("/signing/keys?new=1")
     page.locator("[name=domain]").fill("keys.example")
@@ -18,9 +18,9 @@ def test_new_dkim_key_is_checked_in_dns(relay: Town, page: Page) -> None:
     expect(key).to_contain_text("Missing")
 
 
-def test_source_ips_are_listed(relay: Town, page: Page) -> None:
+def test_source_ips_are_listed(relay: ConsoleStack, page: Page) -> None:
     """The list includes addresses that have no rule."""
     relay.send("ann@example.com")
-    wait_until(lambda: relay.ask("addresses")["rows"][0]["first_try"], "a first attempt to be counted")
+    wait_until(lambda: relay.api_get("addresses")["rows"][0]["first_try"], "a first attempt to be counted")
     page.goto("/sources")
     expect(page.get_by_role("region", name="Source IPs", exact=True)).to_contain_text("127.0.0.1")

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from playwright.sync_api import Page, expect
 
-from tests.support.browser import barriers
-from tests.support.console import Town
+from tests.support.browser import accessibility_violations
+from tests.support.console import ConsoleStack
 from tests.support.instance import wait_until
 
 
-def test_queue_preview(relay: Town, page: Page) -> None:
+def test_queue_preview(relay: ConsoleStack, page: Page) -> None:
     """The queue list links to the content of a deferred message."""
     relay.send("info@school.example", subject="Timetable", text="Monday at nine\n")
-    wait_until(lambda: relay.ask("queues/outbox/messages?delayed=1")["messages"], "the message to wait")
+    wait_until(lambda: relay.api_get("queues/outbox/messages?delayed=1")["messages"], "the message to wait")
     page.goto("/queues")
     page.get_by_role("link", name="outbox, waiting").click()
     message = page.get_by_role("region", name="Timetable").first
@@ -21,15 +21,15 @@ def test_queue_preview(relay: Town, page: Page) -> None:
     expect(page.get_by_text("mtaq queue peek outbox --limit 10 --delayed")).to_be_visible()
 
 
-def test_resend_needs_confirmation(relay: Town, page: Page) -> None:
+def test_resend_needs_confirmation(relay: ConsoleStack, page: Page) -> None:
     """Nothing is sent until the preview is confirmed."""
     relay.send("again@example.com", subject="Your ticket", fields={"x-mq-keepmime": "true"})
-    wait_until(lambda: relay.ask("messages?query=to:again@example.com&outcome=delivered")["rows"], "the delivery")
+    wait_until(lambda: relay.api_get("messages?query=to:again@example.com&outcome=delivered")["rows"], "the delivery")
     page.goto("/messages?query=to:again@example.com")
     page.get_by_role("link", name="Resend").click()
     expect(page.get_by_role("heading", name="“Your ticket” will be sent to again@example.com again.")).to_be_visible()
     expect(page.get_by_text("It was already delivered")).to_be_visible()
-    assert barriers(page) == []
+    assert accessibility_violations(page) == []
     assert relay.arrivals("again@example.com") == 1
     expect(page.get_by_role("button", name="Resend message")).to_contain_text("Ctrl")
     page.keyboard.press("Control+Enter")  # as the button says, wherever the focus is
@@ -37,10 +37,12 @@ def test_resend_needs_confirmation(relay: Town, page: Page) -> None:
     wait_until(lambda: relay.arrivals("again@example.com") == 2, "the second copy")
 
 
-def test_suppress_recipient_and_undo(relay: Town, page: Page) -> None:
+def test_suppress_recipient_and_undo(relay: ConsoleStack, page: Page) -> None:
     """The reason is stored, and both changes appear in the audit log."""
     relay.send("leaver@example.com", subject="News")
-    [row] = wait_until(lambda: relay.ask("messages?query=to:leaver@example.com&outcome=delivered")["rows"], "the mail")
+    [row] = wait_until(
+        lambda: relay.api_get("messages?query=to:leaver@example.com&outcome=delivered")["rows"], "the mail"
+    )
     page.goto(f"/messages/{row['id']}")
     page.get_by_role("link", name="Suppress recipient").click()
     expect(page.get_by_role("heading", name="leaver@example.com will receive no more mail")).to_be_visible()
@@ -60,4 +62,4 @@ def test_suppress_recipient_and_undo(relay: Town, page: Page) -> None:
     page.get_by_role("link", name="Audit log").click()
     page.get_by_text("Removed suppression leaver@example.com").first.click()
     expect(page.get_by_role("region", name="Changes")).to_contain_text("asked for it")
-    assert barriers(page) == []
+    assert accessibility_violations(page) == []

@@ -10,17 +10,17 @@ import pytest
 from playwright.sync_api import Browser, Page, expect
 
 from tests.support.browser import reader
-from tests.support.console import SCRIPT, Town
+from tests.support.console import SCRIPT, ConsoleStack
 from tests.support.instance import wait_until
 
 #: Reverses the displayed text, disguising a file name.
 BIDI_OVERRIDE = "\u202egpj.exe"
 
 
-def test_search_gives_a_customer_reply(relay: Town, page: Page) -> None:
+def test_search_gives_a_customer_reply(relay: ConsoleStack, page: Page) -> None:
     """Searching for an address is enough to copy its delivery status."""
     relay.send("grace@example.com", subject="Your invoice 2026-1187", sender="billing@shop.example")
-    wait_until(lambda: relay.ask("messages?query=to:grace@example.com%20event:delivered")["rows"], "the delivery")
+    wait_until(lambda: relay.api_get("messages?query=to:grace@example.com%20event:delivered")["rows"], "the delivery")
     page.context.grant_permissions(["clipboard-read", "clipboard-write"])
     page.goto("/")
     page.keyboard.press("/")
@@ -34,10 +34,10 @@ def test_search_gives_a_customer_reply(relay: Town, page: Page) -> None:
     assert page.evaluate("navigator.clipboard.readText()") == answer.inner_text()
 
 
-def test_trace_shows_the_transcript(relay: Town, page: Page) -> None:
+def test_trace_shows_the_transcript(relay: ConsoleStack, page: Page) -> None:
     """The trace can be reached with the keyboard alone."""
     relay.send("story@example.com", subject="The minutes")
-    wait_until(lambda: relay.ask("messages?query=to:story@example.com%20event:delivered")["rows"], "the delivery")
+    wait_until(lambda: relay.api_get("messages?query=to:story@example.com%20event:delivered")["rows"], "the delivery")
     page.goto("/messages?query=to:story@example.com")
     page.keyboard.press("ArrowDown")
     page.keyboard.press("Enter")
@@ -47,15 +47,15 @@ def test_trace_shows_the_transcript(relay: Town, page: Page) -> None:
     )
 
 
-def test_untrusted_text_is_escaped(browser: Browser, relay: Town) -> None:
+def test_untrusted_text_is_escaped(browser: Browser, relay: ConsoleStack) -> None:
     """Subjects, senders and remote replies stay text on every page."""
     with reader(browser, relay.url) as page:
         page.goto("/tail?query=evil")
         relay.send("evil@clinic.example", subject=SCRIPT + BIDI_OVERRIDE, sender="ada'onclick='alert`1`'@shop.example")
-        wait_until(lambda: relay.ask("messages?query=to:evil@clinic.example%20event:failed")["rows"], "the failure")
+        wait_until(lambda: relay.api_get("messages?query=to:evil@clinic.example%20event:failed")["rows"], "the failure")
         page.locator(".tail summary").first.click()
         assert page.title() == "Live tail · relay1"
-        id = relay.ask("messages?query=to:evil@clinic.example")["rows"][0]["id"]
+        id = relay.api_get("messages?query=to:evil@clinic.example")["rows"][0]["id"]
         shown = ("/messages?query=to:evil@clinic.example", f"/messages/{id}", "/sites/in.clinic.example", "/")
         shown += ("/queues/results",)
         for address in (*shown, f"/messages?{urlencode({'query': SCRIPT})}"):
@@ -66,7 +66,7 @@ def test_untrusted_text_is_escaped(browser: Browser, relay: Town) -> None:
 
 
 @pytest.mark.parametrize("cell", ["=1+1", "+1", "@SUM(1)", "-1"])
-def test_csv_formulas_are_escaped(browser: Browser, relay: Town, cell: str) -> None:
+def test_csv_formulas_are_escaped(browser: Browser, relay: ConsoleStack, cell: str) -> None:
     """A spreadsheet must treat the reason as text."""
     relay.save("suppressed", pattern="formula@example.com", reason=cell)
     with reader(browser, relay.url) as page:
@@ -87,22 +87,24 @@ def test_invalid_query_is_kept_and_explained(page: Page) -> None:
         expect(page.locator("[data-row]")).to_have_count(0)
 
 
-def test_selected_message_is_in_view_on_a_phone(browser: Browser, relay: Town) -> None:
+def test_selected_message_is_in_view_on_a_phone(browser: Browser, relay: ConsoleStack) -> None:
     """Its status appears above the list."""
     for number in range(6):
         relay.send("many@example.com", subject=f"Letter {number}")
-    wait_until(lambda: relay.ask("messages?query=to:many@example.com%20event:delivered")["counts"]["all"] == 6, "them")
+    wait_until(
+        lambda: relay.api_get("messages?query=to:many@example.com%20event:delivered")["counts"]["all"] == 6, "them"
+    )
     with reader(browser, relay.url, phone=True) as page:
         page.goto("/messages?query=to:many@example.com")
         page.get_by_text("Letter 2").tap()
         expect(page.get_by_text("“Letter 2” to many@example.com was accepted")).to_be_in_viewport()
 
 
-def test_long_subjects_are_truncated(relay: Town, page: Page) -> None:
+def test_long_subjects_are_truncated(relay: ConsoleStack, page: Page) -> None:
     """To two lines, in the list and in the trace."""
     relay.send("endless@example.com", subject="again and " * 300)
-    wait_until(lambda: relay.ask("messages?query=to:endless@example.com%20event:delivered")["rows"], "the delivery")
-    [row] = relay.ask("messages?query=to:endless@example.com")["rows"]
+    wait_until(lambda: relay.api_get("messages?query=to:endless@example.com%20event:delivered")["rows"], "the delivery")
+    [row] = relay.api_get("messages?query=to:endless@example.com")["rows"]
     for path, place in (
         ("/messages?query=to:endless@example.com", ".subject b"),
         (f"/messages/{row['id']}", ".breadcrumbs"),

@@ -8,7 +8,7 @@ import smtplib
 
 from playwright.sync_api import Page, expect
 
-from tests.support.console import Town
+from tests.support.console import ConsoleStack
 from tests.support.instance import wait_until
 from tests.unit.reports.mails import AGGREGATE, TLS_REPORT, aggregate_mail, mixed, part
 
@@ -18,7 +18,7 @@ FAILED = (
 )
 
 
-def test_incoming_reports_are_counted(relay: Town, page: Page) -> None:
+def test_incoming_reports_are_counted(relay: ConsoleStack, page: Page) -> None:
     """By domain, with the main source of failures."""
     relay.save("local-addresses", pattern="*@reports.example")
     mails = (
@@ -29,7 +29,7 @@ def test_incoming_reports_are_counted(relay: Town, page: Page) -> None:
     def is_counted(kind: str, mail: bytes) -> bool:
         with smtplib.SMTP("127.0.0.1", relay.relay.port, timeout=60) as client:
             client.sendmail("eve@example.net", ["dmarc@reports.example"], mail)
-        return bool(relay.ask(f"reports/{kind}")["rows"])
+        return bool(relay.api_get(f"reports/{kind}")["rows"])
 
     for kind, mail in zip(("dmarc", "tls"), mails, strict=True):
         wait_until(lambda kind=kind, mail=mail: is_counted(kind, mail), f"the report on {kind}")

@@ -13,7 +13,7 @@ import trustme
 from playwright.sync_api import Browser, expect
 
 from tests.support.browser import reader
-from tests.support.console import Town, town
+from tests.support.console import ConsoleStack, console_stack
 from tests.support.instance import ROOT, free_port, wait_until
 from tests.support.programs import program_path
 
@@ -35,7 +35,7 @@ http {
 class Proxied(NamedTuple):
     """A relay, and nginx's port for each configuration."""
 
-    relay: Town
+    relay: ConsoleStack
     ports: dict[str, int]
 
 
@@ -46,7 +46,7 @@ def proxied(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Proxied]:
     [location] = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/guide/console.md").read_text(), re.DOTALL)
     trustme.CA().issue_cert("localhost").private_key_and_cert_chain_pem.write_to_path(directory / "server.pem")
     options = {"www_url": f"https://localhost:{ports['guide']}/mtaq/", "www_proxies": "127.0.0.1"}
-    with town(directory, www_auth="hardcoded://ann:secret", www_roles="ann=admin", **options) as relay:
+    with console_stack(directory, www_auth="hardcoded://ann:secret", www_roles="ann=admin", **options) as relay:
         text = NGINX_CONF % {**ports, "location": location}
         (directory / "nginx.conf").write_text(text.replace("127.0.0.1:8485", f"127.0.0.1:{relay.www_port}"))
         with subprocess.Popen([program_path("nginx"), "-p", directory, "-c", "nginx.conf", "-e", "stderr"]) as nginx:

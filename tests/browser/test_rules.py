@@ -7,7 +7,7 @@ from playwright.sync_api import Browser, Page, expect
 
 from mtaq.console.pages.rules import PAGES
 from tests.support.browser import reader
-from tests.support.console import Town
+from tests.support.console import ConsoleStack
 
 
 def test_create_edit_and_undo_a_throttle(page: Page) -> None:
@@ -32,7 +32,7 @@ def test_create_edit_and_undo_a_throttle(page: Page) -> None:
     expect(page.get_by_role("row", name="city.example")).to_contain_text("connections 50")
 
 
-def test_errors_appear_at_their_field(browser: Browser, relay: Town) -> None:
+def test_errors_appear_at_their_field(browser: Browser, relay: ConsoleStack) -> None:
     """The input is preserved, even without JavaScript."""
     with reader(browser, relay.url, scripts=False) as page:
         page.goto("/limits?new=1")
@@ -56,7 +56,7 @@ def test_empty_editor_shows_no_errors(page: Page) -> None:
 
 
 @pytest.mark.parametrize("group", [*PAGES, "suppressed"])
-def test_every_rule_type_has_an_editor(browser: Browser, relay: Town, group: str) -> None:
+def test_every_rule_type_has_an_editor(browser: Browser, relay: ConsoleStack, group: str) -> None:
     """Saving an empty form reports what is missing."""
     with reader(browser, relay.url, scripts=False) as page:
         page.goto(f"/{group}")

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from playwright.sync_api import Page, expect
 
-from tests.support.console import Town
+from tests.support.console import ConsoleStack
 from tests.support.instance import wait_until
 
 #: As saved by a spreadsheet in a German locale.
 FILE = "E-Mail;Grund\r\nleft@example.com;abgemeldet\r\nno address;\r\n".encode("utf-16")
 
 
-def test_import_preview_apply_and_undo(relay: Town, page: Page) -> None:
+def test_import_preview_apply_and_undo(relay: ConsoleStack, page: Page) -> None:
     """Mail to an imported address fails without a delivery attempt."""
     page.goto("/suppressed")
     page.get_by_role("link", name="Import CSV").first.click()
@@ -24,7 +24,7 @@ def test_import_preview_apply_and_undo(relay: Town, page: Page) -> None:
 
     def is_refused() -> bool:
         relay.send("left@example.com")
-        return bool(relay.ask("messages?query=to:left@example.com%20event:failed")["rows"])
+        return bool(relay.api_get("messages?query=to:left@example.com%20event:failed")["rows"])
 
     wait_until(is_refused, "a message that fails")
     page.get_by_role("button", name="Undo").click()

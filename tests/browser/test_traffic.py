@@ -7,19 +7,19 @@ import time
 from playwright.sync_api import Browser, Page, expect
 
 from tests.support.browser import reader
-from tests.support.console import Town
+from tests.support.console import ConsoleStack
 from tests.support.instance import wait_until
 
 #: Rule changes take effect within this time.
 PROMISED_S = 2.0
 
 
-def test_pause_and_resume_a_site(relay: Town, page: Page) -> None:
+def test_pause_and_resume_a_site(relay: ConsoleStack, page: Page) -> None:
     """Delivery stops within two seconds, and held mail arrives after the resume."""
     site = "mx1.example.com"
     relay.send("before@example.com")
     wait_until(lambda: relay.arrived("before@example.com"), "mail to the site")
-    wait_until(lambda: any(row["site"] == site for row in relay.ask("sites")["sites"]), "the site to be known")
+    wait_until(lambda: any(row["site"] == site for row in relay.api_get("sites")["sites"]), "the site to be known")
     page.goto("/sites")
     page.get_by_role("link", name=site).click()
     page.wait_for_url("**/sites/*")
@@ -41,7 +41,7 @@ def test_pause_and_resume_a_site(relay: Town, page: Page) -> None:
     wait_until(lambda: relay.arrived("after@example.com"), "the message that waited")
 
 
-def test_dashboard_without_javascript(browser: Browser, relay: Town) -> None:
+def test_dashboard_without_javascript(browser: Browser, relay: ConsoleStack) -> None:
     """The server renders the figures, chart and table."""
     relay.send("ann@city.example")
     with reader(browser, relay.url, scripts=False) as page:
@@ -51,7 +51,7 @@ def test_dashboard_without_javascript(browser: Browser, relay: Town) -> None:
         expect(page.get_by_role("columnheader", name="Delivered")).to_be_visible()
 
 
-def test_day_chart_and_effective_limits(relay: Town, page: Page) -> None:
+def test_day_chart_and_effective_limits(relay: ConsoleStack, page: Page) -> None:
     """The test form shows which throttle wins, and why."""
     page.goto("/")
     page.get_by_role("link", name="Day", exact=True).click()

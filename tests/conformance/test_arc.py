@@ -20,7 +20,7 @@ from mtaq.mailauth.dkim_tags import parse_tags
 from mtaq.mailauth.lookup import DnsSteps, run_dns_steps
 from tests.conformance.vectors import departs, params
 from tests.support.dns_server import DnsServer
-from tests.support.zones import driven, split_zones
+from tests.support.zones import run_with_zones, split_zones
 
 SUITE = "arc/validation"
 SEALING = "arc/signing"
@@ -39,7 +39,7 @@ def assert_conforms(case: dict[str, Any], result: ArcResult) -> None:
 
 @pytest.mark.parametrize("case", params(SUITE))
 def test_verification_matches_arc_suite(case: dict[str, Any]) -> None:
-    assert_conforms(case, driven(steps(case), split_zones(case["scenario"]["zone"])))
+    assert_conforms(case, run_with_zones(steps(case), split_zones(case["scenario"]["zone"])))
 
 
 @pytest.mark.parametrize("case", params(SUITE))
@@ -53,7 +53,7 @@ async def test_verification_matches_arc_suite_with_real_resolver(case: dict[str,
 def test_sealing_matches_arc_suite(case: dict[str, Any]) -> None:
     scenario, content = case["scenario"], case["message"].replace("\n", "\r\n").encode()
     message = SignedMessage(content)
-    found = driven(check_arc(find_chain(message), now=NOW), split_zones(scenario["zone"])).result
+    found = run_with_zones(check_arc(find_chain(message), now=NOW), split_zones(scenario["zone"])).result
     verdicts: dict[str, ChainVerdict] = {"none": "none", "pass": "pass", "fail": "fail"}
     added = build_arc_set(
         content,

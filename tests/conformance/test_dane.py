@@ -13,7 +13,7 @@ from mtaq.deliver.tls.dane import Tlsa, usable_records, verify_chain
 from mtaq.deliver.tls.policy import TlsPolicies
 from mtaq.dns.resolver import Resolver, ResolverOptions
 from tests.conformance.vectors import about, home, params
-from tests.support.delivery import Clock, World, options, outbox_json
+from tests.support.delivery import Clock, DeliveryHarness, options, outbox_json
 from tests.support.dns_server import DnsServer
 from tests.support.fake_mx import FakeMx, Script
 
@@ -46,8 +46,10 @@ async def test_dane_delivery_outcome_matches_test_vectors(case: dict[str, Any]) 
             dns.secure = set(zones) if case["ad_bit"] else set()
             names = Resolver(ResolverOptions(nameservers=(dns.address,), hosts=Path("/nonexistent"), trust_ad=True))
             tls_policies = TlsPolicies(("dane",), resolver=names, trusts_dnssec=True, clock=Clock())
-            async with World(options=options(delivery_port=mx.port), resolver=names, tls=tls_policies) as world:
-                await world.deliver(outbox_json("bob@domain.example"))
+            async with DeliveryHarness(
+                options=options(delivery_port=mx.port), resolver=names, tls=tls_policies
+            ) as harness:
+                await harness.deliver(outbox_json("bob@domain.example"))
                 queue = {"deliver": "success", "defer": "retry"}[case["expect"]]
-                assert world.result(queue)["tls-policy"] == ("dane" if case["tlsa"] else "opportunistic")
+                assert harness.result(queue)["tls-policy"] == ("dane" if case["tlsa"] else "opportunistic")
                 assert len(mx.mail) == (queue == "success")

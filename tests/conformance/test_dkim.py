@@ -14,7 +14,7 @@ from mtaq.mailauth.dkim_message import SignedMessage
 from mtaq.mailauth.lookup import DnsSteps, run_dns_steps
 from tests.conformance.vectors import departs, home, params
 from tests.support.dns_server import DnsServer
-from tests.support.zones import driven, split_zones
+from tests.support.zones import run_with_zones, split_zones
 
 SUITES = ("dkim/chasquid", "dkim/dkim_verifier", "dkim/dkimpy", "dkim/mail-auth", "dkim/maildkim")
 CASES = [
@@ -44,7 +44,7 @@ def assert_conforms(suite: str, case: dict[str, Any], result: DkimResult) -> Non
 
 @pytest.mark.parametrize(("suite", "case"), CASES)
 def test_verification_matches_dkim_suites(suite: str, case: dict[str, Any]) -> None:
-    assert_conforms(suite, case, driven(steps(suite, case), split_zones(case["zone"])))
+    assert_conforms(suite, case, run_with_zones(steps(suite, case), split_zones(case["zone"])))
 
 
 @pytest.mark.parametrize(("suite", "case"), CASES)

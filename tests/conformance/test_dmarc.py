@@ -13,7 +13,7 @@ from mtaq.mailauth.lookup import DnsSteps, run_dns_steps
 from tests.conformance.vectors import departs, params
 from tests.support.dmarc import check_dmarc
 from tests.support.dns_server import DnsServer
-from tests.support.zones import driven
+from tests.support.zones import run_with_zones
 
 SUITE = "dmarc/mailauth"
 
@@ -46,7 +46,7 @@ def assert_conforms(case: dict[str, Any], result: DmarcResult) -> None:
 
 @pytest.mark.parametrize("case", params(SUITE))
 def test_result_and_policy_match_dmarc_suite(case: dict[str, Any]) -> None:
-    assert_conforms(case, driven(steps(case), zones(case)))
+    assert_conforms(case, run_with_zones(steps(case), zones(case)))
 
 
 @pytest.mark.parametrize("case", params(SUITE))

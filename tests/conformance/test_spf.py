@@ -16,7 +16,7 @@ from mtaq.model.dns import DnsQuery, DnsStatus
 from tests.conformance.vectors import departs, params
 from tests.support.dns_server import DnsServer
 from tests.support.replay import LookUp, replayed
-from tests.support.zones import driven, openspf_zones
+from tests.support.zones import openspf_zones, run_with_zones
 
 SUITE = "spf/rfc7208"
 #: pyspf fails the check when the address lookup of a PTR name fails; RFC 7208 §5.5 says to skip the name.
@@ -40,7 +40,7 @@ def assert_conforms(case: dict[str, Any], result: SpfResult) -> None:
 
 @pytest.mark.parametrize("case", params(SUITE))
 def test_result_and_explanation_match_openspf_suite(case: dict[str, Any]) -> None:
-    assert_conforms(case, driven(steps(case), openspf_zones(case["scenario"]["zonedata"])))
+    assert_conforms(case, run_with_zones(steps(case), openspf_zones(case["scenario"]["zonedata"])))
 
 
 @pytest.mark.parametrize("case", params(SUITE))
@@ -52,7 +52,7 @@ async def test_result_and_explanation_match_openspf_suite_with_real_resolver(cas
 
 @pytest.mark.parametrize("case", params(SUITE))
 def test_pyspf_agrees_with_openspf_suite(case: dict[str, Any]) -> None:
-    word, _, explanation = driven(replayed(with_pyspf(case)), openspf_zones(case["scenario"]["zonedata"]))
+    word, _, explanation = run_with_zones(replayed(with_pyspf(case)), openspf_zones(case["scenario"]["zonedata"]))
     assert (word in case["result"]) is (case["id"] not in PYSPF_FAILS)
     if case.get("explanation", "DEFAULT") != "DEFAULT":
         assert explanation == case["explanation"]

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.instance import Relay, wait_until
 from tests.support.rabbitmq import RabbitNode, running_node
-from tests.support.raw_smtp import Wire
+from tests.support.raw_smtp import RawSmtpClient
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow, pytest.mark.rabbitmq]
 
@@ -30,7 +30,7 @@ def node() -> Iterator[RabbitNode]:
 @pytest.fixture
 def relay(node: RabbitNode, tmp_path: Path) -> Iterator[Relay]:
     """A relay that only receives."""
-    relay = Relay(tmp_path, node.address, verb="receive", rabbitmq_heartbeat=5, smtp_threads=2)
+    relay = Relay(tmp_path, node.address, command="receive", rabbitmq_heartbeat=5, smtp_threads=2)
     try:
         relay.start()
         relay.wait_ready()
@@ -39,13 +39,13 @@ def relay(node: RabbitNode, tmp_path: Path) -> Iterator[Relay]:
         relay.cleanup()
 
 
-def transaction(wire: Wire) -> None:
+def transaction(wire: RawSmtpClient) -> None:
     """Go as far as the content."""
     assert wire.say("MAIL FROM:<ada@example.org>").startswith("250")
     assert wire.say("RCPT TO:<grace@example.com>").startswith("250")
 
 
-def refused_in_time(wire: Wire) -> None:
+def refused_in_time(wire: RawSmtpClient) -> None:
     """Send a content and see it refused for now, within the bound."""
     transaction(wire)
     started_at = time.monotonic()
@@ -57,7 +57,7 @@ def accepted_again(relay: Relay) -> None:
     """Wait until a message is answered 250."""
 
     def accepted() -> bool:
-        with Wire(relay.port) as wire:
+        with RawSmtpClient(relay.port) as wire:
             if not wire.greeting.startswith("220"):
                 return False
             wire.say("EHLO client.test")
@@ -69,19 +69,19 @@ def accepted_again(relay: Relay) -> None:
 
 def test_a_broker_that_dies_is_never_covered_up(node: RabbitNode, relay: Relay, tmp_path: Path) -> None:
     """Clients get 451 after DATA or a 421 greeting, and a relay that starts meanwhile waits. Both then recover."""
-    with Wire(relay.port) as wire:
+    with RawSmtpClient(relay.port) as wire:
         wire.say("EHLO client.test")
         node.kill_9()
         refused_in_time(wire)
         wait_until(lambda: relay.greeting().startswith("421 4.3.2"), "newcomers to be told 421")
         refused_in_time(wire)
     (tmp_path / "late").mkdir()
-    late = Relay(tmp_path / "late", node.address, verb="receive", smtp_threads=2)
+    late = Relay(tmp_path / "late", node.address, command="receive", smtp_threads=2)
     try:
         late.start()
         wait_until(lambda: late.events("broker.lost"), "the workers to miss their broker")
         with pytest.raises(ConnectionRefusedError):
-            Wire(late.port)
+            RawSmtpClient(late.port)
         assert not late.health()
         node.start()
         late.wait_ready()
@@ -99,7 +99,7 @@ def test_a_broker_that_dies_is_never_covered_up(node: RabbitNode, relay: Relay, 
 def test_a_blocked_broker_is_never_covered_up(node: RabbitNode, relay: Relay) -> None:
     """A memory alarm: 451 after DATA within 30 s, 421 to newcomers, 250 again when it is over."""
     node.set_memory_alarm(True)
-    with Wire(relay.port) as wire:
+    with RawSmtpClient(relay.port) as wire:
         if wire.greeting.startswith("220"):  # the broker tells of its alarm only when something is published
             wire.say("EHLO client.test")
             refused_in_time(wire)

@@ -31,12 +31,12 @@ from mtaq.broker.address import parse_addresses
 from mtaq.client.sync import Message, Queues, connect
 from mtaq.model.queue_message import QueueDepth
 from mtaq.model.times import utc_now
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 from tests.support.dns_thread import running_dns
 from tests.support.fake_mx import FakeMx, Script
 from tests.support.instance import Relay, free_port, wait_until
 from tests.support.pairwise import Row, pairwise
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.faults
 
@@ -106,7 +106,7 @@ class Scenario:
         if not row["combine"]:
             options["delivery_max_recipients"] = 1
         roles = ("receive", "deliver") if row["split"] else ("run",)
-        self.processes = [Relay(directory, address, verb=role, name=role, **options) for role in roles]
+        self.processes = [Relay(directory, address, command=role, name=role, **options) for role in roles]
 
     def start(self) -> None:
         """Start the relay's processes."""
@@ -122,7 +122,7 @@ class Scenario:
 
     def command(self, *arguments: str, stdin: str = "") -> str:
         """Run an ``mtaq`` command and return its output."""
-        done = run_verb(*arguments, "--config", str(self.processes[0].configuration), given=stdin.encode())
+        done = run_cli(*arguments, "--config", str(self.processes[0].configuration), given=stdin.encode())
         assert done.returncode == 0, done.stderr
         return done.stdout
 
@@ -148,7 +148,7 @@ class Scenario:
 
     def submit(self) -> None:
         """Send every mail by SMTP."""
-        with smtplib.SMTP("127.0.0.1", self.processes[0].port, "client.test", PATIENCE_S) as client:
+        with smtplib.SMTP("127.0.0.1", self.processes[0].port, "client.test", MAX_WAIT_S) as client:
             for number, mail in enumerate(MAILS):
                 recipients = RECIPIENTS[: mail["recipients"]]
                 content = b"From: ada@example.org\r\nSubject: %d\r\n\r\n" % number + body_of(number)

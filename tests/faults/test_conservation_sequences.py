@@ -27,11 +27,11 @@ from aiosmtpd.controller import Controller
 import mtaq.client
 from mtaq.client.sync import connect
 from mtaq.model.queue_message import QueueMessage
-from tests.support.amqp_publisher import publish_plainly
-from tests.support.cli import run_verb
+from tests.support.amqp_publisher import publish_without_ids
+from tests.support.cli import run_cli
 from tests.support.instance import ROOT, Relay, free_port, wait_until
 from tests.support.ledger import ReceivingServer, Submission
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = [pytest.mark.faults, pytest.mark.extended]
 
@@ -53,7 +53,7 @@ class Installation:
     def __init__(self, directory, address, stack, **options):
         self.address, self.prefix = address, f"sequences-{uuid.uuid4().hex[:8]}"
         self.server, server_port = ReceivingServer(), free_port()
-        controller = Controller(self.server, hostname="127.0.0.1", port=server_port, ready_timeout=PATIENCE_S)
+        controller = Controller(self.server, hostname="127.0.0.1", port=server_port, ready_timeout=MAX_WAIT_S)
         controller.start()
         stack.callback(controller.stop)
         self.storage, self.www_port = f"dir://{directory / 'store'}", free_port()
@@ -88,7 +88,7 @@ class Installation:
             self._script = self._start_script()
 
     def command(self, *arguments, stdin=""):
-        return run_verb(*arguments, "--config", str(self.relay.configuration), given=stdin.encode())
+        return run_cli(*arguments, "--config", str(self.relay.configuration), given=stdin.encode())
 
     def json_command(self, *arguments, stdin=""):
         done = self.command(*arguments, "--json", stdin=stdin)
@@ -100,11 +100,11 @@ class Installation:
         url = f"http://127.0.0.1:{self.www_port}/api/v1/inject"
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with opener.open(
-            urllib.request.Request(url, json.dumps(properties).encode(), headers), timeout=PATIENCE_S
+            urllib.request.Request(url, json.dumps(properties).encode(), headers), timeout=MAX_WAIT_S
         ) as reply:
             return json.load(reply)["ids"][0]
 
-    def publish_plainly(self, role, properties, amqp_id):
+    def publish_without_ids(self, role, properties, amqp_id):
         """Publish as a program that knows nothing of copy IDs. The embedded queue gives every message an ID."""
         body = json.dumps(properties).encode()
 
@@ -113,7 +113,7 @@ class Installation:
                 await queues.publish_encoded(self.queue(role), QueueMessage(body=body, type="", publish_id=amqp_id))
 
         if self.address.startswith("amqp"):
-            asyncio.run(publish_plainly(self.address, self.queue(role), body, amqp_id))
+            asyncio.run(publish_without_ids(self.address, self.queue(role), body, amqp_id))
         else:
             asyncio.run(publish_to_embedded_queue())
 
@@ -165,7 +165,7 @@ class Sequence:
 
         if entry == "smtp":
             headers = f"X-MQ-Tag: {self.tag}\r\nX-MQ-Keepmime: true\r\nX-MQ-Action: {action}\r\n"
-            with smtplib.SMTP("127.0.0.1", installation.relay.port, "client.test", PATIENCE_S) as client:
+            with smtplib.SMTP("127.0.0.1", installation.relay.port, "client.test", MAX_WAIT_S) as client:
                 client.ehlo(), client.mail(SENDER), client.rcpt(recipient)
                 code, reply = client.data(headers + mime)
             assert code == 250
@@ -181,11 +181,11 @@ class Sequence:
             template = {"mime": {"from": SENDER, "subject": "Hello {$name}", "text": body}, "data": {"name": "Bob"}}
             installation.queues.publish(installation.queue(role), properties | template, delay=delay_s)
         elif entry == "amqp":
-            installation.publish_plainly(role, properties, rng.choice(("reused", str(uuid.uuid4()))))
+            installation.publish_without_ids(role, properties, rng.choice(("reused", str(uuid.uuid4()))))
         else:
             submission.copies[recipient] = rng.randint(1, 2)  # identical messages are still separate messages
             for _ in range(submission.copies[recipient]):
-                installation.publish_plainly(role, properties, None)
+                installation.publish_without_ids(role, properties, None)
         self.submissions.append(submission)
         self.steps.append(f"submit {recipient} by {entry} {action} delay={delay_s}")
 

@@ -14,8 +14,8 @@ from tests.support.hosts import message
 from tests.support.instance import Relay, Sink, wait_until
 from tests.support.load import Load
 from tests.support.postgresql import running_server
-from tests.support.queues import fresh_name
-from tests.support.waiting import PATIENCE_S
+from tests.support.queues import unique_name
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
@@ -32,7 +32,7 @@ async def test_failover_under_load_loses_nothing_and_needs_no_restart(tmp_path, 
         sink = Sink(tmp_path, keep=False)
         stack.callback(sink.cleanup)
         sink.start()
-        outbox = fresh_name("outbox")
+        outbox = unique_name("outbox")
 
         def start_host(name):
             host = Relay(
@@ -73,7 +73,7 @@ async def test_failover_under_load_loses_nothing_and_needs_no_restart(tmp_path, 
             await wait_for(lambda: arrivals()["keyed@example.com"], "the mail that needs the database")
             await wait_for_deliveries()
         finally:
-            ledgers = await asyncio.wait_for(asyncio.gather(*(load.stop() for load in loads)), PATIENCE_S)
+            ledgers = await asyncio.wait_for(asyncio.gather(*(load.stop() for load in loads)), MAX_WAIT_S)
 
         accepted = Counter(["keyed@example.com", *(recipient for each in ledgers for recipient in each.accepted)])
         wait_until(lambda: not accepted - arrivals(), "all accepted mail")

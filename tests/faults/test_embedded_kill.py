@@ -14,7 +14,7 @@ import pytest
 
 from mtaq.broker.embedded import EmbeddedBroker
 from mtaq.model.queue_message import QueueDelivery
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.faults
 
@@ -25,20 +25,22 @@ PROJECT = Path(__file__).parents[2]
 class Worker:
     """A process of ``tests.support.embedded_worker`` and what it has said."""
 
-    def __init__(self, role: str, folder: Path, log: Path) -> None:
+    def __init__(self, role: str, directory: Path, log: Path) -> None:
         self.log = log
         with log.open("wb") as output:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", "tests.support.embedded_worker", role, str(folder)], stdout=output, cwd=PROJECT
+                [sys.executable, "-m", "tests.support.embedded_worker", role, str(directory)],
+                stdout=output,
+                cwd=PROJECT,
             )
 
-    def said(self, verb: str) -> list[str]:
+    def said(self, command: str) -> list[str]:
         lines = self.log.read_text().splitlines()
-        return [line.split()[1] for line in lines if line.startswith(verb + " ")]
+        return [line.split()[1] for line in lines if line.startswith(command + " ")]
 
-    def wait_until_said(self, verb: str, count: int) -> None:
-        deadline = time.monotonic() + PATIENCE_S
-        while len(self.said(verb)) < count:
+    def wait_until_said(self, command: str, count: int) -> None:
+        deadline = time.monotonic() + MAX_WAIT_S
+        while len(self.said(command)) < count:
             assert self.process.poll() is None, "the worker ended by itself"
             assert time.monotonic() < deadline, f"{self.log} stopped growing"
             time.sleep(0.01)
@@ -48,9 +50,9 @@ class Worker:
         self.process.wait()
 
 
-async def drain(folder: Path) -> list[str]:
+async def drain(directory: Path) -> list[str]:
     """Take and ack what is left."""
-    broker = EmbeddedBroker(folder, max_size_bytes=1 << 20)
+    broker = EmbeddedBroker(directory, max_size_bytes=1 << 20)
     await broker.start()
     taken: list[str] = []
     more = asyncio.Event()
@@ -74,11 +76,11 @@ async def drain(folder: Path) -> list[str]:
 
 def test_nothing_confirmed_is_lost_and_nothing_acked_comes_back(tmp_path: Path) -> None:
     """Two publishers and two consumers are killed together, again and again, in mid-work."""
-    folder = tmp_path / "queue"
+    directory = tmp_path / "queue"
     workers: list[Worker] = []
     for number in range(ROUNDS):
         crew = [
-            Worker(role, folder, tmp_path / f"{number}-{role}-{twin}")
+            Worker(role, directory, tmp_path / f"{number}-{role}-{twin}")
             for role in ("publish", "consume")
             for twin in (1, 2)
         ]
@@ -90,7 +92,7 @@ def test_nothing_confirmed_is_lost_and_nothing_acked_comes_back(tmp_path: Path) 
             worker.kill()
         workers += crew
 
-    left = asyncio.run(drain(folder))
+    left = asyncio.run(drain(directory))
 
     confirmed = [name for worker in workers for name in worker.said("confirmed")]
     acked = [name for worker in workers for name in worker.said("acked")]
@@ -107,13 +109,13 @@ def test_nothing_confirmed_is_lost_and_nothing_acked_comes_back(tmp_path: Path) 
 
 def test_what_a_killed_consumer_held_goes_to_a_living_one(tmp_path: Path) -> None:
     """A consumer that dies gives everything back, redelivered, while others are running."""
-    folder = tmp_path / "queue"
-    publisher = Worker("publish", folder, tmp_path / "publisher")
+    directory = tmp_path / "queue"
+    publisher = Worker("publish", directory, tmp_path / "publisher")
     publisher.wait_until_said("confirmed", 100)
     publisher.kill()
-    holder = Worker("hold", folder, tmp_path / "holder")
+    holder = Worker("hold", directory, tmp_path / "holder")
     holder.wait_until_said("took", 100)
-    heir = Worker("consume", folder, tmp_path / "heir")
+    heir = Worker("consume", directory, tmp_path / "heir")
     holder.kill()
     held = set(holder.said("took"))
     heir.wait_until_said("acked", len(held))

@@ -21,7 +21,7 @@ from mtaq.client import connect
 from tests.support.fake_mx import FakeMx, Script
 from tests.support.instance import Relay, wait_until
 from tests.support.rabbitmq import PACKAGE, RabbitNode, is_installed, running_node
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = [
     pytest.mark.faults,
@@ -49,15 +49,15 @@ def node() -> Iterator[RabbitNode]:
 
 @asynccontextmanager
 async def delivering(
-    folder: Path, node: RabbitNode, mx: FakeMx, *, instances: int, journals: int = 1, **settings: str
+    directory: Path, node: RabbitNode, mx: FakeMx, *, instances: int, journals: int = 1, **settings: str
 ) -> AsyncIterator[list[Relay]]:
     """Instances that only deliver, with one process each, on one journal or each on its own."""
     async with AsyncExitStack() as stack:
         relays = []
         for number in range(instances):
             relay = Relay(
-                folder, node.address, verb="deliver", name=f"relay{number}", smtp_threads=1,
-                run_directory=folder / f"instance{number}", data_directory=folder / f"data{number % journals}",
+                directory, node.address, command="deliver", name=f"relay{number}", smtp_threads=1,
+                run_directory=directory / f"instance{number}", data_directory=directory / f"data{number % journals}",
                 smtp_sink_address=mx.ip, smtp_sink_port=mx.port,
                 rabbitmq_success="success", rabbitmq_heartbeat=_HEARTBEAT_S, retry_interval="1", retry_jitter=0,
                 **settings,
@@ -104,7 +104,7 @@ async def holders(node: RabbitNode) -> set[int]:
 
 async def handed_out_again(node: RabbitNode, before: set[int]) -> None:
     """Wait until the message is in other hands than *before*."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(MAX_WAIT_S):
         while not (now := await holders(node)) or now & before:
             await asyncio.sleep(0.5)
 
@@ -125,12 +125,18 @@ async def sent_once(node: RabbitNode, mx: FakeMx, relays: list[Relay]) -> None:
 
 @asynccontextmanager
 async def held_back(
-    folder: Path, node: RabbitNode, *, instances: int, script: Script | None = None, journals: int = 1, **settings: str
+    directory: Path,
+    node: RabbitNode,
+    *,
+    instances: int,
+    script: Script | None = None,
+    journals: int = 1,
+    **settings: str,
 ) -> AsyncIterator[tuple[FakeMx, list[Relay]]]:
     """A message whose answer the host holds back."""
     async with (
         FakeMx(*filter(None, (script, Script()))) as mx,
-        delivering(folder, node, mx, instances=instances, journals=journals, **settings) as relays,
+        delivering(directory, node, mx, instances=instances, journals=journals, **settings) as relays,
     ):
         mx.gate.clear()
         await publish(node)

@@ -22,11 +22,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.amqp_publisher import OtherProgram
+from tests.support.amqp_publisher import AmqpPublisher
 from tests.support.instance import ROOT, Program, Relay, Sink, free_port, wait_until
 from tests.support.load import Ledger, Load, wait_for_arrivals
 from tests.support.rabbitmq import RabbitNode, is_installed, running_node
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 LONG = bool(os.environ.get("LONG"))
 ROUNDS = 20 if LONG else 2
@@ -59,7 +59,7 @@ class Trial:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         address: str,
         node: RabbitNode | None,
         *,
@@ -68,10 +68,10 @@ class Trial:
         options: Mapping[str, object],
     ) -> None:
         self.node = node
-        self.sink = Sink(folder, *faults, keep=False)
+        self.sink = Sink(directory, *faults, keep=False)
         inbox = "inbox" if script else "outbox"
         self.relay = Relay(
-            folder, address, rabbitmq_inbox=inbox, smtp_sink_address="127.0.0.1", smtp_sink_port=self.sink.port,
+            directory, address, rabbitmq_inbox=inbox, smtp_sink_address="127.0.0.1", smtp_sink_port=self.sink.port,
             retry_interval="1,2,3" if LONG else "1", retry_jitter=0, rabbitmq_heartbeat=5, **options,
             smtp_threads=2,
         )  # fmt: skip
@@ -87,7 +87,7 @@ class Trial:
             ("primary", down, "--fallback", "backup", "--domain", "example.com"),
         ):
             command = Program(
-                self.relay.folder, "route", "route", "add", *route, "--config", str(self.relay.configuration)
+                self.relay.directory, "route", "route", "add", *route, "--config", str(self.relay.configuration)
             )
             command.start()
             assert command.wait() == 0, command.log.read_text()
@@ -114,7 +114,7 @@ class Trial:
 
 @contextmanager
 def running(
-    folder: Path,
+    directory: Path,
     kind: str,
     *,
     script: bool = False,
@@ -125,13 +125,13 @@ def running(
     """Run everything while the block lasts; *faults* are the sink's, *options* the relay's."""
     with ExitStack() as stack:
         node = None
-        address = f"embedded://{folder / 'queue'}"
+        address = f"embedded://{directory / 'queue'}"
         if kind == "rabbitmq":
             if not is_installed():
                 pytest.skip("install rabbitmq-server (Debian package) to run this")
             node = stack.enter_context(running_node())  # its own: it is killed
             address = node.address
-        path = Trial(folder, address, node, script=script, faults=faults, options=options)
+        path = Trial(directory, address, node, script=script, faults=faults, options=options)
         if routes:
             path.use_routes()
         for program in (path.sink, path.relay):
@@ -140,7 +140,7 @@ def running(
         path.relay.wait_ready()
         if script:
             command = [sys.executable, "scripts/inbox_to_outbox.py", "--address", address]
-            with (folder / "script.log").open("wb") as log:
+            with (directory / "script.log").open("wb") as log:
                 process = subprocess.Popen(command, cwd=ROOT, stdout=log, stderr=log)
             stack.callback(process.wait)
             stack.callback(process.kill)
@@ -153,7 +153,7 @@ def check(path: Trial, ledger: Ledger, others: Collection[str] = (), *, noted_af
     The sink notes a message when it answers, at most *noted_after_s* after it had the whole.
     """
     promised = {*ledger.accepted, *others}
-    arrivals = wait_for_arrivals(promised, path.sink, patience_s=SLOW_SITE_PATIENCE_S if others or LONG else PATIENCE_S)
+    arrivals = wait_for_arrivals(promised, path.sink, patience_s=SLOW_SITE_PATIENCE_S if others or LONG else MAX_WAIT_S)
     twice = {recipient: times for recipient, times in arrivals.items() if len(times) > 1}
     print(
         f"\n{len(promised)} promised, 0 lost, {len(twice)} arrived more than once; "
@@ -249,7 +249,7 @@ async def test_mail_of_other_programs_is_neither_lost_nor_doubled(tmp_path: Path
     slow = ["--rule", f"message to=*@slow*: wait {SLOW_S}, ok"]
     with running(tmp_path, "rabbitmq", faults=slow, rabbitmq_qos=100) as path:
         assert path.node is not None
-        async with OtherProgram(path.node.address) as program:
+        async with AmqpPublisher(path.node.address) as program:
             await asyncio.wait_for(program.sent(300), RECOVERY_S)
             ledger = await load_while(path, ["broker", "deliver", "receive"] * (ROUNDS if LONG else 1))
         check(path, ledger, program.confirmed, noted_after_s=SLOW_S + 5)

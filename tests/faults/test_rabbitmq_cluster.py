@@ -86,15 +86,15 @@ class Trial:
 
 
 @asynccontextmanager
-async def running(folder: Path) -> AsyncIterator[Trial]:
+async def running(directory: Path) -> AsyncIterator[Trial]:
     """Run everything while the block lasts."""
     async with AsyncExitStack() as stack:
         cluster = stack.enter_context(running_cluster(3))
-        sink = Sink(folder, keep=False)
+        sink = Sink(directory, keep=False)
         relays = [
             Relay(
-                folder, cluster.address, name=name, server_id=name, smtp_threads=1, data_directory=folder / name,
-                run_directory=folder / f"{name}-run", rabbitmq_inbox="outbox", rabbitmq_heartbeat=5,
+                directory, cluster.address, name=name, server_id=name, smtp_threads=1, data_directory=directory / name,
+                run_directory=directory / f"{name}-run", rabbitmq_inbox="outbox", rabbitmq_heartbeat=5,
                 smtp_sink_address="127.0.0.1", smtp_sink_port=sink.port, retry_interval="1,2,3", retry_jitter=0,
             )
             for name in ("a", "b")

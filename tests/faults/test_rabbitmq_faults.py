@@ -13,9 +13,9 @@ from mtaq.broker import Broker, BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
 from mtaq.model.errors import BrokerError, BrokerUnavailable, TooLarge
 from mtaq.model.queue_message import BrokerState, QueueSpec
-from tests.support.queues import Inbox, fresh_queue, parcel, publish_all
+from tests.support.queues import Inbox, publish_all, queue_message, unique_queue
 from tests.support.rabbitmq import PACKAGE, RabbitNode, is_installed, running_node
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = [
     pytest.mark.faults,
@@ -27,7 +27,7 @@ _KILLS = 20 if os.environ.get("LONG") else 1
 
 #: A node killed within a second of a queue's declaration comes back with that queue empty.
 _SETTLE_S = 3.0
-_RECOVERY_S = PATIENCE_S
+_RECOVERY_S = MAX_WAIT_S
 _PUBLISH_TIMEOUT_S = 3.0
 
 
@@ -90,7 +90,7 @@ class Load:
             body = b"%d" % self._count
             try:
                 async with asyncio.timeout(_PUBLISH_TIMEOUT_S + 5):  # a hanging publish fails the test
-                    await self._broker.publish(self._queue, parcel(body), timeout_s=_PUBLISH_TIMEOUT_S)
+                    await self._broker.publish(self._queue, queue_message(body), timeout_s=_PUBLISH_TIMEOUT_S)
             except BrokerError:
                 self.failures += 1
                 await asyncio.sleep(0.05)
@@ -130,7 +130,7 @@ async def _all_came(inbox: Inbox, load: Load) -> None:
 
 async def test_killed_under_load(node: RabbitNode, broker: Broker, other: Broker) -> None:
     """Killed with -9 again and again while publishing and consuming: every confirmed message is consumed."""
-    queue = await fresh_queue(broker)
+    queue = await unique_queue(broker)
     await asyncio.sleep(_SETTLE_S)
     inbox, load = Inbox(ack=True), Load(broker, queue)
     other.consume(queue, prefetch=50, on_message=inbox)
@@ -147,10 +147,10 @@ async def test_killed_under_load(node: RabbitNode, broker: Broker, other: Broker
 @pytest.mark.both_brokers
 async def test_killed_before_consuming(node: RabbitNode, broker: Broker) -> None:
     """What was confirmed before and after a kill lies in the queue, delayed messages included."""
-    queue = await fresh_queue(broker, ladder=True)
+    queue = await unique_queue(broker, ladder=True)
     await asyncio.sleep(_SETTLE_S)
     load = Load(broker, queue)
-    await broker.publish(queue, parcel(b"delayed"), timeout_s=_PUBLISH_TIMEOUT_S, delay_s=5)
+    await broker.publish(queue, queue_message(b"delayed"), timeout_s=_PUBLISH_TIMEOUT_S, delay_s=5)
     load.confirmed.add(b"delayed")
     async with load.running():
         await load.more(200)
@@ -164,7 +164,7 @@ async def test_killed_before_consuming(node: RabbitNode, broker: Broker) -> None
 @pytest.mark.both_brokers
 async def test_connections_closed(node: RabbitNode, broker: Broker) -> None:
     """Connections closed by an operator: what was not settled comes again, late acks do nothing, all goes on."""
-    queue = await fresh_queue(broker)
+    queue = await unique_queue(broker)
     await publish_all(broker, queue, ["a", "b"])
     inbox = Inbox()
     broker.consume(queue, prefetch=10, on_message=inbox)
@@ -190,25 +190,25 @@ async def test_connections_closed(node: RabbitNode, broker: Broker) -> None:
 @pytest.mark.both_brokers
 async def test_larger_than_the_server_takes(broker: Broker) -> None:
     """A message beyond the server's own limit is TooLarge for its sender alone."""
-    queue = await fresh_queue(broker)
+    queue = await unique_queue(broker)
     with pytest.raises(TooLarge, match="2000"):
-        await broker.publish(queue, parcel(b"x" * 2001), timeout_s=_RECOVERY_S)
-    await broker.publish(queue, parcel(b"x" * 2000), timeout_s=_RECOVERY_S)
+        await broker.publish(queue, queue_message(b"x" * 2001), timeout_s=_RECOVERY_S)
+    await broker.publish(queue, queue_message(b"x" * 2000), timeout_s=_RECOVERY_S)
 
 
 @pytest.mark.both_brokers
 async def test_memory_alarm(node: RabbitNode, broker: Broker) -> None:
     """Under a memory alarm publishing fails in bounded time, consuming goes on, and publishing recovers by itself."""
-    queue = await fresh_queue(broker)
+    queue = await unique_queue(broker)
     await publish_all(broker, queue, ["before"])
     inbox = Inbox(ack=True)
     await asyncio.to_thread(node.set_memory_alarm, True)
     try:
         with pytest.raises(BrokerUnavailable):
-            await broker.publish(queue, parcel(b"stuck"), timeout_s=1)
+            await broker.publish(queue, queue_message(b"stuck"), timeout_s=1)
         await _until(broker, BrokerState.BLOCKED)
         with pytest.raises(BrokerUnavailable, match="blocked"):
-            await broker.publish(queue, parcel(b"refused"), timeout_s=_RECOVERY_S)
+            await broker.publish(queue, queue_message(b"refused"), timeout_s=_RECOVERY_S)
         broker.consume(queue, prefetch=10, on_message=inbox)
         await inbox.wait(1)
     finally:
@@ -222,12 +222,12 @@ async def test_memory_alarm(node: RabbitNode, broker: Broker) -> None:
 
 async def test_close_while_blocked(node: RabbitNode, broker: Broker) -> None:
     """Closing does not wait for a blocked broker."""
-    queue = await fresh_queue(broker)
+    queue = await unique_queue(broker)
     await asyncio.to_thread(node.set_memory_alarm, True)
     try:
         with pytest.raises(BrokerUnavailable):
-            await broker.publish(queue, parcel(), timeout_s=1)
-        async with asyncio.timeout(PATIENCE_S):
+            await broker.publish(queue, queue_message(), timeout_s=1)
+        async with asyncio.timeout(MAX_WAIT_S):
             await broker.close()
     finally:
         await asyncio.to_thread(node.set_memory_alarm, False)
@@ -236,11 +236,11 @@ async def test_close_while_blocked(node: RabbitNode, broker: Broker) -> None:
 async def test_frozen(node: RabbitNode) -> None:
     """A node that answers nothing more: publishing ends in time, the heartbeat notices, and it recovers by itself."""
     async with _opened(node, heartbeat_s=1) as broker:
-        queue = await fresh_queue(broker)
+        queue = await unique_queue(broker)
         await asyncio.to_thread(node.freeze, True)
         try:
             with pytest.raises(BrokerUnavailable):
-                await broker.publish(queue, parcel(b"a"), timeout_s=1)
+                await broker.publish(queue, queue_message(b"a"), timeout_s=1)
             await _until(broker, BrokerState.DOWN)
         finally:
             await asyncio.to_thread(node.freeze, False)
@@ -250,7 +250,7 @@ async def test_frozen(node: RabbitNode) -> None:
 
 async def test_restarted(node: RabbitNode, broker: Broker) -> None:
     """An orderly restart is survived: declaring, publishing and consuming go on."""
-    queue = await fresh_queue(broker)
+    queue = await unique_queue(broker)
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=10, on_message=inbox)
     await publish_all(broker, queue, ["a"])
@@ -261,7 +261,7 @@ async def test_restarted(node: RabbitNode, broker: Broker) -> None:
         while True:
             with contextlib.suppress(BrokerError):
                 await broker.declare([QueueSpec(name=queue)])
-                await broker.publish(queue, parcel(b"b"), timeout_s=_PUBLISH_TIMEOUT_S)
+                await broker.publish(queue, queue_message(b"b"), timeout_s=_PUBLISH_TIMEOUT_S)
                 break
             await asyncio.sleep(0.1)
     await inbox.wait(2, timeout_s=_RECOVERY_S)
@@ -270,12 +270,12 @@ async def test_restarted(node: RabbitNode, broker: Broker) -> None:
 
 async def test_close_while_down(node: RabbitNode, broker: Broker) -> None:
     """Closing does not wait for a broker that is gone, and leaves no task behind."""
-    queue = await fresh_queue(broker)
+    queue = await unique_queue(broker)
     broker.consume(queue, prefetch=10, on_message=Inbox())
     await publish_all(broker, queue, ["a"])
     await asyncio.to_thread(node.kill_9)
     await _until(broker, BrokerState.DOWN)
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(MAX_WAIT_S):
         await broker.close()
     with pytest.raises(BrokerUnavailable):
         await broker.start()

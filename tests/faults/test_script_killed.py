@@ -20,7 +20,7 @@ from tests.faults.test_no_mail_is_lost import LONG, PAUSE_S, RECOVERY_S, ROUNDS,
 from tests.support.instance import ROOT
 from tests.support.load import Load
 from tests.support.script_queues import ScriptQueues, mail, script_queues, start_example_consumer
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
@@ -65,7 +65,7 @@ async def test_kills_lose_nothing_and_duplicate_nothing(tmp_path: Path, kind: st
                 if victim == "broker":
                     await asyncio.to_thread(trial.kill_broker)
                     if language != "python":  # the examples rely on being restarted
-                        script.wait(PATIENCE_S)
+                        script.wait(MAX_WAIT_S)
                     if script.poll() is not None:  # a Python script was still starting, and found no broker
                         script = start(address)
                     continue
@@ -99,7 +99,7 @@ async def test_memory_is_bounded(
         arrived = 0
 
         async def peak_after(total: int, pid: int) -> int:
-            async with asyncio.timeout(10 * PATIENCE_S):
+            async with asyncio.timeout(10 * MAX_WAIT_S):
                 while arrived < total:
                     await asyncio.sleep(0.1)
             return memory_bytes(pid, "VmHWM") >> 20

@@ -27,7 +27,7 @@ from mtaq.smtp import codes
 from mtaq.smtp.scram import ScramKeys
 from mtaq.smtp.server_options import SessionOptions
 from tests.support.dialog import SCRAM_KEYS, USERS, Dialog, read_dialog, run_dialog
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 from tests.unit.receive.fakes import Counts, Names, State, event_log, facilities, settings
 
 pytestmark = pytest.mark.compiled
@@ -141,7 +141,7 @@ class SocketTransport:
         lines = []
         while True:
             try:
-                line = await asyncio.wait_for(self._reader.readline(), PATIENCE_S)
+                line = await asyncio.wait_for(self._reader.readline(), MAX_WAIT_S)
             except ConnectionError:
                 return None
             if not line:

@@ -32,7 +32,7 @@ class _PropertiesWithoutId(Basic.Properties):
         super().__setattr__(name, None if name == "message_id" else value)
 
 
-async def publish_plainly(address: str, queue: str, body: bytes, message_id: str | None) -> None:
+async def publish_without_ids(address: str, queue: str, body: bytes, message_id: str | None) -> None:
     """Publish one message with no AMQP properties but *message_id*, and wait for the confirm."""
     properties = Basic.Properties if message_id else _PropertiesWithoutId
     async with aiormq.connect(address) as connection:
@@ -42,7 +42,7 @@ async def publish_plainly(address: str, queue: str, body: bytes, message_id: str
         )
 
 
-class OtherProgram:
+class AmqpPublisher:
     """Publishes while the block lasts, whatever becomes of the broker.
 
     Attributes:

@@ -13,7 +13,7 @@ from typing import Any
 from playwright.sync_api import Browser, BrowserContext, ConsoleMessage, Error, Page, ViewportSize, sync_playwright
 
 from tests.support.instance import ROOT
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 AXE = ROOT / ".venv" / "peers" / "node_modules" / "axe-core" / "axe.min.js"
 
@@ -57,7 +57,7 @@ def reader(
         ignore_https_errors=True,
     )  # fmt: skip
     complaints: list[str] = []
-    context.set_default_timeout(PATIENCE_S * 1000)
+    context.set_default_timeout(MAX_WAIT_S * 1000)
     page = context.new_page()
     page.on("pageerror", lambda error: complaints.append(str(error)))
     # A form with a mistake in it comes back with 422.
@@ -77,7 +77,7 @@ def _close_context(context: BrowserContext, page: Page) -> None:
         context._sync(asyncio.wait_for(context._impl_obj.close(reason=None), _CLOSE_TIMEOUT_S))
 
 
-def barriers(page: Page, **choice: object) -> list[dict[str, Any]]:
+def accessibility_violations(page: Page, **choice: object) -> list[dict[str, Any]]:
     """
     Return what axe-core finds that keeps people out: serious and critical findings, each with its first element.
 

@@ -15,11 +15,11 @@ from tests.support.dns_server import DnsServer
 from tests.support.dns_thread import running_dns
 from tests.support.inbound_relay import messages
 from tests.support.instance import ROOT, Relay
-from tests.support.raw_smtp import Wire
-from tests.support.waiting import PATIENCE_S
+from tests.support.raw_smtp import RawSmtpClient
+from tests.support.waiting import MAX_WAIT_S
 
 
-class Checking(Relay):
+class CheckingRelay(Relay):
     """``mtaq receive`` with all checks that need nobody but DNS.
 
     Attributes:
@@ -27,9 +27,9 @@ class Checking(Relay):
         address: Of the queues.
     """
 
-    def __init__(self, folder: Path, dns: DnsServer, *, address: str = "", **options: Any) -> None:
+    def __init__(self, directory: Path, dns: DnsServer, *, address: str = "", **options: Any) -> None:
         self.dns = dns
-        self.address = address or f"embedded://{folder / 'queue'}"
+        self.address = address or f"embedded://{directory / 'queue'}"
         wanted: dict[str, Any] = {
             "smtp_threads": 1,
             "smtp_range": "0.0.0.0/0;::/0",
@@ -44,28 +44,28 @@ class Checking(Relay):
             "dns_interval": 1,
             "dns_attempts": 2,
         }
-        super().__init__(folder, self.address, verb="receive", **(wanted | options))
+        super().__init__(directory, self.address, command="receive", **(wanted | options))
 
-    def verb(self, *arguments: str) -> None:
+    def run_command(self, *arguments: str) -> None:
         """Run a verb for this instance."""
         environment = {name: value for name, value in os.environ.items() if not name.startswith("MTAQ_")}
         subprocess.run(
             [sys.executable, "-m", "mtaq", *arguments, "--config", str(self.configuration)],
-            check=True, capture_output=True, cwd=ROOT, env=environment, timeout=PATIENCE_S,
+            check=True, capture_output=True, cwd=ROOT, env=environment, timeout=MAX_WAIT_S,
         )  # fmt: skip
 
 
 @contextlib.contextmanager
 def running_checks(
-    folder: Path, *, address: str = "", local: str | None = None, **options: object
-) -> Iterator[Checking]:
+    directory: Path, *, address: str = "", local: str | None = None, **options: object
+) -> Iterator[CheckingRelay]:
     """Run one, with its name server, for which *local* is an address of its own."""
     with running_dns({}, ttl_s=0, negative_ttl_s=0) as dns:
-        relay = Checking(folder, dns, address=address, **options)
+        relay = CheckingRelay(directory, dns, address=address, **options)
         try:
             relay.write_configuration()
             if local is not None:
-                relay.verb("local", "add", local)
+                relay.run_command("local", "add", local)
             relay.start()
             relay.wait_ready()
             yield relay
@@ -73,7 +73,7 @@ def running_checks(
             relay.cleanup()
 
 
-def inbox(relay: Checking, queue: str = "inbox") -> Generator[dict[str, Any], None, None]:
+def inbox(relay: CheckingRelay, queue: str = "inbox") -> Generator[dict[str, Any], None, None]:
     """Yield what *relay* publishes, waiting for the next."""
     return messages(relay.address, queue)
 
@@ -85,23 +85,23 @@ def proxied(client_ip: str) -> bytes:
     return f"PROXY TCP{ip.version} {ip} {ours} 40112 25\r\n".encode()
 
 
-class Client(Wire):
+class Client(RawSmtpClient):
     """A client with any address, that says EHLO and hands over one message."""
 
     def __init__(self, port: int, client_ip: str = "192.0.2.1", helo: str = "client.test") -> None:
         super().__init__(port, begin=proxied(client_ip))
         answer = self.say(f"EHLO {helo}")
         if not answer.startswith("250"):
-            raise NotSpoken(answer)
+            raise CommandRejected(answer)
 
-    def hand_over(self, content: bytes, mail_from: str = "", recipient: str = "grace@example.com") -> str:
+    def send_message(self, content: bytes, mail_from: str = "", recipient: str = "grace@example.com") -> str:
         """Send *content*, whatever its octets are, and return the final reply."""
         for command in (f"MAIL FROM:<{mail_from}> BODY=BINARYMIME SMTPUTF8", f"RCPT TO:<{recipient}>"):
             answer = self.say(command)
             if not answer.startswith("250"):
-                raise NotSpoken(answer)
+                raise CommandRejected(answer)
         return self.bdat(content)
 
 
-class NotSpoken(Exception):
+class CommandRejected(Exception):
     """What cannot be said in SMTP, and the reply to it."""

@@ -16,9 +16,7 @@ from unittest import mock
 from mtaq.cli.main import main
 
 
-def run_verb(
-    *arguments: str, given: bytes = b"", environment: Mapping[str, str] | None = None
-) -> CompletedProcess[str]:
+def run_cli(*arguments: str, given: bytes = b"", environment: Mapping[str, str] | None = None) -> CompletedProcess[str]:
     """Run ``mtaq`` with *arguments* and *given* on its standard input; of ours, it sees no ``MTAQ_`` variable."""
     variables = {name: value for name, value in os.environ.items() if not name.startswith("MTAQ_")}
     with tempfile.TemporaryFile() as file:  # some verbs ask what kind of file it is

@@ -19,7 +19,7 @@ from urllib.parse import urlencode
 
 from tests.support.dns_thread import running_dns
 from tests.support.instance import ROOT, Relay, Sink, free_port, wait_until
-from tests.support.queues import fresh_name
+from tests.support.queues import unique_name
 
 #: What a stranger writes to run something in a page.
 SCRIPT = "<img src=x onerror=document.title='taken'><script>document.title='taken'</script>"
@@ -40,7 +40,7 @@ HOSTS = {
 }
 
 
-class Town:
+class ConsoleStack:
     """The instance, its mail hosts, and people who write mail.
 
     Attributes:
@@ -48,19 +48,19 @@ class Town:
         queues: Role → name of the queue.
     """
 
-    def __init__(self, folder: Path, name_server: int, address: str = "", **options: Any) -> None:
+    def __init__(self, directory: Path, name_server: int, address: str = "", **options: Any) -> None:
         """Prepare; without an *address* the queues are in *folder*, and at one they have names of their own."""
         rules = [part for _, _, lines in HOSTS.values() for line in lines for part in ("--rule", line)]
-        self.sink = Sink(folder, *rules)
+        self.sink = Sink(directory, *rules)
         self.sink.arguments += ("--listen", f"127.0.0.2-5:{self.sink.port}")
         self.www_port = free_port()
         self.url = f"http://127.0.0.1:{self.www_port}"
-        self.address = address or f"embedded://{folder / 'queue'}"
+        self.address = address or f"embedded://{directory / 'queue'}"
         self.queues = {
-            name: fresh_name(name) if address else name for name in ("inbox", "outbox", "results", "dead")
+            name: unique_name(name) if address else name for name in ("inbox", "outbox", "results", "dead")
         }  # fmt: skip
         self.relay = Relay(
-            folder, self.address, www_port=self.www_port, smtp_threads=1, server_id="relay1",
+            directory, self.address, www_port=self.www_port, smtp_threads=1, server_id="relay1",
             delivery_port=self.sink.port, delivery_allow_private="true", dns_nameserver=f"127.0.0.1:{name_server}",
             **{f"rabbitmq_{role}": name for role, name in self.queues.items()}, **options,
         )  # fmt: skip
@@ -91,11 +91,11 @@ class Town:
         """Return how many messages to *recipient* mail hosts have taken."""
         return sum(recipient in note["forward-paths"] for note in self.sink.notes())
 
-    def ask(self, path: str, token: str = "") -> Any:
+    def api_get(self, path: str, token: str = "") -> Any:
         """Return what the API answers, to the program with *token* if there is one."""
         return self._answer(path, None, {"Authorization": f"Bearer {token}"} if token else {})
 
-    def tell(self, path: str, key: str = "", **values: Any) -> Any:
+    def api_post(self, path: str, key: str = "", **values: Any) -> Any:
         """Have the API do something, with *key* as the Idempotency-Key, and return its answer."""
         headers = {"Content-Type": "application/json"} | ({"Idempotency-Key": key} if key else {})
         return self._answer(path, json.dumps(values).encode(), headers)
@@ -105,16 +105,16 @@ class Town:
         with urllib.request.urlopen(request, timeout=60) as answer:
             return json.load(answer)
 
-    def knows(self, token: str) -> bool:
+    def accepts_token(self, token: str) -> bool:
         """Is the program with *token* let in?"""
         try:
-            return bool(self.ask("frame", token))
+            return bool(self.api_get("frame", token))
         except urllib.error.HTTPError:
             return False
 
     def waiting(self) -> int:
         """Return how many messages wait for a later attempt."""
-        return sum(queue["messages"] or 0 for queue in self.ask("queues")["queues"] if queue["role"] == "waiting")
+        return sum(queue["messages"] or 0 for queue in self.api_get("queues")["queues"] if queue["role"] == "waiting")
 
     def save(self, group: str, **fields: str) -> None:
         """Save a new entry with the editor of a page."""
@@ -128,32 +128,32 @@ class Town:
             return bool(answer.status == 200)
         return False
 
-    def hears_all(self) -> bool:
+    def sees_all_processes(self) -> bool:
         """Does the console hear reception and delivery? What they count before that, it never learns."""
         try:
-            return bool(sum(each["processes"] for each in self.ask("frame")["instances"]) >= 3)
+            return bool(sum(each["processes"] for each in self.api_get("frame")["instances"]) >= 3)
         except urllib.error.HTTPError:  # only those who log in are told
             return True
 
 
 @contextlib.contextmanager
-def town(folder: Path, **options: Any) -> Iterator[Town]:
+def console_stack(directory: Path, **options: Any) -> Iterator[ConsoleStack]:
     """Run everything while the block lasts."""
     zones: dict[str, Any] = {domain: {"MX": [[10, host]]} for domain, (host, _, _) in HOSTS.items()}
     zones |= {host: {"A": [ip]} for host, ip, _ in HOSTS.values()}
     with contextlib.ExitStack() as stack:
         names = stack.enter_context(running_dns(zones))
-        there = Town(folder, names.port, **options)
+        there = ConsoleStack(directory, names.port, **options)
         for program in (there.sink, there.relay):
             stack.callback(program.cleanup)
             program.start()
         there.relay.wait_ready()
         command = [sys.executable, "-m", "mtaq.examples.inbox_to_outbox", "--address", there.address]
         command += ["--inbox", there.queues["inbox"], "--outbox", there.queues["outbox"]]
-        log = stack.enter_context((folder / "script.log").open("wb"))
+        log = stack.enter_context((directory / "script.log").open("wb"))
         script = subprocess.Popen(command, cwd=ROOT, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
         stack.callback(script.wait)
         stack.callback(script.terminate)
         wait_until(there.is_open, f"the console; {there.relay.log}")
-        wait_until(there.hears_all, "the console to hear the others")
+        wait_until(there.sees_all_processes, "the console to hear the others")
         yield there

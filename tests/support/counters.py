@@ -10,9 +10,9 @@ from pathlib import Path
 from mtaq.deliver.scheduler.counters import DeliveryCounters
 
 
-def new_meters(now: Callable[[], float] | None = None, *, processes: int = 1) -> DeliveryCounters:
+def new_counters(now: Callable[[], float] | None = None, *, processes: int = 1) -> DeliveryCounters:
     """Return empty meters, by the event loop's clock unless *now* is given."""
-    with tempfile.TemporaryDirectory() as folder:  # what is mapped stays
-        meters = DeliveryCounters(Path(folder), Path(folder), min_processes=processes)
+    with tempfile.TemporaryDirectory() as directory:  # what is mapped stays
+        meters = DeliveryCounters(Path(directory), Path(directory), min_processes=processes)
     meters.now = now or asyncio.get_running_loop().time
     return meters

@@ -34,8 +34,8 @@ from mtaq.net.tls import client_context
 from mtaq.state.rule_set import LiveRules, build_index
 from mtaq.store.content import MessageStore
 from mtaq.telemetry.events import EventLog
-from tests.support.counters import new_meters
-from tests.support.waiting import PATIENCE_S as PATIENCE_S
+from tests.support.counters import new_counters
+from tests.support.waiting import MAX_WAIT_S as MAX_WAIT_S
 
 START = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 
@@ -107,7 +107,7 @@ class FakeConsumed:
 
     async def outcome(self) -> str:
         """Wait for ``ack`` or ``requeue``."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(MAX_WAIT_S):
             return await asyncio.shield(self.settled)
 
 
@@ -141,13 +141,13 @@ class FakeQueues:
         self.missing: set[str] = set()
         self.declared: list[str] = []
         self.not_declared: list[Exception] = []
-        self.most_bytes = 1 << 30
+        self.max_bytes = 1 << 30
         self.down = False
         self.history = history
         self.consuming = False
         self._on_message: Callable[[QueueDelivery], None] | None = None
 
-    async def publish(self, queue: str, parcel: QueueMessage, *, timeout_s: float, delay_s: float = 0.0) -> None:
+    async def publish(self, queue: str, queue_message: QueueMessage, *, timeout_s: float, delay_s: float = 0.0) -> None:
         """Store, or fail as told."""
         assert timeout_s > 0
         await asyncio.sleep(0)
@@ -155,10 +155,10 @@ class FakeQueues:
             raise BrokerUnavailable("away")
         if queue in self.missing:
             raise UnconfirmedPublish(f"no queue {queue}")
-        if len(parcel.body) > self.most_bytes:
-            raise TooLarge(f"{len(parcel.body)} bytes")
+        if len(queue_message.body) > self.max_bytes:
+            raise TooLarge(f"{len(queue_message.body)} bytes")
         self.history.append(f"publish {queue}")
-        self.stored[queue].append(Stored(parcel, delay_s))
+        self.stored[queue].append(Stored(queue_message, delay_s))
 
     def consume(self, queue: str, *, prefetch: int, on_message: Callable[[QueueDelivery], None]) -> FakeQueues:
         """Hand out from now on what ``hand_out`` is given."""
@@ -178,7 +178,7 @@ class FakeQueues:
         self.declared.append(queue)
         self.missing.discard(queue)
 
-    def hand_out(
+    def dispatch(
         self,
         message: Mapping[str, Any] | bytes,
         *,
@@ -337,12 +337,12 @@ class FakeSlots:
         return sum(other == counter for other in self.claims.values()) + self.elsewhere.get(counter, 0)
 
 
-def live_control(clock: Callable[[], datetime]) -> LiveRules:
+def live_rules(clock: Callable[[], datetime]) -> LiveRules:
     """Return the runtime state of one process, without a database; empty."""
     return LiveRules(clock, lambda: None)
 
 
-def set_entries(control: LiveRules, kind: str, *entries: Any) -> None:
+def set_rules(control: LiveRules, kind: str, *entries: Any) -> None:
     """Let *entries* be all that there are of *kind*."""
     control.replace(kind, build_index(kind, entries))
     control.notify_changed([kind])
@@ -408,7 +408,7 @@ def unverified_context() -> ssl.SSLContext:
     return client_context(verified=False)
 
 
-def surroundings(**changes: Any) -> NetworkContext:
+def network_context(**changes: Any) -> NetworkContext:
     """Return what net says about addresses, and TLS contexts."""
     context = unverified_context()
     usual: dict[str, Any] = {
@@ -433,12 +433,12 @@ NAMES = DeliveryNames(
 
 
 @dataclass(kw_only=True)
-class World:
+class DeliveryHarness:
     """A delivery service and everything around it."""
 
     options: DeliverOptions = field(default_factory=options)
     names: DeliveryNames = NAMES
-    network: NetworkContext = field(default_factory=surroundings)
+    network: NetworkContext = field(default_factory=network_context)
     declare: bool = False
     journal: Any = None
     claims: Any = None
@@ -466,7 +466,7 @@ class World:
         self.journal = self.journal or FakeJournal(self.history)
         self.claims = self.claims or FakeClaims()
         self.slots = self.slots or FakeSlots()
-        self.control = self.control or live_control(self.clock)
+        self.control = self.control or live_rules(self.clock)
         self.slept: list[float] = []
         self.kept: deque[Any] = deque()
         self.service = self._service()
@@ -481,7 +481,7 @@ class World:
             content_loader=ContentLoader(self.store, self.storage, events=events, clock=self.clock),
             idempotency_keys=self.keys,
             slots=self.slots,
-            counters=self.meters or new_meters(),
+            counters=self.meters or new_counters(),
             rules=self.control,
             resolver=self.resolver,
             tls=self.tls or TlsPolicies(clock=self.clock),
@@ -500,7 +500,7 @@ class World:
         self.slept.append(seconds)
         await asyncio.sleep(0.001)
 
-    async def __aenter__(self) -> World:
+    async def __aenter__(self) -> DeliveryHarness:
         self.service.start()
         return self
 
@@ -509,7 +509,7 @@ class World:
 
     async def deliver(self, message: Mapping[str, Any] | bytes, **properties: Any) -> str:
         """Hand out *message* and wait until it is settled; return how."""
-        consumed: FakeConsumed = self.queues.hand_out(message, **properties)
+        consumed: FakeConsumed = self.queues.dispatch(message, **properties)
         return await consumed.outcome()
 
     def result(self, queue: str) -> dict[str, Any]:

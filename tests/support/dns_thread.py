@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from typing import Any
 
 from tests.support.dns_server import DnsServer, Zones
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 
 @contextlib.contextmanager
@@ -39,4 +39,4 @@ def running_dns(zones: Zones, **how: Any) -> Iterator[DnsServer]:
         yield server
     finally:
         loop.call_soon_threadsafe(stop.set)
-        thread.join(PATIENCE_S)
+        thread.join(MAX_WAIT_S)

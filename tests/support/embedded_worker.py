@@ -15,7 +15,7 @@ from pathlib import Path
 
 from mtaq.broker.embedded import EmbeddedBroker
 from mtaq.model.queue_message import QueueDelivery, QueueMessage, QueueSpec
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 
 def say(*words: object) -> None:
@@ -30,8 +30,8 @@ async def publish(broker: EmbeddedBroker) -> None:
     async def one_after_the_other() -> None:
         while True:
             name = f"{os.getpid()}-{next(numbers)}"
-            parcel = QueueMessage(body=name.encode().ljust(3000), type="test", correlation_id=name)
-            await broker.publish("work", parcel, timeout_s=PATIENCE_S)
+            queue_message = QueueMessage(body=name.encode().ljust(3000), type="test", correlation_id=name)
+            await broker.publish("work", queue_message, timeout_s=MAX_WAIT_S)
             say("confirmed", name)
 
     await asyncio.gather(*(one_after_the_other() for _ in range(20)))
@@ -47,7 +47,7 @@ async def consume(broker: EmbeddedBroker) -> None:
             message = await arrived.get()
             say("took", message.correlation_id, int(message.redelivered))
             message.ack()
-            await broker.publish("done", QueueMessage(body=b"{}", type="test"), timeout_s=PATIENCE_S)
+            await broker.publish("done", QueueMessage(body=b"{}", type="test"), timeout_s=MAX_WAIT_S)
             say("acked", message.correlation_id)
 
     await asyncio.gather(*(one_after_the_other() for _ in range(10)))
@@ -59,9 +59,9 @@ async def hold(broker: EmbeddedBroker) -> None:
     await asyncio.Event().wait()
 
 
-async def main(role: str, folder: Path) -> None:
+async def main(role: str, directory: Path) -> None:
     """Do what *role* says on the queue in *folder*."""
-    broker = EmbeddedBroker(folder, max_size_bytes=1 << 20)
+    broker = EmbeddedBroker(directory, max_size_bytes=1 << 20)
     await broker.start()
     await broker.declare([QueueSpec(name="work"), QueueSpec(name="done")])
     await {"publish": publish, "consume": consume, "hold": hold}[role](broker)

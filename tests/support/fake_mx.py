@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Self
 
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 OK: dict[str, bytes] = {
     "banner": b"220 mx.test ESMTP fake\r\n",
@@ -105,7 +105,7 @@ class FakeMx:
         self.mail: list[Mail] = []
         self.dialogs: list[list[str]] = []
         self.open = 0
-        self.most_open = 0
+        self.peak_connections = 0
         self.changed = asyncio.Condition()
         self.gate = asyncio.Event()
         self.gate.set()
@@ -125,7 +125,7 @@ class FakeMx:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    async def wait_for(self, condition: object, *, timeout_s: float = PATIENCE_S) -> None:
+    async def wait_for(self, condition: object, *, timeout_s: float = MAX_WAIT_S) -> None:
         """Wait until *condition* (a function of nothing) is true; it is looked at whenever something happens here."""
         assert callable(condition)
         async with asyncio.timeout(timeout_s), self.changed:
@@ -146,7 +146,7 @@ class FakeMx:
 
     async def _run(self, dialog: _Dialog) -> None:
         self.open += 1
-        self.most_open = max(self.most_open, self.open)
+        self.peak_connections = max(self.peak_connections, self.open)
         try:
             with contextlib.suppress(OSError, asyncio.IncompleteReadError, _Hangup):
                 await dialog.run()

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 from tests.support.programs import program_path
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 PROGRAM = shutil.which(program_path("haproxy"))
 
@@ -25,18 +25,18 @@ defaults
 class Haproxy:
     """One haproxy with a configuration of its own; a context manager that waits until it accepts connections."""
 
-    def __init__(self, folder: Path, configuration: str, *, listens: tuple[tuple[str, int], ...]) -> None:
+    def __init__(self, directory: Path, configuration: str, *, listens: tuple[tuple[str, int], ...]) -> None:
         """Run *configuration* from *folder*; *listens* are the addresses that it binds."""
         self._listens = listens
-        self._path = folder / "haproxy.cfg"
+        self._path = directory / "haproxy.cfg"
         self._path.write_text(configuration)
-        self._log = folder / "haproxy.log"
+        self._log = directory / "haproxy.log"
 
     def __enter__(self) -> Haproxy:
         assert PROGRAM is not None
         with self._log.open("wb") as log:
             self._process = subprocess.Popen([PROGRAM, "-db", "-f", str(self._path)], stdout=log, stderr=log)
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + MAX_WAIT_S
         while not all(self._accepts(address) for address in self._listens):
             if self._process.poll() is not None or time.monotonic() > deadline:
                 self.__exit__()

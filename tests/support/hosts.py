@@ -29,14 +29,14 @@ from urllib.parse import urlsplit
 import pytest
 
 from mtaq.client import connect
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 from tests.support.dns_server import DnsServer
 from tests.support.fake_mx import FakeMx, Mail
 from tests.support.instance import Relay, wait_until
 from tests.support.namespaces import Network, can_create_namespaces, dropping_packets
 from tests.support.ports import free_port
-from tests.support.queues import fresh_name
-from tests.support.waiting import PATIENCE_S
+from tests.support.queues import unique_name
+from tests.support.waiting import MAX_WAIT_S
 
 SUBNET = "198.51.100"
 #: The addresses of the hub. SMTP clients that run in it connect from the first one.
@@ -59,17 +59,19 @@ def busiest_minute(mail: Mapping[str, list[Mail]]) -> int:
 class Host(Relay):
     """An instance in its own namespace. Its SMTP, metrics and console ports are also forwarded from 127.0.0.1."""
 
-    def __init__(self, network: Network, folder: Path, name: str, ips: list[str], options: Mapping[str, Any]) -> None:
+    def __init__(
+        self, network: Network, directory: Path, name: str, ips: list[str], options: Mapping[str, Any]
+    ) -> None:
         self.ips = ips
         self._network = network
         self.namespace = network.add_host(*ips)
         self.www_port = free_port()
-        self._disk = folder / name
+        self._disk = directory / name
         defaults: dict[str, Any] = {
             "server_id": name, "smtp_ip": ";".join(["127.0.0.1", *ips]), "smtp_range": f"127.0.0.0/8;{SUBNET}.0/24",
             "data_directory": self._disk / "data", "run_directory": self._disk / "run",
         }  # fmt: skip
-        super().__init__(folder, "", name=name, **(defaults | dict(options)))
+        super().__init__(directory, "", name=name, **(defaults | dict(options)))
         for port in (self.port, self.metrics_port, self.www_port):
             network.forward(network.outside, ("127.0.0.1", port), self.namespace, ("127.0.0.1", port))
 
@@ -100,7 +102,7 @@ class Host(Relay):
 
     def discard_disk(self) -> None:
         """Delete the data and run directories of a stopped instance. Its log is kept."""
-        shutil.rmtree(self._disk.rename(self._disk.with_name(fresh_name("discarded"))), ignore_errors=True)
+        shutil.rmtree(self._disk.rename(self._disk.with_name(unique_name("discarded"))), ignore_errors=True)
 
     def partitioned_from(self, ip: str) -> contextlib.AbstractContextManager[None]:
         """Silently drop this host's packets to ``DATABASE_IP``, ``BROKER_IP`` or ``MX_IP`` during the block."""
@@ -110,7 +112,7 @@ class Host(Relay):
         """Run an mtaq command on this host."""
         self.write_configuration()
         with self.namespace.entered(), ThreadPoolExecutor(1) as thread:  # the test may have an event loop of its own
-            return thread.submit(run_verb, *arguments, "--config", str(self.configuration)).result()
+            return thread.submit(run_cli, *arguments, "--config", str(self.configuration)).result()
 
 
 class Cluster:
@@ -122,23 +124,23 @@ class Cluster:
     """
 
     def __init__(
-        self, network: Network, folder: Path, broker_address: str, database_address: str, **options: object
+        self, network: Network, directory: Path, broker_address: str, database_address: str, **options: object
     ) -> None:
         self.network = network
         self.hosts: list[Host] = []
-        self.outbox = fresh_name("outbox")
+        self.outbox = unique_name("outbox")
         self.mx = network.serve(FakeMx(ip=MX_IP))
         self._dns = network.serve(DnsServer({}, host=MX_IP))
-        self._folder = folder
+        self._directory = directory
         self._broker_address = broker_address
         self._options = {
             "rabbitmq_address": ",".join(self._expose(node, BROKER_IP) for node in broker_address.split(",")),
             "database_address": self._expose(database_address, DATABASE_IP),
             "rabbitmq_inbox": self.outbox,
             "rabbitmq_outbox": self.outbox,
-            "rabbitmq_dead": fresh_name("dead"),
+            "rabbitmq_dead": unique_name("dead"),
             "rabbitmq_dsn": "",
-            "cluster_exchange": fresh_name("cluster"),
+            "cluster_exchange": unique_name("cluster"),
             "dns_nameserver": f"{MX_IP}:{self._dns.port}",
             "delivery_port": self.mx.port,
             "delivery_allow_private": "true",
@@ -155,7 +157,7 @@ class Cluster:
     def add_host(self, name: str, **options: object) -> Host:
         """Add a host with two IPs, without starting it. For a console, set its option ``www-port`` to ``www_port``."""
         ips = [f"{SUBNET}.{10 * len(self.hosts) + number}" for number in (11, 12)]
-        host = Host(self.network, self._folder, name, ips, self._options | options)
+        host = Host(self.network, self._directory, name, ips, self._options | options)
         self.network.callback(host.cleanup)
         self.hosts.append(host)
         return host
@@ -196,7 +198,7 @@ class Cluster:
                 found.setdefault(command.partition("<")[2].partition(">")[0], []).append(mail)
         return found
 
-    def wait_for_mail(self, recipients: Collection[str], patience_s: float = PATIENCE_S) -> dict[str, list[Mail]]:
+    def wait_for_mail(self, recipients: Collection[str], patience_s: float = MAX_WAIT_S) -> dict[str, list[Mail]]:
         """Return the mail of *recipients* once all have some; fail after *patience_s* without progress."""
         progress_at, remaining = time.monotonic(), len(recipients)
         while missing := set(recipients) - (mail := self.mail()).keys():
@@ -218,7 +220,7 @@ class Cluster:
         )
         return len(self.mail().keys() & set(recipients))
 
-    def wait_for_duplicates(self, recipients: Collection[str], patience_s: float = PATIENCE_S) -> Counter[str]:
+    def wait_for_duplicates(self, recipients: Collection[str], patience_s: float = MAX_WAIT_S) -> Counter[str]:
         """Wait until no message to *recipients* awaits a resend, and return the number of extra copies of each.
 
         Fails if a message is lost, or if an extra copy was not logged as ``delivery.uncertain``.
@@ -248,13 +250,13 @@ class Cluster:
 
 @contextlib.contextmanager
 def running_hosts(
-    folder: Path, broker_address: str, database_address: str, *, names: Collection[str] = "abc", **options: object
+    directory: Path, broker_address: str, database_address: str, *, names: Collection[str] = "abc", **options: object
 ) -> Iterator[Cluster]:
     """Yield a started cluster whose hosts all have *options*. With no *names*, add and start the hosts yourself."""
     if not can_create_namespaces():
         pytest.skip("needs root, network namespaces and iproute2")
     with Network(CLIENT_IP, MX_IP, BROKER_IP, DATABASE_IP) as network:
-        cluster = Cluster(network, folder, broker_address, database_address, **options)
+        cluster = Cluster(network, directory, broker_address, database_address, **options)
         for name in names:
             cluster.add_host(name)
         cluster.start()

@@ -27,9 +27,9 @@ class Notes:
         folder: Its own.
     """
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.log = folder / "log"
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.log = directory / "log"
 
     def lines(self, event: str = "") -> list[dict[str, Any]]:
         """Return its log, or the lines about *event*."""
@@ -42,7 +42,7 @@ class Notes:
 
     def contents(self) -> list[bytes]:
         """Return the content of each message, in order of arrival."""
-        return [path.read_bytes() for path in sorted((self.folder / "mail" / "new").iterdir())]
+        return [path.read_bytes() for path in sorted((self.directory / "mail" / "new").iterdir())]
 
 
 class RunningSink(Notes):
@@ -55,7 +55,7 @@ class RunningSink(Notes):
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         certificate: Path | None = None,
         *,
         percent: float = 100.0,
@@ -64,8 +64,8 @@ class RunningSink(Notes):
         log_all: bool = False,
         implicit_tls: bool = False,
     ) -> None:
-        super().__init__(folder)
-        builder = _builder(folder, certificate, script, log_all, percent=percent, seed=seed)
+        super().__init__(directory)
+        builder = _builder(directory, certificate, script, log_all, percent=percent, seed=seed)
         self.authority = builder.authority
         [listener] = listen(["127.0.0.1"], [0])
         self.port: int = listener.port
@@ -95,7 +95,7 @@ class RunningSink(Notes):
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-class SinkHere(Notes):
+class InProcessSink(Notes):
     """The same in the test's own loop, on one address or several.
 
     Attributes:
@@ -104,8 +104,8 @@ class SinkHere(Notes):
         authority: Signs their certificates.
     """
 
-    def __init__(self, folder: Path, port: int, sinks: Sequence[SinkHost], authority: SinkAuthority) -> None:
-        super().__init__(folder)
+    def __init__(self, directory: Path, port: int, sinks: Sequence[SinkHost], authority: SinkAuthority) -> None:
+        super().__init__(directory)
         self.port = port
         self.sinks = sinks
         self.authority = authority
@@ -118,10 +118,10 @@ class SinkHere(Notes):
 
 @asynccontextmanager
 async def scripted(
-    folder: Path, script: str, *, ips: Sequence[str] = ("127.0.0.1",), certificate: Path | None = None
-) -> AsyncIterator[SinkHere]:
+    directory: Path, script: str, *, ips: Sequence[str] = ("127.0.0.1",), certificate: Path | None = None
+) -> AsyncIterator[InProcessSink]:
     """Serve a sink with *script*, which logs everything."""
-    builder = _builder(folder, certificate, script, True, percent=100.0, seed=None)
+    builder = _builder(directory, certificate, script, True, percent=100.0, seed=None)
     port, servers, sinks = 0, [], []
     for ip in ips:
         [listener] = listen([ip], [port])
@@ -129,13 +129,13 @@ async def scripted(
         sinks.append(builder.build(SinkAddress(ip, port)))
         servers.append(await start(sinks[-1], listener.sock))
     try:
-        yield SinkHere(folder, port, sinks, builder.authority)
+        yield InProcessSink(directory, port, sinks, builder.authority)
     finally:
         await stop(servers, sinks)
 
 
 def _builder(
-    folder: Path,
+    directory: Path,
     certificate: Path | None,
     text: str,
     log_all: bool,
@@ -143,6 +143,6 @@ def _builder(
     percent: float,
     seed: int | None,
 ) -> SinkBuilder:
-    record = SinkRecorder(maildir=folder / "mail", log=folder / "log", verbose=False, log_all=log_all)
+    record = SinkRecorder(maildir=directory / "mail", log=directory / "log", verbose=False, log_all=log_all)
     profile = Profile(hostname="sink.test", max_size_bytes=1_000_000, certificate=certificate)
     return SinkBuilder(record, parse_script(text, "script"), profile, percent=percent, seed=seed)

@@ -15,7 +15,7 @@ import trustme
 from mtaq.client.sync import connect
 from tests.support.instance import ROOT, Relay, free_port
 from tests.support.received import example
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 USER, PASSWORD = "ada@example.org", "Zeph1r, 2 wells"
 PASSWORD_HASH = "$5$tests$LQsrSVpcOgkar1R0S9Lh3z/K6rkelQoaz9LMx5MsLk/"  # openssl passwd -5
@@ -24,7 +24,7 @@ PASSWORD_HASH = "$5$tests$LQsrSVpcOgkar1R0S9Lh3z/K6rkelQoaz9LMx5MsLk/"  # openss
 EXCHANGER, SUBMISSION = "mx.example.com", "mail.example.com"
 
 
-class FrontDoor(Relay):
+class InboundRelay(Relay):
     """A reception with the guide's example, on ports of this machine.
 
     Attributes:
@@ -36,19 +36,19 @@ class FrontDoor(Relay):
         address: Of the queues.
     """
 
-    def __init__(self, folder: Path, address: str = "", **options: object) -> None:
-        self.address = address or f"embedded://{folder / 'queue'}"
-        super().__init__(folder, self.address, verb="receive", smtp_threads=1)
+    def __init__(self, directory: Path, address: str = "", **options: object) -> None:
+        self.address = address or f"embedded://{directory / 'queue'}"
+        super().__init__(directory, self.address, command="receive", smtp_threads=1)
         self.mx, self.submission, self.secure = self.port, free_port(), free_port()
         authority = trustme.CA()
-        self.authority, self.trust = folder / "authority.pem", ssl.create_default_context()
+        self.authority, self.trust = directory / "authority.pem", ssl.create_default_context()
         authority.cert_pem.write_to_path(str(self.authority))
         authority.configure_trust(self.trust)
         for name in (EXCHANGER, SUBMISSION):
             issued = authority.issue_cert(name, "127.0.0.1", "127.0.0.4")
-            issued.cert_chain_pems[0].write_to_path(str(folder / f"{name}.pem"))
-            issued.private_key_pem.write_to_path(str(folder / f"{name}.key"))
-        (folder / "users").write_text(f"{USER}:{PASSWORD_HASH}\n")
+            issued.cert_chain_pems[0].write_to_path(str(directory / f"{name}.pem"))
+            issued.private_key_pem.write_to_path(str(directory / f"{name}.key"))
+        (directory / "users").write_text(f"{USER}:{PASSWORD_HASH}\n")
         del self.options["smtp-hostname"]
         self.options |= example("inbound-smtp.md", "smtp-relay@25", self._here())
         self.options |= {key.replace("_", "-"): value for key, value in options.items()}
@@ -61,7 +61,7 @@ class FrontDoor(Relay):
             "@25": f"@{self.mx}",
             "@587": f"@{self.submission}",
             "@465": f"@{self.secure}",
-            "/etc/mtaq": self.folder,
+            "/etc/mtaq": self.directory,
         }
 
     def local(self, *arguments: str) -> None:
@@ -69,7 +69,7 @@ class FrontDoor(Relay):
         environment = {name: value for name, value in os.environ.items() if not name.startswith("MTAQ_")}
         subprocess.run(
             [sys.executable, "-m", "mtaq", "local", *arguments, "--config", str(self.configuration)],
-            check=True, capture_output=True, cwd=ROOT, env=environment, timeout=PATIENCE_S,
+            check=True, capture_output=True, cwd=ROOT, env=environment, timeout=MAX_WAIT_S,
         )  # fmt: skip
 
 

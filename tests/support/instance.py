@@ -15,12 +15,12 @@ from typing import Any
 
 from mtaq.telemetry.event_types import EVENTS
 from tests.support.ports import free_port as free_port
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def wait_until(condition: Any, what: str, deadline_s: float = PATIENCE_S) -> Any:
+def wait_until(condition: Any, what: str, deadline_s: float = MAX_WAIT_S) -> Any:
     """Return the first true value of *condition*; fail the test when there is none in time."""
     deadline = time.monotonic() + deadline_s
     while True:
@@ -54,10 +54,10 @@ class JsonLines:
 class Program:
     """One program of mtaq, its output in a file."""
 
-    def __init__(self, folder: Path, name: str, *arguments: str) -> None:
+    def __init__(self, directory: Path, name: str, *arguments: str) -> None:
         self.name = name
         self.arguments = arguments
-        self.log = folder / f"{name}.log"
+        self.log = directory / f"{name}.log"
         self._lines = JsonLines()
         self.python = [sys.executable]
         self.environment: dict[str, str] = {}
@@ -78,7 +78,7 @@ class Program:
         self.process.terminate()
         return self.wait()
 
-    def wait(self, timeout_s: float = PATIENCE_S) -> int:
+    def wait(self, timeout_s: float = MAX_WAIT_S) -> int:
         """Wait for its end and return its exit status."""
         assert self.process is not None
         try:
@@ -104,12 +104,12 @@ class Relay(Program):
     """``mtaq run`` (or another verb) with a configuration of its own."""
 
     def __init__(
-        self, folder: Path, address: str, *, verb: str = "run", name: str = "relay", **options: object
+        self, directory: Path, address: str, *, command: str = "run", name: str = "relay", **options: object
     ) -> None:
-        self.folder = folder
+        self.directory = directory
         self.port = free_port()
         self.metrics_port = free_port()
-        self.configuration = folder / f"{name}.conf"
+        self.configuration = directory / f"{name}.conf"
         self.options: dict[str, object] = {
             "smtp-ip": "127.0.0.1",
             "smtp-port": self.port,
@@ -118,11 +118,11 @@ class Relay(Program):
             "smtp-threads": 1,
             "server-id": "test",
             "rabbitmq-address": address,
-            "data-directory": folder / "data",
-            "run-directory": folder / "instance",
+            "data-directory": directory / "data",
+            "run-directory": directory / "instance",
             "metrics-port": self.metrics_port,
         } | {key.replace("_", "-"): value for key, value in options.items()}
-        super().__init__(folder, name, verb, "--config", str(self.configuration))
+        super().__init__(directory, name, command, "--config", str(self.configuration))
 
     def write_configuration(self) -> None:
         """Write the options to the configuration file."""
@@ -178,13 +178,21 @@ class Relay(Program):
 class Sink(Program):
     """``mtaq sink``, noting every message it takes."""
 
-    def __init__(self, folder: Path, *arguments: str, keep: bool = True) -> None:
+    def __init__(self, directory: Path, *arguments: str, keep: bool = True) -> None:
         self.port = free_port()
-        self.noted = folder / "sink.jsonl"
-        self.maildir = folder / "sink"
+        self.noted = directory / "sink.jsonl"
+        self.maildir = directory / "sink"
         keeping = ["--maildir", str(self.maildir)] if keep else ["--discard"]
         super().__init__(
-            folder, "sink", "sink", "--listen", f"127.0.0.1:{self.port}", "--log", str(self.noted), *keeping, *arguments
+            directory,
+            "sink",
+            "sink",
+            "--listen",
+            f"127.0.0.1:{self.port}",
+            "--log",
+            str(self.noted),
+            *keeping,
+            *arguments,
         )
 
     def start(self) -> None:
@@ -205,5 +213,5 @@ class Sink(Program):
 
     def contents(self) -> list[bytes]:
         """Return the content of every message it keeps."""
-        folder = self.maildir / "new"
-        return [path.read_bytes() for path in sorted(folder.iterdir())] if folder.exists() else []
+        directory = self.maildir / "new"
+        return [path.read_bytes() for path in sorted(directory.iterdir())] if directory.exists() else []

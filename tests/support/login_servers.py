@@ -21,7 +21,7 @@ from pathlib import Path
 from tests.support.ports import free_port
 from tests.support.processes import go_on, running, wait_for_tcp
 from tests.support.programs import program_path
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 SLAPD = program_path("slapd")
 FREERADIUS = program_path("freeradius")
@@ -31,7 +31,7 @@ PASSWORD = "corréct horse"
 
 
 @dataclass(frozen=True)
-class Directory:
+class LdapServer:
     """A running slapd.
 
     Attributes:
@@ -44,21 +44,21 @@ class Directory:
 
 
 @contextlib.contextmanager
-def running_slapd(folder: Path, users: dict[str, str], *, certificate: Path, key: Path) -> Iterator[Directory]:
+def running_slapd(directory: Path, users: dict[str, str], *, certificate: Path, key: Path) -> Iterator[LdapServer]:
     """Run slapd with *users*: the DN of each, below ``dc=example,dc=com``, and its ``uid``."""
-    (folder / "db").mkdir()
-    (folder / "data.ldif").write_text("\n".join(_ldif(users)), "utf-8")
-    (folder / "slapd.conf").write_text(_SLAPD_CONF.format(folder=folder, certificate=certificate, key=key))
+    (directory / "db").mkdir()
+    (directory / "data.ldif").write_text("\n".join(_ldif(users)), "utf-8")
+    (directory / "slapd.conf").write_text(_SLAPD_CONF.format(directory=directory, certificate=certificate, key=key))
     subprocess.run(
-        [program_path("slapadd"), "-q", "-f", folder / "slapd.conf", "-l", folder / "data.ldif"],
+        [program_path("slapadd"), "-q", "-f", directory / "slapd.conf", "-l", directory / "data.ldif"],
         check=True, capture_output=True,
     )  # fmt: skip
-    directory = Directory(free_port(), free_port())
-    urls = f"ldap://127.0.0.1:{directory.port} ldaps://127.0.0.1:{directory.tls_port}"
-    with running([SLAPD, "-d", "0", "-f", str(folder / "slapd.conf"), "-h", urls]) as process:
-        for port in (directory.port, directory.tls_port):
-            wait_for_tcp(port, process, seconds=PATIENCE_S)
-        yield directory
+    ldap_server = LdapServer(free_port(), free_port())
+    urls = f"ldap://127.0.0.1:{ldap_server.port} ldaps://127.0.0.1:{ldap_server.tls_port}"
+    with running([SLAPD, "-d", "0", "-f", str(directory / "slapd.conf"), "-h", urls]) as process:
+        for port in (ldap_server.port, ldap_server.tls_port):
+            wait_for_tcp(port, process, seconds=MAX_WAIT_S)
+        yield ldap_server
 
 
 _SLAPD_CONF = """\
@@ -69,10 +69,10 @@ modulepath /usr/lib/ldap
 moduleload back_mdb
 TLSCertificateFile {certificate}
 TLSCertificateKeyFile {key}
-pidfile {folder}/slapd.pid
+pidfile {directory}/slapd.pid
 database mdb
 suffix "dc=example,dc=com"
-directory {folder}/db
+directory {directory}/db
 """
 
 
@@ -90,25 +90,25 @@ def _base64(text: str) -> str:
 
 
 @contextlib.contextmanager
-def running_freeradius(folder: Path, *, secret: str, users: tuple[str, ...], signing: bool = True) -> Iterator[int]:
+def running_freeradius(directory: Path, *, secret: str, users: tuple[str, ...], signing: bool = True) -> Iterator[int]:
     """Run freeradius with *users* and yield its port. It wants requests signed; its own replies are when *signing*."""
     port = free_port(kind=socket.SOCK_DGRAM)
-    (folder / "dictionary").write_text("$INCLUDE /usr/share/freeradius/dictionary\n")
-    (folder / "users").write_text("".join(f'{user} Cleartext-Password := "{PASSWORD}"\n' for user in users))
-    (folder / "radiusd.conf").write_text(_RADIUSD_CONF.format(folder=folder, port=port, secret=secret))
+    (directory / "dictionary").write_text("$INCLUDE /usr/share/freeradius/dictionary\n")
+    (directory / "users").write_text("".join(f'{user} Cleartext-Password := "{PASSWORD}"\n' for user in users))
+    (directory / "radiusd.conf").write_text(_RADIUSD_CONF.format(directory=directory, port=port, secret=secret))
     if signing:
-        (folder / "signing").write_text(SIGNING)
-    with running([FREERADIUS, "-f", "-l", "stdout", "-d", str(folder), "-n", "radiusd"]) as process:
+        (directory / "signing").write_text(SIGNING)
+    with running([FREERADIUS, "-f", "-l", "stdout", "-d", str(directory), "-n", "radiusd"]) as process:
         _wait_for_udp(port, process)
         yield port
 
 
 _RADIUSD_CONF = """\
-raddbdir = {folder}
-run_dir = {folder}
-logdir = {folder}
+raddbdir = {directory}
+run_dir = {directory}
+logdir = {directory}
 libdir = /usr/lib/freeradius
-pidfile = {folder}/radiusd.pid
+pidfile = {directory}/radiusd.pid
 security {{
     reject_delay = 0
 }}
@@ -116,7 +116,7 @@ modules {{
     pap {{
     }}
     files {{
-        filename = {folder}/users
+        filename = {directory}/users
     }}
 }}
 client loopback {{
@@ -139,7 +139,7 @@ server default {{
             pap
         }}
     }}
-    $-INCLUDE {folder}/signing
+    $-INCLUDE {directory}/signing
 }}
 """
 
@@ -228,7 +228,7 @@ def running_web_server(users: tuple[str, ...], *, tls: ssl.SSLContext | None = N
 
 def _wait_for_udp(port: int, process: subprocess.Popen[bytes]) -> None:
     """Wait until somebody has the port: nobody can bind it then."""
-    deadline_s = time.monotonic() + PATIENCE_S
+    deadline_s = time.monotonic() + MAX_WAIT_S
     while True:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
             try:

@@ -20,7 +20,7 @@ from functools import cache
 from typing import Any, TypeVar
 
 from tests.support.programs import has_program, program_path
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 T = TypeVar("T")
 Endpoint = tuple[str, int]
@@ -121,7 +121,7 @@ class Network(contextlib.ExitStack):
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run *coroutine* in the hub, and return its result."""
-        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(PATIENCE_S)
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(MAX_WAIT_S)
 
     def call(self, function: Callable[[], T]) -> T:
         """Call *function* in the hub's thread, and return its result."""

@@ -8,7 +8,7 @@ import subprocess
 from pathlib import Path
 
 from tests.support.programs import program_path
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 OPENDKIM = Path(program_path("opendkim"))
 
@@ -23,18 +23,22 @@ forward-zone:
 _RESULT = re.compile(r"\bdkim=(\w+)(?:(?!\bdkim=).)*?header\.s=([\w-]+)", re.DOTALL)
 
 
-async def verdicts(content: bytes, server: tuple[str, int], folder: Path) -> dict[str, str]:
+async def verdicts(content: bytes, server: tuple[str, int], directory: Path) -> dict[str, str]:
     """Return what OpenDKIM says of each signature of *content*, by selector; *server* answers for DNS."""
-    resolver, configuration, message = folder / "unbound.conf", folder / "opendkim.conf", folder / "message.eml"
+    resolver, configuration, message = (
+        directory / "unbound.conf",
+        directory / "opendkim.conf",
+        directory / "message.eml",
+    )
     resolver.write_text(_RESOLVER.format(host=server[0], port=server[1]))
     configuration.write_text(
-        f"Mode v\nSyslog no\nUserID root\nPidFile {folder}/pid\nResolverConfiguration {resolver}\n"
+        f"Mode v\nSyslog no\nUserID root\nPidFile {directory}/pid\nResolverConfiguration {resolver}\n"
     )
     message.write_bytes(content)
     program = await asyncio.create_subprocess_exec(
         OPENDKIM, "-x", configuration, "-vvv", "-t", message, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
     )
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(MAX_WAIT_S):
         output, _ = await program.communicate()
     assert program.returncode == 0, output.decode()
     return {selector: word for word, selector in _RESULT.findall(output.decode())}

@@ -16,7 +16,7 @@ from tests.support.instance import wait_until
 DOMAIN = "example.com"
 NOBODY, LATER = "nobody", "later"
 #: Larger content is refused.
-MOST_BYTES = 6_000_000
+MAX_BYTES = 6_000_000
 
 
 class Peer(ABC):
@@ -58,10 +58,10 @@ class Peer(ABC):
         return told
 
 
-def certificate(folder: Path, name: str) -> tuple[Path, Path]:
+def certificate(directory: Path, name: str) -> tuple[Path, Path]:
     """Write a key and a certificate for *name* that nobody knows, and return where they are."""
     issued = trustme.CA().issue_cert(name)
-    key, chain = folder / "key.pem", folder / "chain.pem"
+    key, chain = directory / "key.pem", directory / "chain.pem"
     issued.private_key_pem.write_to_path(str(key))
     for part in issued.cert_chain_pems:
         part.write_to_path(str(chain), append=True)

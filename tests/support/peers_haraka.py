@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.benchmarks.peers import end, wait_listening
 from tests.support.instance import ROOT
-from tests.support.peers_base import LATER, MOST_BYTES, NOBODY, Peer, certificate
+from tests.support.peers_base import LATER, MAX_BYTES, NOBODY, Peer, certificate
 from tests.support.ports import free_port
 
 #: Where ``scripts/test`` has npm put it.
@@ -24,7 +24,7 @@ add_received=true
 max_lines=1000
 max_received=100
 [max]
-bytes={MOST_BYTES}
+bytes={MAX_BYTES}
 mime_parts=1000
 line_length=512
 data_line_length=1001
@@ -69,16 +69,16 @@ class Haraka(Peer):
 
     name = "haraka"
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.port = free_port()
-        self._folder = folder / self.name
-        self._output = self._folder / "output"
+        self._directory = directory / self.name
+        self._output = self._directory / "output"
         self._process: subprocess.Popen[bytes] | None = None
         for name in ("config", "plugins", "kept"):
-            (self._folder / name).mkdir(parents=True)
-        key, chain = certificate(self._folder, "mx.example.com")
-        key.rename(self._folder / "config" / "tls_key.pem")
-        chain.rename(self._folder / "config" / "tls_cert.pem")
+            (self._directory / name).mkdir(parents=True)
+        key, chain = certificate(self._directory, "mx.example.com")
+        key.rename(self._directory / "config" / "tls_key.pem")
+        chain.rename(self._directory / "config" / "tls_cert.pem")
         self._configure(
             me="haraka.test\n",
             plugins="tls\nkeep\n",
@@ -90,17 +90,17 @@ class Haraka(Peer):
                 ),
             },
         )
-        (self._folder / "plugins" / "keep.js").write_text(_KEEP)
+        (self._directory / "plugins" / "keep.js").write_text(_KEEP)
 
     def _configure(self, **files: str) -> None:
         for name, text in files.items():
-            (self._folder / "config" / name).write_text(text)
+            (self._directory / "config" / name).write_text(text)
 
     def start(self) -> None:
         """Start it and wait until it listens."""
         with self._output.open("wb") as output:
             self._process = subprocess.Popen(
-                ["node", str(PROGRAM), "-c", str(self._folder)],
+                ["node", str(PROGRAM), "-c", str(self._directory)],
                 stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True,
             )  # fmt: skip
         wait_listening(self.port, self._process, self._output.read_text)
@@ -112,7 +112,7 @@ class Haraka(Peer):
 
     def kept(self) -> list[bytes]:
         """Return what the plugin kept."""
-        return [path.read_bytes() for path in (self._folder / "kept").iterdir() if path.suffix != ".new"]
+        return [path.read_bytes() for path in (self._directory / "kept").iterdir() if path.suffix != ".new"]
 
 
 def _run(*command: str) -> str:

@@ -7,7 +7,7 @@ import threading
 from pathlib import Path
 
 from tests.benchmarks.postfix import Postfix
-from tests.support.peers_base import DOMAIN, LATER, MOST_BYTES, NOBODY, Peer, certificate
+from tests.support.peers_base import DOMAIN, LATER, MAX_BYTES, NOBODY, Peer, certificate
 from tests.support.ports import free_port
 
 #: Who is let in only the second time.
@@ -22,7 +22,7 @@ smtpd_data_restrictions = reject_unauth_pipelining
 strict_rfc821_envelopes = yes
 smtpd_helo_required = yes
 message_reject_characters = \\0
-message_size_limit = {most_bytes}
+message_size_limit = {max_bytes}
 mailbox_size_limit = 0
 virtual_mailbox_limit = 0
 smtpd_tls_chain_files = {key}, {chain}
@@ -35,8 +35,8 @@ smtpd_recipient_restrictions =
     check_recipient_access inline:{{ {{ {later}@{domain} = 450 4.2.1 come back }} }}
     check_policy_service inet:127.0.0.1:{policy_port}
 virtual_mailbox_domains = {domain}, example.org
-virtual_mailbox_base = {folder}/mail
-virtual_mailbox_maps = regexp:{folder}/conf/mailboxes
+virtual_mailbox_base = {directory}/mail
+virtual_mailbox_maps = regexp:{directory}/conf/mailboxes
 virtual_uid_maps = static:{uid}
 virtual_gid_maps = static:{uid}
 # Notices of success go to a mailbox as well.
@@ -104,17 +104,17 @@ class PostfixReceiver(Postfix, Peer):
     name = "postfix-receiver"
     line_end = b"\n"
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self._greylist = Greylist()
-        super().__init__(folder, sessions=10, settings="")
+        super().__init__(directory, sessions=10, settings="")
         self.encrypted_port = free_port()
-        self.mail = self.folder / "mail"
-        key, chain = certificate(self.folder, "mx.example.com")
-        conf = self.folder / "conf"
+        self.mail = self.directory / "mail"
+        key, chain = certificate(self.directory, "mx.example.com")
+        conf = self.directory / "conf"
         # Nobody is unknown, of a very long local-part too; all others share a mailbox.
         (conf / "mailboxes").write_text(f"!/^{NOBODY}@/ box/\n")
         settings = _MAIN.format(
-            most_bytes=MOST_BYTES, key=key, chain=chain, later=LATER, domain=DOMAIN, folder=self.folder, uid=_UID,
+            max_bytes=MAX_BYTES, key=key, chain=chain, later=LATER, domain=DOMAIN, directory=self.directory, uid=_UID,
             policy_port=self._greylist.port,
         )  # fmt: skip
         main = (conf / "main.cf").read_text().splitlines(keepends=True)
@@ -136,5 +136,5 @@ class PostfixReceiver(Postfix, Peer):
 
     def kept(self) -> list[bytes]:
         """Return all messages in the mailbox."""
-        folder = self.mail / "box" / "new"
-        return [path.read_bytes() for path in folder.iterdir()] if folder.exists() else []
+        directory = self.mail / "box" / "new"
+        return [path.read_bytes() for path in directory.iterdir()] if directory.exists() else []

@@ -12,7 +12,7 @@ from urllib.parse import unquote, urlsplit
 from tests.support.ports import free_port
 from tests.support.processes import running, wait_for_tcp
 from tests.support.programs import program_path
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 # Resetting the session after every transaction makes any reliance on session state fail reliably.
 _CONFIGURATION = """\
@@ -43,5 +43,5 @@ def running_pgbouncer(database_address: str) -> Iterator[str]:
         configuration.write_text(_CONFIGURATION.format(server_port=database.port, port=port, directory=directory))
         user = ["--user", "nobody"] if os.geteuid() == 0 else []  # it refuses to run as root
         with running([program_path("pgbouncer"), *user, str(configuration)]) as process:
-            wait_for_tcp(port, process, seconds=PATIENCE_S)
+            wait_for_tcp(port, process, seconds=MAX_WAIT_S)
             yield database_address.replace(f":{database.port}/", f":{port}/")

@@ -21,7 +21,7 @@ from pathlib import Path
 import psycopg
 
 from tests.support.ports import free_port
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 #: What to install when ``is_installed()`` says no.
 PACKAGE = "postgresql"
@@ -81,7 +81,7 @@ class PostgresServer:
             connection.execute(f"CREATE DATABASE {name}".encode())
         return self.address(name)
 
-    def start(self, *, timeout_s: float = PATIENCE_S) -> None:
+    def start(self, *, timeout_s: float = MAX_WAIT_S) -> None:
         """Start the server and wait until it takes connections."""
         with (self.directory / "output.log").open("ab") as output:
             self._server = subprocess.Popen(
@@ -117,7 +117,7 @@ class PostgresServer:
         """Stop the server without a checkpoint, and without waiting for its standby."""
         assert self._server is not None
         self._server.send_signal(signal.SIGQUIT)
-        self._server.wait(PATIENCE_S)
+        self._server.wait(MAX_WAIT_S)
         self.stop()
 
     def promote(self) -> None:

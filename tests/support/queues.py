@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from mtaq.broker import Broker
 from mtaq.model.queue_message import OUTBOX_TYPE, QueueDelivery, QueueMessage, QueueSpec
-from tests.support.waiting import PATIENCE_S as PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S as MAX_WAIT_S
 
 
 class Inbox:
@@ -25,7 +25,7 @@ class Inbox:
             message.ack()
         self._notifying = asyncio.ensure_future(self._notify())
 
-    async def wait(self, count: int, *, timeout_s: float = PATIENCE_S) -> list[QueueDelivery]:
+    async def wait(self, count: int, *, timeout_s: float = MAX_WAIT_S) -> list[QueueDelivery]:
         """Wait until *count* messages came in all, and return everything that came."""
         async with asyncio.timeout(timeout_s), self._came:
             await self._came.wait_for(lambda: len(self.messages) >= count)
@@ -41,19 +41,19 @@ class Inbox:
         return [message.body for message in self.messages]
 
 
-def parcel(body: bytes | str = b"{}", **properties: object) -> QueueMessage:
+def queue_message(body: bytes | str = b"{}", **properties: object) -> QueueMessage:
     """Make a parcel with *body*."""
     return QueueMessage(body=body.encode() if isinstance(body, str) else body, type=OUTBOX_TYPE, **properties)  # type: ignore[arg-type]  # passed on as they are
 
 
-def fresh_name(prefix: str = "q") -> str:
+def unique_name(prefix: str = "q") -> str:
     """Name a queue that no other test has."""
     return f"{prefix}-{uuid.uuid4().hex[:12]}"
 
 
-async def fresh_queue(broker: Broker, *, ladder: bool = False) -> str:
+async def unique_queue(broker: Broker, *, ladder: bool = False) -> str:
     """Declare a queue that no other test has."""
-    name = fresh_name()
+    name = unique_name()
     await broker.declare([QueueSpec(name=name, ladder=ladder)])
     return name
 
@@ -61,4 +61,4 @@ async def fresh_queue(broker: Broker, *, ladder: bool = False) -> str:
 async def publish_all(broker: Broker, queue: str, bodies: Iterable[bytes | str]) -> None:
     """Publish one parcel per body, one after the other."""
     for body in bodies:
-        await broker.publish(queue, parcel(body), timeout_s=PATIENCE_S)
+        await broker.publish(queue, queue_message(body), timeout_s=MAX_WAIT_S)

@@ -33,7 +33,7 @@ from pathlib import Path
 from tests.support import rabbitmq_server as servers
 from tests.support.ports import free_port
 from tests.support.rabbitmq_server import PACKAGE
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 _NOTE = "node.json"
 _LOCK = "in-use"
@@ -209,19 +209,19 @@ class RabbitNode:
             cwd=self.directory,
             capture_output=True,
             text=True,
-            timeout=PATIENCE_S,
+            timeout=MAX_WAIT_S,
         )
         if done.returncode != 0:
             raise RuntimeError(f"{expressions}: {done.stdout}{done.stderr}")
         return done.stdout
 
-    def ctl(self, *args: str, timeout_s: float = PATIENCE_S) -> str:
+    def ctl(self, *args: str, timeout_s: float = MAX_WAIT_S) -> str:
         """Run ``rabbitmqctl`` against this node and return what it prints."""
         if self._vhost and args[0] in _VHOST_COMMANDS:
             args = (*args, "--vhost", self._vhost)
         return self.tool("rabbitmqctl", *args, timeout_s=timeout_s)
 
-    def tool(self, program: str, *args: str, timeout_s: float = PATIENCE_S) -> str:
+    def tool(self, program: str, *args: str, timeout_s: float = MAX_WAIT_S) -> str:
         """Run another of RabbitMQ's programs for operators, such as ``rabbitmq-queues``, as ``ctl`` does."""
         done = subprocess.run(
             [str(self.server.bin / program), "--quiet", *args],
@@ -371,10 +371,12 @@ def remove_leftovers() -> None:
             home = next(Path(os.fsdecode(text[5:])) for text in variables if text.startswith(b"HOME="))
             if (home / _NOTE).exists() and _is_left(home):
                 os.kill(int(entry.name), signal.SIGKILL)
-    for folder in Path(tempfile.gettempdir()).glob(f"{TEMPORARY}*"):
-        used = {lock.parent for lock in (*folder.glob(_LOCK), *folder.glob(f"*/{_LOCK}"))}  # one node, or a cluster
+    for directory in Path(tempfile.gettempdir()).glob(f"{TEMPORARY}*"):
+        used = {
+            lock.parent for lock in (*directory.glob(_LOCK), *directory.glob(f"*/{_LOCK}"))
+        }  # one node, or a cluster
         if used and all(map(_is_left, used)):
-            shutil.rmtree(folder, ignore_errors=True)
+            shutil.rmtree(directory, ignore_errors=True)
 
 
 def _is_left(directory: Path) -> bool:
@@ -450,7 +452,7 @@ def _install() -> int:
             except RuntimeError as error:
                 said = [line for line in str(error).splitlines() if "[error]" in line] or [""]
                 reason = f"{server.version} does not start: {said[0]}"
-                shutil.rmtree(servers.FOLDER)
+                shutil.rmtree(servers.DIRECTORY)
                 raise servers.CannotInstall(reason) from error
     except servers.CannotInstall as error:
         print(f"no newer RabbitMQ to test with: {error}", file=sys.stderr)
@@ -464,24 +466,24 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.support.rabbitmq", description=(__doc__ or "").split("\n")[0]
     )
-    verbs = parser.add_subparsers(dest="verb", required=True)
-    verbs.add_parser("install", help="fetch a newer server than the system's")
-    start = verbs.add_parser("start", help="run a node until SIGTERM")
+    subcommands = parser.add_subparsers(dest="subcommand", required=True)
+    subcommands.add_parser("install", help="fetch a newer server than the system's")
+    start = subcommands.add_parser("start", help="run a node until SIGTERM")
     start.add_argument("--dir", type=Path, required=True)
-    run = verbs.add_parser("exec", help="run COMMAND beside a node")
+    run = subcommands.add_parser("exec", help="run COMMAND beside a node")
     run.add_argument("command", nargs="+")
-    for verb in (start, run):
-        verb.add_argument("--newer", action="store_true", help="on the server that install has fetched")
+    for subcommand in (start, run):
+        subcommand.add_argument("--newer", action="store_true", help="on the server that install has fetched")
     chosen = parser.parse_args(arguments)
     _stop_on_sigterm()
-    if chosen.verb == "install":
+    if chosen.subcommand == "install":
         return _install()
     if chosen.newer:
         os.environ[servers.VARIABLE] = "newer"
     if not is_installed():
         print("fetch it first: install" if chosen.newer else f"install {PACKAGE} first", file=sys.stderr)
         return 69
-    if chosen.verb == "exec":
+    if chosen.subcommand == "exec":
         return _run_command(chosen.command)
     with running_node(chosen.dir) as node:
         print(node.address, flush=True)

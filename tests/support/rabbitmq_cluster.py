@@ -60,7 +60,7 @@ def _start(nodes: Sequence[RabbitNode]) -> None:
 def running_cluster(size: int = 3, settings: str = "") -> Iterator[RabbitCluster]:
     """Give a cluster of *size* nodes, and stop them afterwards; *settings* are further lines of rabbitmq.conf."""
     with contextlib.ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=TEMPORARY, ignore_cleanup_errors=True)))
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=TEMPORARY, ignore_cleanup_errors=True)))
         names = [f"rabbit{number}@localhost" for number in range(1, size + 1)]
         if size > 1:
             settings += _discovery(names)
@@ -69,9 +69,9 @@ def running_cluster(size: int = 3, settings: str = "") -> Iterator[RabbitCluster
         settings += "queue_leader_locator = balanced\n"
         if server.is_at_least(4, 3):
             settings += "consumer_disconnected_timeout = 10000\n"
-        first = RabbitNode(folder / "1", server=server, name=names[0], settings=settings)
+        first = RabbitNode(directory / "1", server=server, name=names[0], settings=settings)
         others = [
-            RabbitNode(folder / str(number), server=server, name=name, settings=settings, beside=first)
+            RabbitNode(directory / str(number), server=server, name=name, settings=settings, beside=first)
             for number, name in enumerate(names[1:], 2)
         ]
         cluster = RabbitCluster([first, *others])

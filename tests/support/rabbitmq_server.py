@@ -22,7 +22,7 @@ PACKAGE = "rabbitmq-server"
 #: Names the server for every node of a run: the system's own when empty or absent, else ``newer``.
 VARIABLE = "RABBITMQ_TEST_SERVER"
 
-FOLDER = Path(__file__).parents[2] / ".venv" / "rabbitmq-newer"
+DIRECTORY = Path(__file__).parents[2] / ".venv" / "rabbitmq-newer"
 
 _SYSTEM = Path("/usr/lib/rabbitmq")
 _KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
@@ -73,7 +73,7 @@ def own() -> Server | None:
 
 def newer() -> Server | None:
     """The server that ``install`` has put beside it."""
-    return Server(FOLDER / "usr/lib/rabbitmq/bin", FOLDER / "erlang") if FOLDER.exists() else None
+    return Server(DIRECTORY / "usr/lib/rabbitmq/bin", DIRECTORY / "erlang") if DIRECTORY.exists() else None
 
 
 def chosen() -> Server | None:
@@ -89,20 +89,20 @@ def install() -> Server:
     """
     if (there := newer()) is not None:
         return there
-    for left in FOLDER.parent.glob(f"{FOLDER.name}.*"):  # by a run that was killed
+    for left in DIRECTORY.parent.glob(f"{DIRECTORY.name}.*"):  # by a run that was killed
         shutil.rmtree(left)
     if missing := [name for name in ("apt-get", "dpkg-deb") if shutil.which(name) is None]:
         raise CannotInstall(f"no {missing[0]} here")
     print("· fetching a newer RabbitMQ into .venv", file=sys.stderr, flush=True)
-    with tempfile.TemporaryDirectory(prefix=f"{FOLDER.name}.", dir=FOLDER.parent) as folder:
-        apt, system = Path(folder) / "apt", Path(folder) / "system"
+    with tempfile.TemporaryDirectory(prefix=f"{DIRECTORY.name}.", dir=DIRECTORY.parent) as directory:
+        apt, system = Path(directory) / "apt", Path(directory) / "system"
         system.mkdir()
         for package in _download(apt):
             if package.name.startswith(_NEEDED):
                 _run("dpkg-deb", "--extract", str(package), str(system))
         _write_programs(system)
-        system.rename(FOLDER)
-    return Server(FOLDER / "usr/lib/rabbitmq/bin", FOLDER / "erlang")
+        system.rename(DIRECTORY)
+    return Server(DIRECTORY / "usr/lib/rabbitmq/bin", DIRECTORY / "erlang")
 
 
 def _download(apt: Path) -> list[Path]:
@@ -144,15 +144,15 @@ def _write_programs(system: Path) -> None:
     runtime = next(system.glob("usr/lib/erlang/erts-*/bin"), None)
     if loader is None or runtime is None:
         raise CannotInstall("the packages have no Erlang, or no C library")
-    here, folder = '"${0%/*}/..', system / "erlang"
-    folder.mkdir()
+    here, directory = '"${0%/*}/..', system / "erlang"
+    directory.mkdir()
     start = f'{here}/{loader.relative_to(system)}" --library-path {here}/{loader.parent.relative_to(system)}"'
     programs = {
         name: f'exec {start} --argv0 "$0" {here}/{runtime.relative_to(system)}/{name}" "$@"' for name in _WRAPPED
     } | {"erl": f'export ROOTDIR={here}/usr/lib/erlang" BINDIR="${{0%/*}}" EMU=beam PROGNAME=erl\nexec erlexec "$@"'}
     for name, text in programs.items():
-        (folder / name).write_text(f"#!/bin/sh\n{text}\n")
-        (folder / name).chmod(0o755)
+        (directory / name).write_text(f"#!/bin/sh\n{text}\n")
+        (directory / name).chmod(0o755)
 
 
 def _run(*command: str, config: Path | None = None) -> str:

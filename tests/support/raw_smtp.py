@@ -5,14 +5,14 @@ from __future__ import annotations
 import socket
 import ssl
 
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 
-class Wire:
+class RawSmtpClient:
     """One connection to a server on loopback; replies are read whole."""
 
     def __init__(
-        self, port: int, *, source_ip: str = "127.0.0.1", begin: bytes = b"", timeout_s: float = PATIENCE_S
+        self, port: int, *, source_ip: str = "127.0.0.1", begin: bytes = b"", timeout_s: float = MAX_WAIT_S
     ) -> None:
         """Connect from *source_ip*, say *begin* at once, and read the first reply."""
         self._sock = socket.create_connection(("127.0.0.1", port), timeout_s, (source_ip, 0))
@@ -20,7 +20,7 @@ class Wire:
         self._file = self._sock.makefile("rb")
         self.greeting = self.reply()
 
-    def __enter__(self) -> Wire:
+    def __enter__(self) -> RawSmtpClient:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -20,7 +20,7 @@ from mtaq.broker.address import parse_addresses
 from mtaq.client.message import TRIES_HEADER
 from mtaq.model.queue_message import INBOX_TYPE, QueueDelivery, QueueMessage, QueueSpec
 from tests.support.queues import Inbox
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import MAX_WAIT_S, until
 
 PROJECT = Path(__file__).parents[2]
 QUEUES = ("inbox", "outbox", "results", "failure", "reports", "dead")
@@ -41,8 +41,8 @@ class ScriptQueues:
         """Publish *messages* to *queue*, as if a script had failed on them *tries* times."""
         headers = {TRIES_HEADER: tries} if tries else {}
         for message in messages:
-            parcel = QueueMessage(body=orjson.dumps(message), type=INBOX_TYPE, headers=headers)
-            await self.broker.publish(self.names[queue], parcel, timeout_s=PATIENCE_S)
+            queue_message = QueueMessage(body=orjson.dumps(message), type=INBOX_TYPE, headers=headers)
+            await self.broker.publish(self.names[queue], queue_message, timeout_s=MAX_WAIT_S)
 
     async def take(self, queue: str, count: int) -> list[QueueDelivery]:
         """Take *count* messages out of *queue*, and make sure that there is no further one."""
@@ -73,7 +73,7 @@ class ScriptQueues:
                 await until(lambda: process.returncode is not None or _catches_sigterm(process.pid))
             with contextlib.suppress(ProcessLookupError):
                 process.terminate()
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(MAX_WAIT_S):
                 _, errors = await process.communicate()
             assert process.returncode == status, errors.decode()
         finally:

@@ -39,10 +39,10 @@ class SlotProcess:
             arguments, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )  # fmt: skip
 
-    def begin(self, verb: str, *arguments: Any) -> None:
+    def begin(self, command: str, *arguments: Any) -> None:
         """Tell it what to do."""
         assert self.process.stdin is not None
-        self.process.stdin.write(json.dumps([verb, *arguments]) + "\n")
+        self.process.stdin.write(json.dumps([command, *arguments]) + "\n")
         self.process.stdin.flush()
 
     def result(self) -> Any:
@@ -50,9 +50,9 @@ class SlotProcess:
         assert self.process.stdout is not None
         return json.loads(self.process.stdout.readline())
 
-    def do(self, verb: str, *arguments: Any) -> Any:
+    def do(self, command: str, *arguments: Any) -> Any:
         """Tell it, and return its answer."""
-        self.begin(verb, *arguments)
+        self.begin(command, *arguments)
         return self.result()
 
     def kill(self) -> None:
@@ -130,7 +130,7 @@ def pause(step: int) -> None:
         time.sleep(0.0001)
 
 
-def most_at_once(*traces: Trace) -> int:
+def peak_concurrency(*traces: Trace) -> int:
     """Return how many slots were held at once, at most."""
     changes = sorted(change for trace in traces for since, until, _ in trace for change in ((since, 1), (until, -1)))
     most = now = 0
@@ -144,5 +144,5 @@ if __name__ == "__main__":
     path, total, side, cap = sys.argv[1:]
     worker = Worker(ConnectionSlots(Path(path), int(total), direction=cast(SlotDirection, side), limit=json.loads(cap)))
     for line in sys.stdin:
-        verb, *arguments = json.loads(line)
-        print(json.dumps(getattr(worker, verb)(*arguments)), flush=True)
+        command, *arguments = json.loads(line)
+        print(json.dumps(getattr(worker, command)(*arguments)), flush=True)

@@ -14,7 +14,7 @@ from pathlib import Path
 from tests.support.ports import free_port
 from tests.support.processes import running, wait_for_tcp
 from tests.support.programs import program_path
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 SPAMD = program_path("spamd")
 RSPAMD = program_path("rspamd")
@@ -24,15 +24,15 @@ GTUBE = b"XJS*C4JDBQADN1.NSBN3*2IDNEN*GTUBE-STANDARD-ANTI-UBE-TEST-EMAIL*C.34X"
 
 
 @contextlib.contextmanager
-def running_spamd(folder: Path) -> Iterator[int]:
+def running_spamd(directory: Path) -> Iterator[int]:
     """Run SpamAssassin's spamd with local rules only, and yield its port."""
     port = free_port()
-    options = ["--local", "--nouser-config", "--max-children=2", f"--helper-home-dir={folder}", "--syslog=stderr"]
+    options = ["--local", "--nouser-config", "--max-children=2", f"--helper-home-dir={directory}", "--syslog=stderr"]
     if os.geteuid() == 0:
         options.append("--username=nobody")
     with _running([SPAMD, *options, "--listen=127.0.0.1", f"--port={port}"], port):
         # spamd listens before it has loaded its rules, which can take longer than mtaq waits for a verdict.
-        with socket.create_connection(("127.0.0.1", port), PATIENCE_S) as client:
+        with socket.create_connection(("127.0.0.1", port), MAX_WAIT_S) as client:
             client.sendall(b"PING SPAMC/1.5\r\n\r\n")
             assert b"PONG" in client.recv(100)
         yield port
@@ -41,15 +41,15 @@ def running_spamd(folder: Path) -> Iterator[int]:
 _RSPAMD_CONF = """\
 options {{
   disable_hyperscan = true;
-  url_tld = "{folder}/tlds.dat";
-  pidfile = "{folder}/rspamd.pid";
+  url_tld = "{directory}/tlds.dat";
+  pidfile = "{directory}/rspamd.pid";
   filters = "";
   dns {{ nameserver = ["127.0.0.1:9"]; timeout = 0.1s; retransmits = 1; }}
 }}
 logging {{ type = "console"; level = "error"; }}
 metric {{ name = "default"; actions {{ reject = 15; add_header = 6; greylist = 4; }} }}
 worker "normal" {{ bind_socket = "127.0.0.1:{port}"; count = 1; }}
-lua = "{folder}/rules.lua";
+lua = "{directory}/rules.lua";
 """
 
 #: One rule tells what it was asked about, another finds a word, and the third defers as the ratelimit module does.
@@ -77,18 +77,18 @@ rspamd_config:register_symbol{
 
 
 @contextlib.contextmanager
-def running_rspamd(folder: Path) -> Iterator[int]:
+def running_rspamd(directory: Path) -> Iterator[int]:
     """Run Rspamd and yield the port of its normal worker."""
     port = free_port()
-    (folder / "rspamd.conf").write_text(_RSPAMD_CONF.format(folder=folder, port=port))
-    (folder / "tlds.dat").write_text("com\nnet\norg\n")  # compiling the full list can take minutes on a busy machine
-    (folder / "rules.lua").write_text(_RSPAMD_RULES)
-    with _running([RSPAMD, "-f", "-i", "-c", str(folder / "rspamd.conf")], port):
+    (directory / "rspamd.conf").write_text(_RSPAMD_CONF.format(directory=directory, port=port))
+    (directory / "tlds.dat").write_text("com\nnet\norg\n")  # compiling the full list can take minutes on a busy machine
+    (directory / "rules.lua").write_text(_RSPAMD_RULES)
+    with _running([RSPAMD, "-f", "-i", "-c", str(directory / "rspamd.conf")], port):
         yield port
 
 
 @contextlib.contextmanager
 def _running(command: list[str], port: int) -> Iterator[None]:
     with running(command) as process:
-        wait_for_tcp(port, process, seconds=PATIENCE_S)
+        wait_for_tcp(port, process, seconds=MAX_WAIT_S)
         yield

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from tests.support.ports import free_port
 from tests.support.programs import program_path
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 PROGRAM = shutil.which(program_path("unbound"))
 
@@ -27,21 +27,21 @@ server:
     port: {port}
     chroot: ""
     username: ""
-    directory: "{folder}"
+    directory: "{directory}"
     pidfile: ""
     use-syslog: no
     do-ip6: no
-    trust-anchor-file: "{folder}/anchor"
+    trust-anchor-file: "{directory}/anchor"
     domain-insecure: "insecure.test"
     local-zone: "test." nodefault
 auth-zone:
     name: "signed.test"
-    zonefile: "{folder}/signed.test"
+    zonefile: "{directory}/signed.test"
     for-downstream: no
     for-upstream: yes
 auth-zone:
     name: "insecure.test"
-    zonefile: "{folder}/insecure.test"
+    zonefile: "{directory}/insecure.test"
     for-downstream: no
     for-upstream: yes
 """
@@ -57,7 +57,7 @@ ns IN A 127.0.0.1
 class Unbound:
     """Answers for ``signed.test``, which it can prove, and ``insecure.test``, which it cannot; a context manager."""
 
-    def __init__(self, folder: Path, *, signed: str, insecure: str = "", configuration: str = "") -> None:
+    def __init__(self, directory: Path, *, signed: str, insecure: str = "", configuration: str = "") -> None:
         """
         Serve the records *signed* and *insecure* (zone files, RFC 1035 §5) out of *folder*.
 
@@ -69,18 +69,18 @@ class Unbound:
         key = ec.generate_private_key(ec.SECP256R1())
         public = dns.dnssec.make_dnskey(key.public_key(), dns.dnssectypes.Algorithm.ECDSAP256SHA256, flags=257)
         dns.dnssec.sign_zone(zone, keys=[(key, public)], lifetime=3600)
-        zone.to_file(str(folder / "signed.test"))
-        (folder / "insecure.test").write_text("$ORIGIN insecure.test.\n" + HEAD + insecure)
-        (folder / "anchor").write_text(f"signed.test. IN DNSKEY {public}\n")
-        self._path = folder / "unbound.conf"
-        self._path.write_text(configuration + HOUSEHOLD.format(port=self.address[1], folder=folder))
-        self._log = folder / "unbound.log"
+        zone.to_file(str(directory / "signed.test"))
+        (directory / "insecure.test").write_text("$ORIGIN insecure.test.\n" + HEAD + insecure)
+        (directory / "anchor").write_text(f"signed.test. IN DNSKEY {public}\n")
+        self._path = directory / "unbound.conf"
+        self._path.write_text(configuration + HOUSEHOLD.format(port=self.address[1], directory=directory))
+        self._log = directory / "unbound.log"
 
     def __enter__(self) -> Unbound:
         assert PROGRAM is not None
         with self._log.open("wb") as log:
             self._process = subprocess.Popen([PROGRAM, "-d", "-c", str(self._path)], stdout=log, stderr=log)
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + MAX_WAIT_S
         while not self._answers():
             if self._process.poll() is not None or time.monotonic() > deadline:
                 self.__exit__()

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-PATIENCE_S = 120.0
+MAX_WAIT_S = 120.0
 MAX_POLL_S = 0.025
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Poll *condition* at growing intervals until it is true; raise ``TimeoutError`` after ``PATIENCE_S``."""
+    """Poll *condition* at growing intervals until it is true; raise ``TimeoutError`` after ``MAX_WAIT_S``."""
     interval_s = 0.001
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(MAX_WAIT_S):
         while not condition():
             await asyncio.sleep(interval_s)
             interval_s = min(interval_s * 1.25, MAX_POLL_S)

@@ -95,7 +95,7 @@ def _plain(kind: str, records: list[Any]) -> tuple[Any, ...]:
     return tuple(str(record).lower().rstrip(".") for record in records)
 
 
-def driven(steps: DnsSteps[Any], zones: Mapping[str, Any], asked: list[DnsQuery] | None = None) -> Any:
+def run_with_zones(steps: DnsSteps[Any], zones: Mapping[str, Any], asked: list[DnsQuery] | None = None) -> Any:
     """Return what *steps* comes to with the answers of *zones*; its questions are added to *asked*."""
     try:
         questions = next(steps)

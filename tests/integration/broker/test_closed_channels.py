@@ -20,7 +20,7 @@ from mtaq.client import Message, Queues
 from mtaq.client import connect as connect_client
 from mtaq.model.errors import BrokerError, BrokerUnavailable
 from mtaq.model.queue_message import QueueDelivery, QueueSpec
-from tests.support.queues import PATIENCE_S, Inbox, fresh_name, fresh_queue, parcel, publish_all
+from tests.support.queues import MAX_WAIT_S, Inbox, publish_all, queue_message, unique_name, unique_queue
 from tests.support.rabbitmq import RabbitNode
 
 pytestmark = pytest.mark.rabbitmq
@@ -65,7 +65,7 @@ class Load:
     async def _publish(self) -> None:
         while True:
             body = b"%d" % next(self._numbers)
-            await self._broker.publish(self._queue, parcel(body), timeout_s=PATIENCE_S)
+            await self._broker.publish(self._queue, queue_message(body), timeout_s=MAX_WAIT_S)
             self.published.add(body)
 
     @contextlib.asynccontextmanager
@@ -82,7 +82,7 @@ class Load:
 
     async def message(self) -> QueueDelivery:
         """Wait for a message whose channel is open."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(MAX_WAIT_S):
             while self.last is None or self.last.is_stale:
                 await asyncio.sleep(0.005)
         return self.last
@@ -96,7 +96,7 @@ class Load:
 
 async def test_consuming(broker: RabbitMQBroker) -> None:
     """Closed again and again under load, a consumer goes on by itself; what its neighbour holds stays its own."""
-    queue, other = await fresh_queue(broker), await fresh_queue(broker)
+    queue, other = await unique_queue(broker), await unique_queue(broker)
     neighbour, load = Inbox(), Load(broker, queue)
     broker.consume(other, prefetch=10, on_message=neighbour)
     await publish_all(broker, other, ["held"])
@@ -105,7 +105,7 @@ async def test_consuming(broker: RabbitMQBroker) -> None:
     async with load.running():
         for _ in range(_TIMES):
             close_channel_of(await load.message())
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(MAX_WAIT_S):
                 while load.last is not None and not load.last.is_stale:
                     await asyncio.sleep(0.005)
         await load.message()
@@ -118,13 +118,13 @@ async def test_consuming(broker: RabbitMQBroker) -> None:
 
 async def test_sweeping(broker: RabbitMQBroker, monkeypatch: pytest.MonkeyPatch) -> None:
     """A sweep whose channel is closed ends, and no consumer beside it; another sweep finds what is left."""
-    queue, other, moved_to = await fresh_queue(broker), await fresh_queue(broker), await fresh_queue(broker)
+    queue, other, moved_to = await unique_queue(broker), await unique_queue(broker), await unique_queue(broker)
     neighbour = Inbox()
     broker.consume(other, prefetch=10, on_message=neighbour)
     await publish_all(broker, other, ["held"])
     (held,) = await neighbour.wait(1)
     bodies = {b"%d" % number for number in range(2000)}
-    await asyncio.gather(*(broker.publish(queue, parcel(body), timeout_s=PATIENCE_S) for body in bodies))
+    await asyncio.gather(*(broker.publish(queue, queue_message(body), timeout_s=MAX_WAIT_S) for body in bodies))
     acks = itertools.count()
 
     def spoilt(channel: int, delivery_tag: int, *, multiple: bool) -> bytes:
@@ -135,10 +135,10 @@ async def test_sweeping(broker: RabbitMQBroker, monkeypatch: pytest.MonkeyPatch)
     for _ in range(_TIMES):
         acks = itertools.count()
         with pytest.raises(BrokerUnavailable):
-            await broker.scan(queue, lambda waiting: parcel(waiting.body), destination=moved_to)
+            await broker.scan(queue, lambda waiting: queue_message(waiting.body), destination=moved_to)
         assert not held.is_stale
     acks = itertools.count(4)
-    await broker.scan(queue, lambda waiting: parcel(waiting.body), destination=moved_to)
+    await broker.scan(queue, lambda waiting: queue_message(waiting.body), destination=moved_to)
     inbox = Inbox(ack=True)
     broker.consume(moved_to, prefetch=1000, on_message=inbox)
     async with asyncio.timeout(_LONG_S):
@@ -149,7 +149,7 @@ async def test_sweeping(broker: RabbitMQBroker, monkeypatch: pytest.MonkeyPatch)
 
 async def test_consumer_scripts(broker: RabbitMQBroker, rabbitmq: RabbitNode) -> None:
     """Of two loops on one connection only the one whose channel is closed gets its messages again, and goes on."""
-    queue, other = await fresh_queue(broker), await fresh_queue(broker)
+    queue, other = await unique_queue(broker), await unique_queue(broker)
     for name in (queue, other):
         await publish_all(broker, name, [orjson.dumps({"number": number}) for number in range(50)])
 
@@ -174,7 +174,7 @@ async def test_consumer_scripts(broker: RabbitMQBroker, rabbitmq: RabbitNode) ->
 
 async def test_publishing(rabbitmq: RabbitNode) -> None:
     """Publishes that have the broker close their channels end nothing else on their connection."""
-    exchange = fresh_name("exchange")
+    exchange = unique_name("exchange")
     options = BrokerOptions(addresses=parse_addresses(rabbitmq.address), type="classic", exchange=exchange)
     async with contextlib.AsyncExitStack() as stack:
         broker = RabbitMQBroker(options)
@@ -182,15 +182,15 @@ async def test_publishing(rabbitmq: RabbitNode) -> None:
         await broker.start()
         operator = await stack.enter_async_context(aiormq.connect(rabbitmq.address))
         channel = await operator.channel()
-        queue = await fresh_queue(broker)
+        queue = await unique_queue(broker)
         notices: list[bytes] = []
-        broker.subscribe(fresh_name("notices"), notices.append)
+        broker.subscribe(unique_name("notices"), notices.append)
         stored: set[bytes] = set()
 
         async def publish(body: bytes) -> None:
             while body not in stored:
                 with contextlib.suppress(BrokerError):
-                    await broker.publish(queue, parcel(body), timeout_s=PATIENCE_S)
+                    await broker.publish(queue, queue_message(body), timeout_s=MAX_WAIT_S)
                     stored.add(body)
 
         for burst in range(_TIMES):

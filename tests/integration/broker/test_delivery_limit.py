@@ -14,8 +14,8 @@ from mtaq.broker.address import parse_addresses
 from mtaq.broker.rabbitmq.delivery_limit import DEFAULT_RENEWAL_COUNT
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.queue_message import ScannedMessage, copy_for_republish
-from tests.support.cli import run_verb
-from tests.support.queues import PATIENCE_S, fresh_name, fresh_queue, parcel
+from tests.support.cli import run_cli
+from tests.support.queues import MAX_WAIT_S, queue_message, unique_name, unique_queue
 from tests.support.rabbitmq import RabbitNode
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.both_brokers]
@@ -31,7 +31,7 @@ async def broker(rabbitmq: RabbitNode) -> AsyncIterator[Broker]:
 
 async def foreign_queue(node: RabbitNode, limit: int | None, bodies: list[bytes]) -> str:
     """Declare and fill a quorum queue as another program would."""
-    name = fresh_name()
+    name = unique_name()
     async with await aio_pika.connect(node.address) as connection:
         channel = await connection.channel()
         limits = {} if limit is None else {"x-delivery-limit": limit}
@@ -74,7 +74,7 @@ async def test_rejected_moves(rabbitmq: RabbitNode, broker: Broker) -> None:
     queue = await foreign_queue(rabbitmq, 5, [b"a"])
     for _ in range(8):
         assert (
-            await broker.scan(queue, lambda message: copy_for_republish(message, {}), destination=fresh_name())
+            await broker.scan(queue, lambda message: copy_for_republish(message, {}), destination=unique_name())
         ).rejected == 1
     assert await read(broker, queue) == [b"a"]
 
@@ -96,18 +96,18 @@ async def test_commands(rabbitmq: RabbitNode, broker: Broker, tmp_path: Path, co
     queue = await foreign_queue(rabbitmq, 5, [body])
     options = (f"--rabbitmq-address={rabbitmq.address}", f"--data-directory={tmp_path}", f"--run-directory={tmp_path}")
     for _ in range(8):
-        result = await asyncio.to_thread(run_verb, "queue", command, queue, "--user=", *options)
+        result = await asyncio.to_thread(run_cli, "queue", command, queue, "--user=", *options)
         assert result.stdout.count("ann@example.com") == 1, result.stderr
     assert await read(broker, queue) == [body]
 
 
 async def test_delay_queues(rabbitmq: RabbitNode, broker: Broker) -> None:
     """A delayed message that exceeds a policy's limit reaches the outbox early instead of being lost."""
-    queue = await fresh_queue(broker, ladder=True)
+    queue = await unique_queue(broker, ladder=True)
     await asyncio.to_thread(rabbitmq.ctl, "set_policy", queue, rf"^{queue}\.delay\.12$", '{"delivery-limit": 2}')
     try:
-        await broker.publish(queue, parcel(b"a", headers={"reason": "x"}), timeout_s=PATIENCE_S, delay_s=2**12)
-        async with asyncio.timeout(PATIENCE_S):
+        await broker.publish(queue, queue_message(b"a", headers={"reason": "x"}), timeout_s=MAX_WAIT_S, delay_s=2**12)
+        async with asyncio.timeout(MAX_WAIT_S):
             while not (bodies := await read(broker, queue)):
                 await broker.scan(queue, lambda message: None, delayed=True)
         assert bodies == [b"a"]

@@ -17,7 +17,7 @@ from mtaq.broker.embedded import EmbeddedBroker
 from mtaq.broker.embedded import clock as queue_clock
 from mtaq.model.errors import BrokerUnavailable, ConfigError, TopologyMismatch, UnconfirmedPublish
 from mtaq.model.queue_message import BrokerState, QueueDelivery, QueueMessage, QueueSpec
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 PROJECT = Path(__file__).parents[3]
 QUEUES = [QueueSpec(name="inbox"), QueueSpec(name="outbox", ladder=True)]
@@ -36,8 +36,8 @@ async def opened(path: Path, **options: object) -> AsyncIterator[EmbeddedBroker]
 
 async def put(broker: EmbeddedBroker, queue: str, *bodies: str, priority: int = 0, delay_s: float = 0) -> None:
     for body in bodies:
-        parcel = QueueMessage(body=body.encode(), type="test", priority=priority)
-        await broker.publish(queue, parcel, timeout_s=PATIENCE_S, delay_s=delay_s)
+        queue_message = QueueMessage(body=body.encode(), type="test", priority=priority)
+        await broker.publish(queue, queue_message, timeout_s=MAX_WAIT_S, delay_s=delay_s)
 
 
 class Taker:
@@ -60,7 +60,7 @@ class Taker:
         return [message.body.decode() for message in self.messages]
 
     async def wait(self, count: int) -> Sequence[QueueDelivery]:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(MAX_WAIT_S):
             while len(self.messages) < count:
                 self._changed.clear()
                 await self._changed.wait()
@@ -78,7 +78,7 @@ async def all_taken(*takers: Taker, count: int) -> None:
 
 async def test_a_message_comes_out_as_it_went_in(tmp_path: Path) -> None:
     """Body and every property survive a restart."""
-    parcel = QueueMessage(
+    queue_message = QueueMessage(
         body=b'{"a":1}',
         type="mtaq.inbox.v1",
         correlation_id="srv.1",
@@ -87,12 +87,12 @@ async def test_a_message_comes_out_as_it_went_in(tmp_path: Path) -> None:
         headers={"traceparent": "00-1", "tries": 2, "redelivered": True},
     )
     async with opened(tmp_path / "q") as broker:
-        await broker.publish("inbox", parcel, timeout_s=PATIENCE_S)
+        await broker.publish("inbox", queue_message, timeout_s=MAX_WAIT_S)
     async with opened(tmp_path / "q") as broker:
         (message,) = await Taker(broker, "inbox").wait(1)
-        assert (message.queue, message.body, message.type) == ("inbox", parcel.body, parcel.type)
+        assert (message.queue, message.body, message.type) == ("inbox", queue_message.body, queue_message.type)
         assert (message.correlation_id, message.publish_id, message.priority) == ("srv.1", "fixed", 3)
-        assert message.headers == parcel.headers
+        assert message.headers == queue_message.headers
         assert message.redelivered is False
 
 
@@ -101,7 +101,7 @@ async def test_a_body_of_any_size_comes_back_unchanged(tmp_path: Path, size: int
     """Bodies are stored byte for byte, the streamed large ones too."""
     body = os.urandom(size)
     async with opened(tmp_path / "q") as broker:
-        await broker.publish("inbox", QueueMessage(body=body, type="test"), timeout_s=PATIENCE_S)
+        await broker.publish("inbox", QueueMessage(body=body, type="test"), timeout_s=MAX_WAIT_S)
         (message,) = await Taker(broker, "inbox").wait(1)
         assert message.body == body
 
@@ -122,13 +122,13 @@ async def test_a_refused_publish_does_not_touch_its_neighbours(tmp_path: Path) -
 async def test_what_cannot_be_stored_is_unconfirmed(tmp_path: Path) -> None:
     """Too large, a delay for a queue without delays, and text that is no Unicode are refused at once."""
     async with opened(tmp_path / "q", max_size_bytes=10) as broker:
-        for parcel, delay_s in (
+        for queue_message, delay_s in (
             (QueueMessage(body=b"x" * 11, type="test"), 0),
             (QueueMessage(body=b"x", type="test"), 1),
             (QueueMessage(body=b"x", type="\udc80"), 0),
         ):
             with pytest.raises(UnconfirmedPublish):
-                await broker.publish("inbox", parcel, timeout_s=PATIENCE_S, delay_s=delay_s)
+                await broker.publish("inbox", queue_message, timeout_s=MAX_WAIT_S, delay_s=delay_s)
 
 
 async def test_an_absurd_priority_is_the_highest_one(tmp_path: Path) -> None:
@@ -293,7 +293,7 @@ from pathlib import Path
 from mtaq.broker.embedded import EmbeddedBroker
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.queue_message import BrokerState, QueueMessage, QueueSpec
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 def allow(size):
     resource.setrlimit(resource.RLIMIT_FSIZE, (size, resource.RLIM_INFINITY))
@@ -303,13 +303,13 @@ async def main(folder):
     broker = EmbeddedBroker(folder, max_size_bytes=8 << 20, on_state=lambda state, why: states.put_nowait(state))
     await broker.start()
     await broker.declare([QueueSpec(name="inbox")])
-    await broker.publish("inbox", QueueMessage(body=b"first", type="test"), timeout_s=PATIENCE_S)
+    await broker.publish("inbox", QueueMessage(body=b"first", type="test"), timeout_s=MAX_WAIT_S)
     taken = asyncio.Queue()
     broker.consume("inbox", prefetch=1, on_message=taken.put_nowait)
     first = await taken.get()
     allow(4096)
     try:
-        await broker.publish("inbox", QueueMessage(body=bytes(1 << 19), type="test"), timeout_s=PATIENCE_S)
+        await broker.publish("inbox", QueueMessage(body=bytes(1 << 19), type="test"), timeout_s=MAX_WAIT_S)
     except BrokerUnavailable:
         pass
     else:
@@ -318,7 +318,7 @@ async def main(folder):
     first.ack()
     allow(resource.RLIM_INFINITY)
     assert await states.get() is BrokerState.UP and broker.state is BrokerState.UP
-    await broker.publish("inbox", QueueMessage(body=b"second", type="test"), timeout_s=PATIENCE_S)
+    await broker.publish("inbox", QueueMessage(body=b"second", type="test"), timeout_s=MAX_WAIT_S)
     second = await taken.get()
     assert (second.body, second.redelivered) == (b"second", False), second.body[:10]
     second.ack()
@@ -330,7 +330,7 @@ asyncio.run(main(Path(sys.argv[1])))
 
 def test_a_full_disk_is_down_and_mends_itself(tmp_path: Path) -> None:
     """Publishing fails, the state says so, an ack given meanwhile is kept, and all goes on when there is room."""
-    done = subprocess.run([sys.executable, "-c", FULL_DISK, str(tmp_path / "q")], cwd=PROJECT, timeout=PATIENCE_S)
+    done = subprocess.run([sys.executable, "-c", FULL_DISK, str(tmp_path / "q")], cwd=PROJECT, timeout=MAX_WAIT_S)
     assert done.returncode == 0
 
 

@@ -18,9 +18,9 @@ pytestmark = pytest.mark.extended
 PROJECT = Path(__file__).parents[3]
 
 
-async def restart(folder: Path, *, publish: int) -> int:
+async def restart(directory: Path, *, publish: int) -> int:
     """Open the queue as the first or only process of mtaq, publish, close it; return how many messages it saw."""
-    broker = EmbeddedBroker(folder, max_size_bytes=1 << 20)
+    broker = EmbeddedBroker(directory, max_size_bytes=1 << 20)
     await broker.start()
     await broker.declare([QueueSpec(name="outbox")])
     for _ in range(publish):
@@ -34,24 +34,24 @@ async def restart(folder: Path, *, publish: int) -> int:
 @pytest.mark.parametrize("way", WAYS)
 async def test_nothing_confirmed_is_lost_while_mtaq_is_restarted(tmp_path: Path, way: str) -> None:
     """Both sides publish in turn; every message is there afterwards, and the file is whole."""
-    folder = tmp_path / "queue"
-    await restart(folder, publish=0)
-    command = [sys.executable, "-m", "tests.support.embedded_script", way, str(folder)]
+    directory = tmp_path / "queue"
+    await restart(directory, publish=0)
+    command = [sys.executable, "-m", "tests.support.embedded_script", way, str(directory)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=PROJECT, text=True) as script:
         assert script.stdin is not None
         assert script.stdout is not None
         assert script.stdout.readline() == "ready\n"
-        confirmed = await restart(folder, publish=0)
+        confirmed = await restart(directory, publish=0)
         for by_script, by_mtaq in ((100, 50), (100, 20), (20, 20)):
             script.stdin.write(f"{by_script}\n")
             script.stdin.flush()
             assert script.stdout.readline() == "confirmed\n"
             confirmed += by_script + by_mtaq
-            assert await restart(folder, publish=by_mtaq) == confirmed
+            assert await restart(directory, publish=by_mtaq) == confirmed
         script.stdin.close()
         assert script.wait(60) == 0
-    assert await restart(folder, publish=0) == confirmed == 310
-    with sqlite3.connect(folder / "queue.db") as connection:
+    assert await restart(directory, publish=0) == confirmed == 310
+    with sqlite3.connect(directory / "queue.db") as connection:
         assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
 
 
@@ -79,9 +79,9 @@ os.wait()
 
 async def test_a_fork_of_a_connected_program_is_refused(tmp_path: Path) -> None:
     """SQLite cannot be used on both sides of a fork; forked before or after the connection, a process may connect."""
-    folder = tmp_path / "queue"
-    await restart(folder, publish=0)
-    command = [sys.executable, "-c", FORK, f"embedded://{folder}"]
+    directory = tmp_path / "queue"
+    await restart(directory, publish=0)
+    command = [sys.executable, "-c", FORK, f"embedded://{directory}"]
     done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout == "3\n"
-    assert await restart(folder, publish=0) == 2
+    assert await restart(directory, publish=0) == 2

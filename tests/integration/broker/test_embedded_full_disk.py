@@ -16,7 +16,7 @@ from mtaq.broker.embedded import EmbeddedBroker
 from mtaq.localdb.claims import Claims
 from mtaq.model.errors import QueueFull
 from mtaq.model.queue_message import QueueSpec
-from tests.support.queues import Inbox, parcel
+from tests.support.queues import Inbox, queue_message
 
 DISK_BYTES = 24 << 20
 BODY = b"x" * 300_000
@@ -37,13 +37,13 @@ def disk(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
     subprocess.run(["umount", "--lazy", str(tmp_path)], check=True)
 
 
-def counted(folder: Path) -> SimpleNamespace:
-    used = sum(file.stat().st_blocks * 512 for file in folder.rglob("*") if file.is_file())
+def counted(directory: Path) -> SimpleNamespace:
+    used = sum(file.stat().st_blocks * 512 for file in directory.rglob("*") if file.is_file())
     return SimpleNamespace(f_frsize=1, f_blocks=DISK_BYTES, f_bavail=max(0, DISK_BYTES - used))
 
 
-async def opened(folder: Path) -> EmbeddedBroker:
-    broker = EmbeddedBroker(folder, max_size_bytes=8 << 20)
+async def opened(directory: Path) -> EmbeddedBroker:
+    broker = EmbeddedBroker(directory, max_size_bytes=8 << 20)
     await broker.start()
     await broker.declare(QUEUES)
     return broker
@@ -53,7 +53,7 @@ async def fill(broker: EmbeddedBroker) -> int:
     """Publish until the queue is full; return how many messages it took."""
     for count in range(DISK_BYTES // len(BODY)):
         try:
-            await broker.publish("inbox", parcel(BODY), timeout_s=30)
+            await broker.publish("inbox", queue_message(BODY), timeout_s=30)
         except QueueFull:
             return count
     pytest.fail("more was taken than the disk holds")
@@ -95,7 +95,7 @@ async def test_what_waits_can_be_replaced_on_a_full_disk(disk: Path) -> None:
     worker.consume("inbox", prefetch=5, on_message=arrived)
     for number in range(taken):
         message = (await arrived.wait(number + 1, timeout_s=120))[number]
-        await worker.publish("outbox", parcel(message.body), timeout_s=30, delay_s=3600)
+        await worker.publish("outbox", queue_message(message.body), timeout_s=30, delay_s=3600)
         message.ack()
     await worker.close()
     depths = await publisher.depths(["inbox", "outbox"])

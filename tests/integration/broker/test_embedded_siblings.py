@@ -11,14 +11,14 @@ import pytest
 from mtaq.broker.embedded import EmbeddedBroker, store
 from mtaq.model.queue_message import QueueMessage
 from tests.integration.broker.test_embedded import Taker, opened
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import MAX_WAIT_S, until
 
 
 async def publish(broker: EmbeddedBroker, submission: str, numbers: Iterable[int]) -> None:
     messages = [
         QueueMessage(body=submission.encode(), type="test", correlation_id=f"{submission}.{n}") for n in numbers
     ]
-    await asyncio.gather(*(broker.publish("outbox", message, timeout_s=PATIENCE_S) for message in messages))
+    await asyncio.gather(*(broker.publish("outbox", message, timeout_s=MAX_WAIT_S) for message in messages))
 
 
 async def test_siblings_stay_together(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

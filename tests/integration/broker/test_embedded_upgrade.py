@@ -6,7 +6,7 @@ import sqlite3
 from mtaq.broker.embedded import EmbeddedBroker, tables
 from mtaq.model.queue_message import INBOX_TYPE, QueueMessage
 from tests.support.queues import Inbox
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 
 async def test_messages_without_a_time_are_kept_and_have_no_age(tmp_path):
@@ -22,7 +22,7 @@ async def test_messages_without_a_time_are_kept_and_have_no_age(tmp_path):
     await broker.start()
     try:
         await broker.publish(
-            "inbox", QueueMessage(body=b"{}", type=INBOX_TYPE, correlation_id="new.1"), timeout_s=PATIENCE_S
+            "inbox", QueueMessage(body=b"{}", type=INBOX_TYPE, correlation_id="new.1"), timeout_s=MAX_WAIT_S
         )
         broker.consume("inbox", prefetch=1, on_message=(inbox := Inbox()))
         [old] = await inbox.wait(1)

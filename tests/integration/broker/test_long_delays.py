@@ -22,9 +22,9 @@ from mtaq.localdb.journal import Journal
 from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.queue_message import QueueDelivery, QueueMessage, QueueSpec
 from mtaq.model.times import format_time
-from tests.support.delivery import NAMES, START, World, options, outbox_json
+from tests.support.delivery import NAMES, START, DeliveryHarness, options, outbox_json
 from tests.support.fake_mx import FakeMx
-from tests.support.queues import PATIENCE_S, fresh_name, parcel
+from tests.support.queues import MAX_WAIT_S, queue_message, unique_name
 
 #: The longest trip takes a second here, and so do 97 days.
 UNIT_S = 2.0**-23
@@ -62,12 +62,12 @@ class Hurried:
         self._broker = broker
         self._outbox = outbox
 
-    async def publish(self, queue: str, parcel: QueueMessage, *, timeout_s: float, delay_s: float = 0.0) -> None:
+    async def publish(self, queue: str, queue_message: QueueMessage, *, timeout_s: float, delay_s: float = 0.0) -> None:
         """Publish, with a delay that is as much shorter as time flies."""
         if queue == self._outbox:
             self.delays_s.append(delay_s)
             self._clock.start_trip()
-        await self._broker.publish(queue, parcel, timeout_s=timeout_s, delay_s=delay_s * UNIT_S)
+        await self._broker.publish(queue, queue_message, timeout_s=timeout_s, delay_s=delay_s * UNIT_S)
         if self.lose_confirms:
             self.lose_confirms -= 1
             raise BrokerUnavailable("not confirmed")
@@ -92,7 +92,7 @@ async def broker(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterato
 @pytest.mark.parametrize("lost_confirms", [0, 2])
 async def test_a_year_in_the_ladder(broker: Broker, tmp_path: Path, lost_confirms: int) -> None:
     """Parked again whenever it comes out early, sent once and not before; copies by lost confirms are recognised."""
-    outbox, success = fresh_name("outbox"), fresh_name("success")
+    outbox, success = unique_name("outbox"), unique_name("success")
     names = type(NAMES)(ehlo_name=NAMES.ehlo_name, outbox=outbox, dead="dead", success=success)
     await broker.declare([QueueSpec(name=outbox, ladder=True), QueueSpec(name=success)])
     clock = FlyingClock(max_trip_s=(120 if isinstance(broker, RabbitMQBroker) else 400) * DAY_S)
@@ -104,19 +104,19 @@ async def test_a_year_in_the_ladder(broker: Broker, tmp_path: Path, lost_confirm
     due_at = START + timedelta(days=365)
     arrived: asyncio.Queue[QueueDelivery] = asyncio.Queue()
     async with FakeMx() as mx:
-        world = World(
+        harness = DeliveryHarness(
             options=options(delivery_port=mx.port), names=names, queues=queues, clock=clock, journal=journal,
             claims=claims, sleep=asyncio.sleep,
         )  # fmt: skip
-        world.resolver.add("example.com", (10, "mx.example.com", mx.ip))
-        async with world:
+        harness.resolver.add("example.com", (10, "mx.example.com", mx.ip))
+        async with harness:
             message = outbox_json(nextattempt={"time": format_time(due_at)})
-            await broker.publish(outbox, parcel(orjson.dumps(message)), timeout_s=PATIENCE_S)
+            await broker.publish(outbox, queue_message(orjson.dumps(message)), timeout_s=MAX_WAIT_S)
             broker.consume(success, prefetch=10, on_message=arrived.put_nowait)
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(MAX_WAIT_S):
                 (await arrived.get()).ack()
             sent_at = clock()
-            while lost_confirms and len(world.lines.of("delivery.duplicate")) < lost_confirms:
+            while lost_confirms and len(harness.lines.of("delivery.duplicate")) < lost_confirms:
                 await asyncio.sleep(0.05)
         assert len(mx.mail) == 1
     assert sent_at >= due_at

@@ -19,7 +19,7 @@ from mtaq.broker.address import parse_addresses
 from mtaq.broker.rabbitmq import RabbitMQBroker
 from mtaq.model.errors import TopologyMismatch
 from mtaq.model.queue_message import QueueSpec, urgent_queue
-from tests.support.queues import PATIENCE_S, Inbox, fresh_name, fresh_queue, parcel
+from tests.support.queues import MAX_WAIT_S, Inbox, queue_message, unique_name, unique_queue
 from tests.support.rabbitmq import RabbitNode
 
 pytestmark = pytest.mark.rabbitmq
@@ -57,7 +57,7 @@ async def publish_many(broker: Broker, queue: str, count: int, *, body: bytes = 
     for start in range(0, count, 1000):
         await asyncio.gather(
             *(
-                broker.publish(queue, parcel(body, priority=priority), timeout_s=10 * PATIENCE_S)
+                broker.publish(queue, queue_message(body, priority=priority), timeout_s=10 * MAX_WAIT_S)
                 for _ in range(min(1000, count - start))
             )
         )
@@ -67,7 +67,7 @@ async def consumed(broker: Broker, queue: str, count: int) -> list[bytes]:
     """Take *count* messages, and return their bodies in the order they came."""
     inbox = Inbox(ack=True)
     consumer = broker.consume(queue, prefetch=PREFETCH, on_message=inbox)
-    await inbox.wait(count, timeout_s=10 * PATIENCE_S)
+    await inbox.wait(count, timeout_s=10 * MAX_WAIT_S)
     await consumer.stop()
     return inbox.bodies
 
@@ -75,9 +75,9 @@ async def consumed(broker: Broker, queue: str, count: int) -> list[bytes]:
 async def test_urgent_mail_passes_a_newsletter(connect: Connect) -> None:
     """What is put in behind a long backlog comes before nearly all of it, with rabbitmq-maxpriority or without."""
     broker = await connect(max_priority=4)
-    queue = await fresh_queue(broker, ladder=True)
+    queue = await unique_queue(broker, ladder=True)
     await publish_many(broker, queue, BACKLOG)
-    await broker.publish(queue, parcel(b"urgent", priority=9), timeout_s=PATIENCE_S)
+    await broker.publish(queue, queue_message(b"urgent", priority=9), timeout_s=MAX_WAIT_S)
     bodies = await consumed(broker, queue, BACKLOG // 2)
     assert bodies.index(b"urgent") <= 2 * PREFETCH
 
@@ -85,15 +85,15 @@ async def test_urgent_mail_passes_a_newsletter(connect: Connect) -> None:
 async def test_urgent_mail_passes_a_newsletter_after_a_delay(connect: Connect) -> None:
     """A retry is as urgent as the first attempt was."""
     broker = await connect()
-    queue = await fresh_queue(broker, ladder=True)
+    queue = await unique_queue(broker, ladder=True)
     await publish_many(broker, queue, BACKLOG)
-    await broker.publish(queue, parcel(b"urgent", priority=9), timeout_s=PATIENCE_S, delay_s=1)
-    async with asyncio.timeout(10 * PATIENCE_S):
+    await broker.publish(queue, queue_message(b"urgent", priority=9), timeout_s=MAX_WAIT_S, delay_s=1)
+    async with asyncio.timeout(10 * MAX_WAIT_S):
         while sum(depth.ready for depth in (await broker.depths([queue])).values() if depth) <= BACKLOG:
             await asyncio.sleep(0.1)
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=PREFETCH, on_message=inbox)
-    messages = await inbox.wait(BACKLOG // 2, timeout_s=10 * PATIENCE_S)
+    messages = await inbox.wait(BACKLOG // 2, timeout_s=10 * MAX_WAIT_S)
     place = inbox.bodies.index(b"urgent")
     assert place <= 2 * PREFETCH
     assert messages[place].priority == 9
@@ -102,7 +102,7 @@ async def test_urgent_mail_passes_a_newsletter_after_a_delay(connect: Connect) -
 async def test_urgent_mail_leaves_the_rest_its_share(connect: Connect) -> None:
     """Where everything is urgent, what is not is served all the same, long before the end."""
     broker = await connect()
-    queue = await fresh_queue(broker, ladder=True)
+    queue = await unique_queue(broker, ladder=True)
     await publish_many(broker, queue, 1500, body=b"urgent", priority=7)
     await publish_many(broker, queue, 20, body=b"plain")
     assert (await consumed(broker, queue, 1000)).count(b"plain") == 20
@@ -115,7 +115,7 @@ async def test_mail_with_and_without_priority_is_served_in_turn(
     if kind == "embedded":
         pytest.skip("only mtaq publishes there")
     broker = await connect()
-    queue = await fresh_queue(broker, ladder=True)
+    queue = await unique_queue(broker, ladder=True)
     await publish_many(broker, queue, 20, body=b"ours")
     await publish_many(broker, queue, 20, body=b"two", priority=2)
     async with aiormq.connect(rabbitmq.address) as connection:
@@ -131,10 +131,10 @@ async def test_mail_with_and_without_priority_is_served_in_turn(
 async def test_delays_know_one_priority(connect: Connect) -> None:
     """After a sweep that moves nothing, delayed messages come out in the order of their times, whatever they are."""
     broker = await connect()
-    queue = await fresh_queue(broker, ladder=True)
+    queue = await unique_queue(broker, ladder=True)
     for number in range(16):
-        sent = parcel(b"%d" % number, priority=(0, 3, 4)[number % 3])
-        await broker.publish(queue, sent, timeout_s=PATIENCE_S, delay_s=16)
+        sent = queue_message(b"%d" % number, priority=(0, 3, 4)[number % 3])
+        await broker.publish(queue, sent, timeout_s=MAX_WAIT_S, delay_s=16)
         await asyncio.sleep(0.2)
     await broker.scan(queue, lambda _: None, delayed=True)
     bodies = await consumed(broker, queue, 16)
@@ -145,9 +145,9 @@ async def test_delays_know_one_priority(connect: Connect) -> None:
 async def test_a_sweep_sees_urgent_mail(connect: Connect) -> None:
     """Looking through the outbox shows what is urgent, delayed or not."""
     broker = await connect()
-    queue = await fresh_queue(broker, ladder=True)
-    await broker.publish(queue, parcel(b"now", priority=5), timeout_s=PATIENCE_S)
-    await broker.publish(queue, parcel(b"later", priority=6), timeout_s=PATIENCE_S, delay_s=3000)
+    queue = await unique_queue(broker, ladder=True)
+    await broker.publish(queue, queue_message(b"now", priority=5), timeout_s=MAX_WAIT_S)
+    await broker.publish(queue, queue_message(b"later", priority=6), timeout_s=MAX_WAIT_S, delay_s=3000)
     seen: list[tuple[bytes, int]] = []
     await broker.scan(queue, lambda waiting: seen.append((waiting.body, waiting.priority)))
     await broker.scan(queue, lambda waiting: seen.append((waiting.body, waiting.priority)), delayed=True)
@@ -164,14 +164,14 @@ async def test_without_the_urgent_queue(rabbitmq: RabbitNode) -> None:
             stack.push_async_callback(broker.close)
             return broker
 
-        maker, queue = await connect(), fresh_name()
+        maker, queue = await connect(), unique_name()
         await maker.declare([QueueSpec(name=queue, ladder=True)])
         channel = await (await stack.enter_async_context(aiormq.connect(rabbitmq.address))).channel()
         await channel.queue_delete(urgent_queue(queue))
         careful = await connect(declare=False)
         assert await careful.declare([QueueSpec(name=queue, ladder=True)]) is False
-        await careful.publish(queue, parcel(b"now", priority=9), timeout_s=PATIENCE_S)
-        await careful.publish(queue, parcel(b"later", priority=9), timeout_s=PATIENCE_S, delay_s=1)
+        await careful.publish(queue, queue_message(b"now", priority=9), timeout_s=MAX_WAIT_S)
+        await careful.publish(queue, queue_message(b"later", priority=9), timeout_s=MAX_WAIT_S, delay_s=1)
         inbox = Inbox(ack=True)
         careful.consume(queue, prefetch=PREFETCH, on_message=inbox)
         assert [message.priority for message in await inbox.wait(2)] == [9, 9]
@@ -184,7 +184,7 @@ async def test_maxpriority_starts_everywhere(rabbitmq: RabbitNode) -> None:
         broker = RabbitMQBroker(options)
         await broker.start()
         try:
-            assert await broker.declare([QueueSpec(name=fresh_name(), ladder=True)])
+            assert await broker.declare([QueueSpec(name=unique_name(), ladder=True)])
         except TopologyMismatch as error:
             pytest.fail(str(error))
         finally:

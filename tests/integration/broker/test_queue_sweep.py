@@ -16,7 +16,7 @@ from mtaq.broker.address import BrokerAddress, EmbeddedAddress, parse_addresses
 from mtaq.broker.rabbitmq import scan
 from mtaq.model.errors import BrokerUnavailable, UnconfirmedPublish
 from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage, QueueSpec, ScannedMessage
-from tests.support.queues import PATIENCE_S, Inbox, fresh_name, fresh_queue, parcel, publish_all
+from tests.support.queues import MAX_WAIT_S, Inbox, publish_all, queue_message, unique_name, unique_queue
 from tests.support.rabbitmq import RabbitNode
 
 Connect = Callable[..., Awaitable[Broker]]
@@ -77,7 +77,7 @@ async def delay_all(broker: Broker, queue: str, bodies: list[bytes], delay_s: fl
     for at in range(0, len(bodies), 500):
         await asyncio.gather(
             *(
-                broker.publish(queue, parcel(body), timeout_s=PATIENCE_S, delay_s=delay_s)
+                broker.publish(queue, queue_message(body), timeout_s=MAX_WAIT_S, delay_s=delay_s)
                 for body in bodies[at : at + 500]
             )
         )
@@ -85,11 +85,11 @@ async def delay_all(broker: Broker, queue: str, bodies: list[bytes], delay_s: fl
 
 async def test_forward_from_the_ladder(broker: Broker) -> None:
     """What is chosen comes at once as it was, whatever its delay, and nothing else does."""
-    queue = await fresh_queue(broker, ladder=True)
+    queue = await unique_queue(broker, ladder=True)
     for number, delay_s in enumerate((30, 700, 90_000, 40_000_000)):
-        sent = parcel(b"a%d" % number, publish_id=f"id-{number}", correlation_id=f"c{number}", priority=2)
-        await broker.publish(queue, sent, timeout_s=PATIENCE_S, delay_s=delay_s)
-        await broker.publish(queue, parcel(b"b%d" % number), timeout_s=PATIENCE_S, delay_s=delay_s)
+        sent = queue_message(b"a%d" % number, publish_id=f"id-{number}", correlation_id=f"c{number}", priority=2)
+        await broker.publish(queue, sent, timeout_s=MAX_WAIT_S, delay_s=delay_s)
+        await broker.publish(queue, queue_message(b"b%d" % number), timeout_s=MAX_WAIT_S, delay_s=delay_s)
     scanned = await broker.scan(queue, starts(b"a"), delayed=True)
     assert (scanned.seen, scanned.moved, scanned.rejected) == (8, 4, 0)
     inbox = Inbox(ack=True)
@@ -106,14 +106,14 @@ async def test_forward_from_the_ladder(broker: Broker) -> None:
 
 async def test_what_is_left_keeps_its_time(broker: Broker) -> None:
     """Messages that nobody chose come out in their old order and never early, those behind them included."""
-    queue = await fresh_queue(broker, ladder=True)
+    queue = await unique_queue(broker, ladder=True)
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=100, on_message=inbox)
     due: dict[bytes, float] = {}
 
     async def delayed(name: bytes, delay_s: float) -> None:
         due[name] = time.monotonic() + delay_s
-        await broker.publish(queue, parcel(name), timeout_s=PATIENCE_S, delay_s=delay_s)
+        await broker.publish(queue, queue_message(name), timeout_s=MAX_WAIT_S, delay_s=delay_s)
 
     came: dict[bytes, float] = {}
     collect = asyncio.create_task(note_times(inbox, came, 60))
@@ -147,8 +147,8 @@ async def note_times(inbox: Inbox, came: dict[bytes, float], count: int) -> None
 
 async def test_due_while_it_is_held(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     """A message whose time comes while others are being moved is not kept back by that, nor shown again."""
-    queue = await fresh_queue(broker, ladder=True)
-    await broker.publish(queue, parcel(b"first"), timeout_s=PATIENCE_S, delay_s=4)
+    queue = await unique_queue(broker, ladder=True)
+    await broker.publish(queue, queue_message(b"first"), timeout_s=MAX_WAIT_S, delay_s=4)
     await delay_all(broker, queue, [b"second", b"third"], 30)
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=10, on_message=inbox)
@@ -171,7 +171,7 @@ async def test_due_while_it_is_held(broker: Broker, monkeypatch: pytest.MonkeyPa
 
 async def test_move_between_queues(broker: Broker) -> None:
     """What is chosen goes to the other queue in its old order; what is not stays in its old order."""
-    source, target = await fresh_queue(broker), await fresh_queue(broker)
+    source, target = await unique_queue(broker), await unique_queue(broker)
     await publish_all(broker, source, [b"%c%02d" % (b"ab"[number % 2], number) for number in range(40)])
     assert (await broker.scan(source, starts(b"a"), destination=target)).moved == 20
     there, left = Inbox(ack=True), Inbox(ack=True)
@@ -185,7 +185,7 @@ async def test_move_between_queues(broker: Broker) -> None:
 
 async def test_most(broker: Broker) -> None:
     """No more messages are looked at than asked for, the oldest first, and all stay."""
-    queue = await fresh_queue(broker)
+    queue = await unique_queue(broker)
     await publish_all(broker, queue, [b"%02d" % number for number in range(30)])
     seen: list[bytes] = []
 
@@ -203,9 +203,9 @@ async def test_most(broker: Broker) -> None:
 
 async def test_changed_on_the_way(broker: Broker) -> None:
     """What is published instead may have another body and other headers."""
-    queue = await fresh_queue(broker, ladder=True)
-    await broker.publish(queue, parcel(b"old", headers={"reason": "x"}), timeout_s=PATIENCE_S, delay_s=100)
-    await broker.scan(queue, lambda waiting: parcel(b"new" * 1000, headers={"n": 1}), delayed=True)
+    queue = await unique_queue(broker, ladder=True)
+    await broker.publish(queue, queue_message(b"old", headers={"reason": "x"}), timeout_s=MAX_WAIT_S, delay_s=100)
+    await broker.scan(queue, lambda waiting: queue_message(b"new" * 1000, headers={"n": 1}), delayed=True)
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=10, on_message=inbox)
     (got,) = await inbox.wait(1)
@@ -214,10 +214,10 @@ async def test_changed_on_the_way(broker: Broker) -> None:
 
 async def test_refused(broker: Broker) -> None:
     """A message whose new queue does not exist stays where it is."""
-    queue = await fresh_queue(broker)
+    queue = await unique_queue(broker)
     await publish_all(broker, queue, [b"a"])
     with contextlib.suppress(UnconfirmedPublish):
-        scanned = await broker.scan(queue, starts(b"a"), destination=fresh_name())
+        scanned = await broker.scan(queue, starts(b"a"), destination=unique_name())
         assert (scanned.moved, scanned.rejected) == (0, 1)
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=1, on_message=inbox)
@@ -226,7 +226,7 @@ async def test_refused(broker: Broker) -> None:
 
 async def test_unknown_queue(broker: Broker) -> None:
     """A queue that is not there is a failure, and its depth is none."""
-    name = fresh_name()
+    name = unique_name()
     with pytest.raises(UnconfirmedPublish):
         await broker.scan(name, lambda waiting: None)
     assert await broker.depths([name]) == {name: None}
@@ -234,7 +234,7 @@ async def test_unknown_queue(broker: Broker) -> None:
 
 async def test_depths(broker: Broker) -> None:
     """What lies in a queue and in its ladder is counted, and who consumes it."""
-    queue, other = await fresh_queue(broker, ladder=True), await fresh_queue(broker)
+    queue, other = await unique_queue(broker, ladder=True), await unique_queue(broker)
     await publish_all(broker, queue, ["1", "2", "3"])
     await delay_all(broker, queue, [b"x", b"y"], 60)
     await delay_all(broker, queue, [b"z"], 600)
@@ -252,7 +252,7 @@ async def test_depths(broker: Broker) -> None:
 async def test_two_sweep_at_once(connect: Connect) -> None:
     """Two that look through one ladder at the same time lose nothing and move nothing twice."""
     first, second = await connect(), await connect()
-    queue = await fresh_queue(first, ladder=True)
+    queue = await unique_queue(first, ladder=True)
     await delay_all(first, queue, [b"a%03d" % number for number in range(300)], 100)
     results = await asyncio.gather(
         first.scan(queue, starts(b"a"), delayed=True), second.scan(queue, starts(b"a"), delayed=True)
@@ -273,7 +273,7 @@ async def test_more_than_can_be_held(rabbitmq: RabbitNode, monkeypatch: pytest.M
     broker = open_broker(BrokerOptions(addresses=parse_addresses(rabbitmq.address)))
     await broker.start()
     async with _closing(broker):
-        queue = await fresh_queue(broker, ladder=True)
+        queue = await unique_queue(broker, ladder=True)
         await delay_all(broker, queue, [b"b%03d" % number for number in range(150)], 15)
         await delay_all(broker, queue, [b"a%03d" % number for number in range(50)], 15)
         assert (await broker.scan(queue, starts(b"a"), delayed=True, republish_headers=AGAIN)).moved == 50
@@ -299,7 +299,7 @@ async def test_order_of_a_long_queue(broker: Broker, monkeypatch: pytest.MonkeyP
     """Looked through by several consumers, again and again, a queue has the same order."""
     for name, value in (("MAX_PREFETCH", 100), ("MAX_READ_ONLY_PREFETCH", 400)):
         monkeypatch.setattr(scan, name, value)
-    queue = await fresh_queue(broker)
+    queue = await unique_queue(broker)
     await delay_all(broker, queue, [b"%04d" % number for number in range(2500)], 0)
     looks: list[list[bytes]] = [[], [], []]
     for seen in looks:
@@ -312,7 +312,7 @@ async def test_order_of_a_long_queue(broker: Broker, monkeypatch: pytest.MonkeyP
 async def test_many(broker: Broker, capsys: pytest.CaptureFixture[str]) -> None:
     """A large part of what waits is sent forward, each message once; in the long run 100,000 of 150,000."""
     count = 100_000 if os.environ.get("LONG") else 2_000
-    queue = await fresh_queue(broker, ladder=True)
+    queue = await unique_queue(broker, ladder=True)
     await delay_all(broker, queue, [b"b%06d" % number + bytes(1500) for number in range(count // 2)], 3000)
     await delay_all(broker, queue, [b"a%06d" % number + bytes(1500) for number in range(count)], 5000)
     began = time.monotonic()
@@ -334,7 +334,7 @@ async def test_broker_lost_while_sweeping(rabbitmq: RabbitNode) -> None:
     await broker.start()
     await other.start()
     try:
-        queue = fresh_name()
+        queue = unique_name()
         await other.declare([QueueSpec(name=queue, ladder=True)])
         await delay_all(other, queue, [b"a%04d" % number for number in range(1500)], 100)
         shown = 0

@@ -24,7 +24,7 @@ from mtaq.broker.rabbitmq.ladder import MAX_DELAY_UNITS, RUNGS, rung_name
 from mtaq.broker.rabbitmq.topology import Topology
 from mtaq.model.errors import BrokerUnavailable, TopologyMismatch, UnconfirmedPublish
 from mtaq.model.queue_message import QueueSpec
-from tests.support.queues import PATIENCE_S, Inbox, fresh_name, fresh_queue, parcel, publish_all
+from tests.support.queues import MAX_WAIT_S, Inbox, publish_all, queue_message, unique_name, unique_queue
 from tests.support.rabbitmq import RabbitNode
 
 pytestmark = pytest.mark.rabbitmq
@@ -68,27 +68,27 @@ def closed_port() -> Iterator[int]:
 
 async def test_other_type(connect: Connect, channel: Channel) -> None:
     """A queue of another type is refused with its name, the argument and what to do; the connection stays usable."""
-    broker, queue = await connect(), fresh_name()
+    broker, queue = await connect(), unique_name()
     await channel.queue_declare(queue, durable=True)
     with pytest.raises(TopologyMismatch, match=rf"{queue}.*x-queue-type.*quorum.*cannot be changed"):
         await broker.declare([QueueSpec(name=queue)])
-    await fresh_queue(broker)
+    await unique_queue(broker)
 
 
 async def test_other_rung(connect: Connect) -> None:
     """A ladder with other times is refused, naming the rung."""
-    queue = await fresh_queue(await connect(), ladder=True)
+    queue = await unique_queue(await connect(), ladder=True)
     with pytest.raises(TopologyMismatch, match=rf"{queue}\.delay\.0.*x-message-ttl"):
         await (await connect(ladder_unit_s=0.5)).declare([QueueSpec(name=queue, ladder=True)])
 
 
 async def test_other_exchange(connect: Connect, channel: Channel) -> None:
     """An exchange of another type is refused, naming it."""
-    exchange = fresh_name("exchange")
+    exchange = unique_name("exchange")
     await channel.exchange_declare(exchange, exchange_type="topic", durable=True)
     broker = await connect(exchange=exchange)
     with pytest.raises(TopologyMismatch, match=rf"{exchange}.*type"):
-        await broker.declare([QueueSpec(name=fresh_name())])
+        await broker.declare([QueueSpec(name=unique_name())])
 
 
 async def test_reserved_name(connect: Connect) -> None:
@@ -104,8 +104,8 @@ async def test_impossible_name(connect: Connect, name: str) -> None:
     with pytest.raises(TopologyMismatch, match="invalid queue name"):
         await broker.declare([QueueSpec(name=name)])
     with pytest.raises(UnconfirmedPublish):
-        await broker.publish(name, parcel(), timeout_s=PATIENCE_S)
-    await publish_all(broker, await fresh_queue(broker), ["a"])
+        await broker.publish(name, queue_message(), timeout_s=MAX_WAIT_S)
+    await publish_all(broker, await unique_queue(broker), ["a"])
 
 
 @pytest.mark.parametrize(
@@ -114,15 +114,15 @@ async def test_impossible_name(connect: Connect, name: str) -> None:
 async def test_properties_beyond_amqp(connect: Connect, odd: dict[str, object]) -> None:
     """What AMQP has no room for is refused; the same channel takes the next message."""
     broker = await connect()
-    queue = await fresh_queue(broker)
+    queue = await unique_queue(broker)
     with pytest.raises(UnconfirmedPublish, match="cannot encode"):
-        await broker.publish(queue, parcel(**odd), timeout_s=PATIENCE_S)
+        await broker.publish(queue, queue_message(**odd), timeout_s=MAX_WAIT_S)
     await publish_all(broker, queue, ["a"])
 
 
 async def test_declaring_forbidden(connect: Connect, rabbitmq: RabbitNode) -> None:
     """With rabbitmq-declare false nothing is created: what is missing is named, what is there may be anything."""
-    careful, queue = await connect(declare=False), fresh_name()
+    careful, queue = await connect(declare=False), unique_name()
     with pytest.raises(TopologyMismatch, match=rf"{queue}.*does not exist.*x-queue-type=quorum"):
         await careful.declare([QueueSpec(name=queue)])
     await (await connect(type="classic")).declare([QueueSpec(name=queue)])
@@ -133,30 +133,30 @@ async def test_declaring_forbidden(connect: Connect, rabbitmq: RabbitNode) -> No
 
 async def test_named_exchange(connect: Connect, channel: Channel) -> None:
     """A named exchange carries what is published, the queue's name as routing key; the ladder needs it not."""
-    exchange = fresh_name("exchange")
+    exchange = unique_name("exchange")
     broker = await connect(exchange=exchange)
     with pytest.raises(UnconfirmedPublish, match="does not exist"):
-        await broker.publish("q", parcel(), timeout_s=PATIENCE_S)
-    queue = await fresh_queue(broker, ladder=True)
+        await broker.publish("q", queue_message(), timeout_s=MAX_WAIT_S)
+    queue = await unique_queue(broker, ladder=True)
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=2, on_message=inbox)
     await publish_all(broker, queue, ["ours"])
     await channel.basic_publish(b"theirs", exchange=exchange, routing_key=queue)
-    await broker.publish(queue, parcel(b"late"), timeout_s=PATIENCE_S, delay_s=1)
+    await broker.publish(queue, queue_message(b"late"), timeout_s=MAX_WAIT_S, delay_s=1)
     await inbox.wait(3)
     assert inbox.bodies == [b"ours", b"theirs", b"late"]
 
 
 async def test_exchange_deleted(connect: Connect, channel: Channel) -> None:
     """When the exchange is deleted behind our back publishes fail; once it is declared again they work."""
-    exchange = fresh_name("exchange")
+    exchange = unique_name("exchange")
     broker = await connect(exchange=exchange)
-    queue = await fresh_queue(broker)
+    queue = await unique_queue(broker)
     await publish_all(broker, queue, ["a"])
     await channel.exchange_delete(exchange)
     for _ in range(2):
         with pytest.raises((BrokerUnavailable, UnconfirmedPublish)):
-            await broker.publish(queue, parcel(), timeout_s=PATIENCE_S)
+            await broker.publish(queue, queue_message(), timeout_s=MAX_WAIT_S)
     await broker.declare([QueueSpec(name=queue)])
     await publish_all(broker, queue, ["b"])
 
@@ -181,13 +181,13 @@ class Looks:
 
 async def defer(broker: RabbitMQBroker, queue: str, count: int, delay_s: float = 600) -> set[type]:
     """Publish *count* messages with a delay at once; return what came of it."""
-    publishes = (broker.publish(queue, parcel(), timeout_s=PATIENCE_S, delay_s=delay_s) for _ in range(count))
+    publishes = (broker.publish(queue, queue_message(), timeout_s=MAX_WAIT_S, delay_s=delay_s) for _ in range(count))
     return {type(outcome) for outcome in await asyncio.gather(*publishes, return_exceptions=True)}
 
 
 async def test_many_deferrals_ask_once(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     """A thousand at once look for their exchange once; for a missing one once more after it was declared."""
-    broker, queue, looks = await connect(), fresh_name(), Looks(monkeypatch)
+    broker, queue, looks = await connect(), unique_name(), Looks(monkeypatch)
     exchange = rung_name(queue, 9)
     assert await defer(broker, queue, 1000) == {UnconfirmedPublish}
     assert looks.names == [exchange]
@@ -199,7 +199,7 @@ async def test_many_deferrals_ask_once(connect: Connect, monkeypatch: pytest.Mon
 
 async def test_declared_while_it_is_looked_for(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     """An answer from before the declaration is not believed."""
-    broker, queue = await connect(), fresh_name()
+    broker, queue = await connect(), unique_name()
     really, asked, answer = Topology.has_exchange, asyncio.Event(), asyncio.Event()
 
     async def has_exchange(topology: Topology, name: str) -> bool:
@@ -219,10 +219,10 @@ async def test_declared_while_it_is_looked_for(connect: Connect, monkeypatch: py
 async def test_exchanges_do_not_wait_for_each_other(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     """While one look-up has no answer the others have theirs; who gives up first takes nobody with him."""
     broker, looks = await connect(), Looks(monkeypatch)
-    queue = await fresh_queue(broker, ladder=True)
+    queue = await unique_queue(broker, ladder=True)
     looks.held.add(rung_name(queue, 9))
     with pytest.raises(BrokerUnavailable):
-        await broker.publish(queue, parcel(), timeout_s=0.1, delay_s=600)
+        await broker.publish(queue, queue_message(), timeout_s=0.1, delay_s=600)
     held = asyncio.create_task(defer(broker, queue, 100))
     rungs = [number for number in range(RUNGS) if number != 9]
     assert await asyncio.gather(*(defer(broker, queue, 10, 2**number) for number in rungs)) == [{type(None)}] * 22
@@ -235,9 +235,9 @@ async def test_exchanges_do_not_wait_for_each_other(connect: Connect, monkeypatc
 async def test_number_of_queues(connect: Connect, rabbitmq: RabbitNode) -> None:
     """A queue with its ladder is a constant number of queues, however many delays are in use."""
     broker = await connect()
-    queue = await fresh_queue(broker, ladder=True)
+    queue = await unique_queue(broker, ladder=True)
     await asyncio.gather(
-        *(broker.publish(queue, parcel(), timeout_s=PATIENCE_S, delay_s=1000 + 77 * n) for n in range(100))
+        *(broker.publish(queue, queue_message(), timeout_s=MAX_WAIT_S, delay_s=1000 + 77 * n) for n in range(100))
     )
     names = (await asyncio.to_thread(rabbitmq.ctl, "list_queues", "name")).split()
     assert len([name for name in names if name.startswith(queue)]) == 2 + RUNGS
@@ -248,11 +248,11 @@ async def test_every_rung(connect: Connect, units: int) -> None:
     """A trip over any set of rungs, all of them included, ends in the queue, and not before its time."""
     unit_s = 2.0**-23  # the longest trip takes one second; a power of two, so that whole units stay whole
     broker = await connect(ladder_unit_s=unit_s)
-    queue = await fresh_queue(broker, ladder=True)
+    queue = await unique_queue(broker, ladder=True)
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=1, on_message=inbox)
     started = asyncio.get_running_loop().time()
-    await broker.publish(queue, parcel(b"there"), timeout_s=PATIENCE_S, delay_s=units * unit_s)
+    await broker.publish(queue, queue_message(b"there"), timeout_s=MAX_WAIT_S, delay_s=units * unit_s)
     await inbox.wait(1)
     assert inbox.bodies == [b"there"]
     assert asyncio.get_running_loop().time() - started >= units * unit_s - 0.1
@@ -261,10 +261,10 @@ async def test_every_rung(connect: Connect, units: int) -> None:
 async def test_single_rungs(connect: Connect, channel: Channel) -> None:
     """A delay of 2^n s enters the ladder at rung n, and one beyond its end at the longest."""
     broker = await connect()
-    queue = await fresh_queue(broker, ladder=True)
+    queue = await unique_queue(broker, ladder=True)
     for number in range(6, RUNGS):
-        await broker.publish(queue, parcel(), timeout_s=PATIENCE_S, delay_s=2**number)
-    await broker.publish(queue, parcel(), timeout_s=PATIENCE_S, delay_s=10 * MAX_DELAY_UNITS)
+        await broker.publish(queue, queue_message(), timeout_s=MAX_WAIT_S, delay_s=2**number)
+    await broker.publish(queue, queue_message(), timeout_s=MAX_WAIT_S, delay_s=10 * MAX_DELAY_UNITS)
     counts = [
         (await channel.queue_declare(rung_name(queue, number), passive=True)).message_count
         for number in range(6, RUNGS)
@@ -275,13 +275,13 @@ async def test_single_rungs(connect: Connect, channel: Channel) -> None:
 async def test_one_ladder_per_queue(connect: Connect) -> None:
     """Two queues with ladders, one named like the end of the other, do not get each other's messages."""
     broker = await connect(ladder_unit_s=0.01)
-    short = fresh_name()
+    short = unique_name()
     long = f"0.1.{short}"
     await broker.declare([QueueSpec(name=short, ladder=True), QueueSpec(name=long, ladder=True)])
     inbox = Inbox(ack=True)
     for queue in (short, long):
         broker.consume(queue, prefetch=1, on_message=inbox)
-        await broker.publish(queue, parcel(queue), timeout_s=PATIENCE_S, delay_s=0.03)
+        await broker.publish(queue, queue_message(queue), timeout_s=MAX_WAIT_S, delay_s=0.03)
     await inbox.wait(2)
     assert {message.queue: message.body.decode() for message in inbox.messages} == {short: short, long: long}
 
@@ -289,10 +289,10 @@ async def test_one_ladder_per_queue(connect: Connect) -> None:
 async def test_gzip(connect: Connect, channel: Channel) -> None:
     """With rabbitmq-encoding gzip the body travels compressed and comes out as it went in, large ones included."""
     broker = await connect(encoding="gzip")
-    queue = await fresh_queue(broker)
+    queue = await unique_queue(broker)
     bodies = [b'{"a":1}' * 10, b"0123456789abcdef" * 200_000]
     for body in bodies:
-        await broker.publish(queue, parcel(body), timeout_s=PATIENCE_S)
+        await broker.publish(queue, queue_message(body), timeout_s=MAX_WAIT_S)
     raw = await channel.basic_get(queue)
     assert (raw.header.properties.content_encoding, gzip.decompress(raw.body)) == ("gzip", bodies[0])
     await channel.basic_nack(raw.delivery_tag or 0, requeue=True)
@@ -305,7 +305,7 @@ async def test_gzip(connect: Connect, channel: Channel) -> None:
 async def test_broken_gzip(connect: Connect, channel: Channel) -> None:
     """What claims to be gzip and is not, is cut off, or would grow without bound is handed on as it came."""
     broker = await connect(max_size_bytes=10_000)
-    queue = await fresh_queue(broker)
+    queue = await unique_queue(broker)
     bodies = [b"{}", gzip.compress(b"abc")[:-3], gzip.compress(b"\0" * 1_000_000)]
     for body in bodies:
         properties = Basic.Properties(content_encoding="gzip")
@@ -319,7 +319,7 @@ async def test_broken_gzip(connect: Connect, channel: Channel) -> None:
 async def test_foreign_message(connect: Connect, channel: Channel) -> None:
     """A message without any properties is handed on, everything empty."""
     broker = await connect()
-    queue = await fresh_queue(broker)
+    queue = await unique_queue(broker)
     headers = {"table": {"a": 1}, "none": None, "text": "x", "x-death": [{"count": 1}]}
     await channel.basic_publish(b"\xff", routing_key=queue, properties=Basic.Properties(headers=headers))
     inbox = Inbox(ack=True)
@@ -331,11 +331,11 @@ async def test_foreign_message(connect: Connect, channel: Channel) -> None:
 
 async def test_refused_by_a_full_queue(connect: Connect, channel: Channel) -> None:
     """A message that the broker refuses (``basic.nack``) is not taken for stored."""
-    broker, queue = await connect(), fresh_name()
+    broker, queue = await connect(), unique_name()
     await channel.queue_declare(queue, arguments={"x-max-length": 1, "x-overflow": "reject-publish"})
     await publish_all(broker, queue, ["a"])
     with pytest.raises(UnconfirmedPublish, match="rejected"):
-        await broker.publish(queue, parcel("b"), timeout_s=PATIENCE_S)
+        await broker.publish(queue, queue_message("b"), timeout_s=MAX_WAIT_S)
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=10, on_message=inbox)
     await inbox.wait(1)
@@ -349,7 +349,7 @@ async def test_several_nodes(connect: Connect, rabbitmq: RabbitNode, closed_port
     alive = f"127.0.0.1:{rabbitmq.port}"
     nodes = [f"amqp://guest:guest@{host}/" for host in (f"127.0.0.1:{closed_port}", f"127.0.0.2:{closed_port}", alive)]
     broker = await connect(",".join(nodes))
-    await publish_all(broker, await fresh_queue(broker), ["a"])
+    await publish_all(broker, await unique_queue(broker), ["a"])
 
 
 async def test_missing_vhost(rabbitmq: RabbitNode) -> None:
@@ -379,7 +379,7 @@ async def test_silent_server() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = RabbitMQAddress(nodes=(silent.getsockname(),), tls=False, user="guest", password="guest")
         broker = RabbitMQBroker(BrokerOptions(addresses=address, connect_timeout_s=0.2))
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(MAX_WAIT_S):
             with pytest.raises(BrokerUnavailable):
                 await broker.start()
         await broker.close()
@@ -416,7 +416,7 @@ async def test_tls(rabbitmq: RabbitNode, tmp_path: Path) -> None:
         broker = RabbitMQBroker(BrokerOptions(addresses=parse_addresses(address), **options))  # type: ignore[arg-type]  # verify
         try:
             await broker.start()
-            await publish_all(broker, await fresh_queue(broker), ["a"])
+            await publish_all(broker, await unique_queue(broker), ["a"])
         finally:
             await broker.close()
 
@@ -439,7 +439,7 @@ async def test_consumer_survives_its_queue(
     connect: Connect, channel: Channel, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A consumer may be there before its queue, and goes on when the queue is deleted and made anew."""
-    broker, queue = await connect(), fresh_name()
+    broker, queue = await connect(), unique_name()
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=1, on_message=inbox)
     for count in (1, 2):
@@ -456,7 +456,7 @@ async def test_consumer_survives_its_queue(
 async def test_consumer_with_a_bug(connect: Connect) -> None:
     """An error in on_message is reported to the loop, leaves its message unsettled and stops nothing."""
     broker = await connect()
-    queue = await fresh_queue(broker)
+    queue = await unique_queue(broker)
     reported: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context["exception"]))
     inbox = Inbox(ack=True)
@@ -476,7 +476,7 @@ async def test_consumer_with_a_bug(connect: Connect) -> None:
 async def test_consumption_survives_surprises(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     """An error that nobody foresaw is reported, and consuming goes on."""
     broker = await connect()
-    queue = await fresh_queue(broker)
+    queue = await unique_queue(broker)
     reported: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context["exception"]))
     consume, surprises = Channel.basic_consume, [KeyError("one"), KeyError("two")]
@@ -497,7 +497,7 @@ async def test_consumption_survives_surprises(connect: Connect, monkeypatch: pyt
 async def test_settling_survives_surprises(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     """When an ack cannot be sent, its channel is given up: what it held comes again instead of never."""
     broker = await connect()
-    queue = await fresh_queue(broker)
+    queue = await unique_queue(broker)
     surprises = [OSError("surprise")]
 
     def surprising(channel: int, delivery_tag: int, *, multiple: bool) -> bytes:
@@ -517,9 +517,9 @@ async def test_settling_survives_surprises(connect: Connect, monkeypatch: pytest
 async def test_window(connect: Connect) -> None:
     """With a window of one, publishes wait their turn and all get through, those beyond 1 MB as well."""
     broker = await connect(throttle=1)
-    queue = await fresh_queue(broker)
+    queue = await unique_queue(broker)
     sizes = [10, 1_500_000] * 10
-    await asyncio.gather(*(broker.publish(queue, parcel(b"x" * size), timeout_s=PATIENCE_S) for size in sizes))
+    await asyncio.gather(*(broker.publish(queue, queue_message(b"x" * size), timeout_s=MAX_WAIT_S) for size in sizes))
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=1, on_message=inbox)
     await inbox.wait(20)
@@ -531,8 +531,8 @@ async def test_nothing_left_behind(rabbitmq: RabbitNode) -> None:
     before = asyncio.all_tasks()
     broker = RabbitMQBroker(BrokerOptions(addresses=parse_addresses(rabbitmq.address)))
     await broker.start()
-    queue = await fresh_queue(broker, ladder=True)
-    for name in (queue, fresh_name("missing"), queue):
+    queue = await unique_queue(broker, ladder=True)
+    for name in (queue, unique_name("missing"), queue):
         consumer = broker.consume(name, prefetch=10, on_message=Inbox())
     await publish_all(broker, queue, ["a", "b"])
     await consumer.stop()
@@ -543,7 +543,7 @@ async def test_nothing_left_behind(rabbitmq: RabbitNode) -> None:
 
 async def heard(notices: list[bytes], wanted: list[bytes]) -> None:
     """Wait until exactly these hints came."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(MAX_WAIT_S):
         while notices != wanted:
             await asyncio.sleep(0.02)
 
@@ -551,30 +551,30 @@ async def heard(notices: list[bytes], wanted: list[bytes]) -> None:
 async def test_hints(connect: Connect, channel: Channel) -> None:
     """A hint comes to everybody who listens, the teller included; the first one is empty."""
     brokers = [await connect(), await connect()]
-    exchange, notices = fresh_name("exchange"), [list[bytes](), list[bytes]()]
+    exchange, notices = unique_name("exchange"), [list[bytes](), list[bytes]()]
     listenings = [broker.subscribe(exchange, each.append) for broker, each in zip(brokers, notices, strict=True)]
     for each in notices:
         await heard(each, [b""])
-    await brokers[0].broadcast(exchange, b"changed", timeout_s=PATIENCE_S)
+    await brokers[0].broadcast(exchange, b"changed", timeout_s=MAX_WAIT_S)
     for each in notices:
         await heard(each, [b"", b"changed"])
     await listenings[1].stop()
     with contextlib.suppress(BrokerUnavailable):  # nacked if it meets the stopped listener's queue being deleted
-        await brokers[1].broadcast(exchange, b"again", timeout_s=PATIENCE_S)
+        await brokers[1].broadcast(exchange, b"again", timeout_s=MAX_WAIT_S)
     await heard(notices[0], [b"", b"changed", b"again"])
     assert notices[1] == [b"", b"changed"]
 
 
 async def test_listening_goes_on(connect: Connect, rabbitmq: RabbitNode) -> None:
     """When the connection was lost, listening begins anew, and the listener hears that it may have missed something."""
-    name = fresh_name("listener")
+    name = unique_name("listener")
     broker, teller = await connect(name=name), await connect()
-    exchange, notices = fresh_name("exchange"), list[bytes]()
+    exchange, notices = unique_name("exchange"), list[bytes]()
     broker.subscribe(exchange, notices.append)
     await heard(notices, [b""])
     await asyncio.to_thread(close_connections, rabbitmq, name)
     await heard(notices, [b"", b""])
-    await teller.broadcast(exchange, b"changed", timeout_s=PATIENCE_S)
+    await teller.broadcast(exchange, b"changed", timeout_s=MAX_WAIT_S)
     await heard(notices, [b"", b"", b"changed"])
 
 
@@ -588,7 +588,7 @@ def close_connections(node: RabbitNode, name: str) -> None:
 
 async def test_a_listener_that_fails(connect: Connect) -> None:
     """A bug in the listener does not end the listening."""
-    broker, exchange, notices = await connect(), fresh_name("exchange"), list[bytes]()
+    broker, exchange, notices = await connect(), unique_name("exchange"), list[bytes]()
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
 
     def fail(body: bytes) -> None:
@@ -597,7 +597,7 @@ async def test_a_listener_that_fails(connect: Connect) -> None:
 
     broker.subscribe(exchange, fail)
     await heard(notices, [b""])
-    await broker.broadcast(exchange, b"changed", timeout_s=PATIENCE_S)
+    await broker.broadcast(exchange, b"changed", timeout_s=MAX_WAIT_S)
     await heard(notices, [b"", b"changed"])
 
 
@@ -605,18 +605,18 @@ async def test_listening_to_a_forbidden_exchange(
     connect: Connect, channel: Channel, caplog: pytest.LogCaptureFixture
 ) -> None:
     """An exchange of another type or one that may not be made is told once, and harms nothing else."""
-    exchange, missing = fresh_name("exchange"), fresh_name("exchange")
+    exchange, missing = unique_name("exchange"), unique_name("exchange")
     await channel.exchange_declare(exchange, exchange_type="topic", durable=True)
     broker, careful = await connect(), await connect(declare=False)
     broker.subscribe(exchange, lambda _: None)
     careful.subscribe(missing, lambda _: None)
     for teller, name in ((broker, exchange), (careful, missing)):
         with pytest.raises(BrokerUnavailable, match=name):
-            await teller.broadcast(name, b"changed", timeout_s=PATIENCE_S)
-    async with asyncio.timeout(PATIENCE_S):
+            await teller.broadcast(name, b"changed", timeout_s=MAX_WAIT_S)
+    async with asyncio.timeout(MAX_WAIT_S):
         while len([line for line in caplog.messages if "cannot listen" in line]) < 2:
             await asyncio.sleep(0.02)
-    await publish_all(broker, await fresh_queue(broker), ["a"])
+    await publish_all(broker, await unique_queue(broker), ["a"])
 
 
 async def test_no_broker_to_tell(connect: Connect) -> None:
@@ -624,16 +624,16 @@ async def test_no_broker_to_tell(connect: Connect) -> None:
     broker = await connect()
     await broker.close()
     with pytest.raises(BrokerUnavailable):
-        await broker.broadcast("exchange", b"changed", timeout_s=PATIENCE_S)
+        await broker.broadcast("exchange", b"changed", timeout_s=MAX_WAIT_S)
 
 
 async def test_publishes_that_give_up_leave_their_place(connect) -> None:
     """Cancelled while they wait for room, or in the moment they get it: all others go on."""
     broker = await connect(throttle=1)
-    queue = await fresh_queue(broker)
+    queue = await unique_queue(broker)
 
     async def publish(number: int) -> None:
-        await broker.publish(queue, parcel(b"x"), timeout_s=PATIENCE_S)
+        await broker.publish(queue, queue_message(b"x"), timeout_s=MAX_WAIT_S)
         for follower in tasks[number + 1 : number + 6]:
             follower.cancel()
 

@@ -8,7 +8,7 @@ from mtaq.broker import BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
 from mtaq.broker.rabbitmq.link import AmqpLink
 from mtaq.model.queue_message import QueueSpec
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import MAX_WAIT_S, until
 
 
 def set_permissions(node, configure, write, read):
@@ -31,7 +31,7 @@ async def test_restricted_user_receives_broadcasts_quietly(broker, caplog):
     received = []
     broker.subscribe("mail.cluster", received.append)
     await until(lambda: received)
-    await broker.broadcast("mail.cluster", b"changed", timeout_s=PATIENCE_S)
+    await broker.broadcast("mail.cluster", b"changed", timeout_s=MAX_WAIT_S)
     await until(lambda: b"changed" in received)
     assert caplog.messages == []
 

@@ -14,7 +14,7 @@ from mtaq.broker.rabbitmq import RabbitMQBroker
 from mtaq.model.errors import TopologyMismatch
 from mtaq.model.queue_message import QueueSpec
 from tests.support import rabbitmq_server
-from tests.support.queues import fresh_name, publish_all
+from tests.support.queues import publish_all, unique_name
 from tests.support.rabbitmq import RabbitNode
 
 pytestmark = [pytest.mark.slow, pytest.mark.rabbitmq]
@@ -50,7 +50,7 @@ async def transient(node: RabbitNode) -> AsyncIterator[RabbitMQBroker]:
 
 async def test_refused_transient_queues(strict: RabbitNode) -> None:
     """They are declared durable, at the first start and at each that follows."""
-    names = [fresh_name(), fresh_name()]
+    names = [unique_name(), unique_name()]
     for created in (True, False):
         async with transient(strict) as broker:
             assert await broker.declare([QueueSpec(name=name) for name in names]) is created
@@ -59,7 +59,7 @@ async def test_refused_transient_queues(strict: RabbitNode) -> None:
 
 async def test_transient_queues_that_exist(rabbitmq: RabbitNode) -> None:
     """What is there is used as it is: transient, or durable; another difference is a mismatch, and is named."""
-    kept, lasting, other = fresh_name(), fresh_name(), fresh_name()
+    kept, lasting, other = unique_name(), unique_name(), unique_name()
     async with aiormq.connect(rabbitmq.address) as connection:
         channel = await connection.channel()
         await channel.queue_declare(kept, durable=False, arguments={"x-queue-type": "classic"})

@@ -10,7 +10,7 @@ from mtaq.broker.setup import prepare_queues
 from mtaq.config import load
 from tests.support.ports import free_port
 from tests.support.rabbitmq_cluster import best_server, running_cluster
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 from tests.unit.receive.fakes import event_log
 
 SERVER = best_server()
@@ -43,6 +43,6 @@ async def test_under_replicated_queues_are_logged_until_they_have_grown():
         assert await read_warnings(cluster.address, port) == [("dead, outbox, inbox", f"only on {first.name}")]
         for node in cluster.nodes[1:]:
             first.tool("rabbitmq-queues", "grow", node.name, "all", timeout_s=240)
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(MAX_WAIT_S):
             while await read_warnings(cluster.address, port):  # the API's statistics are a few seconds old
                 await asyncio.sleep(1)

@@ -57,9 +57,9 @@ def asked(mtaq: Mtaq, *arguments: str) -> object:
     return json.loads(out)
 
 
-def listed(mtaq: Mtaq, verb: str) -> list[dict[str, object]]:
+def listed(mtaq: Mtaq, command: str) -> list[dict[str, object]]:
     """The entries of a verb."""
-    rows = asked(mtaq, verb, "list")
+    rows = asked(mtaq, command, "list")
     assert isinstance(rows, list)
     return rows
 
@@ -97,26 +97,26 @@ def holds(whole: object, part: object) -> bool:
     return whole == part
 
 
-@pytest.mark.parametrize("verb", ADDED)
-def test_the_life_of_an_entry(mtaq, verb):
+@pytest.mark.parametrize("command", ADDED)
+def test_the_life_of_an_entry(mtaq, command):
     """It is added, listed, shown, replaced by the same again, and removed; what is not there is told."""
-    entry = asked(mtaq, verb, "add", *ADDED[verb], "--reason", "because", "--expires", "2h")
-    assert holds(entry, SAID[verb] | {"reason": "because", "automatic": False})
-    assert listed(mtaq, verb) == [entry] == [asked(mtaq, verb, "show", entry["id"])]
-    status, out, _ = mtaq(verb, "add", *ADDED[verb])
+    entry = asked(mtaq, command, "add", *ADDED[command], "--reason", "because", "--expires", "2h")
+    assert holds(entry, SAID[command] | {"reason": "because", "automatic": False})
+    assert listed(mtaq, command) == [entry] == [asked(mtaq, command, "show", entry["id"])]
+    status, out, _ = mtaq(command, "add", *ADDED[command])
     assert (status, out) == (exits.OK, f"replaced {out.split(' ', 1)[1].rsplit(' ', 1)[0]} {entry['id']}\n")
-    (replaced,) = listed(mtaq, verb)
+    (replaced,) = listed(mtaq, command)
     assert (replaced["expires"], replaced["reason"]) == (None, "")
     for ending in ("list", "show"):
-        status, out, err = mtaq(verb, ending, *([entry["id"]] if ending == "show" else []))
+        status, out, err = mtaq(command, ending, *([entry["id"]] if ending == "show" else []))
         assert (status, err) == (exits.OK, "")
         assert entry["id"] in out
-    status, out, err = mtaq(verb, "remove", entry["id"], "none")
+    status, out, err = mtaq(command, "remove", entry["id"], "none")
     assert (status, out) == (exits.FAILURE, f"removed {entry['id']}\n")
     assert err.startswith("mtaq: there is no ")
-    assert mtaq(verb, "show", entry["id"])[0] == exits.FAILURE
-    assert listed(mtaq, verb) == []
-    assert mtaq(verb, "list")[1].strip()
+    assert mtaq(command, "show", entry["id"])[0] == exits.FAILURE
+    assert listed(mtaq, command) == []
+    assert mtaq(command, "list")[1].strip()
 
 
 @pytest.mark.parametrize(
@@ -227,13 +227,13 @@ def test_what_rules_make_of_a_message(mtaq):
     assert mtaq("rewrite", "test", "ann@c.example")[:2] == (exits.FAILURE, "no rule applies\n")
 
 
-@pytest.mark.parametrize("verb", ["flood", "response"])
-def test_patterns_of_replies(mtaq, verb):
+@pytest.mark.parametrize("command", ["flood", "response"])
+def test_patterns_of_replies(mtaq, command):
     """The test prints the patterns that a reply matches; without any the exit status is 1."""
-    effect = ["--pause", "5m"] if verb == "flood" else ["--action", "fail"]
-    entry = asked(mtaq, verb, "add", "--code", "4xx", "--text", "too many", *effect)
-    assert asked(mtaq, verb, "test", "--code", "421", "Too many connections") == [entry]
-    assert mtaq(verb, "test", "--code", "521", "Too many connections")[0] == exits.FAILURE
+    effect = ["--pause", "5m"] if command == "flood" else ["--action", "fail"]
+    entry = asked(mtaq, command, "add", "--code", "4xx", "--text", "too many", *effect)
+    assert asked(mtaq, command, "test", "--code", "421", "Too many connections") == [entry]
+    assert mtaq(command, "test", "--code", "521", "Too many connections")[0] == exits.FAILURE
 
 
 def test_suppressions(mtaq):
@@ -427,9 +427,11 @@ def test_dkim_keys(mtaq, tmp_path):
     pem = mtaq("dkim", "reveal", "s1._domainkey.example.com")[1]
     assert pem.startswith("-----BEGIN PRIVATE KEY-----")
     secret = pem.splitlines()[1]
-    for verb in ("list", "show", "remove"):
+    for command in ("list", "show", "remove"):
         for flag in ([], ["--json"]):
-            status, out, err = mtaq("dkim", verb, *([] if verb == "list" else ["s1._domainkey.example.com"]), *flag)
+            status, out, err = mtaq(
+                "dkim", command, *([] if command == "list" else ["s1._domainkey.example.com"]), *flag
+            )
             assert secret not in out + err
     assert mtaq("dkim", "reveal", "s1._domainkey.example.com")[0] == exits.FAILURE
     (tmp_path / "key.pem").write_text(pem)

@@ -27,9 +27,9 @@ from mtaq.smtp import codes
 from tests.support.dns_server import DnsServer
 from tests.support.dns_thread import running_dns
 from tests.support.instance import ROOT, Relay, Sink, free_port, wait_until
-from tests.support.queues import parcel
+from tests.support.queues import queue_message
 from tests.support.rabbitmq import RabbitNode, managed_node
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 Symptoms = dict[str, list[dict[str, str]]]
 
@@ -61,7 +61,7 @@ def examine_any(relay: Relay) -> Symptoms:
 def _examined(relay: Relay) -> tuple[Symptoms, int]:
     relay.write_configuration()
     command = [sys.executable, "-m", "mtaq", "doctor", "--json", "--config", str(relay.configuration)]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=MAX_WAIT_S, check=False)
     assert done.stdout, done.stderr
     found: Symptoms = {}
     for row in json.loads(done.stdout):
@@ -146,7 +146,7 @@ async def peek_repeatedly(node: RabbitNode, management: str, queue: str) -> list
     seen: list[bytes] = []
     try:
         for body in (b"a", b"b"):
-            await broker.publish(queue, parcel(body), timeout_s=PATIENCE_S)
+            await broker.publish(queue, queue_message(body), timeout_s=MAX_WAIT_S)
         for _ in range(12):
             await broker.scan(queue, lambda message: seen.append(message.body), limit=1)
     finally:

@@ -10,14 +10,14 @@ from subprocess import CompletedProcess
 import pytest
 
 from mtaq.runtime import exits
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 
 MESSAGE = {"envelope": "a@example.org", "recipient": "b@example.net", "mime": {"text": "Hi {$name}"}}
 
 
 def run(tmp_path: Path, *arguments: str, given: str = "") -> CompletedProcess[str]:
     options = (f"--rabbitmq-address=embedded://{tmp_path}/queue", f"--data-directory={tmp_path}/data")
-    return run_verb(*arguments, *options, given=given.encode())
+    return run_cli(*arguments, *options, given=given.encode())
 
 
 def test_json_lines_are_all_checked_before_any_is_queued(tmp_path: Path) -> None:

@@ -21,8 +21,8 @@ from mtaq.broker.address import parse_addresses
 from mtaq.model.queue_message import QueueSpec
 from tests.benchmarks.processes import peak_while_running
 from tests.support.instance import ROOT
-from tests.support.queues import fresh_name, parcel
-from tests.support.waiting import PATIENCE_S
+from tests.support.queues import queue_message, unique_name
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.extended
 
@@ -44,8 +44,8 @@ async def fill(broker: Broker, address: str, queue: str, numbers: range) -> None
     """Publish *numbers*, in their order."""
     bodies = (f'{{"n":{number},"x":"{"x" * SIZE_BYTES}"}}'.encode() for number in numbers)
     if address.startswith("embedded:"):
-        while some := [parcel(body) for body in islice(bodies, AT_ONCE)]:
-            await asyncio.gather(*(broker.publish(queue, each, timeout_s=PATIENCE_S) for each in some))
+        while some := [queue_message(body) for body in islice(bodies, AT_ONCE)]:
+            await asyncio.gather(*(broker.publish(queue, each, timeout_s=MAX_WAIT_S) for each in some))
         return
     connection = await aiormq.connect(address)  # one channel keeps the order; the client has several
     channel = await connection.channel(publisher_confirms=False)
@@ -75,7 +75,7 @@ def export(configuration: Path, queue: str, file: Path) -> int:
 @pytest.mark.slow
 async def test_export(address: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Twice, so that the first one has shuffled nothing."""
-    configuration, file, queue = tmp_path / "mtaq.conf", tmp_path / "export", fresh_name()
+    configuration, file, queue = tmp_path / "mtaq.conf", tmp_path / "export", unique_name()
     configuration.write_text(
         f"rabbitmq-address: {address}\ndata-directory: {tmp_path}/data\nrun-directory: {tmp_path}/run\n"
     )

@@ -14,10 +14,10 @@ import pytest
 from mtaq.client import connect, sync
 from mtaq.model.queue_message import RESULT_TYPE, QueueMessage
 from mtaq.net.control_socket import send_control_request
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 from tests.support.instance import Relay, Sink, wait_until
-from tests.support.queues import fresh_name
-from tests.support.waiting import PATIENCE_S
+from tests.support.queues import unique_name
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
@@ -25,18 +25,18 @@ pytestmark = [pytest.mark.slow, pytest.mark.extended]
 class Whole:
     """A relay whose mail goes to a sink, and the verbs of its operator."""
 
-    def __init__(self, folder: Path, address: str) -> None:
-        name = fresh_name("show")
-        self.sink = Sink(folder)
+    def __init__(self, directory: Path, address: str) -> None:
+        name = unique_name("show")
+        self.sink = Sink(directory)
         self.relay = Relay(
-            folder, address, smtp_sink_address="127.0.0.1", smtp_sink_port=self.sink.port, smtp_threads=1,
+            directory, address, smtp_sink_address="127.0.0.1", smtp_sink_port=self.sink.port, smtp_threads=1,
             rabbitmq_outbox=name, rabbitmq_inbox=f"{name}.in", rabbitmq_dead=f"{name}.dead", retry_interval="3000",
-            application_log=f"stderr,{folder / 'mtaq.log'}", log_format="json", rabbitmq_results=f"{name}.results",
+            application_log=f"stderr,{directory / 'mtaq.log'}", log_format="json", rabbitmq_results=f"{name}.results",
         )  # fmt: skip
 
     def run(self, *arguments: str, status: int = 0, text: str = "") -> str:
         """Run a verb and return what it prints."""
-        done = run_verb(*arguments, "--config", str(self.relay.configuration), given=text.encode())
+        done = run_cli(*arguments, "--config", str(self.relay.configuration), given=text.encode())
         assert done.returncode == status, done.stdout + done.stderr
         return done.stdout
 
@@ -47,7 +47,7 @@ class Whole:
     def change(self, *arguments: str) -> None:
         """Run a verb that changes the runtime state, and wait until delivery knows."""
         self.run(*arguments)
-        marker = f"{fresh_name('known')}.example"
+        marker = f"{unique_name('known')}.example"
         self.run("force-error", "add", marker, "--code", "550", "--text", "known")
 
         def known() -> bool:
@@ -76,11 +76,11 @@ class Whole:
 
 @pytest.fixture(scope="module", params=["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def whole(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Whole]:
-    folder = tmp_path_factory.mktemp("show")
-    address = f"embedded://{folder / 'queue'}"
+    directory = tmp_path_factory.mktemp("show")
+    address = f"embedded://{directory / 'queue'}"
     if request.param == "rabbitmq":
         address = request.getfixturevalue("rabbitmq").address
-    whole = Whole(folder, address)
+    whole = Whole(directory, address)
     try:
         whole.sink.start()
         whole.relay.start()
@@ -147,7 +147,7 @@ def test_client_delay_counts_as_scheduled(whole: Whole) -> None:
 def test_flush_says_what_it_needs(whole: Whole) -> None:
     """Nothing is flushed when nothing is asked for."""
     whole.run("flush", status=64)
-    result = run_verb("flush", "--all", "--domain", "x.example")
+    result = run_cli("flush", "--all", "--domain", "x.example")
     assert (result.returncode, "cannot be combined" in result.stderr) == (64, True)
 
 
@@ -165,7 +165,7 @@ def test_show_connections(whole: Whole) -> None:
     """A client that is connected is shown with both addresses."""
     import socket
 
-    with socket.create_connection(("127.0.0.1", whole.relay.port), timeout=PATIENCE_S) as client:
+    with socket.create_connection(("127.0.0.1", whole.relay.port), timeout=MAX_WAIT_S) as client:
         client.recv(1000)
         client.sendall(b"EHLO client.test\r\n")
         client.recv(4000)
@@ -271,7 +271,7 @@ def test_inject_refuses(whole: Whole) -> None:
 
 async def test_control_socket(whole: Whole) -> None:
     """The socket is its owner's alone, and whatever is asked gets an answer."""
-    path = whole.relay.folder / "instance" / "run.sock"
+    path = whole.relay.directory / "instance" / "run.sock"
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert "error" in await send_control_request(path, show="secrets")
     assert "error" in await send_control_request(path, something=1)
@@ -296,6 +296,6 @@ def test_trace(whole: Whole) -> None:
 
 def test_nothing_runs(tmp_path: Path) -> None:
     """Without an instance the live views say so."""
-    done = run_verb("show", "sites", f"--run-directory={tmp_path}")
+    done = run_cli("show", "sites", f"--run-directory={tmp_path}")
     assert done.returncode == 69
     assert "no instance is running" in done.stderr

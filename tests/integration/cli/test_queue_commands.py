@@ -24,11 +24,11 @@ from mtaq.broker.address import parse_addresses
 from mtaq.model.errors import BadMessage
 from mtaq.model.queue_message import OUTBOX_TYPE, RESULT_TYPE, QueueMessage, QueueSpec, ScannedMessage
 from mtaq.model.times import format_time, utc_now
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 from tests.support.instance import ROOT
-from tests.support.queues import fresh_name
+from tests.support.queues import unique_name
 from tests.support.rabbitmq import RabbitNode
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 T = TypeVar("T")
 
@@ -36,13 +36,13 @@ T = TypeVar("T")
 class Verbs:
     """The verbs of an operator on two queues, of which only the first has delays. Nothing consumes them."""
 
-    def __init__(self, folder: Path, address: str) -> None:
-        self.outbox, self.other = fresh_name("verbs"), fresh_name("other")
+    def __init__(self, directory: Path, address: str) -> None:
+        self.outbox, self.other = unique_name("verbs"), unique_name("other")
         self.address = address
-        self.configuration = folder / "mtaq.conf"
+        self.configuration = directory / "mtaq.conf"
         self.configuration.write_text(
             f"rabbitmq-address: {address}\nrabbitmq-outbox: {self.outbox}\n"
-            f"data-directory: {folder}/data\nrun-directory: {folder}/run\n"
+            f"data-directory: {directory}/data\nrun-directory: {directory}/run\n"
         )
         self.on_broker(
             lambda broker: broker.declare([QueueSpec(name=self.outbox, ladder=True), QueueSpec(name=self.other)])
@@ -61,12 +61,12 @@ class Verbs:
 
         return asyncio.run(do())
 
-    def publish(self, *parcels: QueueMessage, delay_s: float = 0.0) -> None:
+    def publish(self, *queue_messages: QueueMessage, delay_s: float = 0.0) -> None:
         """Put messages into the outbox."""
 
         async def work(broker: Broker) -> None:
-            for parcel in parcels:
-                await broker.publish(self.outbox, parcel, timeout_s=PATIENCE_S, delay_s=delay_s)
+            for queue_message in queue_messages:
+                await broker.publish(self.outbox, queue_message, timeout_s=MAX_WAIT_S, delay_s=delay_s)
 
         self.on_broker(work)
 
@@ -88,7 +88,7 @@ class Verbs:
 
     def run(self, *arguments: str, status: int = 0, text: bytes = b"") -> bytes:
         """Run a verb and return what it prints."""
-        done = run_verb("queue", *arguments, "--config", str(self.configuration), given=text)
+        done = run_cli("queue", *arguments, "--config", str(self.configuration), given=text)
         assert done.returncode == status, done.stdout + done.stderr
         return done.stdout.encode()
 
@@ -188,7 +188,7 @@ def test_import_through_a_pipe(verbs: Verbs) -> None:
     verbs.publish(*PARCELS)
     for target, status in ((verbs.other, 0), (verbs.outbox, 65)):
         with subprocess.Popen(verbs.command("export", verbs.outbox), cwd=ROOT, stdout=subprocess.PIPE) as exporting:
-            done = subprocess.run(verbs.command("import", target), cwd=ROOT, stdin=exporting.stdout, timeout=PATIENCE_S)
+            done = subprocess.run(verbs.command("import", target), cwd=ROOT, stdin=exporting.stdout, timeout=MAX_WAIT_S)
         assert (exporting.returncode, done.returncode) == (0, status)
         assert [properties(each) for each in verbs.waiting(target)] == sorted(
             (each.body, each.publish_id, each.correlation_id, each.type, each.priority, dict(each.headers))
@@ -227,7 +227,7 @@ def test_reader_that_stops(verbs: Verbs) -> None:
         assert exporting.stdout is not None
         exporting.stdout.readline()
         exporting.stdout.close()
-        assert exporting.wait(PATIENCE_S) == 0
+        assert exporting.wait(MAX_WAIT_S) == 0
     assert len(verbs.waiting(verbs.outbox)) == 40
 
 
@@ -263,9 +263,7 @@ def test_imported_mail_arrives_anew(verbs: Verbs) -> None:
     """Otherwise an earlier cancellation would stop a corrected export."""
     verbs.publish(QueueMessage(body=b"{}", type=OUTBOX_TYPE, headers={"arrived": 1, "cancelled-by": "request"}))
     exported = verbs.run("export", verbs.outbox)
-    assert (
-        run_verb("queue", "import", verbs.other, "--config", str(verbs.configuration), given=exported).returncode == 0
-    )
+    assert run_cli("queue", "import", verbs.other, "--config", str(verbs.configuration), given=exported).returncode == 0
     [imported] = verbs.waiting(verbs.other)
     assert "cancelled-by" not in imported.headers
     assert int(imported.headers["arrived"]) > 1
@@ -304,7 +302,7 @@ def _answered(verbs: Verbs, answer: str, *arguments: str) -> int:
     keyboard, terminal = pty.openpty()
     try:
         os.write(keyboard, answer.encode())
-        return subprocess.run(verbs.command(*arguments), cwd=ROOT, stdin=terminal, timeout=PATIENCE_S).returncode
+        return subprocess.run(verbs.command(*arguments), cwd=ROOT, stdin=terminal, timeout=MAX_WAIT_S).returncode
     finally:
         os.close(keyboard)
         os.close(terminal)

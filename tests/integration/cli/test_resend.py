@@ -15,11 +15,11 @@ from mtaq.model.queue_message import OUTBOX_TYPE, RESULT_TYPE, QueueMessage
 WHOLE: dict[str, object] = {"message-id": "a.1", "recipient": "ann@example.com", "mime": "Subject: x\r\n\r\nx\r\n"}
 
 
-async def again(folder: Path, queue: str, message: dict[str, object], kind: str) -> tuple[str, str, list[str]]:
+async def again(directory: Path, queue: str, message: dict[str, object], kind: str) -> tuple[str, str, list[str]]:
     """Return the new id and the note for a *message* that was in *queue*, and the ids that are in the outbox then."""
     overrides = [
-        f"--data-directory={folder}", f"--rabbitmq-address=embedded://{folder}/queue", "--rabbitmq-results=results",
-        "--rabbitmq-dead=dead",
+        f"--data-directory={directory}", f"--rabbitmq-address=embedded://{directory}/queue",
+        "--rabbitmq-results=results", "--rabbitmq-dead=dead",
     ]  # fmt: skip
     settings = load(path=None, environ={}, overrides=overrides)
     broker = create_broker(settings, "test")

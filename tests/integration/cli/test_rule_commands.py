@@ -18,7 +18,7 @@ from mtaq.cli.main import main
 from mtaq.runtime import exits
 from mtaq.state.database import Database
 from tests.integration.runtime.test_ports_and_users import python_for_everybody
-from tests.support.queues import PATIENCE_S, fresh_name
+from tests.support.queues import MAX_WAIT_S, unique_name
 
 pytestmark = pytest.mark.extended
 
@@ -198,7 +198,7 @@ def test_the_user_is_dropped_to(settings, public_path):
     def run(*more: str, user: int | None = None) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
             [*python, "-m", "mtaq", "local", *more, *arguments], user=user, group=user, extra_groups=[],
-            cwd=PROJECT, env=os.environ | environment, capture_output=True, text=True, timeout=PATIENCE_S,
+            cwd=PROJECT, env=os.environ | environment, capture_output=True, text=True, timeout=MAX_WAIT_S,
         )  # fmt: skip
 
     made = run("add", "ann@example.com", "--user=nobody")
@@ -234,7 +234,7 @@ def test_postgresql(mtaq, settings, postgresql):
 @pytest.mark.rabbitmq
 async def test_running_processes_are_told(settings, rabbitmq, tmp_path):
     """A change is told over the exchange; one that nobody can be told of is made all the same."""
-    exchange, notices = fresh_name("cluster"), list[bytes]()
+    exchange, notices = unique_name("cluster"), list[bytes]()
     settings |= {"rabbitmq-address": rabbitmq.address, "cluster-exchange": exchange}
     broker = open_broker(BrokerOptions(addresses=parse_addresses(rabbitmq.address)))
     await broker.start()
@@ -254,6 +254,6 @@ async def test_running_processes_are_told(settings, rabbitmq, tmp_path):
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(MAX_WAIT_S):
         while not condition():
             await asyncio.sleep(0.02)

@@ -30,8 +30,8 @@ from tests.support.guide import commands, section
 from tests.support.in_process_sink import RunningSink
 from tests.support.inbound_relay import messages
 from tests.support.instance import Relay, free_port, wait_until
-from tests.support.raw_smtp import Wire
-from tests.support.waiting import PATIENCE_S
+from tests.support.raw_smtp import RawSmtpClient
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.extended
 
@@ -51,10 +51,10 @@ def start(tmp_path: Path) -> Iterator[Start]:
     def start_one(
         *replies: str, percent: float = 100, certificate: Path | None = None, script: str = ""
     ) -> RunningSink:
-        folder = tmp_path / str(len(started))
-        folder.mkdir()
+        directory = tmp_path / str(len(started))
+        directory.mkdir()
         rules = "\n".join((script, *expand_shorthand_options(replies, [], [])))
-        started.append(RunningSink(folder, certificate, percent=percent, script=rules, log_all=bool(script)))
+        started.append(RunningSink(directory, certificate, percent=percent, script=rules, log_all=bool(script)))
         return started[-1]
 
     yield start_one
@@ -253,10 +253,10 @@ def test_smtp_on_standard_input(sendmail: Any) -> None:
 def test_queues_by_the_names_of_sendmail(tmp_path: Path, sendmail: Any) -> None:
     """`mailq` lists the queues, and `sendmail -q` looks for what waits in the outbox."""
     _, call = sendmail
-    folders = {"run-directory": "run", "data-directory": "data"}
+    directories = {"run-directory": "run", "data-directory": "data"}
     lines = [
         f"rabbitmq-address: embedded://{tmp_path}/queue",
-        *(f"{key}: {tmp_path}/{folders[key]}" for key in folders),
+        *(f"{key}: {tmp_path}/{directories[key]}" for key in directories),
     ]
     (tmp_path / "mtaq.conf").write_text("\n".join(lines))
     listed = call("mailq")
@@ -380,7 +380,7 @@ def test_interrupted(start: Start) -> None:
 def test_relay_names_its_limit(send: Send, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Our own reception announces how many recipients it takes, and is not offered more; of large messages fewer."""
     address = f"embedded://{tmp_path}/queue"
-    relay = Relay(tmp_path, address, verb="receive", smtp_threads=1, smtp_max_recipients=200)
+    relay = Relay(tmp_path, address, command="receive", smtp_threads=1, smtp_max_recipients=200)
     relay.start()
     try:
         relay.wait_ready()
@@ -404,9 +404,9 @@ def test_postfix_limits(send: Send, capsys: pytest.CaptureFixture[str]) -> None:
         "smtpd_error_sleep_time = 0\nsmtpd_client_restrictions = static:HOLD\n"
         "smtpd_recipient_restrictions = check_recipient_access regexp:{{/^p1?[0-9]@/ REJECT}}, permit\n"
     )
-    with tempfile.TemporaryDirectory() as folder:
-        Path(folder).chmod(0o755)
-        postfix = Postfix(Path(folder), sessions=1, settings=settings)
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory).chmod(0o755)
+        postfix = Postfix(Path(directory), sessions=1, settings=settings)
         postfix.start()
         try:
             assert send("--server", f"127.0.0.1:{postfix.port}", *PEOPLE) == NO_USER
@@ -490,18 +490,18 @@ def test_guide_examples(tmp_path: Path) -> None:
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 text=True,
-                timeout=PATIENCE_S,
+                timeout=MAX_WAIT_S,
             )
             assert ran.stdout == output, command
     finally:
         sink.terminate()
-        sink.communicate(timeout=PATIENCE_S)
+        sink.communicate(timeout=MAX_WAIT_S)
     assert sink.returncode == exits.OK
 
 
 def _listens(port: int) -> bool:
     try:
-        Wire(port).close()
+        RawSmtpClient(port).close()
     except OSError:
         return False
     return True

@@ -20,8 +20,8 @@ from mtaq.runtime import exits
 from mtaq.sink.script import expand_shorthand_options
 from tests.support.in_process_sink import RunningSink
 from tests.support.instance import ROOT, Sink
-from tests.support.raw_smtp import Wire
-from tests.support.waiting import PATIENCE_S
+from tests.support.raw_smtp import RawSmtpClient
+from tests.support.waiting import MAX_WAIT_S
 
 CONTENT = b"Subject: test\r\n\r\n.dot\r\n..\r\n\xff 8 bit\r\n"
 
@@ -49,10 +49,10 @@ def start(tmp_path: Path) -> Iterator[Start]:
         certificate: Path | None = None,
         **more: Any,
     ) -> RunningSink:
-        folder = tmp_path / str(len(started))
-        folder.mkdir()
+        directory = tmp_path / str(len(started))
+        directory.mkdir()
         script = "\n".join(expand_shorthand_options(replies or [], drops or [], delays or []))
-        started.append(RunningSink(folder, certificate, percent=percent, **{"script": script, **more}))
+        started.append(RunningSink(directory, certificate, percent=percent, **{"script": script, **more}))
         return started[-1]
 
     yield start_one
@@ -60,7 +60,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
         sink.stop()
 
 
-def opened(wire: Wire) -> Wire:
+def opened(wire: RawSmtpClient) -> RawSmtpClient:
     """Say EHLO, MAIL and RCPT."""
     assert wire.say("EHLO client.test").startswith("250")
     assert wire.say("MAIL FROM:<a@b.test>") == "250 2.1.0 sender ok"
@@ -71,7 +71,7 @@ def opened(wire: Wire) -> Wire:
 def test_message_is_kept(start: Start) -> None:
     """A message's content is kept byte for byte, and noted with its envelope."""
     sink = start()
-    with Wire(sink.port) as wire:
+    with RawSmtpClient(sink.port) as wire:
         assert wire.greeting.startswith("220 sink.test")
         assert "CHUNKING" in wire.say("EHLO client.test")
         wire.say("MAIL FROM:<> BODY=8BITMIME")
@@ -82,7 +82,7 @@ def test_message_is_kept(start: Start) -> None:
     assert sink.contents() == [CONTENT]
     [note] = sink.notes()
     assert datetime.fromisoformat(note.pop("time")).tzinfo is not None
-    assert (sink.folder / "mail" / "new" / note.pop("file")).read_bytes() == CONTENT
+    assert (sink.directory / "mail" / "new" / note.pop("file")).read_bytes() == CONTENT
     assert note.pop("connection").endswith(".1")
     assert (note.pop("local-port"), note.pop("remote-port") > 0) == (sink.port, True)
     assert note == {
@@ -108,7 +108,7 @@ def test_files_sort_in_order_of_arrival(start: Start) -> None:
     """Of several messages on one connection, the names of the files keep the order."""
     sink = start()
     contents = [b"%d\r\n" % number for number in range(12)]
-    with Wire(sink.port) as wire:
+    with RawSmtpClient(sink.port) as wire:
         wire.say("EHLO client.test")
         for content in contents:
             wire.say("MAIL FROM:<a@b.test>")
@@ -121,7 +121,7 @@ def test_binary_by_bdat(start: Start) -> None:
     """BDAT with BINARYMIME is kept as it is, NULs and bare line ends included."""
     sink = start()
     content = bytes(range(256)) * 1000
-    with Wire(sink.port) as wire:
+    with RawSmtpClient(sink.port) as wire:
         wire.say("EHLO client.test")
         wire.say("MAIL FROM:<a@b.test> BODY=BINARYMIME")
         wire.say("RCPT TO:<c@d.test>")
@@ -136,7 +136,7 @@ def test_pipelined_in_any_pieces(start: Start, faults: list[str], size: int) -> 
     sink = start(replies=faults, percent=0)
     one = b"MAIL FROM:<a@b.test>\r\nRCPT TO:<c@d.test>\r\nDATA\r\nDATA\r\nEHLO x\r\n..\r\n.\r\n"
     dialog = b"EHLO client.test\r\n" + one + one + b"QUIT\r\n"
-    with Wire(sink.port) as wire:
+    with RawSmtpClient(sink.port) as wire:
         for position in range(0, len(dialog), size):
             wire.send(dialog[position : position + size])
         codes = [wire.reply()[:3] for _ in range(10)]
@@ -181,27 +181,27 @@ def test_starttls(start: Start, certificate: Path, faults: list[str]) -> None:
 
 def test_replies_instead(start: Start) -> None:
     """Each stage can be refused with a given reply, an enhanced status code and text."""
-    with Wire(start(replies=["connect=554 5.7.1 go away"]).port) as wire:
+    with RawSmtpClient(start(replies=["connect=554 5.7.1 go away"]).port) as wire:
         assert wire.greeting == "554 5.7.1 go away"
         assert wire.reply() == ""
-    with Wire(start(replies=["ehlo=502 no"]).port) as wire:
+    with RawSmtpClient(start(replies=["ehlo=502 no"]).port) as wire:
         assert wire.say("EHLO a.test") == "502 no"
         assert wire.say("HELO a.test") == "502 no"
         assert wire.say("NOOP").startswith("250")
-    with Wire(start(replies=["mail=421 4.7.0 bye"]).port) as wire:
+    with RawSmtpClient(start(replies=["mail=421 4.7.0 bye"]).port) as wire:
         wire.say("EHLO a.test")
         assert wire.say("MAIL FROM:<a@b.test>") == "421 4.7.0 bye"
         assert wire.reply() == ""
-    with Wire(start(replies=["rcpt=550 5.1.1 unknown", "message=250 2.0.0 queued as 1"]).port) as wire:
+    with RawSmtpClient(start(replies=["rcpt=550 5.1.1 unknown", "message=250 2.0.0 queued as 1"]).port) as wire:
         wire.say("EHLO a.test")
         wire.say("MAIL FROM:<a@b.test>")
         assert wire.say("RCPT TO:<c@d.test>") == "550 5.1.1 unknown"
         assert wire.say("DATA").startswith("554")
-    with Wire(start(replies=["data=451 4.3.0 later"]).port) as wire:
+    with RawSmtpClient(start(replies=["data=451 4.3.0 later"]).port) as wire:
         assert opened(wire).say("DATA") == "451 4.3.0 later"
         assert wire.say("RSET").startswith("250")
     sink = start(replies=["message=552 5.2.2 full"])
-    with Wire(sink.port) as wire:
+    with RawSmtpClient(sink.port) as wire:
         assert opened(wire).data(CONTENT) == "552 5.2.2 full"
     assert sink.contents() == []
     assert sink.notes() == []
@@ -241,7 +241,7 @@ def test_dropped_connections(start: Start, stage: str, commands: list[str]) -> N
 def test_delays(start: Start) -> None:
     """A delayed answer comes, in order, and so does what was pipelined behind it."""
     sink = start(delays=[f"{stage}=0.01" for stage in ("connect", "ehlo", "mail", "rcpt", "data", "message")])
-    with Wire(sink.port) as wire:
+    with RawSmtpClient(sink.port) as wire:
         assert wire.greeting.startswith("220")
         wire.send(b"EHLO a.test\r\nMAIL FROM:<a@b.test>\r\nRCPT TO:<c@d.test>\r\nDATA\r\n")
         assert [wire.reply()[:3] for _ in range(4)] == ["250", "250", "250", "354"]
@@ -252,7 +252,7 @@ def test_delays(start: Start) -> None:
 
 def test_percentage(start: Start) -> None:
     """With 25 per cent every fourth occasion of a stage misbehaves, exactly."""
-    with Wire(start(replies=["rcpt=450 busy"], percent=25).port) as wire:
+    with RawSmtpClient(start(replies=["rcpt=450 busy"], percent=25).port) as wire:
         wire.say("EHLO a.test")
         wire.say("MAIL FROM:<a@b.test>")
         codes = [wire.say(f"RCPT TO:<c{number}@d.test>")[:3] for number in range(8)]
@@ -262,10 +262,10 @@ def test_percentage(start: Start) -> None:
 def test_not_stored_is_not_taken(start: Start) -> None:
     """When the folder cannot be written, the message is refused for now."""
     sink = start()
-    with Wire(sink.port) as wire:
+    with RawSmtpClient(sink.port) as wire:
         opened(wire)
-        for folder in ("tmp", "new", "cur"):
-            (sink.folder / "mail" / folder).rmdir()
+        for directory in ("tmp", "new", "cur"):
+            (sink.directory / "mail" / directory).rmdir()
         assert wire.data(CONTENT).startswith("451")
 
 
@@ -274,7 +274,7 @@ def test_program(tmp_path: Path) -> None:
     sink = Sink(tmp_path)
     sink.start()
     try:
-        with Wire(sink.port) as wire:
+        with RawSmtpClient(sink.port) as wire:
             opened(wire).data(CONTENT)
             assert sink.contents() == [CONTENT]
             assert len(sink.notes()) == 1
@@ -324,10 +324,10 @@ def test_closed_standard_output(tmp_path: Path) -> None:
     try:
         with os.fdopen(reading) as output:
             port = int(output.readline().rpartition(":")[2])
-        with Wire(port) as wire:
+        with RawSmtpClient(port) as wire:
             assert opened(wire).data(CONTENT).startswith("250")
         assert len(list((tmp_path / "new").iterdir())) == 1
     finally:
         process.terminate()
-        _, errors = process.communicate(timeout=PATIENCE_S)
+        _, errors = process.communicate(timeout=MAX_WAIT_S)
     assert (process.returncode, errors) == (exits.OK, b"")

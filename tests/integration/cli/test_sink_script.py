@@ -24,8 +24,8 @@ from mtaq.sink.profile import CERTIFICATES, SETTINGS
 from mtaq.sink.script import CONDITIONS, MODIFIERS, PROVIDER_REPLIES
 from tests.support.in_process_sink import RunningSink
 from tests.support.instance import ROOT, free_port, wait_until
-from tests.support.raw_smtp import Wire
-from tests.support.waiting import PATIENCE_S
+from tests.support.raw_smtp import RawSmtpClient
+from tests.support.waiting import MAX_WAIT_S
 
 CONTENT = b"Subject: test\r\n\r\n.dot\r\nbody\r\n"
 
@@ -38,9 +38,9 @@ def start(tmp_path: Path) -> Iterator[Start]:
     started: list[RunningSink] = []
 
     def start_one(script: str, **more: object) -> RunningSink:
-        folder = tmp_path / str(len(started))
-        folder.mkdir()
-        started.append(RunningSink(folder, script=script, log_all=True, **more))  # type: ignore[arg-type]
+        directory = tmp_path / str(len(started))
+        directory.mkdir()
+        started.append(RunningSink(directory, script=script, log_all=True, **more))  # type: ignore[arg-type]
         return started[-1]
 
     yield start_one
@@ -48,13 +48,13 @@ def start(tmp_path: Path) -> Iterator[Start]:
         sink.stop()
 
 
-def greeted(sink: RunningSink) -> Wire:
-    wire = Wire(sink.port)
+def greeted(sink: RunningSink) -> RawSmtpClient:
+    wire = RawSmtpClient(sink.port)
     assert wire.say("EHLO client.test").startswith("250")
     return wire
 
 
-def send(wire: Wire, to: str = "c@d.test", sender: str = "a@b.test", mail: str = "") -> str:
+def send(wire: RawSmtpClient, to: str = "c@d.test", sender: str = "a@b.test", mail: str = "") -> str:
     """Send a message; return the first reply that is not positive, or the last."""
     for line in (f"MAIL FROM:<{sender}>{mail}", f"RCPT TO:<{to}>"):
         answer = wire.say(line)
@@ -64,7 +64,7 @@ def send(wire: Wire, to: str = "c@d.test", sender: str = "a@b.test", mail: str =
     return wire.data(CONTENT)
 
 
-def connection_ends(wire: Wire) -> bool:
+def connection_ends(wire: RawSmtpClient) -> bool:
     try:
         return wire.reply() == ""
     except ConnectionResetError:
@@ -243,7 +243,7 @@ def test_garbage(start: Start, act: str, begins: bytes) -> None:
 def test_silence_ends_with_the_client(start: Start) -> None:
     """A stalled session says nothing, and is gone when the client is."""
     sink = start("ehlo: stall\n")
-    with Wire(sink.port) as wire:
+    with RawSmtpClient(sink.port) as wire:
         wire.send(b"EHLO x\r\n")
         wait_until(lambda: sink.lines("fault"), "the stall")
         assert sink.open == 1
@@ -267,7 +267,7 @@ def test_replies_that_nobody_asked_for(start: Start) -> None:
 def test_421_ends_the_connection_at_every_command(start: Start) -> None:
     """RFC 5321 §3.8."""
     for stage, lines in {"ehlo": ["EHLO x"], "noop": ["NOOP"], "rset": ["RSET"], "auth": ["AUTH PLAIN"]}.items():
-        with Wire(start(f"{stage}: 421 4.3.2 going\n").port) as wire:
+        with RawSmtpClient(start(f"{stage}: 421 4.3.2 going\n").port) as wire:
             assert wire.say(lines[0]) == "421 4.3.2 going"
             assert connection_ends(wire)
 
@@ -286,7 +286,7 @@ def test_extensions_are_switched_off(start: Start) -> None:
         assert wire.reply().startswith("503 5.5.0 PIPELINING")
         assert wire.say("NOOP").startswith("250")
         assert send(wire).startswith("250")
-    with Wire(start("without: EHLO\n").port) as wire:
+    with RawSmtpClient(start("without: EHLO\n").port) as wire:
         assert wire.say("EHLO x").startswith("500")
         assert wire.say("HELO x") == "250 sink.test"
         assert send(wire).startswith("250")
@@ -296,7 +296,7 @@ def test_limits_of_the_sink_itself(start: Start) -> None:
     """Connections of a client, messages on a connection and in a minute; the log proves each refusal."""
     sink = start("connections: 1\nmessages: 2\nrate: 3\n")
     with greeted(sink) as wire:
-        assert Wire(sink.port).greeting.startswith("421")
+        assert RawSmtpClient(sink.port).greeting.startswith("421")
         assert [send(wire)[:3] for _ in range(2)] == ["250", "250"]
         assert wire.say("MAIL FROM:<a@b.test>").startswith("421")
         assert connection_ends(wire)
@@ -309,10 +309,10 @@ def test_limits_of_the_sink_itself(start: Start) -> None:
 # TLS
 
 
-def handshake(sink: RunningSink, folder: Path, *, maximum: ssl.TLSVersion | None = None) -> ssl.SSLSocket:
+def handshake(sink: RunningSink, directory: Path, *, maximum: ssl.TLSVersion | None = None) -> ssl.SSLSocket:
     """Say STARTTLS and shake hands as a client that trusts the sink's authority."""
-    sink.authority.write(folder / "ca.pem")
-    context = ssl.create_default_context(cafile=str(folder / "ca.pem"))
+    sink.authority.write(directory / "ca.pem")
+    context = ssl.create_default_context(cafile=str(directory / "ca.pem"))
     if maximum is not None:
         context.maximum_version = maximum
     sock = socket.create_connection(("127.0.0.1", sink.port), 30)
@@ -458,7 +458,7 @@ def test_guide_examples(tmp_path: Path) -> None:
             env=environment,
             stdout=subprocess.PIPE,
             text=True,
-            timeout=PATIENCE_S,
+            timeout=MAX_WAIT_S,
         )
         assert ran.stdout == output, command
 

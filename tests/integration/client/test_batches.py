@@ -12,7 +12,7 @@ from mtaq.client import sync as plain
 from mtaq.client.queues import ConsumeOptions
 from mtaq.model.errors import UnconfirmedPublish
 from tests.integration.client.test_client import address, inbox_json, names, operator, put, take
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 __all__ = ["address", "names"]  # fixtures
 
@@ -23,7 +23,7 @@ async def test_a_batch_is_acknowledged_as_one(address: str, names: dict[str, str
         for number in range(25):
             await put(broker, names["inbox"], inbox_json(number=number))
         sizes, numbers = [], []
-        async with connect(address) as queues, asyncio.timeout(PATIENCE_S):
+        async with connect(address) as queues, asyncio.timeout(MAX_WAIT_S):
             async for batch in queues.consume(names["inbox"], batch=10, prefetch=1, batch_wait_s=2):
                 async with batch:
                     sizes.append(len(batch))
@@ -42,7 +42,7 @@ async def test_one_bad_message_does_not_take_the_others_along(address: str, name
             await put(broker, names["inbox"], inbox_json(number=number), publish_id=f"origin {number}")
         done: list[int] = []
         fresh = set()
-        async with connect(address) as queues, asyncio.timeout(PATIENCE_S):
+        async with connect(address) as queues, asyncio.timeout(MAX_WAIT_S):
             options: ConsumeOptions = {"tries": 2, "dead": names["dead"], "pauses_s": [0.1]}
             async for batch in queues.consume(names["inbox"], batch=20, **options):
                 async with batch:
@@ -69,7 +69,7 @@ async def test_a_message_may_be_settled_by_itself(address: str, names: dict[str,
     async with operator(address, names) as broker:
         for number in range(2):
             await put(broker, names["inbox"], inbox_json(number=number))
-        async with connect(address) as queues, asyncio.timeout(PATIENCE_S):
+        async with connect(address) as queues, asyncio.timeout(MAX_WAIT_S):
             batch = await anext(queues.consume(names["inbox"], batch=2, pauses_s=[]))
             async with batch:
                 batch[0].ack()
@@ -83,7 +83,7 @@ async def test_an_interrupted_batch_goes_back(address: str, names: dict[str, str
     async with operator(address, names) as broker:
         for number in range(3):
             await put(broker, names["inbox"], inbox_json(number=number))
-        async with connect(address) as queues, asyncio.timeout(PATIENCE_S):
+        async with connect(address) as queues, asyncio.timeout(MAX_WAIT_S):
             batch = await anext(queues.consume(names["inbox"], batch=3))
             with pytest.raises(asyncio.CancelledError):
                 async with batch:
@@ -96,7 +96,7 @@ async def test_a_stop_gives_the_halves_back(address: str, names: dict[str, str])
     async with operator(address, names) as broker:
         for number in range(4):
             await put(broker, names["inbox"], inbox_json(number=number))
-        async with connect(address) as queues, asyncio.timeout(PATIENCE_S):
+        async with connect(address) as queues, asyncio.timeout(MAX_WAIT_S):
             async for batch in queues.consume(names["inbox"], batch=4):
                 queues.stop()
                 async with batch:
@@ -110,7 +110,7 @@ async def test_a_missing_queue_ends_the_script(address: str, names: dict[str, st
     async with operator(address, names) as broker:
         for number in range(4):
             await put(broker, names["inbox"], inbox_json(number=number))
-        async with connect(address) as queues, asyncio.timeout(PATIENCE_S):
+        async with connect(address) as queues, asyncio.timeout(MAX_WAIT_S):
 
             async def work() -> None:
                 async for batch in queues.consume(names["inbox"], batch=4):

@@ -26,7 +26,7 @@ from mtaq.model.copies import identify_body
 from mtaq.model.errors import BadMessage, BrokerError, BrokerUnavailable, UnconfirmedPublish
 from mtaq.model.queue_message import INBOX_TYPE, OUTBOX_TYPE, SCRIPT_HEADER, QueueDelivery, QueueMessage, QueueSpec
 from tests.support.rabbitmq import RabbitNode
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import MAX_WAIT_S, until
 
 PROJECT = Path(__file__).parents[3]
 
@@ -76,8 +76,8 @@ def without_times(headers: Mapping[str, Any]) -> dict[str, Any]:
 
 async def put(broker: Broker, queue: str, body: dict[str, Any] | bytes, **fields: Any) -> None:
     data = body if isinstance(body, bytes) else orjson.dumps(body)
-    parcel = QueueMessage(**{"body": data, "type": INBOX_TYPE, "correlation_id": "srv.1", **fields})
-    await broker.publish(queue, parcel, timeout_s=PATIENCE_S)
+    queue_message = QueueMessage(**{"body": data, "type": INBOX_TYPE, "correlation_id": "srv.1", **fields})
+    await broker.publish(queue, queue_message, timeout_s=MAX_WAIT_S)
 
 
 async def take(broker: Broker, queue: str, count: int = 1) -> list[QueueDelivery]:
@@ -85,7 +85,7 @@ async def take(broker: Broker, queue: str, count: int = 1) -> list[QueueDelivery
     arrived: asyncio.Queue[QueueDelivery] = asyncio.Queue()
     consumer = broker.consume(queue, prefetch=count + 1, on_message=arrived.put_nowait)
     taken = []
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(MAX_WAIT_S):
         for _ in range(count):
             taken.append(message := await arrived.get())
             message.ack()
@@ -184,7 +184,7 @@ async def test_a_queue_that_comes_later_is_waited_for(
         await asyncio.sleep(1.5)  # it looks again, and says no more
         await broker.declare([QueueSpec(name=late)])
         await put(broker, late, inbox_json())
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(MAX_WAIT_S):
             message = await first
         assert message is not None
         message.ack()
@@ -197,7 +197,7 @@ async def test_a_script_that_waits_for_its_queue_can_be_stopped(address: str, na
         waiting = asyncio.ensure_future(queues.consume("missing", wait_s=3600).next())
         await asyncio.sleep(0.1)
         queues.stop()
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(MAX_WAIT_S):
             assert await waiting is None
 
 
@@ -360,7 +360,7 @@ async def test_inbox_to_outbox(address: str, names: dict[str, str]) -> None:
             env=os.environ | {"MTAQ_RABBITMQ_ADDRESS": address},
             stdout=subprocess.PIPE,
         )
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(MAX_WAIT_S):
             assert await lines_of(process, 3) == [f"srv.{n}: to <b@example.net>\n".encode() for n in range(3)]
             process.terminate()
             assert await process.wait() == 0
@@ -386,7 +386,7 @@ async def test_inbox_to_maildir(address: str, names: dict[str, str], tmp_path: P
             cwd=PROJECT,
         )
         new = tmp_path / "maildir" / "new"
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(MAX_WAIT_S):
             while not new.exists() or len(list(new.iterdir())) < 2:
                 await asyncio.sleep(0.02)
             process.send_signal(signal.SIGINT)
@@ -453,4 +453,4 @@ async def test_an_idle_script_stops_when_the_signal_reaches_another_thread(tmp_p
     address = f"embedded://{tmp_path / 'queues'}"
     async with operator(address, names):
         command = [sys.executable, "-c", SIGNALLED_IN_ANOTHER_THREAD, address, names["inbox"]]
-        await asyncio.to_thread(subprocess.run, command, timeout=PATIENCE_S, check=True)
+        await asyncio.to_thread(subprocess.run, command, timeout=MAX_WAIT_S, check=True)

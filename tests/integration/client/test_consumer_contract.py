@@ -14,11 +14,11 @@ from mtaq.broker.address import parse_addresses
 from mtaq.broker.connect import connection
 from mtaq.config import load
 from mtaq.model.queue_message import INBOX_TYPE, QueueMessage, QueueSpec
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 from tests.support.instance import Relay, free_port, wait_until
 from tests.support.queues import Inbox
 from tests.support.script_queues import start_example_consumer
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import MAX_WAIT_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -38,10 +38,10 @@ class Api:
         )  # fmt: skip
 
     def run(self, *arguments):
-        return run_verb(*arguments, "--config", str(self.relay.configuration)).stdout
+        return run_cli(*arguments, "--config", str(self.relay.configuration)).stdout
 
     def receive(self):
-        with smtplib.SMTP("127.0.0.1", self.relay.port, timeout=PATIENCE_S) as client:
+        with smtplib.SMTP("127.0.0.1", self.relay.port, timeout=MAX_WAIT_S) as client:
             client.sendmail("ann@example.org", ["bob@example.net"], CONTENT)
         return json.loads(asyncio.run(self.read_inbox()))
 
@@ -140,7 +140,7 @@ async def test_example_consumer_follows_the_contract(api, rabbitmq, program):
         async def publish(document, id):
             headers = {} if id == "urgent" else {"traceparent": f"00-{id}-01", "tries": 1}
             message = QueueMessage(body=json.dumps(document).encode(), type=INBOX_TYPE, publish_id=id, headers=headers)
-            await broker.publish("inbox", message, timeout_s=PATIENCE_S)
+            await broker.publish("inbox", message, timeout_s=MAX_WAIT_S)
 
         def start():
             return start_example_consumer(
@@ -150,7 +150,7 @@ async def test_example_consumer_follows_the_contract(api, rabbitmq, program):
         await publish(api.message, "stored")
         script = start()
         try:
-            assert await asyncio.to_thread(script.wait, PATIENCE_S) != 0  # there is no outbox
+            assert await asyncio.to_thread(script.wait, MAX_WAIT_S) != 0  # there is no outbox
             await broker.declare([QueueSpec(name="outbox")])
             for document, id in ((urgent, "urgent"), (lost, "lost"), ([], "array")):
                 await publish(document, id)

@@ -22,7 +22,7 @@ import pytest
 
 from tests.support.queues import Inbox
 from tests.support.script_queues import PROJECT, ScriptQueues, mail, script_queues
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import MAX_WAIT_S, until
 
 pytestmark = pytest.mark.extended
 
@@ -39,7 +39,7 @@ async def relay(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
 def rows(database: Path, sql: str) -> list[Any]:
     """What *sql* finds; nothing while the tables are not there."""
     with (
-        contextlib.closing(sqlite3.connect(database, timeout=PATIENCE_S)) as connection,
+        contextlib.closing(sqlite3.connect(database, timeout=MAX_WAIT_S)) as connection,
         contextlib.suppress(sqlite3.OperationalError),
         connection,
     ):
@@ -213,7 +213,7 @@ async def test_a_slow_answer_is_waited_for_when_the_script_stops(
 
     def status(_messages: list[dict[str, Any]]) -> int:
         asked.set()
-        released.wait(PATIENCE_S)
+        released.wait(MAX_WAIT_S)
         return 200
 
     service.status = status
@@ -257,10 +257,10 @@ async def test_failures_to_suppression(relay: ScriptQueues, tmp_path: Path) -> N
     """Stopped in the middle, every mailbox that does not exist is on the list, and nobody else."""
     config = tmp_path / "mtaq.conf"
     config.write_text(f"data-directory: {tmp_path / 'data'}\nrabbitmq-address: {relay.address}\n")
-    verb = (sys.executable, "-m", "mtaq", "suppress", "export", "--config", str(config))
+    command = (sys.executable, "-m", "mtaq", "suppress", "export", "--config", str(config))
 
     def suppressed() -> list[str]:
-        lines = subprocess.run(verb, cwd=PROJECT, capture_output=True, text=True, check=True).stdout.splitlines()
+        lines = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, check=True).stdout.splitlines()
         return [line.rpartition(",20")[0].removeprefix("'") for line in lines[1:]]  # the export escapes formulas
 
     people = ["ann@gone.example", "--json@gone.example", "eve@gone.example"]

@@ -27,7 +27,7 @@ from tests.support import s3_server
 from tests.support.postgresql import PostgresServer
 from tests.support.queues import Inbox
 from tests.support.script_queues import ScriptQueues, mail, script_queues
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import MAX_WAIT_S, until
 
 pytestmark = pytest.mark.extended
 
@@ -245,7 +245,7 @@ def test_a_browser_shows_the_picture(tmp_path: Path) -> None:
     if os.geteuid() == 0:
         command.append("--no-sandbox")  # else it does not start
     page = subprocess.run(
-        [*command, "--dump-dom", picture.as_uri()], capture_output=True, text=True, timeout=PATIENCE_S, check=True
+        [*command, "--dump-dom", picture.as_uri()], capture_output=True, text=True, timeout=MAX_WAIT_S, check=True
     ).stdout
     assert "gone.example" in page
     assert "&lt;script&gt;" in page

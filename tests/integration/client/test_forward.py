@@ -19,7 +19,7 @@ from mtaq.model.copies import identify_body
 from mtaq.model.outbox import decode_outbox
 from mtaq.model.queue_message import QueueMessage
 from tests.integration.client.test_client import address, inbox_json, names, operator, put, take  # noqa: F401
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import MAX_WAIT_S, until
 
 # ruff: noqa: F811 - the imported fixtures are used as arguments
 
@@ -286,11 +286,11 @@ async def test_former_names_still_work(embedded: str, names: dict[str, str]) -> 
 
 
 async def test_forwards_finish_although_the_script_blocks_the_loop(address, names, monkeypatch):
-    monkeypatch.setattr("mtaq.client.consumption._MAX_CATCH_UP_S", PATIENCE_S)
+    monkeypatch.setattr("mtaq.client.consumption._MAX_CATCH_UP_S", MAX_WAIT_S)
     async with operator(address, names) as broker:
         for number in range(3):
             await put(broker, names["inbox"], inbox_json(number=number), correlation_id=f"srv.{number}")
-        async with connect(address) as queues, asyncio.timeout(PATIENCE_S):
+        async with connect(address) as queues, asyncio.timeout(MAX_WAIT_S):
             messages = queues.consume(names["inbox"])
             first = await anext(messages)
             await until(lambda: len(messages.unacked.snapshot()) == 3)

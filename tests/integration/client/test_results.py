@@ -15,7 +15,7 @@ from mtaq.client import sync as plain
 from mtaq.client.results import KNOWN_PROPERTIES
 from mtaq.model.queue_message import RESULT_TYPE
 from tests.integration.client.test_client import address, names, operator, put, take
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 __all__ = ["address", "names"]  # fixtures
 
@@ -38,7 +38,7 @@ def result_json(last: dict[str, Any], **changes: Any) -> dict[str, Any]:
 async def test_a_result_is_typed(address: str, names: dict[str, str]) -> None:
     """All that a script asks for has a name, and what the sender added is together."""
     body = result_json(REFUSED, order=4711, tags=["invoice"], nextattempt={"time": "2026-03-01 13:00:00"})
-    async with operator(address, names) as broker, connect(address) as queues, asyncio.timeout(PATIENCE_S):
+    async with operator(address, names) as broker, connect(address) as queues, asyncio.timeout(MAX_WAIT_S):
         await put(broker, names["inbox"], body, type=RESULT_TYPE, headers={"outcome": "failed"})
         result = await anext(queues.results(names["inbox"]))
         async with result:

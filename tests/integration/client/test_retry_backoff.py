@@ -10,7 +10,7 @@ import pytest
 
 from mtaq.client import connect
 from tests.integration.client.test_client import address, inbox_json, names, operator, put, take
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 __all__ = ["address", "names"]  # fixtures
 
@@ -22,7 +22,7 @@ async def test_others_pass_what_rests(address: str, names: dict[str, str], monke
         for number in range(3):
             await put(broker, names["inbox"], inbox_json(number=number), publish_id=f"origin {number}")
         seen = []
-        async with connect(address) as queues, asyncio.timeout(PATIENCE_S):
+        async with connect(address) as queues, asyncio.timeout(MAX_WAIT_S):
             async for message in queues.consume(names["inbox"], prefetch=1, pauses_s=[3600]):
                 async with message:
                     seen.append(message["number"])
@@ -43,7 +43,7 @@ async def test_a_pause_outlives_the_script(address: str, names: dict[str, str]) 
         async with connect(address) as queues, await anext(queues.consume(names["inbox"], pauses_s=[3600])):
             raise ValueError("for the test")
         await put(broker, names["inbox"], inbox_json(number=1))
-        async with asyncio.timeout(PATIENCE_S), connect(address) as queues:
+        async with asyncio.timeout(MAX_WAIT_S), connect(address) as queues:
             message = await anext(queues.consume(names["inbox"]))
             assert message["number"] == 1
             message.ack()
@@ -57,7 +57,7 @@ async def test_pauses_grow(tmp_path: Path, names: dict[str, str]) -> None:
     async with operator(address, names) as broker:
         await put(broker, names["inbox"], inbox_json())
         loop, ended, pauses = asyncio.get_running_loop(), 0.0, []
-        async with connect(address) as queues, asyncio.timeout(PATIENCE_S):
+        async with connect(address) as queues, asyncio.timeout(MAX_WAIT_S):
             async for message in queues.consume(names["inbox"], dead=names["dead"], tries=4, pauses_s=[0.1, 0.5]):
                 pauses.append(loop.time() - ended)
                 async with message:

@@ -16,7 +16,7 @@ from mtaq.client.isolation import CRASHES_HEADER, MAX_CRASHES
 from mtaq.model.queue_message import INBOX_TYPE, QueueMessage, QueueSpec
 from tests.support.queues import Inbox
 from tests.support.script_queues import PROJECT, mail, script_queues
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import MAX_WAIT_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -112,7 +112,7 @@ async def running(queues, style, setup="pass"):
 
 async def put(queues, properties, headers=None):
     message = QueueMessage(body=orjson.dumps(properties), type=INBOX_TYPE, headers=headers or {})
-    await queues.broker.publish(queues.names["inbox"], message, timeout_s=PATIENCE_S)
+    await queues.broker.publish(queues.names["inbox"], message, timeout_s=MAX_WAIT_S)
 
 
 def ids(messages):
@@ -162,7 +162,7 @@ async def test_poison_message_is_dead_lettered_within_ten_restarts(request, tmp_
 async def test_sigterm_on_the_last_try_clears_the_count(request, tmp_path, kind, style, setup):
     async with open_queues(request, tmp_path, kind) as queues:
         await put(queues, mail(1, hang=1000), {CRASHES_HEADER: MAX_CRASHES - 1})
-        async with running(queues, style, setup) as process, asyncio.timeout(PATIENCE_S):
+        async with running(queues, style, setup) as process, asyncio.timeout(MAX_WAIT_S):
             await process.stdout.readline()
             process.send_signal(signal.SIGTERM)
             await process.wait()
@@ -176,7 +176,7 @@ async def test_orderly_restarts_dead_letter_nothing(request, tmp_path, kind):
         await queues.put("inbox", [mail(1), mail(2)])
         inbox, dead = queues.names["inbox"], queues.names["dead"]
         for _ in range(3 * MAX_CRASHES):
-            async with connect(queues.address) as client, asyncio.timeout(PATIENCE_S):
+            async with connect(queues.address) as client, asyncio.timeout(MAX_WAIT_S):
                 (await anext(client.consume(inbox, dead=dead))).requeue()
         assert await queues.is_empty("dead")
         assert sorted(ids(await queues.take("inbox", 2))) == ["srv.1", "srv.2"]
@@ -190,7 +190,7 @@ async def test_script_that_exits_after_each_message_dead_letters_nothing(request
         await put(queues, mail(0))
         for number in range(1, 2 * MAX_CRASHES):
             await put(queues, mail(number))
-            async with connect(queues.address) as client, asyncio.timeout(PATIENCE_S):
+            async with connect(queues.address) as client, asyncio.timeout(MAX_WAIT_S):
                 messages = client.consume(inbox, dead=dead)
                 message = await anext(messages)
                 assert await queues.is_empty("dead")
@@ -203,7 +203,7 @@ async def test_script_that_acknowledges_in_groups_is_not_stalled(request, tmp_pa
     async with open_queues(request, tmp_path, "embedded") as queues:
         for number in range(3):
             await put(queues, mail(number), {CRASHES_HEADER: 0})
-        async with connect(queues.address) as client, asyncio.timeout(PATIENCE_S):
+        async with connect(queues.address) as client, asyncio.timeout(MAX_WAIT_S):
             messages = client.consume(queues.names["inbox"])
             for message in [await anext(messages) for _ in range(3)]:
                 message.ack()
@@ -219,9 +219,9 @@ async def test_relay_sees_what_a_hung_script_holds(request, tmp_path, kind, styl
         async def publish(number, hang_s):
             body = orjson.dumps(mail(number, hang=hang_s))
             message = QueueMessage(body=body, type=INBOX_TYPE, correlation_id=f"srv.{number}")
-            await queues.broker.publish(inbox, message, timeout_s=PATIENCE_S)
+            await queues.broker.publish(inbox, message, timeout_s=MAX_WAIT_S)
 
-        async with running(queues, style) as process, asyncio.timeout(PATIENCE_S):
+        async with running(queues, style) as process, asyncio.timeout(MAX_WAIT_S):
             await publish(1, 1000)
             await process.stdout.readline()
             await publish(2, 0)

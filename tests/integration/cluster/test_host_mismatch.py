@@ -37,7 +37,7 @@ def test_separate_volumes_are_reported(broker: str, tmp_path: Path, request: pyt
             directory = tmp_path / host
             directory.mkdir()
             relay = Relay(
-                directory, address, verb=role, server_id=host, storage_address=f"dir://{directory}/store", **names
+                directory, address, command=role, server_id=host, storage_address=f"dir://{directory}/store", **names
             )
             stack.callback(relay.cleanup)
             relay.start()
@@ -70,7 +70,7 @@ def test_hosts_with_one_server_id_are_reported(tmp_path: Path, postgresql: Postg
         relays = []
         for host in ("first", "second"):
             (tmp_path / host).mkdir()
-            relay = Relay(tmp_path / host, f"embedded://{tmp_path}/queue", verb="receive", database_address=database)
+            relay = Relay(tmp_path / host, f"embedded://{tmp_path}/queue", command="receive", database_address=database)
             stack.callback(relay.cleanup)
             relay.start()
             relay.wait_ready()

@@ -24,7 +24,7 @@ from tests.support.instance import wait_until
 from tests.support.pgbouncer import running_pgbouncer
 from tests.support.postgresql import PostgresServer
 from tests.support.rabbitmq import RabbitNode
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import MAX_WAIT_S, until
 
 LONG = bool(os.environ.get("LONG"))
 BURST = 5
@@ -81,7 +81,7 @@ def outcomes(cluster: Cluster, event: str, site: str) -> list[str]:
 def smtp_client(cluster: Cluster, host: Host) -> Iterator[smtplib.SMTP]:
     """Connect to the first IP of *host* from another machine."""
     with cluster.network.hub.entered():
-        client = smtplib.SMTP(host.ips[0], host.port, "client.test", PATIENCE_S)
+        client = smtplib.SMTP(host.ips[0], host.port, "client.test", MAX_WAIT_S)
     with contextlib.closing(client):
         yield client
 
@@ -90,7 +90,7 @@ def smtp_client(cluster: Cluster, host: Host) -> Iterator[smtplib.SMTP]:
 def slow_mx(cluster: Cluster) -> Iterator[None]:
     """Make each transaction take about 0.1 s, and count connections from zero."""
     wait_until(lambda: cluster.mx.open == 0, "idle connections to close")
-    cluster.mx.most_open, cluster.mx.scripts = 0, [Script(byte_pause_s=0.001)]
+    cluster.mx.peak_connections, cluster.mx.scripts = 0, [Script(byte_pause_s=0.001)]
     try:
         yield
     finally:
@@ -130,10 +130,12 @@ def test_a_connection_limit_is_shared(cluster: Cluster) -> None:
     with slow_mx(cluster):
         before = len(cluster.mx.mail)
         cluster.publish(*map(message, recipients))
-        wait_until(is_finished, "all messages", 3 * PATIENCE_S)
-    assert cluster.mx.most_open <= CONNECTIONS
+        wait_until(is_finished, "all messages", 3 * MAX_WAIT_S)
+    assert cluster.mx.peak_connections <= CONNECTIONS
     if LONG:
-        print(f"\nlimit {CONNECTIONS} connections: {cluster.mx.most_open} at most, {mean(samples):.2f} on average")
+        print(
+            f"\nlimit {CONNECTIONS} connections: {cluster.mx.peak_connections} at most, {mean(samples):.2f} on average"
+        )
         assert mean(samples) >= 0.9 * CONNECTIONS
 
 

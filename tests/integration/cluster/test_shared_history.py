@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from mtaq.client import connect
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 from tests.support.instance import Program, Relay, Sink, free_port, wait_until
-from tests.support.queues import fresh_name
+from tests.support.queues import unique_name
 
 
 def make_message(id, **properties):
@@ -23,16 +23,16 @@ def make_message(id, **properties):
 
 
 def test_one_history_for_a_console_a_delivery_host_and_a_host_without_a_relay(tmp_path, rabbitmq, postgresql):
-    sink, www_port, outbox = Sink(tmp_path), free_port(), fresh_name("outbox")
+    sink, www_port, outbox = Sink(tmp_path), free_port(), unique_name("outbox")
     common = {
-        "database_address": postgresql.create_database(), "cluster_exchange": fresh_name("cluster"),
+        "database_address": postgresql.create_database(), "cluster_exchange": unique_name("cluster"),
         "rabbitmq_outbox": outbox, "smarthost": "127.0.0.1", "smarthost_port": sink.port,
-        **{f"rabbitmq_{role}": fresh_name(role) for role in ("inbox", "results", "dead")},
+        **{f"rabbitmq_{role}": unique_name(role) for role in ("inbox", "results", "dead")},
     }  # fmt: skip
 
-    def create_host(name, verb, **options):
+    def create_host(name, command, **options):
         (tmp_path / name).mkdir()
-        host = Relay(tmp_path / name, rabbitmq.address, verb=verb, server_id=name, **common, **options)
+        host = Relay(tmp_path / name, rabbitmq.address, command=command, server_id=name, **common, **options)
         host.write_configuration()
         return host
 
@@ -52,7 +52,7 @@ def test_one_history_for_a_console_a_delivery_host_and_a_host_without_a_relay(tm
         return [instance["name"] for instance in ask("frame").get("instances", ())]
 
     def run_command(*arguments):
-        result = run_verb(*arguments, "--config", str(laptop.configuration))
+        result = run_cli(*arguments, "--config", str(laptop.configuration))
         assert (result.returncode, result.stderr) == (0, "")
         return result.stdout
 
@@ -96,7 +96,7 @@ def test_a_trace_by_root_leaves_files_that_the_relay_can_write(postgresql):
         os.chown(directory, owner.pw_uid, owner.pw_gid)
         configuration = Path(directory, "mtaq.conf")
         configuration.write_text(f"data-directory: {directory}\ndatabase-address: {postgresql.create_database()}\n")
-        result = run_verb("trace", "--config", str(configuration), "ann@example.com")
+        result = run_cli("trace", "--config", str(configuration), "ann@example.com")
         assert result.returncode == 1
         assert "warning" not in result.stderr
         assert {path.stat().st_uid for path in Path(directory, "history").iterdir()} == {owner.pw_uid}

@@ -28,10 +28,10 @@ from mtaq.model.errors import BrokerUnavailable
 from mtaq.model.queue_message import BrokerState
 from mtaq.telemetry.events import EventLog
 from tests.support import postgresql as postgres
-from tests.support.delivery import Clock, FakeConsumed, Lines, World, options, outbox_json
+from tests.support.delivery import Clock, DeliveryHarness, FakeConsumed, Lines, options, outbox_json
 from tests.support.fake_mx import FakeMx, Script
 from tests.support.pgbouncer import running_pgbouncer
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import MAX_WAIT_S, until
 
 FLAGGED = {"redelivered": True}
 
@@ -108,7 +108,7 @@ class Host:
         stack.push_async_callback(keys.close)
         self.wait_count = 0
         deliver_options = options(delivery_port=cluster.mx.port, **changes)
-        self.world = World(
+        self.harness = DeliveryHarness(
             options=deliver_options,
             journal=self.local,
             claims=claims,
@@ -116,9 +116,9 @@ class Host:
             keys=keys,
             sleep=self.sleep,
         )
-        self.world.resolver.add("example.com", (10, "mx.example.com", cluster.mx.ip))
-        self.world.service.start()
-        stack.push_async_callback(self.world.service.stop, 0)
+        self.harness.resolver.add("example.com", (10, "mx.example.com", cluster.mx.ip))
+        self.harness.service.start()
+        stack.push_async_callback(self.harness.service.stop, 0)
 
     async def sleep(self, seconds: float) -> None:
         self.wait_count += 1
@@ -135,7 +135,7 @@ class Host:
 
     def consume(self, name: str, **properties: Any) -> FakeConsumed:
         message = outbox_json(f"{name}@example.com", message_id=f"test.{'0' * 26}.{len(name) + 1}")
-        consumed: FakeConsumed = self.world.queues.hand_out(message, **{"publish_id": name, **properties})
+        consumed: FakeConsumed = self.harness.queues.dispatch(message, **{"publish_id": name, **properties})
         return consumed
 
     async def deliver(self, name: str, **properties: Any) -> None:
@@ -154,7 +154,7 @@ class Host:
 
     @property
     def uncertain(self) -> list[tuple[str, str]]:
-        lines = [*self.world.lines.of("delivery.uncertain"), *self.lines.of("delivery.uncertain")]
+        lines = [*self.harness.lines.of("delivery.uncertain"), *self.lines.of("delivery.uncertain")]
         return sorted((line["forward_path"].partition("@")[0], line["reason"]) for line in lines)
 
 
@@ -176,7 +176,7 @@ class Cluster:
             listener(body)
 
     async def until_count(self, count: int, rows: str) -> None:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(MAX_WAIT_S):
             while await self.database.query(f"SELECT count(*) FROM {rows}") != [(count,)]:
                 await asyncio.sleep(0.01)
 
@@ -198,7 +198,7 @@ async def running_cluster(address: str, directory: Path) -> AsyncIterator[Cluste
             for host in cluster.hosts:
                 await host.stack.aclose()
             await cluster.database.close()
-        assert not [line for host in cluster.hosts for line in host.lines.of("bug") + host.world.lines.of("bug")]
+        assert not [line for host in cluster.hosts for line in host.lines.of("bug") + host.harness.lines.of("bug")]
 
 
 @pytest.fixture(autouse=True)
@@ -262,16 +262,16 @@ async def test_every_recipient_of_an_interrupted_combined_transaction_is_logged(
 async def test_the_results_of_a_killed_process_are_published_without_sending_again(cluster):
     cluster.mx.scripts = [Script(replies={"content": "250 2.0.0 reçu \\ 100%\r\n".encode()})]
     dying, survivor = await cluster.add("a"), await cluster.add("b")
-    dying.world.queues.down = True
+    dying.harness.queues.down = True
     dying.consume("bob")
     await cluster.until_count(1, "mtaq_journal WHERE state = 'r'")
     [(outcome,)] = await cluster.database.query("SELECT outcome FROM mtaq_journal")
     await dying.kill()
     await survivor.deliver("bob", redelivered=True)
-    assert survivor.world.result("success") == orjson.loads(outcome)["result"]
+    assert survivor.harness.result("success") == orjson.loads(outcome)["result"]
     await survivor.deliver("bob", redelivered=True)
     assert (cluster.received, survivor.uncertain) == ({"bob": 1}, [])
-    assert len(survivor.world.queues.stored["success"]) == 1
+    assert len(survivor.harness.queues.stored["success"]) == 1
 
 
 @pytest.mark.compiled
@@ -286,7 +286,7 @@ async def test_a_redelivery_waits_for_the_live_owner(cluster):
     cluster.mx.gate.set()
     assert await redelivered.outcome() == "ack"
     assert (cluster.received, len(cluster.mx.dialogs), other.uncertain) == ({"bob": 1}, 1, [])
-    assert (len(owner.world.queues.stored["success"]), dict(other.world.queues.stored)) == (1, {})
+    assert (len(owner.harness.queues.stored["success"]), dict(other.harness.queues.stored)) == (1, {})
 
 
 async def test_a_transaction_cut_off_by_shutdown_is_logged_by_the_next_host(cluster):
@@ -294,7 +294,7 @@ async def test_a_transaction_cut_off_by_shutdown_is_logged_by_the_next_host(clus
     owner, other = await cluster.add("a"), await cluster.add("b")
     owner.consume("bob")
     await until(lambda: cluster.mx.mail)
-    await owner.world.service.stop(0)  # its lease is still alive
+    await owner.harness.service.stop(0)  # its lease is still alive
     await other.deliver("bob", redelivered=True)
     assert other.uncertain == [("bob", "interrupted")]
 
@@ -314,7 +314,7 @@ async def test_an_unflagged_copy_is_neither_sent_nor_retried(cluster, script):
     first, second = await cluster.add("a"), await cluster.add("b")
     await first.deliver("bob", headers=FLAGGED)
     await second.deliver("bob")
-    assert (cluster.received, second.uncertain, dict(second.world.queues.stored)) == ({"bob": 1}, [], {})
+    assert (cluster.received, second.uncertain, dict(second.harness.queues.stored)) == ({"bob": 1}, [], {})
 
 
 @pytest.mark.compiled
@@ -324,7 +324,7 @@ async def test_a_conflict_in_a_combined_transaction_does_not_affect_the_other_re
     await asyncio.gather(*map(second.deliver, ("x", "yy", "zzz")))
     assert sum(line.startswith("RCPT") for line in cluster.mx.dialogs[1]) == 3
     assert (cluster.received, second.uncertain) == ({"x": 1, "yy": 1, "zzz": 1}, [])
-    assert len(second.world.queues.stored["success"]) == 2
+    assert len(second.harness.queues.stored["success"]) == 2
 
 
 @pytest.mark.compiled
@@ -334,7 +334,7 @@ async def test_a_message_that_starts_over_keeps_its_idempotency_key(cluster):
     message = outbox_json(idempotency_key="order-1")
     del message["message-id"]
     for host in (first, second):  # each host has its own keys here, so both may send
-        assert await host.world.deliver(message, publish_id="") == "ack"
+        assert await host.harness.deliver(message, publish_id="") == "ack"
     assert (cluster.received, second.wait_count) == ({"bob": 2}, 1)
 
 
@@ -383,14 +383,14 @@ async def test_a_first_delivery_without_an_id_is_logged_if_its_redelivery_overto
 
 async def test_a_message_delayed_by_a_live_owner_keeps_its_idempotency_key(cluster):
     owner, other = await cluster.add("a"), await cluster.add("b")
-    other.world.service._resources.sleep = lambda seconds: asyncio.sleep(0)
+    other.harness.service._resources.sleep = lambda seconds: asyncio.sleep(0)
     headers = {**FLAGGED, OWNER_HEADER: "key:00:11"}
     cluster.mx.gate.clear()
     owner.consume("bob", headers=headers)
     await cluster.until_count(1, "mtaq_journal WHERE state = 's'")
     await other.deliver("bob", headers=headers, redelivered=True)
     cluster.mx.gate.set()
-    [delayed] = other.world.queues.stored["outbox"]
+    [delayed] = other.harness.queues.stored["outbox"]
     assert delayed.queue_message.headers[OWNER_HEADER] == "key:00:11"
 
 
@@ -517,9 +517,9 @@ async def test_an_existing_local_journal_is_honoured_by_every_host(cluster, monk
     old = await cluster.add("a", is_shared=False)
     names = ["one", "two", "three", "four"]
     await asyncio.gather(*map(old.deliver, names), old.deliver("anonymous", publish_id=""))
-    old.world.queues.down = True
+    old.harness.queues.down = True
     old.consume("unpublished")
-    await until(lambda: len(old.world.lines.of("delivery.delivered")) == 6)
+    await until(lambda: len(old.harness.lines.of("delivery.delivered")) == 6)
     await old.stack.aclose()
 
     upgraded, other = await cluster.add("a"), await cluster.add("b")
@@ -529,7 +529,9 @@ async def test_an_existing_local_journal_is_honoured_by_every_host(cluster, monk
     await asyncio.gather(*(other.deliver(name, redelivered=True) for name in [*names, "unpublished"]))
     await other.deliver("anonymous", publish_id="", redelivered=True)
     assert (set(cluster.received.values()), other.uncertain) == ({1}, [])
-    assert [stored.json["recipient"] for stored in other.world.queues.stored["success"]] == ["unpublished@example.com"]
+    assert [stored.json["recipient"] for stored in other.harness.queues.stored["success"]] == [
+        "unpublished@example.com"
+    ]
 
 
 async def test_redeliveries_are_logged_while_an_instance_keeps_its_own_journal(cluster, tmp_path):

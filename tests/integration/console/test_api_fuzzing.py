@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, given, settings
 
-from tests.support.console import town
+from tests.support.console import console_stack
 from tests.support.instance import Relay, free_port, wait_until
 
 pytestmark = pytest.mark.extended
@@ -61,15 +61,15 @@ def test_no_request_makes_the_server_fail(tmp_path: Path) -> None:
 
 def test_api_mail_passes_the_script_and_has_one_status_per_recipient(tmp_path: Path) -> None:
     recipients = ["ann@example.com", "old@clinic.example"]
-    with town(tmp_path, www_inject_queue="inbox") as site:
+    with console_stack(tmp_path, www_inject_queue="inbox") as site:
         mime = {"subject": "hello", "text": "x"}
-        ids = site.tell("inject", envelope="me@example.org", recipients=recipients, mime=mime)["ids"]
+        ids = site.api_post("inject", envelope="me@example.org", recipients=recipients, mime=mime)["ids"]
 
         def outcomes():
-            return sorted((row["id"], row["recipient"], row["outcome"]) for row in site.ask("messages")["rows"])
+            return sorted((row["id"], row["recipient"], row["outcome"]) for row in site.api_get("messages")["rows"])
 
         expected = sorted(zip(ids, recipients, ["delivered", "failed"], strict=True))
         wait_until(lambda: outcomes() == expected, "both results")
         assert all(id in (tmp_path / "script.log").read_text() for id in ids)
-        story = site.ask(f"messages/{ids[0]}")
+        story = site.api_get(f"messages/{ids[0]}")
         assert (story["message"]["status"], story["steps"][0]["title"]) == ("delivered", "Injected")

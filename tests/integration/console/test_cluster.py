@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.support.instance import Relay, free_port, wait_until
-from tests.support.queues import fresh_name
+from tests.support.queues import unique_name
 from tests.support.rabbitmq import RabbitNode
 
 pytestmark = pytest.mark.rabbitmq
@@ -28,8 +28,8 @@ def instances(port: int) -> dict[str, Any]:
 def test_each_console_shows_both_and_who_is_silent(tmp_path: Path, rabbitmq: RabbitNode) -> None:
     """The one that is stopped stays on the page, as silent."""
     relays = []
-    queues: dict[str, object] = {f"rabbitmq_{name}": fresh_name(name) for name in ("inbox", "outbox", "dead")}
-    queues["cluster_exchange"] = fresh_name("cluster")  # other tests' consoles use the same broker
+    queues: dict[str, object] = {f"rabbitmq_{name}": unique_name(name) for name in ("inbox", "outbox", "dead")}
+    queues["cluster_exchange"] = unique_name("cluster")  # other tests' consoles use the same broker
     for name in ("one", "two"):
         (tmp_path / name).mkdir()
         port = free_port()

@@ -22,9 +22,9 @@ pytestmark = pytest.mark.extended
 class RelayWithConsole(Relay):
     """A relay with a web console."""
 
-    def __init__(self, folder: Path, **options: object) -> None:
+    def __init__(self, directory: Path, **options: object) -> None:
         self.www_port = free_port()
-        super().__init__(folder, f"embedded://{folder}/queue", www_port=self.www_port, smtp_threads=1, **options)
+        super().__init__(directory, f"embedded://{directory}/queue", www_port=self.www_port, smtp_threads=1, **options)
 
     def ask(self, path: str) -> Any:
         """Return what the API answers, or ``None`` while there is no console."""
@@ -93,9 +93,9 @@ def _processes(relay: RelayWithConsole) -> int:
 
 def test_a_port_that_is_taken_costs_the_console_alone(tmp_path: Path, relay: RelayWithConsole) -> None:
     """Mail is taken although another program has the port, and the log says so."""
-    folder = tmp_path / "second"
-    folder.mkdir()
-    second = RelayWithConsole(folder)
+    directory = tmp_path / "second"
+    directory.mkdir()
+    second = RelayWithConsole(directory)
     second.options["www-port"] = relay.www_port
     try:
         second.start()

@@ -10,7 +10,7 @@ import pytest
 
 from mtaq.client.sync import connect
 from tests.integration.console.test_message_status import Operator
-from tests.support.console import town
+from tests.support.console import console_stack
 from tests.support.instance import wait_until
 
 pytestmark = pytest.mark.slow
@@ -22,7 +22,7 @@ MEMBERS = ["ann@example.com", "ann@example.com", FAILING, "carl@example.com"]
 @pytest.fixture(scope="module")
 def operator(tmp_path_factory):
     with (
-        town(tmp_path_factory.mktemp("copies"), rabbitmq_local="local") as relay,
+        console_stack(tmp_path_factory.mktemp("copies"), rabbitmq_local="local") as relay,
         httpx.Client(base_url=relay.url, timeout=60, trust_env=False) as http,
     ):
         yield Operator(relay, http)
@@ -43,12 +43,12 @@ def message_id(operator):
     operator.post("local-addresses", pattern="team@example.org")
 
     def send():
-        operator.town.send("team@example.org", subject="agenda")
+        operator.console_stack.send("team@example.org", subject="agenda")
         time.sleep(0.3)
         return operator.run("queue", "peek", "local", "--json")
 
     wait_until(send, "the local address to take effect")
-    with connect(operator.town.address) as queues:
+    with connect(operator.console_stack.address) as queues:
         message = next(iter(queues.consume("local")))
         with message:
             message["keepmime"] = True
@@ -96,12 +96,12 @@ def test_shared_id_resends_only_the_failed_copy_and_only_until_it_is_replaced(op
     assert (child["recipient"], child["parent_copy_id"]) == (FAILING, failed["copy_id"])
     assert child["status"] == "paused"
     assert not any(result["new-id"] for result in json.loads(operator.run("resend", message_id, "--json", status=1)))
-    assert [operator.town.arrivals(member) for member in ("ann@example.com", "carl@example.com")] == [2, 1]
+    assert [operator.console_stack.arrivals(member) for member in ("ann@example.com", "carl@example.com")] == [2, 1]
 
 
 def test_identical_mail_without_message_id_gets_separate_traces(operator):
     mail = {"envelope": "", "recipient": "nobody@unknown.example", "mime": "Subject: no id\r\n\r\n.\r\n"}
-    with connect(operator.town.address) as queues:
+    with connect(operator.console_stack.address) as queues:
         for _ in range(2):
             queues.publish("outbox", mail)
     found = traces(operator, mail["recipient"], 2)
@@ -112,7 +112,7 @@ def test_identical_mail_without_message_id_gets_separate_traces(operator):
 
 def test_returned_success_result_is_resent_but_not_requeued(operator):
     original_id = operator.inject("loop@example.com", keepmime=True, queues={"results": "local"})
-    with connect(operator.town.address) as queues:
+    with connect(operator.console_stack.address) as queues:
         result = next(iter(queues.consume("local")))
         with result:
             result.forward("outbox")
@@ -120,4 +120,4 @@ def test_returned_success_result_is_resent_but_not_requeued(operator):
     assert dead["status"] == "dead"
     assert json.loads(operator.run("requeue", "--json"))["requeued"] == 0
     assert "loop@example.com" in operator.run("resend", original_id)
-    wait_until(lambda: operator.town.arrivals("loop@example.com") == 2, "the resent message")
+    wait_until(lambda: operator.console_stack.arrivals("loop@example.com") == 2, "the resent message")

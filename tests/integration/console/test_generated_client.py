@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.console import town
+from tests.support.console import console_stack
 from tests.support.instance import ROOT, wait_until
 
 pytestmark = pytest.mark.peers
@@ -33,8 +33,8 @@ def test_a_generated_client_injects_and_reads_the_outcome(tmp_path: Path, monkey
     generator, configuration = _install_generator(), tmp_path / "generator.json"
     # The generator skips text/csv with a warning, but the released API lists it for the suppression import.
     configuration.write_text('{"post_hooks": [], "content_type_overrides": {"text/csv": "application/octet-stream"}}')
-    with town(tmp_path) as relay:
-        token = relay.tell("tokens", name="shop", scopes=["send"])["token"]
+    with console_stack(tmp_path) as relay:
+        token = relay.api_post("tokens", name="shop", scopes=["send"])["token"]
         options = ["--meta", "none", "--config", str(configuration), "--output-path", str(tmp_path / "generated")]
         url = f"{relay.url}/api/v1/openapi.json"
         subprocess.run([generator, "generate", "--url", url, *options, "--fail-on-warning"], check=True)

@@ -25,12 +25,12 @@ from typing import Any
 import pytest
 
 from mtaq.diagnostics.health.scripts import MAX_INBOX_AGE_S
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 from tests.support.dns_server import DnsServer
 from tests.support.dns_thread import running_dns
 from tests.support.instance import ROOT, Program, Relay, Sink, free_port, wait_until
 from tests.support.rabbitmq import managed_node, running_node
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
@@ -47,7 +47,7 @@ class Installation:
         self.sink = Sink(directory, "--rule", "certificate: self-signed", "--rule", "login: ada:secret", keep=False)
         self.www_port = free_port()
         self.receive = Relay(
-            directory, self.address, verb="receive", data_directory=data, dns_nameserver=f"127.0.0.1:{dns.port}",
+            directory, self.address, command="receive", data_directory=data, dns_nameserver=f"127.0.0.1:{dns.port}",
             smtp_default_ips="127.0.0.1", delivery_port=self.sink.port, delivery_allow_private="true",
             storage_address=f"dir://{directory / 'store'}", storage_threshold="1KB", **options,
         )  # fmt: skip
@@ -70,14 +70,14 @@ class Installation:
         """Stop the consumer script."""
         if self.script is not None:
             self.script.terminate()
-            self.script.wait(PATIENCE_S)
+            self.script.wait(MAX_WAIT_S)
 
     def send(self, *, resolvable: bool = True, size_bytes: int = 10) -> str:
         """Send the messages to a new domain, and return the domain."""
         domain = next(self._domains)
         self.dns.zones = {**self.dns.zones, domain: {"MX": [[10, "mx.test"]]} if resolvable else "SERVFAIL"}
         content = "Subject: hello\r\n\r\n" + "12345678\r\n" * (size_bytes // 10)
-        with smtplib.SMTP("127.0.0.1", self.receive.port, timeout=PATIENCE_S) as client:
+        with smtplib.SMTP("127.0.0.1", self.receive.port, timeout=MAX_WAIT_S) as client:
             for number in range(MESSAGES):
                 client.sendmail("ada@relay.test", [f"user{number}@{domain}"], content)
         self.sent += MESSAGES
@@ -85,7 +85,7 @@ class Installation:
 
     def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run a command."""
-        return run_verb(*arguments, *self.config)
+        return run_cli(*arguments, *self.config)
 
     def configure(self, **options: object) -> None:
         """Change or, with ``None``, remove options, and reload."""
@@ -140,7 +140,7 @@ class Installation:
 
 def fetch(port: int, path: str) -> str:
     """Return the body of a local page."""
-    with urllib.request.urlopen(f"http://127.0.0.1:{port}/{path}", timeout=PATIENCE_S) as response:
+    with urllib.request.urlopen(f"http://127.0.0.1:{port}/{path}", timeout=MAX_WAIT_S) as response:
         return str(response.read().decode())
 
 
@@ -301,7 +301,7 @@ def test_embedded_queue_down(site: Installation) -> None:
     site.stop_script()
     site.send()
     [path] = (site.data / "queue").glob("*.db")
-    with contextlib.closing(sqlite3.connect(path, timeout=PATIENCE_S, isolation_level=None)) as database:
+    with contextlib.closing(sqlite3.connect(path, timeout=MAX_WAIT_S, isolation_level=None)) as database:
         database.execute("BEGIN IMMEDIATE")
         site.expect("away broker", cause="queue", step="rabbitmq-address")
     site.start_script()
@@ -396,7 +396,7 @@ def test_script_hung_slow_and_crashing(request: pytest.FixtureRequest, tmp_path:
         site.dns.zones = {**site.dns.zones, "one.test": {"MX": [[10, "mx.test"]]}}
 
         def send(mailbox: str) -> str:
-            with smtplib.SMTP("127.0.0.1", site.receive.port, timeout=PATIENCE_S) as client:
+            with smtplib.SMTP("127.0.0.1", site.receive.port, timeout=MAX_WAIT_S) as client:
                 client.sendmail("ada@relay.test", [f"{mailbox}@one.test"], "Subject: hello\r\n\r\nHello\r\n")
             return poll(lambda: site.api(f"messages?query=to:{mailbox}@one.test")["rows"], "the message")[0]["id"]
 

@@ -8,9 +8,9 @@ from typing import Any
 import httpx2
 import pytest
 
-from tests.support.console import Town, town
+from tests.support.console import ConsoleStack, console_stack
 from tests.support.instance import wait_until
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.extended
 
@@ -18,17 +18,17 @@ MAIL = {"envelope": "ada@example.org", "recipient": "order@example.com", "mime":
 
 
 @pytest.fixture(scope="module")
-def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Town]:
+def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConsoleStack]:
     """Run one relay for the module."""
     users, roles = "hardcoded://ann:secret,carol:secret", "ann=admin, carol=view@example.com"
-    with town(tmp_path_factory.mktemp("town"), www_auth=users, www_roles=roles) as running:
+    with console_stack(tmp_path_factory.mktemp("console"), www_auth=users, www_roles=roles) as running:
         yield running
 
 
 @pytest.fixture
-def api(relay: Town) -> Iterator[httpx2.Client]:
+def api(relay: ConsoleStack) -> Iterator[httpx2.Client]:
     """Return an API client that is logged in as the administrator."""
-    with httpx2.Client(base_url=f"{relay.url}/api/v1/", timeout=PATIENCE_S, trust_env=False) as client:
+    with httpx2.Client(base_url=f"{relay.url}/api/v1/", timeout=MAX_WAIT_S, trust_env=False) as client:
         client.post(f"{relay.url}/login", data={"user": "ann", "password": "secret"})
         yield client
 
@@ -54,7 +54,7 @@ def test_send_scope_rejects_privileged_properties(api: httpx2.Client) -> None:
     assert api.get("messages", headers=send).status_code == 403
 
 
-def test_idempotency_keys_belong_to_their_token(api: httpx2.Client, relay: Town) -> None:
+def test_idempotency_keys_belong_to_their_token(api: httpx2.Client, relay: ConsoleStack) -> None:
     """Other content under the same key is rejected instead of being dropped."""
     for name, scope in (("shop", "send"), ("blog", "inject")):
         headers = create_token(api, name, scope) | {"Idempotency-Key": "order-1"}
@@ -75,7 +75,7 @@ def test_removing_a_token_closes_its_stream(api: httpx2.Client) -> None:
         wait_until(lambda: next(lines, None) is None, "the stream to end")
 
 
-def test_restricted_user_sees_no_foreign_recipients(api: httpx2.Client, relay: Town) -> None:
+def test_restricted_user_sees_no_foreign_recipients(api: httpx2.Client, relay: ConsoleStack) -> None:
     """Neither in the live tail nor in the message trace."""
     api.post(f"{relay.url}/login", data={"user": "carol", "password": "secret"})
     with api.stream("GET", "tail") as stream:

@@ -23,7 +23,7 @@ import pytest
 from mtaq.broker.connect import connection
 from mtaq.config import load
 from mtaq.model.queue_message import OUTBOX_TYPE, RESULT_TYPE, QueueMessage
-from tests.support.console import Town, town
+from tests.support.console import ConsoleStack, console_stack
 from tests.support.instance import ROOT, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended]
@@ -38,8 +38,8 @@ OUTCOMES = {
 class Operator:
     """Uses a relay's API and command line."""
 
-    def __init__(self, relay: Town, http: httpx.Client) -> None:
-        self.town, self.http = relay, http
+    def __init__(self, relay: ConsoleStack, http: httpx.Client) -> None:
+        self.console_stack, self.http = relay, http
 
     def get(self, path: str, **parameters: str) -> Any:
         return self.http.get(f"/api/v1/{path}", params=parameters or None).raise_for_status().json()
@@ -54,7 +54,7 @@ class Operator:
         )
 
     def run(self, *arguments: str, status: int = 0) -> str:
-        command = [sys.executable, "-m", "mtaq", *arguments, "--config", str(self.town.relay.configuration)]
+        command = [sys.executable, "-m", "mtaq", *arguments, "--config", str(self.console_stack.relay.configuration)]
         done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, stdin=subprocess.DEVNULL, check=False)
         assert done.returncode == status, done.stderr
         return done.stdout
@@ -76,7 +76,7 @@ class Operator:
 @pytest.fixture(scope="module")
 def operator(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Operator]:
     with (
-        town(tmp_path_factory.mktemp("status"), rabbitmq_local="local") as relay,
+        console_stack(tmp_path_factory.mktemp("status"), rabbitmq_local="local") as relay,
         httpx.Client(base_url=relay.url, timeout=60, trust_env=False) as http,
     ):
         yield Operator(relay, http)
@@ -84,7 +84,7 @@ def operator(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Operator]:
 
 def test_every_count_matches_the_ledger(operator: Operator) -> None:
     """After mixed traffic, a purge, a cancel and a restart. This runs first, while the totals are its own."""
-    relay, ledger = operator.town, {}
+    relay, ledger = operator.console_stack, {}
     operator.post("pauses", tag="spring")
     operator.post("pauses", tag="summer")
     operator.post("pauses", tag="autumn")
@@ -156,7 +156,7 @@ def _check_counts(operator: Operator, ledger: dict[str, str]) -> None:
 
     expected = sorted(statuses[name] for name in ("held", "deferred", "scheduled"))
     wait_until(lambda: causes() == expected, "the dashboard to match the ledger")
-    assert operator.town.waiting() == outcomes["waiting"]
+    assert operator.console_stack.waiting() == outcomes["waiting"]
     queues = operator.get("queues")
     assert sum(each["later"] + each["held"] + each["scheduled"] for each in queues["due"]) == outcomes["waiting"]
     sites = operator.get("sites")["sites"]
@@ -179,11 +179,11 @@ def test_cancel_with_a_bounce_and_reuse_the_id(operator: Operator) -> None:
     assert [each["result"] for each in report["messages"]] == ["cancelled", "not_queued"]
     operator.wait_for({"cara@example.com": "cancelled"}, "to:cara")
     assert operator.get(path)["message"]["actions"] == ["suppress"]
-    wait_until(lambda: operator.town.arrived("ada@example.com"), "the bounce")
+    wait_until(lambda: operator.console_stack.arrived("ada@example.com"), "the bounce")
     time.sleep(2)  # the guaranteed time for a change to reach every process
     operator.inject("cara@example.com", "corrected", **{"message-id": id})
     wait_until(lambda: operator.get(path)["message"]["status"] == "delivered", "the corrected message")
-    assert operator.town.arrivals("cara@example.com") == 1
+    assert operator.console_stack.arrivals("cara@example.com") == 1
 
 
 def test_cancel_from_the_command_line_and_the_page(operator: Operator) -> None:
@@ -210,7 +210,9 @@ def test_cancel_keeps_the_dead_letter_of_another_recipient(operator: Operator) -
 
     async def publish() -> None:
         body = json.dumps({"message-id": "shared", "recipient": "hal@example.com"}).encode()
-        async with connection(load(path=operator.town.relay.configuration, environ={}, overrides=[])) as broker:
+        async with connection(
+            load(path=operator.console_stack.relay.configuration, environ={}, overrides=[])
+        ) as broker:
             await broker.publish("dead", QueueMessage(body=body, type=OUTBOX_TYPE), timeout_s=60)
 
     def results(path: str, **selection: Any) -> dict[str, str]:
@@ -223,7 +225,9 @@ def test_cancel_keeps_the_dead_letter_of_another_recipient(operator: Operator) -
 
 def test_purge_old_dead_letters_from_the_api_and_the_page(operator: Operator) -> None:
     async def publish() -> None:
-        async with connection(load(path=operator.town.relay.configuration, environ={}, overrides=[])) as broker:
+        async with connection(
+            load(path=operator.console_stack.relay.configuration, environ={}, overrides=[])
+        ) as broker:
             for year in (2001, 2002, 2003):
                 body = json.dumps({"received": f"{year}-06-01 00:00:00"}).encode()
                 await broker.publish("dead", QueueMessage(body=body, type=RESULT_TYPE), timeout_s=60)
@@ -279,11 +283,11 @@ def test_mail_that_a_script_keeps_is_consumed(operator: Operator) -> None:
     operator.post("local-addresses", pattern="help@example.org")
 
     def is_queued_locally() -> bool:
-        operator.town.send("help@example.org")
-        return "local" in operator.town.relay.events("message.accepted")[-1]["queue"]
+        operator.console_stack.send("help@example.org")
+        return "local" in operator.console_stack.relay.events("message.accepted")[-1]["queue"]
 
     wait_until(is_queued_locally, "the local address")
-    id = operator.town.relay.events("message.accepted")[-1]["message_id"] + ".1"
+    id = operator.console_stack.relay.events("message.accepted")[-1]["message_id"] + ".1"
     wait_until(lambda: operator.get("messages", query=f"id:{id}")["rows"], "the message")
     assert operator.get(f"messages/{id}")["message"]["status"] == "awaiting_script"
     operator.run("queue", "move", "local", "results")  # takes it without a trace, as any AMQP client would
@@ -293,7 +297,7 @@ def test_mail_that_a_script_keeps_is_consumed(operator: Operator) -> None:
 
 def test_cancel_finds_dead_letters_and_mail_that_no_worker_has_seen(operator: Operator) -> None:
     """A campaign without message IDs is published while the relay is stopped."""
-    relay = operator.town
+    relay = operator.console_stack
     relay.relay.stop()
 
     async def publish() -> None:

@@ -9,30 +9,30 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.console import Town, town
+from tests.support.console import ConsoleStack, console_stack
 from tests.support.instance import wait_until
 
 pytestmark = pytest.mark.extended
 
 
 @pytest.fixture(scope="module")
-def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Town]:
+def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConsoleStack]:
     """A relay with its console."""
-    with town(tmp_path_factory.mktemp("relay")) as running:
+    with console_stack(tmp_path_factory.mktemp("relay")) as running:
         yield running
 
 
-def test_settings_show_the_values_in_force(relay: Town) -> None:
+def test_settings_show_the_values_in_force(relay: ConsoleStack) -> None:
     """A reloadable key has its new value, and a key that needs a restart keeps the old one."""
     relay.relay.options |= {"retry-interval": "77", "server-id": "renamed"}
     relay.relay.write_configuration()
     relay.relay.process.send_signal(signal.SIGHUP)
     wait_until(lambda: any(event.get("changed") for event in relay.relay.events("config.loaded")), "the reload")
-    values = {row["key"]: row["value"] for row in relay.ask("settings")["rows"]}
+    values = {row["key"]: row["value"] for row in relay.api_get("settings")["rows"]}
     assert (values["retry-interval"], values["server-id"]) == ("77", "relay1")
 
 
-def test_sites_can_be_filtered_and_sorted(relay: Town) -> None:
+def test_sites_can_be_filtered_and_sorted(relay: ConsoleStack) -> None:
     """One site accepts its mail, one defers it and one rejects it."""
 
     def listed(query: str) -> list[str]:

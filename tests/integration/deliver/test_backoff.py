@@ -17,8 +17,8 @@ from mtaq.model.message import OutboxMessage
 from mtaq.smtp.client_reply import ReplyParser
 from mtaq.state.rules.throttle import Limits, Throttle
 from mtaq.state.scopes import Scope
-from tests.support.counters import new_meters
-from tests.support.delivery import START, World, options, outbox_json, set_entries
+from tests.support.counters import new_counters
+from tests.support.delivery import START, DeliveryHarness, options, outbox_json, set_rules
 from tests.support.fake_mx import FakeMx, Script
 from tests.support.waiting import until
 
@@ -72,20 +72,20 @@ def test_early_retries_grow_into_the_normal_schedule_and_yield_to_explicit_setti
 
 
 @asynccontextmanager
-async def relay(*scripts: Script, **changes: Any) -> AsyncIterator[tuple[World, FakeMx]]:
+async def relay(*scripts: Script, **changes: Any) -> AsyncIterator[tuple[DeliveryHarness, FakeMx]]:
     """A delivery service with a smarthost that has answered enough messages for any number of connections."""
     async with FakeMx(*scripts) as mx:
         settings = options(smarthost="127.0.0.1", smarthost_port=mx.port, delivery_max_recipients=1, **changes)
-        async with World(options=settings, meters=new_meters(lambda: 1000.0)) as world:
+        async with DeliveryHarness(options=settings, meters=new_counters(lambda: 1000.0)) as harness:
             for _ in range(5):
-                await world.deliver(outbox_json())
-            yield world, mx
+                await harness.deliver(outbox_json())
+            yield harness, mx
 
 
-async def send_concurrently(world: World, mx: FakeMx, *, count: int, connections: int) -> None:
+async def send_concurrently(harness: DeliveryHarness, mx: FakeMx, *, count: int, connections: int) -> None:
     """Deliver *count* messages, holding back the replies until that many connections have sent their content."""
     mx.gate.clear()
-    deliveries = asyncio.gather(*(world.deliver(outbox_json()) for _ in range(count)))
+    deliveries = asyncio.gather(*(harness.deliver(outbox_json()) for _ in range(count)))
     await until(lambda: sum(dialog[-1:] == ["DATA"] for dialog in mx.dialogs) >= connections)
     mx.gate.set()
     await deliveries
@@ -95,60 +95,60 @@ async def send_concurrently(world: World, mx: FakeMx, *, count: int, connections
 async def test_the_connection_limit_drops_and_recovers_gradually(reply: str, rejecting: int, limit: int):
     overloaded = Script(replies={"content": f"{reply}\r\n".encode()})
     scripts = [*[Script()] * (6 - rejecting), *[overloaded] * rejecting, Script()]
-    async with relay(*scripts, delivery_idle=3600) as (world, mx):
-        await send_concurrently(world, mx, count=6, connections=6)
-        assert [stored.delay_s <= 5 for stored in world.queues.stored["outbox"]] == [True] * rejecting
-        assert world.lines.of("delivery.backoff")[-1]["connections"] == limit
-        assert [row["backoff"] for row in world.service.show("sites")] == [limit]
+    async with relay(*scripts, delivery_idle=3600) as (harness, mx):
+        await send_concurrently(harness, mx, count=6, connections=6)
+        assert [stored.delay_s <= 5 for stored in harness.queues.stored["outbox"]] == [True] * rejecting
+        assert harness.lines.of("delivery.backoff")[-1]["connections"] == limit
+        assert [row["backoff"] for row in harness.service.show("sites")] == [limit]
 
-        await asyncio.gather(*(world.deliver(outbox_json()) for _ in range(20)))
+        await asyncio.gather(*(harness.deliver(outbox_json()) for _ in range(20)))
         await until(lambda: mx.open == limit)
         opened = len(mx.dialogs)
-        await asyncio.gather(*(world.deliver(outbox_json()) for _ in range(20)))
+        await asyncio.gather(*(harness.deliver(outbox_json()) for _ in range(20)))
         assert len(mx.dialogs) == opened
 
-        world.meters.now = lambda: 1000.0 + RECOVERY_INTERVAL_S
-        await until(lambda: world.service.show("sites")[0]["backoff"] == limit + 1)
-        await asyncio.gather(*(world.deliver(outbox_json()) for _ in range(20)))
+        harness.meters.now = lambda: 1000.0 + RECOVERY_INTERVAL_S
+        await until(lambda: harness.service.show("sites")[0]["backoff"] == limit + 1)
+        await asyncio.gather(*(harness.deliver(outbox_json()) for _ in range(20)))
         assert len(mx.dialogs) == opened + 1
 
 
 @pytest.mark.parametrize("together", [False, True])
 async def test_other_processes_connections_count_unless_sites_share_the_limit(together: bool):
-    async with relay() as (world, mx):
+    async with relay() as (harness, mx):
         mx.scripts = [Script(replies={"MAIL": f"{CONCURRENCY}\r\n".encode()})]
         throttle = Throttle(scope=Scope(), limits=Limits(connections=20), one_for_sites=together, created_at=START)
-        set_entries(world.control, "throttles", throttle)
-        world.slots.count_claimed = lambda counter: 8
-        await world.deliver(outbox_json())
-        assert world.lines.of("delivery.backoff")[-1]["connections"] == (1 if together else 7)
+        set_rules(harness.control, "throttles", throttle)
+        harness.slots.count_claimed = lambda counter: 8
+        await harness.deliver(outbox_json())
+        assert harness.lines.of("delivery.backoff")[-1]["connections"] == (1 if together else 7)
 
 
 async def test_a_rejected_greeting_is_retried_early():
     async with (
         FakeMx(Script(replies={"banner": b"421 4.7.0 too many connections\r\n"})) as mx,
-        World(options=options(smarthost="127.0.0.1", smarthost_port=mx.port)) as world,
+        DeliveryHarness(options=options(smarthost="127.0.0.1", smarthost_port=mx.port)) as harness,
     ):
-        await world.deliver(outbox_json())
-    assert world.queues.stored["outbox"][0].delay_s == backoff.EARLY_RETRY_S["concurrency"]
-    assert world.lines.of("delivery.backoff")[0]["connections"] == 1
+        await harness.deliver(outbox_json())
+    assert harness.queues.stored["outbox"][0].delay_s == backoff.EARLY_RETRY_S["concurrency"]
+    assert harness.lines.of("delivery.backoff")[0]["connections"] == 1
 
 
 async def test_rate_limit_that_names_the_sender_does_not_slow_the_site():
-    async with relay(Script(replies={"MAIL": b"450 4.7.1 rate limit reached: Ada@example.org\r\n"})) as (world, _):
-        assert not world.lines.of("delivery.backoff")
-        await world.deliver(outbox_json(envelope="other@example.org"))
-        assert world.lines.of("delivery.backoff")
+    async with relay(Script(replies={"MAIL": b"450 4.7.1 rate limit reached: Ada@example.org\r\n"})) as (harness, _):
+        assert not harness.lines.of("delivery.backoff")
+        await harness.deliver(outbox_json(envelope="other@example.org"))
+        assert harness.lines.of("delivery.backoff")
 
 
 async def test_other_senders_overtake_a_sender_whose_mail_is_rate_limited():
     async with FakeMx(Script(replies={"content": b"450 4.7.1 rate limit reached\r\n"})) as mx:
         settings = options(smarthost="127.0.0.1", smarthost_port=mx.port, delivery_connections_per_site=1)
-        async with World(options=settings) as world:
+        async with DeliveryHarness(options=settings) as harness:
             mx.gate.clear()
             for _ in range(20):
-                world.queues.hand_out(outbox_json(envelope="news@example.org"))
-            reset = world.queues.hand_out(outbox_json(envelope="accounts@example.org"))
+                harness.queues.dispatch(outbox_json(envelope="news@example.org"))
+            reset = harness.queues.dispatch(outbox_json(envelope="accounts@example.org"))
             await until(lambda: mx.dialogs and "DATA" in mx.dialogs[0])
             mx.gate.set()
             await reset.outcome()

@@ -15,25 +15,27 @@ from mtaq.state.rule_set import build_index
 from mtaq.state.rules.throttle import Limits, Throttle
 from mtaq.state.scopes import Scope
 from mtaq.telemetry.transcript import transcript_lines
-from tests.support.delivery import START, World, options, outbox_json
+from tests.support.delivery import START, DeliveryHarness, options, outbox_json
 from tests.support.fake_mx import OK, FakeMx, Mail, Script
 from tests.support.instance import Relay, Sink, wait_until
 from tests.support.keys import rsa_pem
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import MAX_WAIT_S, until
 
 SUBMISSION = "test." + "0" * 26
 ACCEPT, UNKNOWN, TOO_MANY = OK["RCPT"], b"550 5.1.1 no such user\r\n", b"452 4.5.3 too many recipients\r\n"
 
 
 @asynccontextmanager
-async def relay(*scripts: Script, **changes: Any) -> AsyncIterator[tuple[World, FakeMx]]:
+async def relay(*scripts: Script, **changes: Any) -> AsyncIterator[tuple[DeliveryHarness, FakeMx]]:
     """A delivery service with one connection to the MX host of ``example.com`` and ``example.net``."""
     async with FakeMx(*scripts) as mx:
         changes = {"delivery_max_recipients": 100, "delivery_connections_per_site": 1} | changes
-        async with World(options=options(delivery_port=mx.port, smarthost_port=mx.port, **changes)) as world:
+        async with DeliveryHarness(
+            options=options(delivery_port=mx.port, smarthost_port=mx.port, **changes)
+        ) as harness:
             for domain in ("example.com", "example.net"):
-                world.resolver.add(domain, (10, "mx.example.com", mx.ip))
-            yield world, mx
+                harness.resolver.add(domain, (10, "mx.example.com", mx.ip))
+            yield harness, mx
 
 
 def copies(count: int, **properties: Any) -> list[dict[str, Any]]:
@@ -44,11 +46,11 @@ def copies(count: int, **properties: Any) -> list[dict[str, Any]]:
     ]
 
 
-async def deliver(world: World, messages: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+async def deliver(harness: DeliveryHarness, messages: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
     """Deliver *messages* at once and return the result of each."""
-    assert set(await asyncio.gather(*map(world.deliver, messages))) == {"ack"}
-    assert not world.lines.of("bug")
-    published = [stored.json for queue in ("results", "retry") for stored in world.queues.stored[queue]]
+    assert set(await asyncio.gather(*map(harness.deliver, messages))) == {"ack"}
+    assert not harness.lines.of("bug")
+    published = [stored.json for queue in ("results", "retry") for stored in harness.queues.stored[queue]]
     results = {result["message-id"]: result["results"][-1] for result in published}
     return [results[message["message-id"]] for message in messages]
 
@@ -77,22 +79,22 @@ def ehlo(*extensions: bytes) -> bytes:
 
 @pytest.mark.parametrize(("maximum", "expected"), [(100, [7]), (3, [3, 3, 1]), (1, [1] * 7)])
 async def test_the_key_sets_the_maximum(maximum: int, expected: list[int]):
-    async with relay(delivery_max_recipients=maximum) as (world, mx):
-        assert codes(await deliver(world, copies(7))) == [250] * 7
+    async with relay(delivery_max_recipients=maximum) as (harness, mx):
+        assert codes(await deliver(harness, copies(7))) == [250] * 7
         assert sizes(mx) == expected
-        assert len(world.journal.entries) == 7
+        assert len(harness.journal.entries) == 7
 
 
 @pytest.mark.parametrize("extensions", [(b"DSN", b"PIPELINING"), (b"DSN",)])
 async def test_each_recipient_has_its_own_parameters_and_outcome(extensions: tuple[bytes, ...]):
     replies = {"EHLO": ehlo(*extensions), "RCPT": [UNKNOWN, ACCEPT, b"451 4.2.0 greylisted\r\n", ACCEPT]}
-    async with relay(Script(replies=replies)) as (world, mx):
+    async with relay(Script(replies=replies)) as (harness, mx):
         messages = copies(4)
         messages[1]["dsn"] = {"notify": "NEVER"}
-        assert codes(await deliver(world, messages)) == [550, 250, 451, 250]
+        assert codes(await deliver(harness, messages)) == [550, 250, 451, 250]
         [mail] = mx.mail
         assert ["NOTIFY=NEVER" in command for command in mail.commands[1:]] == [False, True, False, False]
-        assert [stored.json["recipient"] for stored in world.queues.stored["outbox"]] == ["r2@example.com"]
+        assert [stored.json["recipient"] for stored in harness.queues.stored["outbox"]] == ["r2@example.com"]
 
 
 LONG = "Subject: hi\r\n\r\n" + "line\r\n" * 200 + "%s\r\n" + "line\r\n" * 200
@@ -118,16 +120,16 @@ LONG = "Subject: hi\r\n\r\n" + "line\r\n" * 200 + "%s\r\n" + "line\r\n" * 200
 async def test_messages_that_differ_or_need_it_go_alone(common: dict[str, Any], difference: dict[str, Any]):
     if "dkim" in difference:
         difference = {"dkim": difference["dkim"] | {"key": rsa_pem()}}
-    async with relay() as (world, mx):
+    async with relay() as (harness, mx):
         first, second = copies(2, **({"mime": "From: ada@example.org\r\n\r\nhello\r\n"} | common))
-        assert codes(await deliver(world, [first, second | difference])) == [250, 250]
+        assert codes(await deliver(harness, [first, second | difference])) == [250, 250]
         assert sizes(mx) == [1, 1]
 
 
 async def test_content_is_signed_once():
     dkim = {"domain": "example.org", "selector": "s", "key": rsa_pem()}
-    async with relay() as (world, mx):
-        await deliver(world, copies(3, dkim=dkim, mime="From: ada@example.org\r\n\r\nhello\r\n"))
+    async with relay() as (harness, mx):
+        await deliver(harness, copies(3, dkim=dkim, mime="From: ada@example.org\r\n\r\nhello\r\n"))
         assert sizes(mx) == [3]
         assert mx.mail[0].content.count(b"DKIM-Signature") == 1
 
@@ -143,11 +145,11 @@ async def test_content_is_signed_once():
     ],
 )
 async def test_a_smarthost_gets_all_domains_within_its_limits(limits: bytes, expected: list[int], connections: int):
-    async with relay(Script(replies={"EHLO": ehlo(b"LIMITS " + limits)}), smarthost="127.0.0.1") as (world, mx):
+    async with relay(Script(replies={"EHLO": ehlo(b"LIMITS " + limits)}), smarthost="127.0.0.1") as (harness, mx):
         messages = copies(5)
         for message in messages[3:]:
             message["recipient"] = message["recipient"].replace(".com", ".net")
-        assert codes(await deliver(world, messages)) == [250] * 5
+        assert codes(await deliver(harness, messages)) == [250] * 5
         assert (sizes(mx), len(mx.dialogs)) == (expected, connections)
 
 
@@ -163,27 +165,27 @@ async def test_a_smarthost_gets_all_domains_within_its_limits(limits: bytes, exp
     ],
 )
 async def test_recipients_over_the_limit_follow_at_once(reply: bytes):
-    async with relay(Script(replies={"RCPT": [ACCEPT, ACCEPT, reply, reply, ACCEPT]})) as (world, mx):
-        assert codes(await deliver(world, copies(4))) == [250] * 4
+    async with relay(Script(replies={"RCPT": [ACCEPT, ACCEPT, reply, reply, ACCEPT]})) as (harness, mx):
+        assert codes(await deliver(harness, copies(4))) == [250] * 4
         assert names(mx.mail[1]) == ["r2", "r3"]
 
 
 @pytest.mark.parametrize("reply", [TOO_MANY, b"452 mailbox full\r\n"])
 async def test_a_persistent_452_defers(reply: bytes):
-    async with relay(Script(replies={"RCPT": [ACCEPT, reply]})) as (world, mx):
-        assert codes(await deliver(world, copies(3))) == [250, 452, 452]
+    async with relay(Script(replies={"RCPT": [ACCEPT, reply]})) as (harness, mx):
+        assert codes(await deliver(harness, copies(3))) == [250, 452, 452]
         assert sum(bool(mail.content) for mail in mx.mail) == 1
 
 
 async def test_unexplained_rejection_is_final_only_in_a_transaction_of_its_own():
-    async with relay(Script(replies={"RCPT": [ACCEPT, b"550 5.7.1 not allowed\r\n"]})) as (world, mx):
-        assert codes(await deliver(world, copies(3))) == [250, 550, 550]
+    async with relay(Script(replies={"RCPT": [ACCEPT, b"550 5.7.1 not allowed\r\n"]})) as (harness, mx):
+        assert codes(await deliver(harness, copies(3))) == [250, 550, 550]
         assert recipients_per_transaction(mx) == [3, 2, 1, 1]
 
 
 async def test_rejection_that_blames_the_mailbox_is_not_repeated():
-    async with relay(Script(replies={"RCPT": [ACCEPT, UNKNOWN]})) as (world, mx):
-        assert codes(await deliver(world, copies(3))) == [250, 550, 550]
+    async with relay(Script(replies={"RCPT": [ACCEPT, UNKNOWN]})) as (harness, mx):
+        assert codes(await deliver(harness, copies(3))) == [250, 550, 550]
         assert recipients_per_transaction(mx) == [3]
 
 
@@ -191,25 +193,25 @@ async def test_rejection_that_blames_the_mailbox_is_not_repeated():
 @pytest.mark.parametrize("first_reply", [UNKNOWN, b"451 4.2.0 greylisted\r\n"])
 async def test_session_error_counter_bounces_no_valid_recipient(maximum: int, first_reply: bytes):
     strict = Script(replies={"RCPT": [first_reply, b"554 5.7.0 go away\r\n"]})
-    async with relay(strict, Script(), delivery_max_recipients=maximum) as (world, mx):
-        assert codes(await deliver(world, copies(3))) == [int(first_reply[:3]), 250, 250]
+    async with relay(strict, Script(), delivery_max_recipients=maximum) as (harness, mx):
+        assert codes(await deliver(harness, copies(3))) == [int(first_reply[:3]), 250, 250]
         assert len(mx.dialogs) == 2
 
 
 @pytest.mark.parametrize("limit", [{"max_attempts": 1}, {"retry_interval": (10**8,)}], ids=["attempts", "lifetime"])
 async def test_last_attempt_is_not_lost_to_another_recipients_deferral(limit: dict[str, Any]):
     deferral = b"451 4.3.0 local error\r\n"
-    async with relay(Script(replies={"content": [deferral, deferral, OK["content"]]}), **limit) as (world, _):
-        assert codes(await deliver(world, copies(3))) == [451, 250, 250]
+    async with relay(Script(replies={"content": [deferral, deferral, OK["content"]]}), **limit) as (harness, _):
+        assert codes(await deliver(harness, copies(3))) == [451, 250, 250]
 
 
 async def test_recipients_are_separated_after_a_repeated_failure():
-    async with relay(Script(replies={"content": b"451 4.7.1 greylisted\r\n"})) as (world, mx):
+    async with relay(Script(replies={"content": b"451 4.7.1 greylisted\r\n"})) as (harness, mx):
         messages = copies(3)
         for _ in range(3):
-            await asyncio.gather(*map(world.deliver, messages))
-            messages = [stored.json for stored in world.queues.stored.pop("outbox")]
-            world.clock.forward(3600)
+            await asyncio.gather(*map(harness.deliver, messages))
+            messages = [stored.json for stored in harness.queues.stored.pop("outbox")]
+            harness.clock.forward(3600)
         assert recipients_per_transaction(mx) == [3, 3, 1, 1, 1]
 
 
@@ -218,10 +220,10 @@ async def test_recipients_are_separated_after_a_repeated_failure():
     [(b"451 4.3.0 local delivery problem\r\n", [1, 1, 1]), (b"451 4.7.1 greylisted\r\n", [3])],
 )
 async def test_retries_go_alone_if_one_mailbox_may_have_deferred_all(reply: bytes, expected: list[int]):
-    async with relay(Script(replies={"content": [reply, OK["content"]]})) as (world, mx):
-        assert codes(await deliver(world, copies(3))) == [451] * 3
-        world.clock.forward(3600)
-        await asyncio.gather(*(world.deliver(stored.json) for stored in world.queues.stored["outbox"]))
+    async with relay(Script(replies={"content": [reply, OK["content"]]})) as (harness, mx):
+        assert codes(await deliver(harness, copies(3))) == [451] * 3
+        harness.clock.forward(3600)
+        await asyncio.gather(*(harness.deliver(stored.json) for stored in harness.queues.stored["outbox"]))
         assert sizes(mx) == expected
 
 
@@ -229,8 +231,8 @@ async def test_hanging_up_after_unknown_users_does_not_delay_the_others():
     strict = Script(
         replies={"RCPT": [ACCEPT, UNKNOWN, b"421 4.7.0 too many errors\r\n"]}, close_after=frozenset({"DATA"})
     )
-    async with relay(strict, Script()) as (world, mx):
-        assert codes(await deliver(world, copies(4))) == [250, 550, 250, 250]
+    async with relay(strict, Script()) as (harness, mx):
+        assert codes(await deliver(harness, copies(4))) == [250, 550, 250, 250]
         assert [names(mail) for mail in mx.mail] == [["r0", "r2", "r3"]]
 
 
@@ -249,14 +251,14 @@ async def test_hanging_up_after_unknown_users_does_not_delay_the_others():
 async def test_a_rejection_after_the_content_is_narrowed_down_if_it_may_not_concern_all(
     replies: list[bytes], expected_codes: list[int], expected_sizes: list[int]
 ):
-    async with relay(Script(replies={"content": replies})) as (world, mx):
-        assert codes(await deliver(world, copies(4))) == expected_codes
+    async with relay(Script(replies={"content": replies})) as (harness, mx):
+        assert codes(await deliver(harness, copies(4))) == expected_codes
         assert sizes(mx) == expected_sizes
 
 
 async def test_an_unanswered_final_dot_is_not_resent():
-    async with relay(Script(replies={"RCPT": [UNKNOWN, ACCEPT]}, drop=frozenset({"content"}))) as (world, mx):
-        results = await deliver(world, copies(3))
+    async with relay(Script(replies={"RCPT": [UNKNOWN, ACCEPT]}, drop=frozenset({"content"}))) as (harness, mx):
+        results = await deliver(harness, copies(3))
         assert [result["result"] for result in results] == ["error", "lost", "lost"]
         assert len(mx.mail) == 1
 
@@ -268,11 +270,11 @@ async def test_no_result_or_transcript_reveals_another_recipient(extensions: tup
         "RCPT": [b"250 alias of zero\r\n", b"550-5.1.1 one has\r\n550 5.1.1 moved\r\n", ACCEPT],
         "content": b"250-1 for R0@example.com\r\n250 2 for r2@example.com\r\n",
     }
-    async with relay(Script(replies=replies)) as (world, _):
-        results = await deliver(world, copies(3))
+    async with relay(Script(replies=replies)) as (harness, _):
+        results = await deliver(harness, copies(3))
         details = {
             record["forward_path"]: detail
-            for record, detail in (item[-2:] for item in world.kept)
+            for record, detail in (item[-2:] for item in harness.kept)
             if detail is not None and detail.transcript
         }
     for number, result in enumerate(results):
@@ -283,36 +285,36 @@ async def test_no_result_or_transcript_reveals_another_recipient(extensions: tup
 
 
 async def test_a_throttle_counts_every_recipient():
-    async with relay() as (world, mx):
+    async with relay() as (harness, mx):
         limits = Limits(messages_per_minute=1, messages_burst=3)
         throttle = Throttle(scope=Scope(), limits=limits, created_at=START)
-        world.control.replace("throttles", build_index("throttles", [throttle]))  # no recheck restarts the attempts
-        await asyncio.gather(*map(world.deliver, copies(8)))
+        harness.control.replace("throttles", build_index("throttles", [throttle]))  # no recheck restarts the attempts
+        await asyncio.gather(*map(harness.deliver, copies(8)))
         assert sum(sizes(mx)) == 3
-        assert len(world.queues.stored["outbox"]) == 5
+        assert len(harness.queues.stored["outbox"]) == 5
 
 
 async def test_copies_that_arrive_one_by_one_are_awaited_but_a_lone_message_is_not(monkeypatch: pytest.MonkeyPatch):
     for name in ("MIN_GAP_S", "MAX_GAP_S", "MAX_LINGER_S"):
         monkeypatch.setattr(f"mtaq.deliver.scheduler.combiner.{name}", 3600.0)
-    async with relay(delivery_max_recipients=2) as (world, mx):
+    async with relay(delivery_max_recipients=2) as (harness, mx):
         first, second, third = copies(3)
-        waiting = world.queues.hand_out(first)
+        waiting = harness.queues.dispatch(first)
         received = f"Received: by test\r\n\tid {SUBMISSION}\r\n\tfor <bob@example.com>;\r\n\r\nhello\r\n"
-        await world.deliver(outbox_json(message_id=f"{SUBMISSION}.1", mime=received))
-        await world.deliver(second)
+        await harness.deliver(outbox_json(message_id=f"{SUBMISSION}.1", mime=received))
+        await harness.deliver(second)
         assert await waiting.outcome() == "ack"
         assert [names(mail) for mail in mx.mail] == [["bob"], ["r0", "r1"]]
 
-        waiting = world.queues.hand_out(third)
-        await until(lambda: world.claims.held)
+        waiting = harness.queues.dispatch(third)
+        await until(lambda: harness.claims.held)
     assert await waiting.outcome() == "requeue"
 
 
 async def test_the_retries_of_a_submission_are_due_together():
-    async with relay(Script(replies={"RCPT": b"451 4.2.0 greylisted\r\n"}), retry_jitter=50) as (world, _):
-        await deliver(world, copies(5))
-        assert len({stored.delay_s for stored in world.queues.stored["outbox"]}) == 1
+    async with relay(Script(replies={"RCPT": b"451 4.2.0 greylisted\r\n"}), retry_jitter=50) as (harness, _):
+        await deliver(harness, copies(5))
+        assert len({stored.delay_s for stored in harness.queues.stored["outbox"]}) == 1
 
 
 @pytest.mark.parametrize("store", [False, True])
@@ -334,7 +336,7 @@ def test_470_kb_to_60_recipients_takes_at_most_three_transactions(
             stack.callback(program.cleanup)
             program.start()
         process.wait_ready()
-        with smtplib.SMTP("127.0.0.1", process.port, "client.test", PATIENCE_S) as client:
+        with smtplib.SMTP("127.0.0.1", process.port, "client.test", MAX_WAIT_S) as client:
             client.sendmail("ada@example.org", recipients, b"Subject: report\r\n\r\n" + body)
         wait_until(lambda: len(process.events("delivery.delivered")) == 60, "60 results")
     assert sorted(path for note in sink.notes() for path in note["forward-paths"]) == sorted(recipients)

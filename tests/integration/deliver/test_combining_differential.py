@@ -16,7 +16,7 @@ import pytest
 
 from mtaq.config import DeliverOptions
 from tests.benchmarks.postfix import Postfix, can_run_postfix
-from tests.support.delivery import World, options, outbox_json
+from tests.support.delivery import DeliveryHarness, options, outbox_json
 from tests.support.peers_exim import Exim, can_run_exim
 from tests.support.waiting import until
 
@@ -58,20 +58,20 @@ def make_recipients(rng: random.Random, kinds: list[str], count: int, label: str
 async def send_until_final(port: int, recipients: list[str], maximum: int, on_retry, **changes) -> dict[str, str]:
     """Send one message to all *recipients*, retry the deferred ones, and return each one's final outcome."""
     settings = options(delivery_port=port, delivery_max_recipients=maximum, max_attempts=MAX_ATTEMPTS, **changes)
-    async with World(options=settings) as world:
-        world.resolver.add("example.com", (10, "mx.example.com", "127.0.0.1"))
+    async with DeliveryHarness(options=settings) as harness:
+        harness.resolver.add("example.com", (10, "mx.example.com", "127.0.0.1"))
         messages = [
             outbox_json(recipient, message_id=f"test.{'0' * 26}.{number + 2}")
             for number, recipient in enumerate(recipients)
         ]
         while messages:
-            assert set(await asyncio.gather(*map(world.deliver, messages))) == {"ack"}
-            messages = [stored.json for stored in world.queues.stored.pop("outbox", [])]
-            world.clock.forward(3600)
+            assert set(await asyncio.gather(*map(harness.deliver, messages))) == {"ack"}
+            messages = [stored.json for stored in harness.queues.stored.pop("outbox", [])]
+            harness.clock.forward(3600)
             on_retry()
-        assert not world.lines.of("bug")
+        assert not harness.lines.of("bug")
     outcomes = [
-        (stored.json["recipient"], queue) for queue in ("success", "failure") for stored in world.queues.stored[queue]
+        (stored.json["recipient"], queue) for queue in ("success", "failure") for stored in harness.queues.stored[queue]
     ]
     assert len(outcomes) == len(recipients)
     return dict(outcomes)

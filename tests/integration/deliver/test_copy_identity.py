@@ -12,7 +12,7 @@ import pytest
 from mtaq.client.encoding import encode_new_message, new_copy_id
 from mtaq.model.copies import RECEIVED_STEP, compute_checksum, format_amqp_id
 from mtaq.model.times import format_time
-from tests.support.delivery import NAMES, FakeEntry, World, options, outbox_json
+from tests.support.delivery import NAMES, DeliveryHarness, FakeEntry, options, outbox_json
 from tests.support.fake_mx import OK, FakeMx, Script
 
 pytestmark = pytest.mark.compiled
@@ -27,50 +27,50 @@ async def relay(*rcpt_replies):
     replies = {"RCPT": [*rcpt_replies, OK["RCPT"]], "DATA": [*[b"554 no\r\n"] * len(rcpt_replies), OK["DATA"]]}
     async with (
         FakeMx(Script(replies=replies)) as mx,
-        World(
+        DeliveryHarness(
             options=options(smarthost="127.0.0.1", smarthost_port=mx.port), names=replace(NAMES, dsn="outbox")
-        ) as world,
+        ) as harness,
     ):
-        yield world, mx
+        yield harness, mx
 
 
 def new_amqp_id(mail=MAIL):
     return encode_new_message(mail, new_copy_id()).publish_id
 
 
-async def deliver_again(world, stored, **headers):
+async def deliver_again(harness, stored, **headers):
     message = stored.queue_message
-    world.clock.forward(stored.delay_s)
-    await world.deliver(message.body, publish_id=message.publish_id, headers={**message.headers, **headers})
+    harness.clock.forward(stored.delay_s)
+    await harness.deliver(message.body, publish_id=message.publish_id, headers={**message.headers, **headers})
 
 
 @pytest.mark.parametrize("amqp_id", [new_amqp_id(), "mtaq-copy-1", "order-1", ""])
 @pytest.mark.parametrize("mime", [MIME, {"subject": "Hello {$name}", "text": "Hello"}])
 async def test_id_survives_delay_dead_letter_and_retry(amqp_id, mime):
-    async with relay(DEFER) as (world, mx):
-        delayed = format_time(world.clock().replace(year=2026, month=1, day=3))
-        await world.deliver(MAIL | {"mime": mime, "data": {"name": "Bob"}, "delayed": delayed}, publish_id=amqp_id)
-        parked = world.queues.stored["outbox"].pop()
-        world.queues.missing = {"outbox"}
-        await deliver_again(world, parked)
-        world.queues.missing = set()
-        world.clock.forward(600)
-        await deliver_again(world, world.queues.stored["dead"].pop(), redelivered=True)
+    async with relay(DEFER) as (harness, mx):
+        delayed = format_time(harness.clock().replace(year=2026, month=1, day=3))
+        await harness.deliver(MAIL | {"mime": mime, "data": {"name": "Bob"}, "delayed": delayed}, publish_id=amqp_id)
+        parked = harness.queues.stored["outbox"].pop()
+        harness.queues.missing = {"outbox"}
+        await deliver_again(harness, parked)
+        harness.queues.missing = set()
+        harness.clock.forward(600)
+        await deliver_again(harness, harness.queues.stored["dead"].pop(), redelivered=True)
 
-        events = [record for record in world.lines.records if "copy_id" in record]
+        events = [record for record in harness.lines.records if "copy_id" in record]
         assert [record["event"] for record in events] == [
             "delivery.parked", "delivery.deferred", "outbox.dead", "delivery.delivered",
         ]  # fmt: skip
-        assert {record["copy_id"] for record in events} == {world.queues.stored["results"][0].json["copy-id"]}
+        assert {record["copy_id"] for record in events} == {harness.queues.stored["results"][0].json["copy-id"]}
         assert len(mx.mail) == 1
 
 
 async def test_requeued_dead_letter_is_attempted_although_its_outcome_is_journaled():
-    async with relay(DEFER) as (world, mx):
-        world.queues.most_bytes = len(orjson.dumps(MAIL))
-        await world.deliver(MAIL, publish_id=new_amqp_id())
-        world.queues.most_bytes = 1 << 20
-        await deliver_again(world, world.queues.stored["dead"][0], redelivered=True)
+    async with relay(DEFER) as (harness, mx):
+        harness.queues.max_bytes = len(orjson.dumps(MAIL))
+        await harness.deliver(MAIL, publish_id=new_amqp_id())
+        harness.queues.max_bytes = 1 << 20
+        await deliver_again(harness, harness.queues.stored["dead"][0], redelivered=True)
         assert len(mx.mail) == 1
 
 
@@ -78,98 +78,98 @@ async def test_requeued_dead_letter_is_attempted_although_its_outcome_is_journal
 async def test_fan_out_under_one_amqp_id_reaches_everyone_once(amqp_id):
     copies = [MAIL | {"recipient": f"member{number}@example.com"} for number in range(3)]
     copies.append(copies[0] | {"mime": MIME.replace("Invoice", "Reminder")})
-    async with relay() as (world, mx):
+    async with relay() as (harness, mx):
         for run in range(2):
             for copy in copies:
-                await world.deliver(copy | {"checked-at": run}, publish_id=amqp_id)
-        assert len(mx.mail) == len(world.lines.of("delivery.duplicate")) == len(copies)
-        assert len({stored.json["copy-id"] for stored in world.queues.stored["results"]}) == len(copies)
+                await harness.deliver(copy | {"checked-at": run}, publish_id=amqp_id)
+        assert len(mx.mail) == len(harness.lines.of("delivery.duplicate")) == len(copies)
+        assert len({stored.json["copy-id"] for stored in harness.queues.stored["results"]}) == len(copies)
 
 
 async def test_received_mail_that_is_passed_on_twice_is_recognized_by_the_journal_alone():
     amqp_id = format_amqp_id(new_copy_id(), compute_checksum(MAIL), step=RECEIVED_STEP)
-    async with relay() as (world, mx):
+    async with relay() as (harness, mx):
         for _ in range(2):
-            await world.deliver(MAIL, publish_id=amqp_id)
-            world.claims.here.clear()
+            await harness.deliver(MAIL, publish_id=amqp_id)
+            harness.claims.here.clear()
         assert len(mx.mail) == 1
 
 
 async def test_publisher_that_reuses_its_own_id_can_repeat_a_message():
-    async with relay() as (world, mx):
+    async with relay() as (harness, mx):
         for _ in range(2):
-            await world.deliver(MAIL, publish_id="nightly-report")
+            await harness.deliver(MAIL, publish_id="nightly-report")
         assert len(mx.mail) == 2
 
 
 @pytest.mark.parametrize("reply", [DEFER, REJECT])
 async def test_follow_up_that_two_duplicates_published_is_sent_once(reply):
     amqp_id = new_amqp_id()
-    async with relay(reply) as (world, mx):
+    async with relay(reply) as (harness, mx):
         for stamp in ("first", "second"):
-            await world.deliver(MAIL | {"mime": f"X-Run: {stamp}\r\n{MIME}"}, publish_id=amqp_id, redelivered=True)
-            for entry in world.journal.entries.values():
+            await harness.deliver(MAIL | {"mime": f"X-Run: {stamp}\r\n{MIME}"}, publish_id=amqp_id, redelivered=True)
+            for entry in harness.journal.entries.values():
                 entry.settled = False  # as after a crash, so that the second copy publishes the follow-up again
-        follow_ups = list(world.queues.stored["outbox"])
+        follow_ups = list(harness.queues.stored["outbox"])
         assert len({stored.queue_message.body for stored in follow_ups}) == 2
         for stored in follow_ups:
-            await deliver_again(world, stored)
+            await deliver_again(harness, stored)
         assert len(mx.mail) == 1
 
 
 async def test_result_of_a_message_without_an_id_is_repeated_unchanged():
-    async with relay() as (world, _):
-        await world.deliver(MAIL, publish_id="")
-        for entry in world.journal.entries.values():
+    async with relay() as (harness, _):
+        await harness.deliver(MAIL, publish_id="")
+        for entry in harness.journal.entries.values():
             entry.settled = False
-        await world.deliver(MAIL, publish_id="", redelivered=True)
-        first, second = world.queues.stored["results"]
+        await harness.deliver(MAIL, publish_id="", redelivered=True)
+        first, second = harness.queues.stored["results"]
         assert first.json == second.json
 
 
 @pytest.mark.parametrize("replies", [(REJECT,), ()], ids=["failed", "delivered"])
 async def test_import_gives_only_a_failed_message_another_attempt(replies):
     amqp_id = new_amqp_id()
-    async with relay(*replies) as (world, mx):
-        await world.deliver(MAIL, publish_id=amqp_id)
+    async with relay(*replies) as (harness, mx):
+        await harness.deliver(MAIL, publish_id=amqp_id)
         for redelivered in (False, True):
-            await world.deliver(MAIL, publish_id=amqp_id, headers={"imported": "1"}, redelivered=redelivered)
+            await harness.deliver(MAIL, publish_id=amqp_id, headers={"imported": "1"}, redelivered=redelivered)
         assert len(mx.mail) == 1
-        assert len(world.lines.of("delivery.delivered")) == 1
+        assert len(harness.lines.of("delivery.delivered")) == 1
 
 
 @pytest.mark.parametrize("amqp_id", ["mtaq-copy-1", new_amqp_id(), "order-1"])
 async def test_journal_entry_of_0_2_prevents_a_second_send(amqp_id):
     body = orjson.dumps(MAIL)
     key = hashlib.sha256(amqp_id.encode() + b"\0" + (b"" if amqp_id == "mtaq-copy-1" else body)).digest()
-    async with relay() as (world, mx):
-        world.journal.entries[key] = FakeEntry({"outcome": "delivered"}, settled=True)
-        await world.deliver(body, publish_id=amqp_id, redelivered=True)
-        assert (mx.mail, len(world.lines.of("delivery.duplicate"))) == ([], 1)
+    async with relay() as (harness, mx):
+        harness.journal.entries[key] = FakeEntry({"outcome": "delivered"}, settled=True)
+        await harness.deliver(body, publish_id=amqp_id, redelivered=True)
+        assert (mx.mail, len(harness.lines.of("delivery.duplicate"))) == ([], 1)
 
 
 @pytest.mark.parametrize("is_legacy", [False, True])
 async def test_returned_success_result_reaches_only_other_recipients(is_legacy):
-    async with relay() as (world, mx):
-        await world.deliver(MAIL | {"keepmime": True})
-        result = world.queues.stored["results"][0].json
+    async with relay() as (harness, mx):
+        await harness.deliver(MAIL | {"keepmime": True})
+        result = harness.queues.stored["results"][0].json
         if is_legacy:
             del result["copy-id"], result["results"][0]["recipient"]
-        await world.deliver(result)
-        assert "mtaq resend" in world.queues.stored["dead"][0].queue_message.headers["reason"]
-        await world.deliver(result | {"recipient": "archive@example.com"})
-        await world.deliver(world.queues.stored["results"][1].json | {"recipient": "BOB@example.com"})
-        assert (len(mx.mail), len(world.queues.stored["dead"])) == (2, 2)
+        await harness.deliver(result)
+        assert "mtaq resend" in harness.queues.stored["dead"][0].queue_message.headers["reason"]
+        await harness.deliver(result | {"recipient": "archive@example.com"})
+        await harness.deliver(harness.queues.stored["results"][1].json | {"recipient": "BOB@example.com"})
+        assert (len(mx.mail), len(harness.queues.stored["dead"])) == (2, 2)
 
 
 async def test_returned_failure_result_is_attempted_again_but_not_forever():
-    async with relay(*[REJECT] * 20) as (world, _):
+    async with relay(*[REJECT] * 20) as (harness, _):
         message = MAIL | {"keepmime": True, "envelope": "", "queues": {"dsn": None}}
         for _ in range(11):
-            await world.deliver(message)
-            message = world.queues.stored["results"][-1].json
-        assert len(world.queues.stored["results"]) == 10
-        assert "rejected 10 times" in world.queues.stored["dead"][-1].queue_message.headers["reason"]
+            await harness.deliver(message)
+            message = harness.queues.stored["results"][-1].json
+        assert len(harness.queues.stored["results"]) == 10
+        assert "rejected 10 times" in harness.queues.stored["dead"][-1].queue_message.headers["reason"]
 
 
 @pytest.mark.parametrize(
@@ -177,13 +177,13 @@ async def test_returned_failure_result_is_attempted_again_but_not_forever():
 )
 async def test_returned_result_is_dead_lettered_after_100_attempts_of_any_kind(count, is_returned, is_sent):
     message = MAIL | {"results": [{"state": "connect", "result": "timeout"}] * count, "maxattempts": 1000}
-    async with relay() as (world, mx):
-        await world.deliver(message | ({"copy-id": "earlier"} if is_returned else {}))
-        assert (len(mx.mail), len(world.queues.stored["dead"])) == (is_sent, not is_sent)
+    async with relay() as (harness, mx):
+        await harness.deliver(message | ({"copy-id": "earlier"} if is_returned else {}))
+        assert (len(mx.mail), len(harness.queues.stored["dead"])) == (is_sent, not is_sent)
 
 
 async def test_identical_messages_without_an_id_are_both_sent_after_a_queue_scan():
-    async with relay() as (world, mx):
+    async with relay() as (harness, mx):
         for _ in range(2):
-            await world.deliver(MAIL, publish_id="", redelivered=True)
-        assert (len(mx.mail), len(world.lines.of("delivery.uncertain"))) == (2, 1)
+            await harness.deliver(MAIL, publish_id="", redelivered=True)
+        assert (len(mx.mail), len(harness.lines.of("delivery.uncertain"))) == (2, 1)

@@ -23,8 +23,8 @@ from mtaq.state.rules.dkim import build_txt_record, generate
 from tests.benchmarks.postfix import Postfix, can_run_postfix
 from tests.integration.console.test_message_status import Operator
 from tests.support import compose
-from tests.support.amqp_publisher import publish_plainly
-from tests.support.console import town
+from tests.support.amqp_publisher import publish_without_ids
+from tests.support.console import console_stack
 from tests.support.guide import blocks, section
 from tests.support.instance import ROOT, Relay, Sink, free_port, wait_until
 
@@ -44,7 +44,7 @@ def recipe_options():
 def operator(tmp_path_factory):
     options = recipe_options() | {"rabbitmq_reports": "reports", "rabbitmq_local": "local", "rabbitmq_dsn": "outbox"}
     with (
-        town(tmp_path_factory.mktemp("feedback"), **options) as relay,
+        console_stack(tmp_path_factory.mktemp("feedback"), **options) as relay,
         httpx.Client(base_url=relay.url, timeout=60, trust_env=False) as http,
     ):
         yield Operator(relay, http)
@@ -62,7 +62,7 @@ def receive(sink, recipient, count=1):
 
 def send(operator, recipient, **properties):
     message_id = operator.inject(recipient, **properties)
-    return message_id, *receive(operator.town.sink, recipient)
+    return message_id, *receive(operator.console_stack.sink, recipient)
 
 
 def build_report(report_type, media_type, fields, original):
@@ -133,7 +133,7 @@ def wait_for_step(operator, message_id, title, **fields):
 
 
 def test_late_bounce_is_traced_published_suppressed_and_passed_on_once(operator):
-    relay, recipient = operator.town.relay, "late@example.com"
+    relay, recipient = operator.console_stack.relay, "late@example.com"
     message_id, return_path, content = send(operator, recipient, tags=["invoice"], order=1187)
     assert re.fullmatch(r"[a-z0-9+]{1,64}@feedback\.example\.org", return_path)
     for address in (return_path, return_path.upper()):
@@ -155,19 +155,23 @@ def test_late_bounce_is_traced_published_suppressed_and_passed_on_once(operator)
     assert trace["outcome"] == "failed"
     assert message_id in suppressed(operator)
     assert "bystander" not in suppressed(operator)
-    sender, bounce = receive(operator.town.sink, "ada@example.com")
-    assert (sender, b"bystander@example.com" in bounce, operator.town.arrivals("ada@example.com")) == ("", True, 1)
+    sender, bounce = receive(operator.console_stack.sink, "ada@example.com")
+    assert (sender, b"bystander@example.com" in bounce, operator.console_stack.arrivals("ada@example.com")) == (
+        "",
+        True,
+        1,
+    )
     metrics = httpx.get(f"http://127.0.0.1:{relay.metrics_port}/metrics", trust_env=False).text
     assert 'mtaq_feedback_total{type="bounce"} 1.0' in metrics
 
 
 def test_forged_and_altered_tokens_change_nothing(operator):
-    relay, recipient = operator.town.relay, "victim@example.com"
+    relay, recipient = operator.console_stack.relay, "victim@example.com"
     header = "Message-ID: <forged-1@example.com>\r\nSubject: x\r\n\r\nx\r\n"
     message_id = operator.post("inject", envelope="ada@example.com", recipient=recipient, mime=header, tags=["t"])[
         "ids"
     ][0]
-    return_path, content = receive(operator.town.sink, recipient)
+    return_path, content = receive(operator.console_stack.sink, recipient)
     token = return_path.partition("+")[2].partition("@")[0]
     other_token = send(operator, "other@example.com")[1].partition("+")[2].partition("@")[0]
     forgeries = ["a" * 36, token[:-1], token[:20] + other_token[20:], ("a" if token[0] != "a" else "b") + token[1:], ""]
@@ -186,7 +190,7 @@ def test_forged_and_altered_tokens_change_nothing(operator):
 
 @pytest.mark.parametrize("build", [redacted_arf, microsoft_complaint])
 def test_complaint_suppresses_the_recipient_of_its_token(operator, build):
-    relay, recipient = operator.town.relay, f"{build.__name__}@example.com"
+    relay, recipient = operator.console_stack.relay, f"{build.__name__}@example.com"
     message_id, _, content = send(operator, recipient, tags=["spring"])
     for _ in range(2):
         report_to(relay, ADDRESS, build(content), sender="fbl@example.com")
@@ -198,7 +202,7 @@ def test_complaint_suppresses_the_recipient_of_its_token(operator, build):
 
 
 def test_delay_notices_auto_replies_and_full_mailboxes_suppress_nobody(operator):
-    relay, recipient = operator.town.relay, "away@example.com"
+    relay, recipient = operator.console_stack.relay, "away@example.com"
     message_id, return_path, content = send(operator, recipient, dsn={"notify": "NEVER"})
     report_to(relay, return_path, dsn(recipient, content, "delayed", "4.1.1", "450 4.1.1 no such user"))
     report_to(relay, return_path, f"From: {recipient}\nAuto-Submitted: auto-replied\nSubject: Away\n\nUser unknown.\n")
@@ -217,22 +221,22 @@ def test_immediate_bad_mailbox_is_suppressed(operator):
 
 
 def test_null_sender_and_opt_out_keep_their_return_path(operator):
-    operator.town.send("null@example.com", sender="")
-    operator.town.send("optout@example.com", fields={"x-mq-feedback": "false"})
+    operator.console_stack.send("null@example.com", sender="")
+    operator.console_stack.send("optout@example.com", fields={"x-mq-feedback": "false"})
     for recipient, sender in (("null@example.com", ""), ("optout@example.com", "ada@example.org")):
-        return_path, content = receive(operator.town.sink, recipient)
+        return_path, content = receive(operator.console_stack.sink, recipient)
         assert (return_path, b"X-Mtaq-Feedback" in content) == (sender, False)
 
 
 @pytest.mark.peers("curl")
 @pytest.mark.parametrize("form_option", ["--data", "--form"])
 def test_one_click_unsubscribe(operator, form_option):
-    relay, recipient, key = operator.town.relay, f"reader{form_option}@example.com", generate("rsa-sha256")
+    relay, recipient, key = operator.console_stack.relay, f"reader{form_option}@example.com", generate("rsa-sha256")
     newsletter = json.loads(blocks(section("feedback.md", "One-click unsubscribe"), "json")[0])
     newsletter |= {"recipient": recipient, "dsn": {"notify": "NEVER"}}
     signing = {"dkim": {"domain": "example.org", "selector": "s", "key": key}}
     message_id = operator.post("inject", **newsletter, **signing)["ids"][0]
-    content = receive(operator.town.sink, recipient)[1]
+    content = receive(operator.console_stack.sink, recipient)[1]
     verifier = dkim.DKIM(content)
     assert verifier.verify(dnsfunc=lambda name, timeout=0: build_txt_record(key).encode())
     assert {b"list-unsubscribe", b"list-unsubscribe-post", b"x-mtaq-feedback"} <= set(verifier.include_headers)
@@ -265,7 +269,7 @@ def test_one_click_unsubscribe(operator, form_option):
 
 
 def test_unsubscribe_port_exposes_nothing_else_and_limits_guessing(operator):
-    port = operator.town.relay.options["unsubscribe-port"]
+    port = operator.console_stack.relay.options["unsubscribe-port"]
     transport = httpx.HTTPTransport(local_address="127.0.0.9")
     with httpx.Client(base_url=f"http://127.0.0.1:{port}", transport=transport, trust_env=False) as http:
         assert {http.get(path).status_code for path in ("/", "/metrics", "/api/v1/messages", "/%ff")} == {404}
@@ -278,15 +282,18 @@ def test_unsubscribe_port_exposes_nothing_else_and_limits_guessing(operator):
 def test_forwarding_recipe_rewrites_the_return_path(operator):
     operator.post("local-addresses", pattern="info@example.org")
     script = blocks(section("feedback.md", "Forwarding mail"), "python")[0]
-    environment = {"MTAQ_RABBITMQ_ADDRESS": operator.town.address}
+    environment = {"MTAQ_RABBITMQ_ADDRESS": operator.console_stack.address}
     with subprocess.Popen([sys.executable, "-c", script], cwd=ROOT, env=environment) as process:
         try:
             wait_until(
-                lambda: operator.town.send("info@example.org") or operator.town.arrived("ann@example.com"), "mail"
+                lambda: (
+                    operator.console_stack.send("info@example.org") or operator.console_stack.arrived("ann@example.com")
+                ),
+                "mail",
             )
         finally:
             process.terminate()
-    assert receive(operator.town.sink, "ann@example.com")[0].endswith("@feedback.example.org")
+    assert receive(operator.console_stack.sink, "ann@example.com")[0].endswith("@feedback.example.org")
 
 
 def start(stack, *programs):
@@ -309,8 +316,8 @@ def test_docker_recipe_works_with_separate_services_and_no_history(tmp_path):
     options = recipe_options() | {"rabbitmq_inbox": "outbox", "rabbitmq_results": "results", "history_size": 0}
     options |= {"smarthost": "127.0.0.1", "smarthost_port": sink.port, "retry_interval": 1}
     receiver, deliverer = (
-        Relay(tmp_path, address, verb=verb, name=verb, run_directory=tmp_path / verb, **options)
-        for verb in ("receive", "deliver")
+        Relay(tmp_path, address, command=command, name=command, run_directory=tmp_path / command, **options)
+        for command in ("receive", "deliver")
     )
     with contextlib.ExitStack() as stack:
         start(stack, sink, receiver, deliverer)
@@ -335,7 +342,7 @@ def test_postfix_bounces_reach_their_traces_through_another_host(public_path, po
     }
     for name in "ab":
         (public_path / name).mkdir()
-    other_host = Relay(public_path / "b", rabbitmq.address, verb="receive", server_id="b", **options)
+    other_host = Relay(public_path / "b", rabbitmq.address, command="receive", server_id="b", **options)
     settings = (
         "transport_maps = inline:{ { example.com = error:5.1.1 user unknown },"
         " { example.net = error:5.1.1 user unknown } }\n"
@@ -359,7 +366,7 @@ def test_postfix_bounces_reach_their_traces_through_another_host(public_path, po
         ).raise_for_status()
         for recipient, amqp_id in (("queue@example.com", None), ("alias@example.com", "order-1187")):
             body = json.dumps(mail | {"recipient": recipient}).encode()
-            asyncio.run(publish_plainly(address, "outbox", body, amqp_id))
+            asyncio.run(publish_without_ids(address, "outbox", body, amqp_id))
 
         def find_bounced():
             traces = json.loads(run(sending_host, "trace", "from:ada@example.org", "--json"))["stories"]

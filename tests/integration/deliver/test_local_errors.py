@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support.delivery import NAMES, World, options, outbox_json
+from tests.support.delivery import NAMES, DeliveryHarness, options, outbox_json
 from tests.support.fake_mx import FakeMx, Script
 
 pytestmark = pytest.mark.compiled
@@ -33,40 +33,43 @@ async def test_smarthost_account_problems_defer(stage: str, reply: str, queue: s
     """The same reply from the recipient's own MX host is permanent."""
     script = Script(replies={stage: f"{reply}\r\n".encode()})
     async with FakeMx(script) as mx:
-        async with World(options=options(smarthost=mx.ip, smarthost_port=mx.port)) as world:
-            await world.deliver(outbox_json())
-            assert world.result(queue)["code"] == int(reply[:3])
-        async with World(options=options(delivery_port=mx.port)) as world:
-            world.resolver.add("example.com", (10, "mx.example.com", mx.ip))
-            await world.deliver(outbox_json())
-            assert world.result("failure")["code"] == int(reply[:3])
+        async with DeliveryHarness(options=options(smarthost=mx.ip, smarthost_port=mx.port)) as harness:
+            await harness.deliver(outbox_json())
+            assert harness.result(queue)["code"] == int(reply[:3])
+        async with DeliveryHarness(options=options(delivery_port=mx.port)) as harness:
+            harness.resolver.add("example.com", (10, "mx.example.com", mx.ip))
+            await harness.deliver(outbox_json())
+            assert harness.result("failure")["code"] == int(reply[:3])
 
 
 async def test_unresolvable_smarthost_defers() -> None:
     """The result does not blame the recipient's domain."""
-    async with World(options=options(smarthost="gone.example.net")) as world:
-        await world.deliver(outbox_json())
-        assert world.result("retry")["category"] == "network"
+    async with DeliveryHarness(options=options(smarthost="gone.example.net")) as harness:
+        await harness.deliver(outbox_json())
+        assert harness.result("retry")["category"] == "network"
 
 
 async def test_mapped_ip_of_the_wrong_family_falls_back() -> None:
     """Mail that arrived over IPv6 reaches an IPv4-only host."""
-    async with FakeMx() as mx, World(options=options(smarthost=mx.ip, smarthost_port=mx.port)) as world:
-        await world.deliver(outbox_json(ips=["::1"], connection={"local-ip": "::1"}))
+    async with FakeMx() as mx, DeliveryHarness(options=options(smarthost=mx.ip, smarthost_port=mx.port)) as harness:
+        await harness.deliver(outbox_json(ips=["::1"], connection={"local-ip": "::1"}))
         assert len(mx.mail) == 1
 
 
 async def test_undeliverable_bounce_is_dead_lettered() -> None:
     """Even after it expired, it can be delivered from the dead queue."""
-    async with FakeMx() as mx, World(options=options(delivery_port=mx.port), names=replace(NAMES, dsn="dsn")) as world:
-        await world.deliver(outbox_json())
-        await world.deliver(outbox_json(envelope=""))
-        assert not world.queues.stored["dead"]
-        [bounce] = world.queues.stored["dsn"]
-        await world.deliver(bounce.json | {"seen": "2001-01-01 00:00:00", "results": [{"attempt": 1}]})
-        [dead] = world.queues.stored["dead"]
+    async with (
+        FakeMx() as mx,
+        DeliveryHarness(options=options(delivery_port=mx.port), names=replace(NAMES, dsn="dsn")) as harness,
+    ):
+        await harness.deliver(outbox_json())
+        await harness.deliver(outbox_json(envelope=""))
+        assert not harness.queues.stored["dead"]
+        [bounce] = harness.queues.stored["dsn"]
+        await harness.deliver(bounce.json | {"seen": "2001-01-01 00:00:00", "results": [{"attempt": 1}]})
+        [dead] = harness.queues.stored["dead"]
         assert dead.json == bounce.json
-        assert len(world.lines.of("outbox.dead")) == 1
-        world.resolver.add("example.org", (10, "mx.example.org", mx.ip))
-        await world.deliver(dead.json)
+        assert len(harness.lines.of("outbox.dead")) == 1
+        harness.resolver.add("example.org", (10, "mx.example.org", mx.ip))
+        await harness.deliver(dead.json)
         assert len(mx.mail) == 1

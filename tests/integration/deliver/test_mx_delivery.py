@@ -59,7 +59,7 @@ async def trial(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
     with ExitStack() as stack:
         async with DnsServer(zones) as names:
             relay = Relay(
-                tmp_path, address, verb="deliver", delivery_port=sink.port, delivery_allow_private="true",
+                tmp_path, address, command="deliver", delivery_port=sink.port, delivery_allow_private="true",
                 dns_nameserver=f"127.0.0.1:{names.port}", dns_timeout=5, dns_interval=1, retry_interval="1,1,1",
                 retry_jitter=0, smtp_default_ips="127.0.0.1", rabbitmq_outbox="mx.outbox", rabbitmq_dead="mx.dead",
                 **{f"rabbitmq-{queue}": f"mx.{queue}" for queue in QUEUES},

@@ -24,7 +24,7 @@ from mtaq.sink.script import PROVIDER_REPLIES
 from mtaq.state.rules.pool import Pool, PoolMember
 from mtaq.state.rules.throttle import Limits, Throttle
 from mtaq.state.scopes import Scope
-from tests.support.delivery import NAMES, START, World, options, outbox_json, set_entries, surroundings
+from tests.support.delivery import NAMES, START, DeliveryHarness, network_context, options, outbox_json, set_rules
 from tests.support.fake_mx import OK, FakeMx, Script
 
 pytestmark = pytest.mark.compiled
@@ -33,12 +33,15 @@ GREYLISTED = Script(replies={"RCPT": b"450 4.7.1 Greylisted, please come back in
 
 
 @asynccontextmanager
-async def relay(*scripts: Script, **changes: Any) -> AsyncIterator[tuple[World, FakeMx]]:
+async def relay(*scripts: Script, **changes: Any) -> AsyncIterator[tuple[DeliveryHarness, FakeMx]]:
     """A delivery service, and one MX for ``example.com`` with these scripts."""
     extra = {name: changes.pop(name) for name in ("keys", "names", "network") if name in changes}
-    async with FakeMx(*scripts) as mx, World(options=options(delivery_port=mx.port, **changes), **extra) as world:
-        world.resolver.add("example.com", (10, "mx.example.com", mx.ip))
-        yield world, mx
+    async with (
+        FakeMx(*scripts) as mx,
+        DeliveryHarness(options=options(delivery_port=mx.port, **changes), **extra) as harness,
+    ):
+        harness.resolver.add("example.com", (10, "mx.example.com", mx.ip))
+        yield harness, mx
 
 
 # Every property.
@@ -58,11 +61,11 @@ async def test_a_result_over_tls_and_with_a_login_has_every_property():
     authority.configure_trust(trusting)
     ehlo = OK["EHLO"].replace(b"250-PIPELINING", b"250-DSN\r\n250-AUTH PLAIN\r\n250-STARTTLS\r\n250-PIPELINING")
     script = Script(tls=server_context(authority), replies={"EHLO": ehlo, "AUTH": b"235 2.7.0 welcome\r\n"})
-    async with relay(script, network=surroundings(verified_tls=trusting)) as (world, mx):
+    async with relay(script, network=network_context(verified_tls=trusting)) as (harness, mx):
         login = {"hostname": mx.ip, "port": mx.port, "username": "mtaq", "password": "secret", "security": "verified"}
         message = outbox_json(smarthost=login)
-        await world.deliver(message)
-        result = world.result("success")
+        await harness.deliver(message)
+        result = harness.result("success")
         assert set(result) == {row.name for row in ATTEMPT} - {"category", "notice", "feedback"}
         fixed = {
             "attempt": 1, "time": "2026-01-02 03:04:05", "state": "message", "result": "accepted", "mta": "mx.test",
@@ -77,21 +80,21 @@ async def test_a_result_over_tls_and_with_a_login_has_every_property():
         assert result["sent"]["data"] == len(message["mime"]) + 3  # and the final dot
         assert result["sent"]["connection"] > result["sent"]["data"]
         assert result["duration"] >= 0
-        await world.deliver(message)
-        again = world.queues.stored["success"][1].json["results"][0]
+        await harness.deliver(message)
+        again = harness.queues.stored["success"][1].json["results"][0]
         assert again["messages"] == 2
         assert again["sent"]["connection"] > result["sent"]["connection"]
 
 
 async def test_attempts_are_appended():
     """One item each, numbered, with the time and the address of each."""
-    async with relay(Script(replies={"RCPT": b"450 4.2.0 later\r\n"}), Script(), delivery_idle=0) as (world, mx):
-        await world.deliver(outbox_json(ips=["127.0.0.2"]))
-        [retry] = world.queues.stored["outbox"]
+    async with relay(Script(replies={"RCPT": b"450 4.2.0 later\r\n"}), Script(), delivery_idle=0) as (harness, mx):
+        await harness.deliver(outbox_json(ips=["127.0.0.2"]))
+        [retry] = harness.queues.stored["outbox"]
         await mx.wait_for(lambda: mx.open == 0)
-        world.clock.forward(600)
-        await world.deliver(retry.json)
-        [final] = world.queues.stored["success"]
+        harness.clock.forward(600)
+        await harness.deliver(retry.json)
+        [final] = harness.queues.stored["success"]
         brief = [(each["attempt"], each["time"], each["from"], each["state"]) for each in final.json["results"]]
         assert brief == [
             (1, "2026-01-02 03:04:05", "127.0.0.2", "rcptto"),
@@ -102,13 +105,13 @@ async def test_attempts_are_appended():
 async def test_the_header_of_a_result_says_how_the_message_ended():
     """It tells a last refusal from one that another attempt follows."""
     later, never = (Script(replies={"RCPT": reply}) for reply in (b"450 4.2.0 later\r\n", b"550 5.1.1 unknown\r\n"))
-    async with relay(later, never, delivery_idle=0) as (world, mx):
-        await world.deliver(outbox_json())
-        [retry] = world.queues.stored["outbox"]
+    async with relay(later, never, delivery_idle=0) as (harness, mx):
+        await harness.deliver(outbox_json())
+        [retry] = harness.queues.stored["outbox"]
         await mx.wait_for(lambda: mx.open == 0)
-        world.clock.forward(600)
-        await world.deliver(retry.json)
-        results = [*world.queues.stored["retry"], *world.queues.stored["failure"]]
+        harness.clock.forward(600)
+        await harness.deliver(retry.json)
+        results = [*harness.queues.stored["retry"], *harness.queues.stored["failure"]]
         assert [result.queue_message.headers["outcome"] for result in results] == ["deferred", "failed"]
 
 
@@ -122,12 +125,12 @@ async def test_what_large_receivers_say_ends_where_and_how_it_should(name: str):
     assert reply is not None
     is_transient = reply.is_transient or text.stage == "connect"
     stage = {"connect": "banner", "mail": "MAIL", "rcpt": "RCPT", "message": "content"}[text.stage]
-    async with relay(Script(replies={stage: reply.wire})) as (world, _):
-        await world.deliver(outbox_json())
-        result = world.result("retry" if is_transient else "failure")
+    async with relay(Script(replies={stage: reply.wire})) as (harness, _):
+        await harness.deliver(outbox_json())
+        result = harness.result("retry" if is_transient else "failure")
         word = categorize_reply(reply.code, reply.status, reply.text)
         assert (result["code"], result.get("status"), result["category"]) == (reply.code, reply.status, word)
-        [line] = world.lines.of("delivery.deferred" if is_transient else "delivery.failed")
+        [line] = harness.lines.of("delivery.deferred" if is_transient else "delivery.failed")
         assert line["concerns"] in ("message", "recipient", "host", "site")
 
 
@@ -137,15 +140,15 @@ async def test_what_large_receivers_say_ends_where_and_how_it_should(name: str):
 async def test_a_greylisted_message_comes_back_from_the_same_address():
     """Whatever chance says: the host remembers who asked."""
     addresses = tuple(f"127.0.0.{number}" for number in range(2, 10))
-    async with relay(GREYLISTED, Script(), delivery_idle=0, smtp_default_ips=addresses) as (world, mx):
+    async with relay(GREYLISTED, Script(), delivery_idle=0, smtp_default_ips=addresses) as (harness, mx):
         for _ in range(6):
             mx.scripts[:] = [*([Script()] * len(mx.dialogs)), GREYLISTED, Script()]
-            await world.deliver(outbox_json())
-            [retry] = world.queues.stored.pop("outbox")
+            await harness.deliver(outbox_json())
+            [retry] = harness.queues.stored.pop("outbox")
             await mx.wait_for(lambda: mx.open == 0)
             [greylisted] = retry.json["results"]
             assert greylisted["category"] == "greylist"
-            await world.deliver({**retry.json, "nextattempt": None})
+            await harness.deliver({**retry.json, "nextattempt": None})
             assert mx.mail[-1].client_ip == greylisted["from"]
             await mx.wait_for(lambda: mx.open == 0)
         assert len({mail.client_ip for mail in mx.mail}) > 1
@@ -153,12 +156,12 @@ async def test_a_greylisted_message_comes_back_from_the_same_address():
 
 async def test_a_greylisted_message_of_a_pool_comes_back_from_the_same_member():
     """Unless it is no member any more."""
-    async with relay() as (world, mx):
+    async with relay() as (harness, mx):
         members = tuple(PoolMember(f"127.0.0.{number}") for number in range(2, 10))
-        set_entries(world.control, "pools", Pool(created_at=START, name="bulk", members=members))
+        set_rules(harness.control, "pools", Pool(created_at=START, name="bulk", members=members))
         for source, expected in [("127.0.0.7", {"127.0.0.7"}), ("127.0.0.99", {member.ip for member in members})]:
             before = [{"attempt": 1, "category": "greylist", "from": source}]
-            await world.deliver(outbox_json(pool="bulk", results=before))
+            await harness.deliver(outbox_json(pool="bulk", results=before))
             assert mx.mail[-1].client_ip in expected
 
 
@@ -166,11 +169,11 @@ async def test_a_greylisted_message_of_a_pool_comes_back_from_the_same_member():
 
 
 @asynccontextmanager
-async def keyed(folder: Path, *scripts: Script, **changes: Any) -> AsyncIterator[tuple[World, FakeMx]]:
+async def keyed(directory: Path, *scripts: Script, **changes: Any) -> AsyncIterator[tuple[DeliveryHarness, FakeMx]]:
     """A relay that keeps idempotency keys in *folder*."""
-    keys = IdempotencyKeys(folder)
-    async with relay(*scripts, keys=keys, **changes) as (world, mx):
-        yield world, mx
+    keys = IdempotencyKeys(directory)
+    async with relay(*scripts, keys=keys, **changes) as (harness, mx):
+        yield harness, mx
     await keys.close()
 
 
@@ -185,57 +188,57 @@ def order(
 async def test_of_two_messages_with_one_key_the_first_is_sent(tmp_path: Path):
     """The other ends as process/invalid and names the first; its sender is told nothing, for the mail went."""
     names = replace(NAMES, dsn="dsn")
-    async with keyed(tmp_path, names=names) as (world, mx):
-        await world.deliver(order("one"))
-        await world.deliver(order("two"))
+    async with keyed(tmp_path, names=names) as (harness, mx):
+        await harness.deliver(order("one"))
+        await harness.deliver(order("two"))
         assert len(mx.mail) == 1
-        result = world.result("failure")
+        result = harness.result("failure")
         assert (result["state"], result["result"], result["category"]) == ("process", "invalid", "other")
         assert "message one" in result["description"]
-        assert world.queues.stored["dsn"] == []
+        assert harness.queues.stored["dsn"] == []
 
 
 async def test_another_recipient_or_another_key_is_another_matter(tmp_path: Path):
     """Both count; the domain in any case."""
-    async with keyed(tmp_path) as (world, mx):
+    async with keyed(tmp_path) as (harness, mx):
         for message in (order("one"), order("two", "eve@example.com"), order("three", key="invoice 4712")):
-            await world.deliver(message)
+            await harness.deliver(message)
         assert len(mx.mail) == 3
-        await world.deliver(order("four", "bob@EXAMPLE.com"))
+        await harness.deliver(order("four", "bob@EXAMPLE.com"))
         assert len(mx.mail) == 3
 
 
 async def test_retries_of_the_claimant_are_not_affected(tmp_path: Path):
     """Nor is the same message when it is handed out again."""
     async with keyed(tmp_path, Script(replies={"RCPT": b"450 4.2.0 later\r\n"}), Script(), delivery_idle=0) as (
-        world,
+        harness,
         mx,
     ):
-        await world.deliver(order("one"))
-        [retry] = world.queues.stored["outbox"]
+        await harness.deliver(order("one"))
+        [retry] = harness.queues.stored["outbox"]
         await mx.wait_for(lambda: mx.open == 0)
-        world.clock.forward(600)
-        await world.deliver(retry.json)
-        await world.deliver(order("one"), redelivered=True)
-        assert [len(mx.mail), world.queues.stored["failure"]] == [3, []]
+        harness.clock.forward(600)
+        await harness.deliver(retry.json)
+        await harness.deliver(order("one"), redelivered=True)
+        assert [len(mx.mail), harness.queues.stored["failure"]] == [3, []]
 
 
 async def test_equal_json_without_ids_is_sent_once(tmp_path: Path):
     """A script that publishes again because it is not sure: with and without an AMQP message_id."""
-    async with keyed(tmp_path) as (world, mx):
+    async with keyed(tmp_path) as (harness, mx):
         for message_id in ("m1", "m2", "", ""):
-            await world.deliver(order(None), publish_id=message_id)
+            await harness.deliver(order(None), publish_id=message_id)
         assert len(mx.mail) == 1
-        assert "without message-id" in world.queues.stored["failure"][-1].json["results"][0]["description"]
+        assert "without message-id" in harness.queues.stored["failure"][-1].json["results"][0]["description"]
 
 
 async def test_a_message_without_ids_that_is_handed_out_again_is_sent(tmp_path: Path):
     """Whoever had it died with the key claimed: that was itself."""
     keys = IdempotencyKeys(tmp_path)
-    async with relay(Script(drop=frozenset({"banner"})), keys=keys) as (world, _):
-        await world.deliver(order(None), publish_id="")
-    async with relay(keys=keys) as (world, mx):
-        await world.deliver(order(None), publish_id="", redelivered=True)
+    async with relay(Script(drop=frozenset({"banner"})), keys=keys) as (harness, _):
+        await harness.deliver(order(None), publish_id="")
+    async with relay(keys=keys) as (harness, mx):
+        await harness.deliver(order(None), publish_id="", redelivered=True)
         assert len(mx.mail) == 1
     await keys.close()
 
@@ -243,17 +246,17 @@ async def test_a_message_without_ids_that_is_handed_out_again_is_sent(tmp_path: 
 @pytest.mark.parametrize("message_id", ["m1", ""])
 async def test_a_parked_claimant_stays_the_claimant(tmp_path: Path, message_id: str):
     """Its turn under a limit comes later; by then its AMQP message_id may be another."""
-    async with keyed(tmp_path, smtp_sink_address="127.0.0.1", smtp_sink_port=1) as (world, mx):
-        world.service.reload(options(smtp_sink_address="127.0.0.1", smtp_sink_port=mx.port))
+    async with keyed(tmp_path, smtp_sink_address="127.0.0.1", smtp_sink_port=1) as (harness, mx):
+        harness.service.reload(options(smtp_sink_address="127.0.0.1", smtp_sink_port=mx.port))
         limits = Limits(messages_per_minute=1.0)
         entry = Throttle(created_at=START, scope=Scope(domain="example.com"), limits=limits)
-        set_entries(world.control, "throttles", entry)
-        await world.deliver(order("first", key="another"))
-        await world.deliver(order(None), publish_id=message_id)
-        [parked] = world.queues.stored.pop("outbox")
-        set_entries(world.control, "throttles")
-        world.clock.forward(parked.delay_s)
-        await world.deliver(
+        set_rules(harness.control, "throttles", entry)
+        await harness.deliver(order("first", key="another"))
+        await harness.deliver(order(None), publish_id=message_id)
+        [parked] = harness.queues.stored.pop("outbox")
+        set_rules(harness.control, "throttles")
+        harness.clock.forward(parked.delay_s)
+        await harness.deliver(
             parked.queue_message.body,
             publish_id=parked.queue_message.publish_id,
             headers=dict(parked.queue_message.headers),
@@ -265,12 +268,12 @@ async def test_a_key_is_free_again_after_its_time(tmp_path: Path):
     """``idempotency-ttl`` counts from the claim."""
     now = [1e9]
     keys = IdempotencyKeys(tmp_path, clock=lambda: now[0])
-    async with relay(keys=keys, idempotency_ttl=100) as (world, mx):
-        await world.deliver(order("one"))
+    async with relay(keys=keys, idempotency_ttl=100) as (harness, mx):
+        await harness.deliver(order("one"))
         now[0] += 99
-        await world.deliver(order("two"))
+        await harness.deliver(order("two"))
         now[0] += 2
-        await world.deliver(order("three"))
+        await harness.deliver(order("three"))
         assert len(mx.mail) == 2
     await keys.close()
 
@@ -288,17 +291,17 @@ async def test_nothing_is_sent_while_keys_cannot_be_asked(tmp_path: Path):
                 raise BrokerUnavailable("disk full")
             return owner
 
-    async with relay(keys=Failing()) as (world, mx):
-        await world.deliver(order())
-        assert (len(mx.mail), world.slept) == (1, [0.5] * 3)
+    async with relay(keys=Failing()) as (harness, mx):
+        await harness.deliver(order())
+        assert (len(mx.mail), harness.slept) == (1, [0.5] * 3)
 
 
 async def test_messages_without_a_key_cost_nothing(tmp_path: Path):
     """Not even a file."""
-    folder = tmp_path / "keys"
-    async with keyed(folder) as (world, mx):
-        await world.deliver(outbox_json())
-        assert (len(mx.mail), folder.exists()) == (1, False)
+    directory = tmp_path / "keys"
+    async with keyed(directory) as (harness, mx):
+        await harness.deliver(outbox_json())
+        assert (len(mx.mail), directory.exists()) == (1, False)
 
 
 # Addresses.
@@ -313,32 +316,32 @@ async def test_messages_without_a_key_cost_nothing(tmp_path: Path):
 )
 async def test_loose_takes_what_strict_does_not(option: str, message: dict[str, str], status: str):
     """An address is judged before anything is looked up; what could end a line is refused by both."""
-    async with relay(**{option: "strict"}) as (world, mx):
-        await world.deliver({**outbox_json(), **message})
-        result = world.result("failure")
+    async with relay(**{option: "strict"}) as (harness, mx):
+        await harness.deliver({**outbox_json(), **message})
+        result = harness.result("failure")
         assert (result["state"], result["result"], result["status"]) == ("process", "invalid", status)
-        world.service.reload(options(delivery_port=mx.port, **{option: "loose"}))
-        await world.deliver({**outbox_json(), **message})
+        harness.service.reload(options(delivery_port=mx.port, **{option: "loose"}))
+        await harness.deliver({**outbox_json(), **message})
         assert len(mx.mail) == 1
         [(name, value)] = message.items()
-        await world.deliver({**outbox_json(), name: value.replace("..", "\r\n")})
-        assert [len(mx.mail), len(world.queues.stored["failure"])] == [1, 2]
+        await harness.deliver({**outbox_json(), name: value.replace("..", "\r\n")})
+        assert [len(mx.mail), len(harness.queues.stored["failure"])] == [1, 2]
 
 
 @pytest.mark.parametrize("converts", [True, False])
 async def test_content_that_says_it_is_8bit_is_encoded_for_a_host_without_8bitmime(converts: bool):
     """Unless that is switched off."""
     mime = "Content-Type: text/plain; charset=utf-8\r\nContent-Transfer-Encoding: 8bit\r\n\r\nGrüße\r\n"
-    async with relay(Script(replies={"EHLO": b"250 mx\r\n"}), delivery_convert_8bit=converts) as (world, mx):
-        await world.deliver(outbox_json(mime=mime))
+    async with relay(Script(replies={"EHLO": b"250 mx\r\n"}), delivery_convert_8bit=converts) as (harness, mx):
+        await harness.deliver(outbox_json(mime=mime))
         encoded = mime.replace("8bit", "quoted-printable").replace("Grüße", "Gr=C3=BC=C3=9Fe")
         assert mx.mail[0].content.decode() == (encoded if converts else mime)
 
 
 async def test_content_beyond_ascii_that_says_nothing_goes_unchanged_to_a_host_without_8bitmime():
     """Nobody could tell how to read it."""
-    async with relay(Script(replies={"EHLO": b"250 mx\r\n"}), Script()) as (world, mx):
-        await world.deliver(outbox_json(mime="Subject: hi\r\n\r\nGrüße\r\n"))
+    async with relay(Script(replies={"EHLO": b"250 mx\r\n"}), Script()) as (harness, mx):
+        await harness.deliver(outbox_json(mime="Subject: hi\r\n\r\nGrüße\r\n"))
         assert mx.mail[0].commands[0] == "MAIL FROM:<ada@example.org>"
         assert mx.mail[0].content == "Subject: hi\r\n\r\nGrüße\r\n".encode()
 
@@ -355,12 +358,12 @@ async def test_without_descriptors_mail_comes_again_soon(where: str, monkeypatch
         raise refused
 
     monkeypatch.setattr(connector, "connect", connect)
-    async with World() as world:
-        world.resolver.add("example.com", (10, "mx.example.com", "127.0.0.9"))
+    async with DeliveryHarness() as harness:
+        harness.resolver.add("example.com", (10, "mx.example.com", "127.0.0.9"))
         if where == "look-up":
-            world.resolver.mx["example.com"] = OutOfFiles(refused.strerror)
-        await world.deliver(outbox_json())
-        [waiting] = world.queues.stored["outbox"]
+            harness.resolver.mx["example.com"] = OutOfFiles(refused.strerror)
+        await harness.deliver(outbox_json())
+        [waiting] = harness.queues.stored["outbox"]
         assert 0 < waiting.delay_s <= FD_SHORTAGE_DELAY_S
         assert "results" not in waiting.json
-        assert "Too many open files" in str(world.lines.of("delivery.waiting"))
+        assert "Too many open files" in str(harness.lines.of("delivery.waiting"))

@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 
 from tests.benchmarks.postfix import can_run_postfix
-from tests.support.delivery import World, options, outbox_json
+from tests.support.delivery import DeliveryHarness, options, outbox_json
 from tests.support.directories import public_directory
-from tests.support.peers_base import DOMAIN, LATER, MOST_BYTES, NOBODY, Peer
+from tests.support.peers_base import DOMAIN, LATER, MAX_BYTES, NOBODY, Peer
 from tests.support.peers_haraka import Haraka, can_run_haraka
 from tests.support.peers_postfix import GREYLISTED, PostfixReceiver
 
@@ -85,7 +85,7 @@ def postfix(peer: Peer) -> PostfixReceiver:
 of_postfix = pytest.mark.parametrize("peer", ["postfix"], indirect=True)
 
 
-class Sender(World):
+class Sender(DeliveryHarness):
     """A delivery service, all of whose mail goes to one peer."""
 
     async def send(self, name: str, rest: bytes, recipient: str = f"bob@{DOMAIN}", **properties: Any) -> Result:
@@ -239,7 +239,7 @@ async def test_a_recipient_for_later(peer: Peer) -> None:
 async def test_too_much(peer: Peer) -> None:
     """What is larger than the server's SIZE is not sent at all."""
     async with sending_to(peer.port) as sender:
-        result = await sender.send("too-much", b"\r\n" + b"x\r\n" * (MOST_BYTES // 3))
+        result = await sender.send("too-much", b"\r\n" + b"x\r\n" * (MAX_BYTES // 3))
     assert (result["code"], result["status"]) == (552, "5.3.4")
     assert result["sent"]["data"] is None
 

@@ -20,10 +20,10 @@ from mtaq.model.codec import stored_properties
 from mtaq.model.stored_key import StoredKey, parse_key
 from mtaq.store.content import MessageStore, open_message_store
 from mtaq.store.directory import prepare_directory
-from tests.support.delivery import START, World, options, outbox_json
+from tests.support.delivery import START, DeliveryHarness, options, outbox_json
 from tests.support.fake_mx import OK, FakeMx, Script
 from tests.support.keys import rsa_pem, rsa_record
-from tests.support.zones import driven
+from tests.support.zones import run_with_zones
 
 pytestmark = pytest.mark.compiled
 
@@ -33,18 +33,20 @@ BODY = b".".join([b"x" * 90 + b"\r\n"] * 33_000) + b".\r\n"
 
 
 @asynccontextmanager
-async def relay(folder: Path, *scripts: Script, **changes: Any) -> AsyncIterator[tuple[World, FakeMx, MessageStore]]:
+async def relay(
+    directory: Path, *scripts: Script, **changes: Any
+) -> AsyncIterator[tuple[DeliveryHarness, FakeMx, MessageStore]]:
     """A delivery service with a store in *folder*, and one MX for ``example.com``."""
-    prepare_directory(folder, folder / "note")
-    storage = StorageOptions(storage_address=parse_storage_address(f"dir://{folder}"), storage_threshold=100_000)
+    prepare_directory(directory, directory / "note")
+    storage = StorageOptions(storage_address=parse_storage_address(f"dir://{directory}"), storage_threshold=100_000)
     store = open_message_store(storage)
     assert store is not None
     async with (
         FakeMx(*scripts) as mx,
-        World(options=options(delivery_port=mx.port, **changes), store=store, storage=storage) as world,
+        DeliveryHarness(options=options(delivery_port=mx.port, **changes), store=store, storage=storage) as harness,
     ):
-        world.resolver.add("example.com", (10, "mx.example.com", mx.ip))
-        yield world, mx, store
+        harness.resolver.add("example.com", (10, "mx.example.com", mx.ip))
+        yield harness, mx, store
     await store.close()
 
 
@@ -58,53 +60,53 @@ async def stored(store: MessageStore, header: bytes = HEADER, **properties: Any)
 
 async def test_content_arrives_byte_for_byte(tmp_path: Path):
     """With the header section that the JSON has, and what it says of headers."""
-    async with relay(tmp_path) as (world, mx, store):
+    async with relay(tmp_path) as (harness, mx, store):
         message = await stored(store, headers={"prepend": {"X-Shop": "books"}})
-        assert await world.deliver(message) == "ack"
+        assert await harness.deliver(message) == "ack"
         assert mx.mail[0].content == b"X-Shop: books\r\n" + HEADER + BODY
         assert f"SIZE={len(mx.mail[0].content)}" in mx.mail[0].commands[0]
-        [result] = world.queues.stored["results"]
+        [result] = harness.queues.stored["results"]
         assert "key" not in result.json
         assert result.json["extracted"]["subject"] == "large"
 
 
 async def test_a_result_keeps_the_key_if_it_is_to_keep_the_content(tmp_path: Path):
     """Nobody is done with that."""
-    async with relay(tmp_path) as (world, _, store):
+    async with relay(tmp_path) as (harness, _, store):
         message = await stored(store, keepmime=True)
-        assert await world.deliver(message) == "ack"
-        [result] = world.queues.stored["results"]
+        assert await harness.deliver(message) == "ack"
+        [result] = harness.queues.stored["results"]
         assert result.json["key"] == message["key"]
         assert result.json["mime-header"] == HEADER.decode()
 
 
 async def test_what_a_script_put_there_is_sent_whole(tmp_path: Path):
     """Under a name of its own, and without anything else about it."""
-    async with relay(tmp_path) as (world, mx, store):
+    async with relay(tmp_path) as (harness, mx, store):
         await store.put(HEADER + BODY, name="spring.eml")
         message = outbox_json(headers={"remove": "To"}) | {"key": "spring.eml"}
         del message["mime"]
-        assert await world.deliver(message) == "ack"
+        assert await harness.deliver(message) == "ack"
         assert mx.mail[0].content == HEADER.replace(b"To: bob@example.com\r\n", b"") + BODY
 
 
 async def test_it_is_signed(tmp_path: Path):
     """By DKIM and ARC, and every verifier agrees."""
-    async with relay(tmp_path) as (world, mx, store):
+    async with relay(tmp_path) as (harness, mx, store):
         keys = [
             {"domain": "example.org", "selector": "s1", "key": rsa_pem(), "canonicalization": canonicalization}
             for canonicalization in ("relaxed/relaxed", "simple/simple")
         ]
         sealing = {"domain": "example.org", "selector": "s1", "key": rsa_pem(), "protocols": ["arc"]}
-        assert await world.deliver(await stored(store, dkim=[keys[0], sealing])) == "ack"
-        assert await world.deliver(await stored(store, dkim=keys[1])) == "ack"
+        assert await harness.deliver(await stored(store, dkim=[keys[0], sealing])) == "ack"
+        assert await harness.deliver(await stored(store, dkim=keys[1])) == "ack"
         zones = {"s1._domainkey.example.org": {"TXT": [rsa_record()]}}
         for mail in mx.mail:
             assert mail.content.endswith(HEADER + BODY)
             message = SignedMessage(mail.content)
-            [signature] = driven(check_dkim(find_signatures(message), now=START), zones).signatures
+            [signature] = run_with_zones(check_dkim(find_signatures(message), now=START), zones).signatures
             assert signature.result == "pass"
-            assert driven(check_arc(find_chain(message), now=START), zones).result == (
+            assert run_with_zones(check_arc(find_chain(message), now=START), zones).result == (
                 "pass" if mail is mx.mail[0] else "none"
             )
 
@@ -112,68 +114,68 @@ async def test_it_is_signed(tmp_path: Path):
 async def test_a_notice_returns_the_header_section(tmp_path: Path):
     """Whatever the sender asked for: all of it would be too much."""
     refusing = Script(replies={"RCPT": b"550 5.1.1 no such user\r\n"})
-    async with relay(tmp_path, refusing) as (world, _, store):
+    async with relay(tmp_path, refusing) as (harness, _, store):
         message = await stored(store, dsn={"notify": "FAILURE", "ret": "FULL"}, queues={"dsn": "notices"})
-        assert await world.deliver(message) == "ack"
-        [notice] = world.queues.stored["notices"]
+        assert await harness.deliver(message) == "ack"
+        [notice] = harness.queues.stored["notices"]
         assert "text/rfc822-headers" in notice.json["mime"]
         assert "Subject: large" in notice.json["mime"]
 
 
 async def test_missing_content_goes_to_nobody_and_fails_after_three_attempts(tmp_path: Path):
     """The disk may not be mounted, so not at once."""
-    async with relay(tmp_path) as (world, mx, store):
+    async with relay(tmp_path) as (harness, mx, store):
         message = await stored(store)
         await store.discard(parse_key(message["key"]))
         for queue, code in (("retry", 451), ("retry", 451), ("results", 554)):
-            assert await world.deliver(message) == "ack"
-            result = world.queues.stored[queue][-1].json["results"][-1]
+            assert await harness.deliver(message) == "ack"
+            result = harness.queues.stored[queue][-1].json["results"][-1]
             assert (result["state"], result["result"], result["code"]) == ("storage", "error", code)
             if queue == "retry":
-                message = world.queues.stored["outbox"][-1].json
-                world.clock.forward(7200)
+                message = harness.queues.stored["outbox"][-1].json
+                harness.clock.forward(7200)
                 assert message["mime-header"] == HEADER.decode()
         assert mx.dialogs == []
 
 
 async def test_changed_content_never_arrives(tmp_path: Path):
     """The host gets no final dot."""
-    async with relay(tmp_path) as (world, mx, store):
+    async with relay(tmp_path) as (harness, mx, store):
         message = await stored(store)
         await store.put(b"Subject: as it came\r\n\r\n" + BODY[:-3] + b"!\r\n", name=parse_key(message["key"]).name)
-        assert await world.deliver(message) == "ack"
-        assert (world.result("retry")["state"], world.result("retry")["code"]) == ("storage", 451)
+        assert await harness.deliver(message) == "ack"
+        assert (harness.result("retry")["state"], harness.result("retry")["code"]) == ("storage", 451)
         assert "DATA" in mx.dialogs[0]
         assert mx.mail == []
 
 
 async def test_a_store_that_is_away_delays_and_is_no_attempt(tmp_path: Path):
     """Its message is looked at again after storage-reschedule."""
-    folder = tmp_path / "mounted"
-    folder.mkdir()
-    async with relay(folder) as (world, mx, store):
+    directory = tmp_path / "mounted"
+    directory.mkdir()
+    async with relay(directory) as (harness, mx, store):
         message = await stored(store)
-        folder.rename(tmp_path / "away")
-        assert await world.deliver(message) == "ack"
-        [parked] = world.queues.stored["outbox"]
+        directory.rename(tmp_path / "away")
+        assert await harness.deliver(message) == "ack"
+        [parked] = harness.queues.stored["outbox"]
         assert parked.json == message
         assert 100 < parked.delay_s <= 120
-        (tmp_path / "away").rename(folder)
-        assert await world.deliver(parked.json) == "ack"
+        (tmp_path / "away").rename(directory)
+        assert await harness.deliver(parked.json) == "ack"
         assert mx.mail[0].content == HEADER + BODY
 
 
 async def test_what_is_tried_again_waits_without_its_content(tmp_path: Path):
     """Each further attempt finds it, and the retry copy is small."""
     busy = Script(replies={"MAIL": [b"451 4.3.0 busy\r\n", OK["MAIL"]]})
-    async with relay(tmp_path, busy) as (world, mx, _):
-        assert await world.deliver(outbox_json(mime=(HEADER + BODY).decode())) == "ack"
-        [retry] = world.queues.stored["outbox"]
+    async with relay(tmp_path, busy) as (harness, mx, _):
+        assert await harness.deliver(outbox_json(mime=(HEADER + BODY).decode())) == "ack"
+        [retry] = harness.queues.stored["outbox"]
         assert retry.json["mime-header"] == HEADER.decode()
         assert "mime" not in retry.json
         assert len(retry.queue_message.body) < 4000
-        world.clock.forward(7200)
-        assert await world.deliver(retry.json) == "ack"
+        harness.clock.forward(7200)
+        assert await harness.deliver(retry.json) == "ack"
         assert mx.mail[-1].content == HEADER + BODY
 
 
@@ -181,38 +183,38 @@ async def test_binary_content_goes_by_chunks(tmp_path: Path):
     """Without a change: its line ends are its own."""
     chunking = Script(replies={"EHLO": OK["EHLO"].replace(b"250 SIZE", b"250-CHUNKING\r\n250-BINARYMIME\r\n250 SIZE")})
     body = bytes(range(256)) * 8000
-    async with relay(tmp_path, chunking) as (world, mx, store):
+    async with relay(tmp_path, chunking) as (harness, mx, store):
         key = await store.put(HEADER + body, header_bytes=len(HEADER), copies=1)
         message = outbox_json(body="binarymime") | stored_properties(HEADER, str(key))
         del message["mime"]
-        assert await world.deliver(message) == "ack"
+        assert await harness.deliver(message) == "ack"
         assert mx.mail[0].content == HEADER + body
 
 
 async def test_attachments_and_templates_come_from_the_store(tmp_path: Path):
     """A letter names them by key."""
-    async with relay(tmp_path) as (world, mx, store):
+    async with relay(tmp_path) as (harness, mx, store):
         await store.put(b"%PDF", name="files/price list.pdf")
         await store.put(b"Subject: for {$name}\r\n\r\nhello {$name}\r\n", name="hello.eml")
         letter = outbox_json(
             mime={"text": "see below", "attachments": [{"name": "a.pdf", "key": "files/price list.pdf"}]}
         )
-        assert await world.deliver(letter) == "ack"
+        assert await harness.deliver(letter) == "ack"
         assert base64.b64encode(b"%PDF") in mx.mail[0].content
         template = outbox_json(data={"name": "Bob"}) | {"key": "hello.eml"}
         del template["mime"]
-        assert await world.deliver(template) == "ack"
+        assert await harness.deliver(template) == "ack"
         assert b"Subject: for Bob\r\n" in mx.mail[1].content
         assert mx.mail[1].content.endswith(b"\r\n\r\nhello Bob\r\n")
 
 
 async def test_without_a_store_a_key_is_for_the_operator(tmp_path: Path):
     """The dead queue has the message as it came."""
-    async with World() as world:
+    async with DeliveryHarness() as harness:
         message = outbox_json() | {"key": str(StoredKey("0" * 32, 1, 0, 5, "0" * 64))}
         del message["mime"]
-        assert await world.deliver(message) == "ack"
-        assert "storage-address" in world.queues.stored["dead"][0].queue_message.headers["reason"]
+        assert await harness.deliver(message) == "ack"
+        assert "storage-address" in harness.queues.stored["dead"][0].queue_message.headers["reason"]
 
 
 def test_the_body_is_larger_than_a_block():
@@ -224,33 +226,33 @@ def test_the_body_is_larger_than_a_block():
 async def test_content_in_another_store_is_deferred_without_an_attempt(tmp_path: Path):
     async with relay(tmp_path / "one") as (_, _, store):
         message = await stored(store)
-    async with relay(tmp_path / "two") as (other_store, _, _), World() as no_store:
-        for world in (other_store, no_store):
-            assert await world.deliver(message) == "ack"
-            [parked] = world.queues.stored["outbox"]
+    async with relay(tmp_path / "two") as (other_store, _, _), DeliveryHarness() as no_store:
+        for harness in (other_store, no_store):
+            assert await harness.deliver(message) == "ack"
+            [parked] = harness.queues.stored["outbox"]
             assert parked.json == message
 
 
 @pytest.mark.parametrize("block_bytes", [1, 2, 1000])
 async def test_line_endings_are_normalised_before_signing_and_dot_stuffing(block_bytes: int, tmp_path: Path):
-    async with relay(tmp_path) as (world, mx, store):
+    async with relay(tmp_path) as (harness, mx, store):
         store.backend.block_bytes = block_bytes
         await store.put(HEADER.replace(b"\r", b"") + b".\none\n.\n.two\r\n.\r.three\r", name="lf.eml")
         message = outbox_json(dkim={"domain": "example.org", "selector": "s1", "key": rsa_pem()})
-        assert await world.deliver(message | {"key": "lf.eml", "mime": None}) == "ack"
+        assert await harness.deliver(message | {"key": "lf.eml", "mime": None}) == "ack"
         assert mx.mail[0].content.endswith(HEADER + b".\r\none\r\n.\r\n.two\r\n.\r\n.three\r\n")
         zones = {"s1._domainkey.example.org": {"TXT": [rsa_record()]}}
         signatures = find_signatures(SignedMessage(mx.mail[0].content))
-        assert driven(check_dkim(signatures, now=START), zones).signatures[0].result == "pass"
+        assert run_with_zones(check_dkim(signatures, now=START), zones).signatures[0].result == "pass"
 
 
 @pytest.mark.parametrize(
     "properties", [{"key": "empty.eml"}, {"key": "é" * 200}, {"key": "own.eml", "mime-header": "A: b\r\n\r\n"}]
 )
 async def test_an_unusable_key_is_dead_lettered(properties: dict[str, str], tmp_path: Path):
-    async with relay(tmp_path) as (world, mx, store):
+    async with relay(tmp_path) as (harness, mx, store):
         await store.put(b"", name="empty.eml")
         await store.put(HEADER, name="own.eml")
-        assert await world.deliver(outbox_json() | {"mime": None} | properties) == "ack"
-        assert len(world.queues.stored["dead"]) == 1
+        assert await harness.deliver(outbox_json() | {"mime": None} | properties) == "ack"
+        assert len(harness.queues.stored["dead"]) == 1
         assert mx.dialogs == []

@@ -22,17 +22,17 @@ BUSY = Script(replies={"content": (b"451 4.3.0 later\r\n", b"250 2.0.0 ok\r\n")}
 @pytest.mark.parametrize("named", [True, False])
 async def test_each_attempt_sends_the_same_message(named):
     """The queue keeps template and data; what a value holds is no template, and Message-ID stays what it was."""
-    async with relay(BUSY) as (world, mx):
+    async with relay(BUSY) as (harness, mx):
         message = outbox_json(**LETTER, keepmime=True, inlinecss=False)
         if not named:
             del message["message-id"]
-        assert await world.deliver(message) == "ack"
-        [waiting] = world.queues.stored["outbox"]
+        assert await harness.deliver(message) == "ack"
+        [waiting] = harness.queues.stored["outbox"]
         assert {name: waiting.json[name] for name in LETTER} == LETTER
-        [retry] = world.queues.stored["retry"]
-        world.clock.forward(100_000)
-        assert await world.deliver(waiting.json) == "ack"
-        [result] = world.queues.stored["success"]
+        [retry] = harness.queues.stored["retry"]
+        harness.clock.forward(100_000)
+        assert await harness.deliver(waiting.json) == "ack"
+        [result] = harness.queues.stored["success"]
         for told in (retry.json, result.json):
             assert told["extracted"]["subject"] == "Hi {$secret}"
             assert told["mime"] == LETTER["mime"]
@@ -47,8 +47,8 @@ async def test_each_attempt_sends_the_same_message(named):
 async def test_a_complete_message_is_filled_in_and_its_styles_moved():
     """``data`` and ``inlinecss`` work on MIME from anywhere."""
     mime = "Subject: x\r\nContent-Type: text/html\r\n\r\n<style>p {color: red}</style><p>{$name}</p>\r\n"
-    async with relay() as (world, mx):
-        assert await world.deliver(outbox_json(mime=mime, data={"name": "Ann"}, inlinecss=True)) == "ack"
+    async with relay() as (harness, mx):
+        assert await harness.deliver(outbox_json(mime=mime, data={"name": "Ann"}, inlinecss=True)) == "ack"
         assert b'<p style="color: red;">Ann</p>' in mx.mail[0].content
 
 
@@ -64,9 +64,9 @@ async def test_a_complete_message_is_filled_in_and_its_styles_moved():
 )  # fmt: skip
 async def test_what_cannot_be_written_reaches_nobody(changes, named):
     """It goes to the dead queue as it came, with the name of what is missing."""
-    async with relay() as (world, mx):
-        assert await world.deliver(outbox_json(**changes)) == "ack"
-        [dead] = world.queues.stored["dead"]
+    async with relay() as (harness, mx):
+        assert await harness.deliver(outbox_json(**changes)) == "ack"
+        [dead] = harness.queues.stored["dead"]
         assert named in dead.queue_message.headers["reason"]
         assert dead.json["mime"] == changes["mime"]
         assert mx.mail == []

@@ -29,7 +29,7 @@ from mtaq.state.rules.throttle import Limits, Throttle
 from mtaq.state.scopes import Scope
 from tests.support.delivery_worker import DeliveryProcess
 from tests.support.fake_mx import FakeMx, Mail, Script
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
@@ -67,31 +67,31 @@ class TimedMx(FakeMx):
 class Instance:
     """Processes on one queue and one run directory."""
 
-    folder: Path
+    directory: Path
     options: dict[str, object]
     processes: list[DeliveryProcess] = field(default_factory=list)
 
     @property
     def queue(self) -> str:
         """The address of the queue."""
-        return f"embedded://{self.folder / 'queue'}"
+        return f"embedded://{self.directory / 'queue'}"
 
     @property
     def configuration(self) -> Path:
         """Its file."""
-        return self.folder / "mtaq.conf"
+        return self.directory / "mtaq.conf"
 
     def prepare(self, number: int, entries: Sequence[Rule], sources: Iterable[Source] = ()) -> None:
         """Write configuration and state for so many processes, and create the queues."""
         for name in ("data", "run"):
-            (self.folder / name).mkdir()
+            (self.directory / name).mkdir()
         options = {
             "rabbitmq-address": self.queue, "rabbitmq-success": "success", "retry-interval": "1",
-            "data-directory": self.folder / "data", "run-directory": self.folder / "run",
+            "data-directory": self.directory / "data", "run-directory": self.directory / "run",
             "delivery-allow-private": "true", "smtp-threads": number, "log-level": "info", **self.options,
         }  # fmt: skip
         self.configuration.write_text("".join(f"{key}: {value}\n" for key, value in options.items()))
-        database = Database(f"sqlite:///{self.folder / 'data' / 'mtaq.db'}")
+        database = Database(f"sqlite:///{self.directory / 'data' / 'mtaq.db'}")
         database.open()
         database.put(entries, now=NOW)
         for source in sources:
@@ -126,7 +126,7 @@ class Instance:
 
 @asynccontextmanager
 async def delivering(
-    folder: Path,
+    directory: Path,
     mx: FakeMx,
     *entries: Rule,
     processes: int = PROCESSES,
@@ -136,7 +136,7 @@ async def delivering(
     """Run an instance whose every connection goes to *mx*."""
     sink = {"smtp-sink-address": mx.ip, "smtp-sink-port": mx.port}
     named = {name.replace("_", "-"): value for name, value in options.items()}
-    instance = Instance(folder, sink | named)
+    instance = Instance(directory, sink | named)
     try:
         await asyncio.to_thread(instance.prepare, processes, entries, sources)
         await asyncio.to_thread(instance.start, processes)
@@ -161,7 +161,7 @@ def most_within(times: Sequence[float], seconds: float) -> int:
     return max((sum(first <= at < first + seconds for at in times) for first in times), default=0)
 
 
-async def until(condition: Callable[[], bool], timeout_s: float = PATIENCE_S) -> None:
+async def until(condition: Callable[[], bool], timeout_s: float = MAX_WAIT_S) -> None:
     """Wait, bounded."""
     async with asyncio.timeout(timeout_s):
         while not condition():
@@ -201,7 +201,7 @@ async def test_four_processes_keep_one_cap_and_share_it(tmp_path: Path) -> None:
     async with TimedMx(script) as mx, delivering(tmp_path, mx, throttle(connections=4), rabbitmq_qos=20) as instance:
         await instance.publish(message(f"user{n}@example.com") for n in range(120))
         await until(lambda: len(mx.mail) == 120)
-        assert mx.most_open == 4
+        assert mx.peak_connections == 4
 
 
 async def test_four_processes_open_connections_at_one_rate(tmp_path: Path) -> None:
@@ -293,14 +293,14 @@ async def test_healthy_domains_take_about_as_long_in_sick_company(
     assert company_s < 1.2 * alone_s
 
 
-async def took(folder: Path, healthy: Sequence[str], sick: Sequence[str], each: int) -> tuple[float, int]:
+async def took(directory: Path, healthy: Sequence[str], sick: Sequence[str], each: int) -> tuple[float, int]:
     """Return the seconds until all mail to *healthy* has arrived, and the memory of the largest process in KB."""
-    folder.mkdir()
+    directory.mkdir()
     async with TimedMx() as mx, TimedMx(Script(replies={"banner": b"421 4.3.2 too busy\r\n"})) as busy:
         ports = {"busy.example": busy.port, "dead.example": 1}
         everybody = [*healthy, *sick]
         entries = [override(domain, ports.get(domain, mx.port)) for domain in everybody]
-        instance = Instance(folder, {"retry-interval": 600})
+        instance = Instance(directory, {"retry-interval": 600})
         await asyncio.to_thread(instance.prepare, 2, [*entries, throttle("throttled.example", messages_per_minute=60)])
         await instance.publish(message(f"user{n}@{domain}") for n in range(each) for domain in everybody)
         try:

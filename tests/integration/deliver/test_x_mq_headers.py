@@ -16,10 +16,10 @@ import pytest
 from mtaq.client.sync import connect as connect_queues
 from mtaq.model.times import format_time
 from mtaq.receive.properties import HEADER_SPECS
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 from tests.support.in_process_sink import RunningSink
 from tests.support.instance import Relay
-from tests.support.raw_smtp import Wire
+from tests.support.raw_smtp import RawSmtpClient
 
 
 class Passage:
@@ -139,19 +139,19 @@ def test_every_field_has_a_case() -> None:
 @pytest.fixture(scope="module")
 def passage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Passage]:
     """Send a message for each field through a relay, and return what became of them."""
-    folder = tmp_path_factory.mktemp("fields")
-    (folder / "sink").mkdir()
-    (folder / "other").mkdir()
-    sink = RunningSink(folder / "sink", script=SCRIPT)
-    other = RunningSink(folder / "other", script="certificate: self-signed\nlogin: ada:secret")
-    address = f"embedded://{folder / 'queue'}"
+    directory = tmp_path_factory.mktemp("fields")
+    (directory / "sink").mkdir()
+    (directory / "other").mkdir()
+    sink = RunningSink(directory / "sink", script=SCRIPT)
+    other = RunningSink(directory / "other", script="certificate: self-signed\nlogin: ada:secret")
+    address = f"embedded://{directory / 'queue'}"
     relay = Relay(
-        folder, address, smtp_threads=1, rabbitmq_inbox="outbox", rabbitmq_results="results", rabbitmq_retry="retry",
+        directory, address, smtp_threads=1, rabbitmq_inbox="outbox", rabbitmq_results="results", rabbitmq_retry="retry",
         smarthost="127.0.0.1", smarthost_port=sink.port, retry_interval="3600", retry_jitter=0,
     )  # fmt: skip
     try:
         relay.write_configuration()
-        run_verb("pool", "add", "bulk", "127.0.0.6", "--config", str(relay.configuration)).check_returncode()
+        run_cli("pool", "add", "bulk", "127.0.0.6", "--config", str(relay.configuration)).check_returncode()
         relay.start()
         relay.wait_ready()
         _send_all(relay.port, str(other.port))
@@ -168,7 +168,7 @@ def _send_all(port: int, other: str) -> None:
         for _ in range(2 if name == "idempotency-key" else 1):
             fields = {name: values[name], **company}
             header = "".join(f"X-MQ-{field}: {value.replace('OTHER', other)}\r\n" for field, value in fields.items())
-            with Wire(port) as wire:
+            with RawSmtpClient(port) as wire:
                 wire.send(b"EHLO client.test\r\n")
                 wire.reply()
                 recipient = f"RCPT TO:<{name}@example.com>\r\n"

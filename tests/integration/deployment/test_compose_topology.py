@@ -23,7 +23,7 @@ import pytest
 from mtaq.client.sync import connect
 from tests.support import compose
 from tests.support.instance import ROOT, free_port, wait_until
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 SERVICES = compose.load(ROOT / "docker-compose.yml", ROOT / "docker/compose.trial.yml")["services"]
 CONTAINERS = ("receive", "deliver", "deliver-2", "console", "consumer")
@@ -85,7 +85,7 @@ class Project:
 
     def up(self) -> None:
         """Start everything, and wait for the health checks."""
-        assert self.start("setup").wait(PATIENCE_S) == 0
+        assert self.start("setup").wait(MAX_WAIT_S) == 0
         for container in ("sink", "receive", "deliver", "deliver-2", "console"):
             self.start(container)
         for container in ("receive", "deliver", "deliver-2"):
@@ -98,14 +98,14 @@ class Project:
         for process in self.processes.values():
             process.terminate()
         for process in self.processes.values():
-            process.wait(PATIENCE_S)
+            process.wait(MAX_WAIT_S)
         shutil.rmtree(self.directory / "run")
 
     def exec(self, container: str, command: str, *, check: bool = True) -> subprocess.CompletedProcess[str]:
         """Run an mtaq command in a container."""
         result = subprocess.run(
             [sys.executable, "-m", "mtaq", *command.split()],
-            env=self.environment(container), cwd=ROOT, capture_output=True, text=True, timeout=PATIENCE_S,
+            env=self.environment(container), cwd=ROOT, capture_output=True, text=True, timeout=MAX_WAIT_S,
         )  # fmt: skip
         assert not check or result.returncode == 0, result.stderr
         return result
@@ -118,7 +118,7 @@ class Project:
 
     def send(self, recipient: str, body: bytes = b"hello\r\n") -> None:
         """Submit a message over SMTP."""
-        with smtplib.SMTP("127.0.0.1", self.smtp_port, "client.test", timeout=PATIENCE_S) as client:
+        with smtplib.SMTP("127.0.0.1", self.smtp_port, "client.test", timeout=MAX_WAIT_S) as client:
             client.sendmail(
                 "ada@example.org", recipient, f"From: ada@example.org\r\nTo: {recipient}\r\n\r\n".encode() + body
             )
@@ -136,7 +136,7 @@ class Project:
         browser = urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
 
         def request(path: str, form: bytes | None = None) -> str:
-            with browser.open(f"http://127.0.0.1:{self.console_port}{path}", form, PATIENCE_S) as response:
+            with browser.open(f"http://127.0.0.1:{self.console_port}{path}", form, MAX_WAIT_S) as response:
                 return response.read().decode()
 
         password = (self.directory / "deliver/console-password").read_text().strip()
@@ -286,7 +286,7 @@ def test_upgrade_merges_the_old_receive_volume(tmp_path: Path) -> None:
     key = project.exec("deliver", "dkim reveal s1._domainkey.both.example").stdout
     old_database = (tmp_path / "receive/mtaq.db").read_bytes()
 
-    assert project.start("setup").wait(PATIENCE_S) == 0
+    assert project.start("setup").wait(MAX_WAIT_S) == 0
 
     suppressions = project.exec("console", "suppress list").stdout
     assert (suppressions.count("from-receive"), suppressions.count("from-deliver")) == (1, 2)
@@ -299,6 +299,6 @@ def test_upgrade_merges_the_old_receive_volume(tmp_path: Path) -> None:
 
     password = (tmp_path / "deliver/console-password").read_text()
     project.exec("console", "suppress remove receive@example.com")
-    assert project.start("setup").wait(PATIENCE_S) == 0
+    assert project.start("setup").wait(MAX_WAIT_S) == 0
     assert "from-receive" not in project.exec("console", "suppress list").stdout
     assert (tmp_path / "deliver/console-password").read_text() == password

@@ -26,7 +26,7 @@ from mtaq.smtpauth.crypt import hash_password
 from tests.support import compose
 from tests.support.haproxy import PROGRAM as HAPROXY
 from tests.support.instance import Program, free_port, wait_until
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 ROOT = Path(__file__).resolve().parents[3]
 IMAGE_CONFIGURATION = ROOT / "docker" / "image.conf"
@@ -56,7 +56,7 @@ def clean_environment(**more: str) -> dict[str, str]:
 def mtaq(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-m", "mtaq", *arguments],
-        cwd=ROOT, env=clean_environment(**environment), capture_output=True, text=True, timeout=PATIENCE_S,
+        cwd=ROOT, env=clean_environment(**environment), capture_output=True, text=True, timeout=MAX_WAIT_S,
     )  # fmt: skip
 
 
@@ -189,7 +189,7 @@ def test_setup_rejects_a_secret_that_the_servers_cannot_read(tmp_path, mode, is_
         pytest.skip("the tests run under the servers' ID")
     (tmp_path / "old").mkdir()
     command = [sys.executable, "-m", "mtaq.cli.prepare_volume", tmp_path, tmp_path / "old", "--server-files", secret]
-    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=PATIENCE_S)
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=MAX_WAIT_S)
     assert (result.returncode == 0, str(secret) in result.stderr) == (is_readable, not is_readable)
 
 
@@ -286,10 +286,10 @@ def test_image_starts_as_documented() -> None:
 @pytest.fixture
 def scratch() -> Iterator[Path]:
     """A folder that other users can enter, unlike pytest's own."""
-    folder = Path(tempfile.mkdtemp(prefix="mtaq-image-"))
-    folder.chmod(0o755)
-    yield folder
-    shutil.rmtree(folder)
+    directory = Path(tempfile.mkdtemp(prefix="mtaq-image-"))
+    directory.chmod(0o755)
+    yield directory
+    shutil.rmtree(directory)
 
 
 def run_step(command: str, scratch: Path) -> None:
@@ -328,19 +328,21 @@ def test_build_steps_give_a_working_program(scratch: Path) -> None:
     installed = scratch / "opt" / "mtaq" / "bin"
     user = UID if os.geteuid() == 0 and may_enter(UID, Path(sys.base_prefix)) else None
     version = subprocess.run(
-        [installed / "mtaq", "version"], cwd="/", env={}, user=user, capture_output=True, text=True, timeout=PATIENCE_S
+        [installed / "mtaq", "version"], cwd="/", env={}, user=user, capture_output=True, text=True, timeout=MAX_WAIT_S
     )
     assert (version.returncode, version.stderr) == (0, "")
     assert version.stdout.startswith("mtaq ")
     assert "compiled" in version.stdout
     loads = "import mtaq.deliver.main, mtaq.receive.main; assert mtaq.receive.intake.__file__.endswith('.so')"
-    subprocess.run([installed / "python", "-c", loads], cwd="/", env={}, user=user, check=True, timeout=PATIENCE_S)
+    subprocess.run([installed / "python", "-c", loads], cwd="/", env={}, user=user, check=True, timeout=MAX_WAIT_S)
     assert not (installed / "pip").exists()
 
 
-def may_enter(uid: int, folder: Path) -> bool:
+def may_enter(uid: int, directory: Path) -> bool:
     """Does a Python in *folder* work for that user? One below /root does not."""
-    return subprocess.run(["/usr/bin/test", "-x", folder / "bin"], user=uid, group=uid, extra_groups=()).returncode == 0
+    return (
+        subprocess.run(["/usr/bin/test", "-x", directory / "bin"], user=uid, group=uid, extra_groups=()).returncode == 0
+    )
 
 
 # The health check.
@@ -369,15 +371,15 @@ def run_health_script(settings, directory):
     return subprocess.check_output([ROOT / "docker/healthcheck"], env=environment, text=True).strip() or "ready"
 
 
-@pytest.mark.parametrize("verb", ["receive", "deliver"])
-def test_health_follows_an_instance(verb: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("command", ["receive", "deliver"])
+def test_health_follows_an_instance(command: str, tmp_path: Path) -> None:
     """With the image's configuration the check passes while the instance works, and fails once it has stopped."""
     settings = [
         "--config", str(IMAGE_CONFIGURATION), f"--metrics-port={free_port()}", f"--smtp-port={free_port()}",
         "--smtp-ip=127.0.0.1", "--smtp-threads=1", f"--rabbitmq-address=embedded://{tmp_path}/queue",
         f"--data-directory={tmp_path}/data", f"--run-directory={tmp_path}/run",
     ]  # fmt: skip
-    program = Program(tmp_path, verb, verb, *settings)
+    program = Program(tmp_path, command, command, *settings)
     try:
         program.start()
         wait_until(lambda: mtaq("health", *settings).returncode == 0, "a healthy instance")

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from mtaq.runtime import exits
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 from tests.support.instance import wait_until
 from tests.support.ports import free_port
 
@@ -42,17 +42,17 @@ def system(tmp_path: Path) -> Path:
 
 def test_units(system: Path) -> None:
     """systemd understands both units; they give what an instance needs and end it with patience."""
-    folder = system / "etc" / "systemd" / "system"
+    directory = system / "etc" / "systemd" / "system"
     for name in UNITS:
-        unit = configparser_of(folder / name)
+        unit = configparser_of(directory / name)
         assert unit["Service"]["User"] == "mtaq"
         assert Path(unit["Service"]["ExecStart"].split()[0]).parent == Path(sysconfig.get_path("scripts"))
-    service = dict(configparser_of(folder / "mtaq.service")["Service"])
+    service = dict(configparser_of(directory / "mtaq.service")["Service"])
     assert service["AmbientCapabilities"] == "CAP_NET_BIND_SERVICE"
     assert int(service["TimeoutStopSec"]) > 35
     assert {str(exits.USAGE), str(exits.CONFIG)} <= set(service["RestartPreventExitStatus"].split())
     if program := shutil.which("systemd-analyze"):
-        command = [program, "verify", *(str(folder / name) for name in UNITS)]
+        command = [program, "verify", *(str(directory / name) for name in UNITS)]
         done = subprocess.run(command, capture_output=True, text=True, check=False, env=os.environ | {"MANPATH": "/"})
         about_ours = [line for line in done.stderr.splitlines() if "mtaq" in line and "man " not in line]
         assert about_ours == []
@@ -88,9 +88,9 @@ def test_without_the_user_nothing_is_written(tmp_path: Path) -> None:
 
 def test_a_relay_of_ones_own(tmp_path: Path) -> None:
     """``mtaq init FOLDER``, and mail goes through, is found by ``mtaq trace``, and all files are in that folder."""
-    folder = tmp_path / "relay"
-    assert mtaq("init", str(folder)).returncode == exits.OK
-    configuration, port = str(folder / "mtaq.conf"), free_port()
+    directory = tmp_path / "relay"
+    assert mtaq("init", str(directory)).returncode == exits.OK
+    configuration, port = str(directory / "mtaq.conf"), free_port()
     settings = ("--config", configuration, f"--smtp-port={port}")
     checked = mtaq(*settings, "config", "check")
     assert checked.returncode == exits.OK, checked.stderr
@@ -104,7 +104,7 @@ def test_a_relay_of_ones_own(tmp_path: Path) -> None:
     finally:
         process.terminate()
         assert process.wait(60) == exits.OK
-    assert {path.name for path in folder.iterdir()} == {"mtaq.conf", "mtaq.log", "queue", "data", "run"}
+    assert {path.name for path in directory.iterdir()} == {"mtaq.conf", "mtaq.log", "queue", "data", "run"}
 
 
 def submitted(port: int) -> str:
@@ -134,8 +134,8 @@ def test_folders_that_cannot_be_used_are_found_before_the_start() -> None:
             os.setresuid(65534, 65534, 65534)
         sys.exit(main(sys.argv[1:]))
     """
-    folders = ("--run-directory=/usr/run", "--data-directory=/usr/data/mtaq")
-    command = [sys.executable, "-c", program, "config", "check", "--config", os.devnull, *folders]
+    directories = ("--run-directory=/usr/run", "--data-directory=/usr/data/mtaq")
+    command = [sys.executable, "-c", program, "config", "check", "--config", os.devnull, *directories]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == exits.CONFIG
     assert [line.partition(":")[0] for line in done.stderr.splitlines()] == ["run-directory", "data-directory"]
@@ -209,4 +209,4 @@ def test_units_name_the_environment_behind_a_link(tmp_path: Path, monkeypatch: p
     program.touch(0o755)
     (tmp_path / "mtaq").symlink_to("venv/bin/mtaq")
     monkeypatch.setattr(sys, "argv", [str(tmp_path / "mtaq")])
-    assert f"{program.with_name('python')} " in run_verb("init", "--script", str(tmp_path / "relay")).stdout
+    assert f"{program.with_name('python')} " in run_cli("init", "--script", str(tmp_path / "relay")).stdout

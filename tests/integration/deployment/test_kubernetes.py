@@ -23,7 +23,7 @@ from mtaq.config import load
 from mtaq.smtpauth.crypt import hash_password
 from tests.support import s3_server
 from tests.support.instance import ROOT, Sink, free_port, wait_until
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 MANIFESTS = ROOT / "docker" / "kubernetes"
 KUSTOMIZATION = yaml.safe_load((MANIFESTS / "kustomization.yaml").read_text())
@@ -76,7 +76,7 @@ class Pod:
 
     def stop(self):
         self.process.terminate()
-        return self.process.wait(PATIENCE_S)
+        return self.process.wait(MAX_WAIT_S)
 
 
 @pytest.fixture
@@ -124,12 +124,12 @@ def test_pods_relay_a_stored_message(tmp_path, rabbitmq, postgresql, bucket):
             pods[name] = Pod(name, tmp_path, secrets, variables)
             stack.callback(pods[name].stop)
             wait_until(pods[name].passes_probes, f"the probes of {name}")
-        with smtplib.SMTP("127.0.0.1", pods["mtaq-receive"].ports["smtp"], "client.test", PATIENCE_S) as client:
+        with smtplib.SMTP("127.0.0.1", pods["mtaq-receive"].ports["smtp"], "client.test", MAX_WAIT_S) as client:
             client.sendmail("ada@example.org", "grace@example.com", b"Subject: large\r\n\r\n" + body)
         assert wait_until(sink.contents, "the delivery")[0].endswith(body)
 
         url = f"http://127.0.0.1:{pods['mtaq-console'].ports['http']}"
-        console = stack.enter_context(httpx2.Client(base_url=url, timeout=PATIENCE_S, trust_env=False))
+        console = stack.enter_context(httpx2.Client(base_url=url, timeout=MAX_WAIT_S, trust_env=False))
         console.post("/login", data={"user": "admin", "password": "secret"})
         wait_until(lambda: console.get("/api/v1/messages?outcome=delivered").json()["rows"], "the shared history")
         assert [pod.stop() for pod in pods.values()] == [0] * 4
@@ -159,7 +159,7 @@ def kubectl(tmp_path):
         options = [f"--server=https://127.0.0.1:{port}", "--token=test", "--insecure-skip-tls-verify"]
         return subprocess.run(
             ["kubectl", *options, "--warnings-as-errors", *arguments], input=stdin, capture_output=True, text=True,
-            env={"PATH": os.environ["PATH"], "HOME": str(tmp_path)}, timeout=PATIENCE_S,
+            env={"PATH": os.environ["PATH"], "HOME": str(tmp_path)}, timeout=MAX_WAIT_S,
         )  # fmt: skip
 
     with contextlib.ExitStack() as stack:

@@ -8,7 +8,7 @@ import httpx2
 import pytest
 
 from tests.support.instance import Relay, Sink, free_port, wait_until
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 UNSHARE = ["unshare", "--map-root-user", "--mount"]
 SCRIPT = """set -e
@@ -33,12 +33,12 @@ def test_relays_mail_and_accepts_uploads_without_tmp(tmp_path):
             program.python = [*UNSHARE, "sh", "-c", SCRIPT, str(tmp_path), sys.executable]
             program.start()
         relay.wait_ready()
-        with smtplib.SMTP("127.0.0.1", relay.port, "client.test", PATIENCE_S) as client:
+        with smtplib.SMTP("127.0.0.1", relay.port, "client.test", MAX_WAIT_S) as client:
             client.sendmail("ada@example.org", "grace@example.com", b"Subject: hello\r\n\r\nhello\r\n")
         assert wait_until(sink.notes, "the delivery")[0]["tls"]
         response = httpx2.post(
             f"http://127.0.0.1:{www_port}/api/v1/suppressions/import", content="pattern\ngone@example.com\n",
-            headers={"Content-Type": "text/csv"}, timeout=PATIENCE_S, trust_env=False,
+            headers={"Content-Type": "text/csv"}, timeout=MAX_WAIT_S, trust_env=False,
         )  # fmt: skip
         assert response.is_success, response.text
     finally:

@@ -12,7 +12,7 @@ import pytest
 from reference.schema import CATEGORIES
 
 from mtaq.receive.properties import HEADER_SPECS
-from tests.support.delivery import NAMES, World, options
+from tests.support.delivery import NAMES, DeliveryHarness, options
 from tests.support.fake_mx import FakeMx, Script
 from tests.support.guide import blocks, section
 
@@ -28,20 +28,20 @@ async def test_the_examples_do_what_the_page_says() -> None:
     names = replace(NAMES, dsn="outbox", ehlo_name=lambda source: "mail.example.com")
     async with FakeMx(NO_USER) as mx:
         changed = options(delivery_port=mx.port, dsn_from="postmaster@example.com")
-        async with World(options=changed, names=names) as world:
-            world.resolver.add("example.net", (10, "mx.example.net", mx.ip))
+        async with DeliveryHarness(options=changed, names=names) as harness:
+            harness.resolver.add("example.net", (10, "mx.example.net", mx.ip))
             silent, told = map(json.loads, blocks(NOTICES, "json"))
-            await world.deliver(silent)
-            assert world.queues.stored["outbox"] == []
-            world.queues.stored.clear()
-            await world.deliver(told)
-            [stored] = world.queues.stored["outbox"]
+            await harness.deliver(silent)
+            assert harness.queues.stored["outbox"] == []
+            harness.queues.stored.clear()
+            await harness.deliver(told)
+            [stored] = harness.queues.stored["outbox"]
             notice = email.message_from_string(stored.json["mime"], policy=email.policy.default)
             text, _, returned = notice.iter_parts()
             assert [text.get_content().splitlines()] == [block.splitlines() for block in blocks(NOTICES, "text")]
             assert notice["To"] == "ada@example.com"
             assert "Subject: Your order" in returned.get_content()
-            result = world.result("failure")
+            result = harness.result("failure")
             assert (result["category"], result["notice"]) == ("bad-mailbox", "failure")
 
 

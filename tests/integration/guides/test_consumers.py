@@ -16,7 +16,7 @@ import pytest
 
 from mtaq.broker.embedded import EmbeddedBroker
 from mtaq.model.queue_message import INBOX_TYPE, RESULT_TYPE, QueueDelivery, QueueMessage, QueueSpec
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.extended
 
@@ -38,8 +38,8 @@ async def test_example(example: str, tmp_path: Path) -> None:
     await broker.start()
     await broker.declare([QueueSpec(name=name) for name in ("inbox", "results", "dead")])
     await broker.declare([QueueSpec(name="outbox", ladder=True)])
-    await broker.publish("inbox", QueueMessage(body=orjson.dumps(INBOX), type=INBOX_TYPE), timeout_s=PATIENCE_S)
-    await broker.publish("results", QueueMessage(body=orjson.dumps(RESULT), type=RESULT_TYPE), timeout_s=PATIENCE_S)
+    await broker.publish("inbox", QueueMessage(body=orjson.dumps(INBOX), type=INBOX_TYPE), timeout_s=MAX_WAIT_S)
+    await broker.publish("results", QueueMessage(body=orjson.dumps(RESULT), type=RESULT_TYPE), timeout_s=MAX_WAIT_S)
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         *("-c", example),
@@ -48,7 +48,7 @@ async def test_example(example: str, tmp_path: Path) -> None:
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
     )
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(MAX_WAIT_S):
         if 'consume("inbox"' in example:
             arrived: asyncio.Queue[QueueDelivery] = asyncio.Queue()
             broker.consume("outbox", prefetch=10, on_message=arrived.put_nowait)

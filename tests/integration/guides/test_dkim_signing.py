@@ -22,8 +22,8 @@ from mtaq.mailauth.dkim_tags import parse_tags
 from mtaq.state.rules.dkim import build_txt_record, generate
 from tests.support.dns_server import DnsServer
 from tests.support.instance import ROOT, Relay, Sink, wait_until
-from tests.support.waiting import PATIENCE_S
-from tests.support.zones import Zones, driven, split_zones
+from tests.support.waiting import MAX_WAIT_S
+from tests.support.zones import Zones, run_with_zones, split_zones
 
 TEXT = (ROOT / "docs/guide/dkim-signing.md").read_text("utf-8")
 EXAMPLES = re.findall(r"^```sh\n(.*?)^```$(?:\n\n```text\n(.*?)^```$)?", TEXT, re.MULTILINE | re.DOTALL)
@@ -35,8 +35,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.peers, pytest.mark.extended]
 class Shell:
     """Runs what the page says, against one relay."""
 
-    def __init__(self, folder: Path, relay: Relay) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, relay: Relay) -> None:
+        self.directory = directory
         clean = {name: value for name, value in os.environ.items() if not name.startswith("MTAQ_")}
         settings = {key: value for key, value in relay.options.items() if key not in ("smtp-ip", "metrics-port")}
         self.environment = clean | {f"MTAQ_{k.upper().replace('-', '_')}": str(v) for k, v in settings.items()}
@@ -53,7 +53,7 @@ class Shell:
     async def _output(self, *command: str) -> str:
         def run() -> subprocess.CompletedProcess[str]:
             return subprocess.run(
-                command, env=self.environment, cwd=self.folder, capture_output=True, text=True, timeout=PATIENCE_S
+                command, env=self.environment, cwd=self.directory, capture_output=True, text=True, timeout=MAX_WAIT_S
             )
 
         done = await asyncio.to_thread(run)
@@ -115,7 +115,7 @@ async def test_the_page(tmp_path: Path) -> None:
             await shell.python(PROGRAM)
             [news] = [each for each in await arrived(sink, 2) if b"spring" in each]
         message = SignedMessage(news)
-        result = driven(check_dkim(find_signatures(message), now=datetime.now(UTC)), zones)
+        result = run_with_zones(check_dkim(find_signatures(message), now=datetime.now(UTC)), zones)
         assert [(each.result, each.signature_id.selector) for each in result.signatures] == [
             ("pass", "news"),
             ("pass", "s2036"),

@@ -34,10 +34,10 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def unbound(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Unbound]:
-    folder = tmp_path_factory.mktemp("unbound")
+    directory = tmp_path_factory.mktemp("unbound")
     [written] = blocks(TEXT, "unbound")
     written = written.replace("    interface: 127.0.0.1\n", "")
-    with Unbound(folder, signed=SIGNED, insecure=INSECURE, configuration=written) as running:
+    with Unbound(directory, signed=SIGNED, insecure=INSECURE, configuration=written) as running:
         yield running
 
 

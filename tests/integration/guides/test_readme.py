@@ -13,7 +13,7 @@ import orjson
 
 from mtaq.broker.embedded import EmbeddedBroker
 from mtaq.model.queue_message import INBOX_TYPE, QueueDelivery, QueueMessage, QueueSpec
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -38,8 +38,8 @@ async def test_consumer_passes_messages_on(tmp_path: Path) -> None:
         await broker.declare([QueueSpec(name="inbox"), QueueSpec(name="outbox", ladder=True), QueueSpec(name="dead")])
         for recipient in ("grace@example.com", "ada@example.org"):
             message = {"message-id": recipient, "envelope": "", "recipient": recipient, "mime": "Subject: x\r\n\r\nx"}
-            parcel = QueueMessage(body=orjson.dumps(message), type=INBOX_TYPE, correlation_id=recipient)
-            await broker.publish("inbox", parcel, timeout_s=PATIENCE_S)
+            queue_message = QueueMessage(body=orjson.dumps(message), type=INBOX_TYPE, correlation_id=recipient)
+            await broker.publish("inbox", queue_message, timeout_s=MAX_WAIT_S)
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-c", script(), cwd=tmp_path,
             env=os.environ | {"MTAQ_RABBITMQ_ADDRESS": f"embedded://{tmp_path}/queue", "PYTHONPATH": str(ROOT)},
@@ -48,7 +48,7 @@ async def test_consumer_passes_messages_on(tmp_path: Path) -> None:
         assert passed_on["grace@example.com"]["headers"] == {"prepend": {"X-Checked": "yes"}}
         assert "headers" not in passed_on["ada@example.org"]
         process.send_signal(signal.SIGTERM)
-        assert await asyncio.wait_for(process.wait(), PATIENCE_S) == 0
+        assert await asyncio.wait_for(process.wait(), MAX_WAIT_S) == 0
     finally:
         if process is not None and process.returncode is None:
             process.kill()
@@ -61,7 +61,7 @@ async def taken(broker: EmbeddedBroker, queue: str, count: int) -> dict[str, dic
     arrived: asyncio.Queue[QueueDelivery] = asyncio.Queue()
     consumer = broker.consume(queue, prefetch=count, on_message=arrived.put_nowait)
     found = {}
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(MAX_WAIT_S):
         for _ in range(count):
             consumed = await arrived.get()
             consumed.ack()

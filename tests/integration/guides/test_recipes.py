@@ -21,7 +21,7 @@ from mtaq.config import load
 from mtaq.diagnostics.finding import ERROR, OK
 from mtaq.diagnostics.routes import check_routes
 from tests.support import compose
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 from tests.support.instance import Program, Sink, wait_until
 from tests.support.ports import free_port
 from tests.support.providers import ProviderSink, TokenServer
@@ -43,32 +43,32 @@ def blocks(title: str, language: str = "") -> list[str]:
 class Kitchen:
     """A recipe, moved into a folder: its ports, its folders and its mail hosts are here."""
 
-    def __init__(self, folder: Path, title: str, **replaced: object) -> None:
-        self.folder, self.title, self.port = folder, title, free_port()
-        self.log = folder / "log" / "mtaq.log"
-        (folder / "log").mkdir()
-        self.address = f"embedded://{folder}/lib/queue"
+    def __init__(self, directory: Path, title: str, **replaced: object) -> None:
+        self.directory, self.title, self.port = directory, title, free_port()
+        self.log = directory / "log" / "mtaq.log"
+        (directory / "log").mkdir()
+        self.address = f"embedded://{directory}/lib/queue"
         (text,) = [text for text in blocks(title) if "rabbitmq-address:" in text]
         options = dict(re.findall(r"^([\w-]+): *(.*)$", text, re.MULTILINE))
         assert options.pop("user") == "mtaq"
-        options |= {"smtp-port": str(self.port), "data-directory": "/var/lib/mtaq", "run-directory": f"{folder}/run"}
+        options |= {"smtp-port": str(self.port), "data-directory": "/var/lib/mtaq", "run-directory": f"{directory}/run"}
         options |= {key.replace("_", "-"): str(value) for key, value in replaced.items()}
-        self.configuration = folder / "mtaq.conf"
+        self.configuration = directory / "mtaq.conf"
         self.configuration.write_text(self.here("".join(f"{key}: {value}\n" for key, value in options.items())))
-        program = folder / "bin" / "mtaq"
+        program = directory / "bin" / "mtaq"
         program.parent.mkdir()
         program.write_text(f'#!/bin/sh\nexec {sys.executable} -m mtaq --config {self.configuration} "$@"\n')
         program.chmod(0o755)
-        self.relay = Program(folder, "relay", "run", "--config", str(self.configuration))
+        self.relay = Program(directory, "relay", "run", "--config", str(self.configuration))
 
     def here(self, text: str) -> str:
         """The folders of the page are in ours, its source addresses are loopback's."""
-        text = text.replace("/var/lib/mtaq", f"{self.folder}/lib").replace("/var/log/mtaq", f"{self.folder}/log")
+        text = text.replace("/var/lib/mtaq", f"{self.directory}/lib").replace("/var/log/mtaq", f"{self.directory}/log")
         return re.sub(r"\b192\.0\.2\.(\d+)\b", r"127.0.0.\1", text)
 
     def run(self, script: str) -> str:
         """Run commands of the page, where ``mtaq`` is this relay; return what they print."""
-        paths = f"{self.folder}/bin:{os.environ['PATH']}"
+        paths = f"{self.directory}/bin:{os.environ['PATH']}"
         done = subprocess.run(["bash", "-euo", "pipefail", "-c", self.here(script)], capture_output=True, text=True,
                               check=False, cwd=ROOT, env=os.environ | {"PATH": paths})  # fmt: skip
         assert done.returncode == 0, done.stdout + done.stderr
@@ -293,13 +293,13 @@ def test_smarthost_per_sender(tmp_path: Path, provider: ProviderSink) -> None:
     config = f"--config={kitchen.configuration}"
     with kitchen:
         submit(kitchen.port, "billing@shop.example", "first@example.org")
-        wait_until(lambda: "535" in run_verb("pause", "list", config).stdout, "the route to be paused")
+        wait_until(lambda: "535" in run_cli("pause", "list", config).stdout, "the route to be paused")
         submit(kitchen.port, "billing@shop.example", "second@example.org")
         submit(kitchen.port, "orders@shop.example", "third@example.org")
         wait_until(lambda: provider.mail, "the other route to deliver")
-        assert run_verb("resume", "--route=billing", config).returncode == 0
+        assert run_cli("resume", "--route=billing", config).returncode == 0
         wait_until(lambda: kitchen.log.read_text().count("delivery.route_paused") == 2, "the probe to be rejected")
-        wait_until(lambda: "535" in run_verb("pause", "list", config).stdout, "the route to be paused again")
+        wait_until(lambda: "535" in run_cli("pause", "list", config).stdout, "the route to be paused again")
         submit(kitchen.port, "billing@shop.example", "fourth@example.org")
         kitchen.run(script)
         wait_until(lambda: len(provider.mail) == 2, "the held message to arrive")

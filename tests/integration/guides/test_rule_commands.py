@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 from tests.support.guide import GUIDES, commands, section
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.extended
 
@@ -49,27 +49,27 @@ def test_examples(page: str, heading: str | None, tmp_path: Path) -> None:
             assert comparable(shown) == comparable(printed)
 
 
-def run(command: str, folder: Path) -> str:
+def run(command: str, directory: Path) -> str:
     """Run one line on a database of the test's own; return what it prints. Only pipes and the like need a shell."""
     settings = {
-        "MTAQ_DATA_DIRECTORY": str(folder),
-        "MTAQ_RUN_DIRECTORY": str(folder / "run"),
-        "MTAQ_RABBITMQ_ADDRESS": f"embedded://{folder}/queue",
+        "MTAQ_DATA_DIRECTORY": str(directory),
+        "MTAQ_RUN_DIRECTORY": str(directory / "run"),
+        "MTAQ_RABBITMQ_ADDRESS": f"embedded://{directory}/queue",
     }
     if command.startswith("mtaq ") and not re.search(r"[|&;<>$`~(){}*?#\\]", re.sub("'[^']*'", "", command)):
-        with contextlib.chdir(folder):
-            verb = run_verb(*shlex.split(command)[1:], environment=settings)
-        assert verb.returncode == 0, verb.stderr
-        return verb.stdout
+        with contextlib.chdir(directory):
+            result = run_cli(*shlex.split(command)[1:], environment=settings)
+        assert result.returncode == 0, result.stderr
+        return result.stdout
     environment = {name: value for name, value in os.environ.items() if not name.startswith("MTAQ_")} | settings
     script = f'set -o pipefail; mtaq() {{ "{sys.executable}" -m mtaq "$@"; }}; {command}'
     done = subprocess.run(
         ["bash", "-c", script],
         env=environment | {"PYTHONPATH": str(PROJECT)},
-        cwd=folder,
+        cwd=directory,
         capture_output=True,
         text=True,
-        timeout=PATIENCE_S,
+        timeout=MAX_WAIT_S,
     )
     assert done.returncode == 0, done.stderr
     return done.stdout

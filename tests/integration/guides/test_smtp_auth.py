@@ -63,9 +63,9 @@ def environment(tmp_path: Path, authority: trustme.CA) -> dict[str, str]:
     }
 
 
-def variables(configuration: str, folder: Path) -> dict[str, str]:
+def variables(configuration: str, directory: Path) -> dict[str, str]:
     """A configuration as environment variables, its folder replaced."""
-    pairs = (line.split(": ", 1) for line in configuration.replace("/etc/mtaq", str(folder)).splitlines())
+    pairs = (line.split(": ", 1) for line in configuration.replace("/etc/mtaq", str(directory)).splitlines())
     return {"MTAQ_" + key.upper().replace("-", "_").replace("@", "__"): value for key, value in pairs}
 
 

@@ -16,7 +16,7 @@ import pytest
 
 from mtaq.broker.embedded import EmbeddedBroker
 from mtaq.model.queue_message import QueueDelivery, QueueSpec
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import MAX_WAIT_S, until
 
 pytestmark = pytest.mark.extended
 
@@ -25,10 +25,11 @@ GUIDE = (ROOT / "docs/guide/templates.md").read_text("utf-8")
 [SPRING] = re.findall(r"```json\n(.*?)```", GUIDE, re.DOTALL)
 
 
-def run(folder: Path, *arguments: str, **environment: str) -> subprocess.CompletedProcess[bytes]:
+def run(directory: Path, *arguments: str, **environment: str) -> subprocess.CompletedProcess[bytes]:
     return subprocess.run(
         [sys.executable, "-m", *arguments],
-        cwd=folder, env=os.environ | {"PYTHONPATH": str(ROOT)} | environment, capture_output=True, timeout=PATIENCE_S,
+        cwd=directory, env=os.environ | {"PYTHONPATH": str(ROOT)} | environment, capture_output=True,
+        timeout=MAX_WAIT_S,
     )  # fmt: skip
 
 

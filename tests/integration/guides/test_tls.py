@@ -114,7 +114,7 @@ _mta-sts IN TXT "v=STSv1; id=1"
         names = stack.enter_context(Unbound(tmp_path / "unbound", signed=signed, insecure=insecure))
         options = written() | {"dns-nameserver": f"127.0.0.1:{names.address[1]}"}
         relay = Relay(
-            tmp_path, address, verb="deliver", delivery_port=PORT, delivery_allow_private="true", smtp_threads=1,
+            tmp_path, address, command="deliver", delivery_port=PORT, delivery_allow_private="true", smtp_threads=1,
             rabbitmq_success="success", rabbitmq_retry="retry", **options,
         )  # fmt: skip
         relay.environment["SSL_CERT_FILE"] = str(tmp_path / "authority.pem")
@@ -135,7 +135,7 @@ async def test_mail_hosts_prove_themselves_to_a_running_relay(trial: Trial) -> N
     assert (result["state"], result["tls-policy"], len(trial.web.requests)) == ("starttls", "mta-sts", 1)
     assert (len(trial.hosts["proved"].mail), trial.hosts["other"].mail) == (1, [])
     assert await asyncio.to_thread(trial.relay.stop) == 0
-    data = trial.relay.folder / "data"
+    data = trial.relay.directory / "data"
     assert len(list((data / "mta-sts").glob("*.json"))) == 1
     [counts] = (data / "tls-reports").glob("*.json")
     rows = [json.loads(line) for line in counts.read_text().splitlines()[1:]]

@@ -11,7 +11,7 @@ import pytest
 
 from mtaq.client.sync import connect
 from tests.support.instance import ROOT, Relay, free_port, wait_until
-from tests.support.raw_smtp import Wire
+from tests.support.raw_smtp import RawSmtpClient
 
 pytestmark = pytest.mark.extended
 
@@ -19,7 +19,7 @@ CONTENT = b"Subject: hello\r\n\r\nhello\r\n"
 OWN = """
 import aiosmtpd.handlers
 
-box = aiosmtpd.handlers.Mailbox({folder!r})
+box = aiosmtpd.handlers.Mailbox({directory!r})
 
 class Broken:
     async def handle_RCPT(self, server, session, envelope, address, rcpt_options):
@@ -33,12 +33,12 @@ HANDLERS = ("aiosmtpd_store:Store", "aiosmtpd_policy:Policy", "own:box", "own:Br
 @pytest.fixture
 def relay(tmp_path: Path) -> Iterator[Relay]:
     """A relay that only receives, with a port for each of ``HANDLERS``."""
-    relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}", verb="receive", smtp_threads=1, smtp_hook_timeout=60)
+    relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}", command="receive", smtp_threads=1, smtp_hook_timeout=60)
     ports = [relay.port, *(free_port() for _ in HANDLERS[1:])]
     relay.options["smtp-port"] = ",".join(map(str, ports))
     for port, handler in zip(ports, HANDLERS, strict=True):
         relay.options[f"smtp-hook@{port}"] = f"python://{handler}"
-    (tmp_path / "own.py").write_text(OWN.format(folder=str(tmp_path / "own")), encoding="utf-8")
+    (tmp_path / "own.py").write_text(OWN.format(directory=str(tmp_path / "own")), encoding="utf-8")
     relay.environment["PYTHONPATH"] = f"{tmp_path}:{ROOT / 'scripts' / 'hooks'}"
     relay.environment["STORE_MAILDIR"] = str(tmp_path / "store")
     try:
@@ -49,13 +49,13 @@ def relay(tmp_path: Path) -> Iterator[Relay]:
         relay.cleanup()
 
 
-def client_of(relay: Relay, handler: str) -> Wire:
-    return Wire(int(str(relay.options["smtp-port"]).split(",")[HANDLERS.index(handler)]))
+def client_of(relay: Relay, handler: str) -> RawSmtpClient:
+    return RawSmtpClient(int(str(relay.options["smtp-port"]).split(",")[HANDLERS.index(handler)]))
 
 
-def inbox(folder: Path, count: int) -> list[dict[str, Any]]:
+def inbox(directory: Path, count: int) -> list[dict[str, Any]]:
     taken: list[dict[str, Any]] = []
-    with connect(f"embedded://{folder / 'queue'}") as queues:
+    with connect(f"embedded://{directory / 'queue'}") as queues:
         for message in queues.consume("inbox"):
             with message:
                 taken.append(dict(message))

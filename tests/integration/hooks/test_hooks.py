@@ -71,7 +71,7 @@ class Lines:
         return [record for record in self.records if record["event"] == event]
 
 
-class World:
+class Harness:
     """One worker's hooks, and its log."""
 
     def __init__(self, at_once: int = 32) -> None:
@@ -91,13 +91,13 @@ class World:
 
 
 @pytest.fixture
-async def world() -> World:
-    return World()
+async def harness() -> Harness:
+    return Harness()
 
 
-def program(folder: Path, script: str, name: str = "program") -> str:
+def program(directory: Path, script: str, name: str = "program") -> str:
     """Write a shell script and return the URL that names it."""
-    path = folder / name
+    path = directory / name
     path.write_text(f"#!/bin/sh\n{script}\n", encoding="utf-8")
     path.chmod(0o755)
     return f"exec://{path}"
@@ -154,16 +154,16 @@ def serving(status: int, body: bytes = b"", media_type: str = "application/json"
 # Programs.
 
 
-async def test_a_program_gets_the_json_of_each_point(world: World, tmp_path: Path) -> None:
+async def test_a_program_gets_the_json_of_each_point(harness: Harness, tmp_path: Path) -> None:
     """Standard input is the JSON of the point, and the first argument names it."""
-    asked = world.hook(program(tmp_path, f'cat > "{tmp_path}/$1"'))
+    asked = harness.hook(program(tmp_path, f'cat > "{tmp_path}/$1"'))
     assert await asked.sender(SENDER) == accept()
     assert await asked.recipient(RECIPIENT) == accept()
     assert await asked.message(MESSAGE) == accept()
     assert json.loads((tmp_path / "sender").read_bytes()) == SENDER
     assert json.loads((tmp_path / "recipient").read_bytes()) == RECIPIENT
     assert json.loads((tmp_path / "message").read_bytes()) == {"hook": "message", **MESSAGE}
-    assert await world.pipeline(f"exec://{tmp_path}/program").run(MESSAGE) == accept()
+    assert await harness.pipeline(f"exec://{tmp_path}/program").run(MESSAGE) == accept()
     assert json.loads((tmp_path / "pipeline").read_bytes()) == {"hook": "pipeline", **MESSAGE}
 
 
@@ -181,9 +181,9 @@ async def test_a_program_gets_the_json_of_each_point(world: World, tmp_path: Pat
         ("cat", accept()),
     ],
 )
-async def test_what_programs_answer(world: World, tmp_path: Path, script: str, decision: Decision) -> None:
+async def test_what_programs_answer(harness: Harness, tmp_path: Path, script: str, decision: Decision) -> None:
     """The exit status decides, JSON on standard output says more."""
-    assert await world.hook(program(tmp_path, script)).message(MESSAGE) == decision
+    assert await harness.hook(program(tmp_path, script)).message(MESSAGE) == decision
 
 
 @pytest.mark.parametrize(
@@ -203,25 +203,26 @@ async def test_what_programs_answer(world: World, tmp_path: Path, script: str, d
         ("head -c 100000000 /dev/zero >&2; exit 3", "exit status 3"),
     ],
 )
-async def test_programs_that_fail(world: World, tmp_path: Path, script: str, reason: str) -> None:
+async def test_programs_that_fail(harness: Harness, tmp_path: Path, script: str, reason: str) -> None:
     """Anything else is a transient refusal that says nothing; the log says why."""
-    assert await world.hook(program(tmp_path, script)).message(MESSAGE) == FAILURE_DECISION
-    assert reason in world.reason()
+    assert await harness.hook(program(tmp_path, script)).message(MESSAGE) == FAILURE_DECISION
+    assert reason in harness.reason()
     assert FAILURE_DECISION.reply.is_transient
 
 
-async def test_a_program_that_is_not_there(world: World, tmp_path: Path) -> None:
+async def test_a_program_that_is_not_there(harness: Harness, tmp_path: Path) -> None:
     """A program that cannot be started refuses for now."""
-    assert await world.hook(f"exec://{tmp_path}/nothing").sender(SENDER) == FAILURE_DECISION
-    assert "No such file" in world.reason()
+    assert await harness.hook(f"exec://{tmp_path}/nothing").sender(SENDER) == FAILURE_DECISION
+    assert "No such file" in harness.reason()
 
 
-async def test_what_a_program_complains_of_is_in_the_log(world: World, tmp_path: Path) -> None:
+async def test_what_a_program_complains_of_is_in_the_log(harness: Harness, tmp_path: Path) -> None:
     """The standard error of a program that fails stands in the log, and the client learns nothing of it."""
     assert (
-        await world.hook(program(tmp_path, "echo the database is away >&2; exit 1")).sender(SENDER) == FAILURE_DECISION
+        await harness.hook(program(tmp_path, "echo the database is away >&2; exit 1")).sender(SENDER)
+        == FAILURE_DECISION
     )
-    [line] = world.lines.of("hook.failed")
+    [line] = harness.lines.of("hook.failed")
     assert line["error"] == "the database is away"
     assert (line["point"], line["peer_ip"], line["reverse_path"]) == ("sender", "192.0.2.1", "a@example.org")
 
@@ -234,11 +235,11 @@ def state_of(pid: int) -> str:
         return ""
 
 
-async def test_a_hung_program_is_killed_with_its_children(world: World, tmp_path: Path) -> None:
+async def test_a_hung_program_is_killed_with_its_children(harness: Harness, tmp_path: Path) -> None:
     """When the time is up, the client is told so, and nothing of the program is left."""
     pids = tmp_path / "pids"
     script = f"trap '' TERM\nsleep 600 & echo $! $$ > {pids}.new; mv {pids}.new {pids}\nwhile :; do sleep 600; done"
-    asked = world.hook(program(tmp_path, script), timeout_s=3600)
+    asked = harness.hook(program(tmp_path, script), timeout_s=3600)
     asking = asyncio.create_task(asked.sender(SENDER))
     while not pids.exists():
         await asyncio.sleep(0.01)
@@ -249,28 +250,28 @@ async def test_a_hung_program_is_killed_with_its_children(world: World, tmp_path
             await asyncio.sleep(0.01)
 
 
-async def test_time_is_up(world: World, tmp_path: Path) -> None:
+async def test_time_is_up(harness: Harness, tmp_path: Path) -> None:
     """No answer within ``smtp-hook-timeout`` is a transient refusal."""
-    assert await world.hook(program(tmp_path, "sleep 600"), timeout_s=0.05).sender(SENDER) == FAILURE_DECISION
-    assert world.reason() == "no answer within 0.05 s"
+    assert await harness.hook(program(tmp_path, "sleep 600"), timeout_s=0.05).sender(SENDER) == FAILURE_DECISION
+    assert harness.reason() == "no answer within 0.05 s"
 
 
 async def test_waiting_for_a_place_counts(tmp_path: Path) -> None:
     """Only so many programs run at once, and who waits for a place uses up its time."""
-    world = World(at_once=2)
+    harness = Harness(at_once=2)
     go_on = tmp_path / "go-on"
     script = f'cd {tmp_path}; echo x >> "running"; while [ ! -e {go_on} ]; do sleep 0.02; done'
-    asked = world.hook(program(tmp_path, script))
+    asked = harness.hook(program(tmp_path, script))
     running = [asyncio.create_task(asked.sender(SENDER)) for _ in range(4)]
     while not (tmp_path / "running").exists() or (tmp_path / "running").read_text(encoding="utf-8") != "x\nx\n":
         await asyncio.sleep(0.01)
-    assert await world.hook(program(tmp_path, "exit 0", "other"), timeout_s=0.1).sender(SENDER) == FAILURE_DECISION
+    assert await harness.hook(program(tmp_path, "exit 0", "other"), timeout_s=0.1).sender(SENDER) == FAILURE_DECISION
     assert (tmp_path / "running").read_text(encoding="utf-8") == "x\nx\n"
     go_on.touch()
     assert await asyncio.gather(*running) == [accept()] * 4
 
 
-async def test_a_large_message_through_a_program(world: World, tmp_path: Path) -> None:
+async def test_a_large_message_through_a_program(harness: Harness, tmp_path: Path) -> None:
     """Twenty megabytes go in and come back, and the event loop goes on meanwhile."""
     message = {**MESSAGE, "mime": "Subject: x\r\n\r\n" + "hello\r\n" * 3_000_000}
     ticks = 0
@@ -283,7 +284,7 @@ async def test_a_large_message_through_a_program(world: World, tmp_path: Path) -
 
     ticking = asyncio.create_task(tick())
     script = """exec sed 's/"hook"/"tags":["x"],"hook"/'"""
-    decision = await world.hook(program(tmp_path, script)).message(message)
+    decision = await harness.hook(program(tmp_path, script)).message(message)
     ticking.cancel()
     assert decision.message == {**message, "tags": ["x"]}
     assert ticks > 100
@@ -292,14 +293,14 @@ async def test_a_large_message_through_a_program(world: World, tmp_path: Path) -
 # Web services.
 
 
-async def test_a_web_service_gets_the_json_of_each_point(world: World) -> None:
+async def test_a_web_service_gets_the_json_of_each_point(harness: Harness) -> None:
     """The JSON of the point is posted, with the credentials of the URL."""
     with serving(204) as service:
         url = f"http://user:hunter2@127.0.0.1:{service.port}/hook?key=1"
-        asked = world.hook(url)
+        asked = harness.hook(url)
         for point, data in ((asked.sender, SENDER), (asked.recipient, RECIPIENT), (asked.message, MESSAGE)):
             assert await point(data) == accept()
-        assert await world.pipeline(url).run(MESSAGE) == accept()
+        assert await harness.pipeline(url).run(MESSAGE) == accept()
     assert service.asked == [SENDER, RECIPIENT, {"hook": "message", **MESSAGE}, {"hook": "pipeline", **MESSAGE}]
     assert service.headers[0]["authorization"] == "Basic " + base64.b64encode(b"user:hunter2").decode()
     assert service.headers[0]["content-type"] == "application/json"
@@ -331,54 +332,54 @@ async def test_a_web_service_gets_the_json_of_each_point(world: World) -> None:
     ],
 )
 async def test_what_web_services_answer(
-    world: World, status: int, body: bytes, media_type: str, decision: Decision
+    harness: Harness, status: int, body: bytes, media_type: str, decision: Decision
 ) -> None:
     """2xx is what its JSON says, 403 rejects, anything else refuses for now."""
     with serving(status, body, media_type) as service:
-        assert await world.hook(f"http://127.0.0.1:{service.port}/").message(MESSAGE) == decision
+        assert await harness.hook(f"http://127.0.0.1:{service.port}/").message(MESSAGE) == decision
 
 
-async def test_no_web_service(world: World) -> None:
+async def test_no_web_service(harness: Harness) -> None:
     """A service that is away refuses for now."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
-        assert await world.hook(f"http://127.0.0.1:{taken.getsockname()[1]}/").sender(SENDER) == FAILURE_DECISION
-    assert world.reason().startswith("request failed")
+        assert await harness.hook(f"http://127.0.0.1:{taken.getsockname()[1]}/").sender(SENDER) == FAILURE_DECISION
+    assert harness.reason().startswith("request failed")
 
 
-async def test_a_web_service_that_says_nothing(world: World) -> None:
+async def test_a_web_service_that_says_nothing(harness: Harness) -> None:
     """A service that takes the connection and does not answer refuses for now when the time is up."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        asked = world.hook(f"http://127.0.0.1:{silent.getsockname()[1]}/", timeout_s=0.1)
+        asked = harness.hook(f"http://127.0.0.1:{silent.getsockname()[1]}/", timeout_s=0.1)
         assert await asked.sender(SENDER) == FAILURE_DECISION
-    assert world.reason() == "no answer within 0.1 s"
+    assert harness.reason() == "no answer within 0.1 s"
 
 
-async def test_a_certificate_must_be_valid(world: World, tmp_path: Path) -> None:
+async def test_a_certificate_must_be_valid(harness: Harness, tmp_path: Path) -> None:
     """Mail is not shown to a service whose certificate nobody vouches for."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     trustme.CA().issue_cert("127.0.0.1").configure_cert(context)
     service = Service(lambda _: (204, {}, b""), context)
     try:
-        assert await world.hook(f"https://127.0.0.1:{service.port}/").sender(SENDER) == FAILURE_DECISION
+        assert await harness.hook(f"https://127.0.0.1:{service.port}/").sender(SENDER) == FAILURE_DECISION
     finally:
         service.close()
     assert service.asked == []
 
 
-async def test_no_secret_is_logged(world: World) -> None:
+async def test_no_secret_is_logged(harness: Harness) -> None:
     """Neither passwords nor queries of a URL stand in any line or metric, whatever goes wrong."""
     with serving(500) as service:
         secret = f"http://user:hunter2@127.0.0.1:{service.port}/x?key=hunter3"
-        await world.hook(secret).sender(SENDER)
-        await world.pipeline(secret).run(MESSAGE)
+        await harness.hook(secret).sender(SENDER)
+        await harness.pipeline(secret).run(MESSAGE)
     with serving(200, b'{"action": "drop"}') as service:
-        dropped = await world.pipeline(f"http://user:hunter2@127.0.0.1:{service.port}/x?key=hunter3").run(MESSAGE)
-    await world.hook("http://user:hunter2@127.0.0.1:1/x?key=hunter3").sender(SENDER)
-    assert len(world.lines.records) == 3
-    assert "hunter" not in repr((world.lines.records, dropped))
+        dropped = await harness.pipeline(f"http://user:hunter2@127.0.0.1:{service.port}/x?key=hunter3").run(MESSAGE)
+    await harness.hook("http://user:hunter2@127.0.0.1:1/x?key=hunter3").sender(SENDER)
+    assert len(harness.lines.records) == 3
+    assert "hunter" not in repr((harness.lines.records, dropped))
     assert "user:***@" in dropped.decided_by
-    assert "user:***@" in world.lines.records[0]["hook"]
+    assert "user:***@" in harness.lines.records[0]["hook"]
     assert "hunter" not in repr([sample for metric in HOOK_CALLS.collect() for sample in metric.samples])
 
 
@@ -443,9 +444,9 @@ def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return name
 
 
-async def test_a_module_decides(world: World, module: str) -> None:
+async def test_a_module_decides(harness: Harness, module: str) -> None:
     """Methods answer at their points; a method that is missing accepts."""
-    asked = world.hook(f"python://{module}:Rules")
+    asked = harness.hook(f"python://{module}:Rules")
     assert asked.points == {"sender", "recipient"}
     assert await asked.sender(SENDER) == accept()
     assert await asked.sender({**SENDER, "client": {**SENDER["client"], "helo": "spam.example"}}) == reject()
@@ -465,64 +466,64 @@ async def test_a_module_decides(world: World, module: str) -> None:
         ("odd", "str"),
     ],
 )
-async def test_modules_that_fail(world: World, module: str, name: str, reason: str) -> None:
+async def test_modules_that_fail(harness: Harness, module: str, name: str, reason: str) -> None:
     """An exception or an odd answer is a transient refusal, and the worker goes on."""
-    assert await world.hook(f"python://{module}:{name}").message(MESSAGE) == FAILURE_DECISION
-    assert reason in world.reason()
+    assert await harness.hook(f"python://{module}:{name}").message(MESSAGE) == FAILURE_DECISION
+    assert reason in harness.reason()
 
 
-async def test_an_exception_is_explained_in_the_log(world: World, module: str) -> None:
+async def test_an_exception_is_explained_in_the_log(harness: Harness, module: str) -> None:
     """The operator reads what his code raised, and where."""
-    await world.hook(f"python://{module}:raises").sender(SENDER)
-    [line] = world.lines.of("hook.failed")
+    await harness.hook(f"python://{module}:raises").sender(SENDER)
+    [line] = harness.lines.of("hook.failed")
     assert line["error"] == "RuntimeError: out of order"
     assert "in raises" in line["traceback"]
 
 
 @pytest.mark.parametrize("name", ["blocks", "waits"])
-async def test_modules_that_hang(world: World, module: str, name: str) -> None:
+async def test_modules_that_hang(harness: Harness, module: str, name: str) -> None:
     """A function that blocks or waits too long refuses for now, and holds nobody else up."""
-    asked = world.hook(f"python://{module}:{name}", timeout_s=0.05)
+    asked = harness.hook(f"python://{module}:{name}", timeout_s=0.05)
     assert await asyncio.gather(*(asked.sender(SENDER) for _ in range(5))) == [FAILURE_DECISION] * 5
 
 
-async def test_what_a_module_may_not_change(world: World, module: str) -> None:
+async def test_what_a_module_may_not_change(harness: Harness, module: str) -> None:
     """Facts are put back, the rest of the change stays, and the original is untouched."""
     before = json.dumps(MESSAGE)
-    decision = await world.pipeline(f"python://{module}:forges").run(MESSAGE)
+    decision = await harness.pipeline(f"python://{module}:forges").run(MESSAGE)
     assert decision == accept({**MESSAGE, "recipients": ["c@example.net"]})
     assert json.dumps(MESSAGE) == before
-    assert await world.pipeline(f"python://{module}:nonsense").run(MESSAGE) == FAILURE_DECISION
+    assert await harness.pipeline(f"python://{module}:nonsense").run(MESSAGE) == FAILURE_DECISION
 
 
-async def test_one_object_for_all_ports(world: World, module: str) -> None:
+async def test_one_object_for_all_ports(harness: Harness, module: str) -> None:
     """The same URL is the same object, also after a reload; its ``close`` is called at the end, and may fail."""
     for number in (1, 2):
-        decision = await world.pipeline(f"python://{module}:Closes").run(MESSAGE)
+        decision = await harness.pipeline(f"python://{module}:Closes").run(MESSAGE)
         assert decision.message is not None
         assert decision.message["count"] == number
-    await world.hooks.close()
-    assert "cannot close" in world.reason()
+    await harness.hooks.close()
+    assert "cannot close" in harness.reason()
 
 
-async def test_a_module_that_is_not_there(world: World) -> None:
+async def test_a_module_that_is_not_there(harness: Harness) -> None:
     """What cannot be imported is told at the start, as a mistake in the configuration."""
     with pytest.raises(ConfigError, match="no_such_module"):
-        world.hook("python://no_such_module:x")
+        harness.hook("python://no_such_module:x")
     with pytest.raises(ConfigError, match="no_such_module"):
-        world.pipeline("parse-full,python://no_such_module:x")
+        harness.pipeline("parse-full,python://no_such_module:x")
 
 
 # Pipelines.
 
 
 @pytest.mark.peers("jq")
-async def test_steps_run_in_order_on_what_the_one_before_made(world: World, tmp_path: Path) -> None:
+async def test_steps_run_in_order_on_what_the_one_before_made(harness: Harness, tmp_path: Path) -> None:
     """Each step sees the message as the one before left it; each change is logged and counted."""
     urls = [program(tmp_path, f"exec jq -c '.tags += [\"{name}\"]'", name) for name in ("one", "two")]
-    decision = await world.pipeline(",".join([*urls, program(tmp_path, "cat", "same")])).run(MESSAGE)
+    decision = await harness.pipeline(",".join([*urls, program(tmp_path, "cat", "same")])).run(MESSAGE)
     assert decision == accept({**MESSAGE, "tags": ["one", "two"]})
-    assert [line["hook"] for line in world.lines.of("message.changed")] == urls
+    assert [line["hook"] for line in harness.lines.of("message.changed")] == urls
     assert HOOK_CALLS.labels(urls[0], "pipeline", "changed")._value.get() == 1
     assert HOOK_CALLS.labels(f"exec://{tmp_path}/same", "pipeline", "accepted")._value.get() == 1
 
@@ -531,14 +532,14 @@ async def test_steps_run_in_order_on_what_the_one_before_made(world: World, tmp_
     ("script", "decision"), [("exit 99", drop()), ("exit 1", FAILURE_DECISION), ("exit 77", FAILURE_DECISION)]
 )
 async def test_the_first_step_that_does_not_pass_it_on_ends_it(
-    world: World, tmp_path: Path, script: str, decision: Decision
+    harness: Harness, tmp_path: Path, script: str, decision: Decision
 ) -> None:
     """A drop ends the pipeline, and so does a failure, which refuses for now; a step cannot reject."""
     ends, never = program(tmp_path, script), program(tmp_path, f"touch {tmp_path}/mark", "never")
-    decided = await world.pipeline(f"{ends},{never}").run(MESSAGE)
+    decided = await harness.pipeline(f"{ends},{never}").run(MESSAGE)
     assert (decided, decided.decided_by) == (decision, ends)
     assert not (tmp_path / "mark").exists()
-    failures = [(line["event"], line["hook"], line["message_id"]) for line in world.lines.records]
+    failures = [(line["event"], line["hook"], line["message_id"]) for line in harness.lines.records]
     assert failures == ([] if decision.action == "drop" else [("hook.failed", ends, MESSAGE["message-id"])])
 
 
@@ -546,10 +547,10 @@ HTML = "Content-Type: text/html\r\n\r\n<p>hello <img src='https://x.example/a.pn
 
 
 @pytest.mark.parametrize("padding", ["", "<p>more</p>\r\n" * 5000])
-async def test_built_in_steps(world: World, padding: str) -> None:
+async def test_built_in_steps(harness: Harness, padding: str) -> None:
     """HTML becomes harmless and the message is described, in a thread when it is large; other steps see both."""
     message = {**MESSAGE, "mime": HTML + padding, "extracted": {"own": 1}}
-    decision = await world.pipeline("sanitize-html,parse-full").run(message)
+    decision = await harness.pipeline("sanitize-html,parse-full").run(message)
     assert decision.message is not None
     changed = decision.message
     assert "hello" in changed["mime"]
@@ -560,28 +561,28 @@ async def test_built_in_steps(world: World, padding: str) -> None:
     assert {name: changed[name] for name in MESSAGE if name != "mime"} == {
         name: MESSAGE[name] for name in MESSAGE if name != "mime"
     }
-    assert [line["hook"] for line in world.lines.of("message.changed")] == ["sanitize-html=basic", "parse-full"]
+    assert [line["hook"] for line in harness.lines.of("message.changed")] == ["sanitize-html=basic", "parse-full"]
 
 
-async def test_nothing_to_sanitize(world: World) -> None:
+async def test_nothing_to_sanitize(harness: Harness) -> None:
     """A message without HTML is not changed."""
-    assert await world.pipeline("sanitize-html=strict").run(MESSAGE) == accept()
+    assert await harness.pipeline("sanitize-html=strict").run(MESSAGE) == accept()
     binary = {**{name: value for name, value in MESSAGE.items() if name != "mime"}, "mime-base64": "/w=="}
-    assert await world.pipeline("sanitize-html=strict").run(binary) == accept()
+    assert await harness.pipeline("sanitize-html=strict").run(binary) == accept()
 
 
 @pytest.mark.parametrize(("level", "kept"), [("strict", False), ("basic", False), ("relaxed", True)])
-async def test_levels_of_sanitizing(world: World, level: str, kept: bool) -> None:
+async def test_levels_of_sanitizing(harness: Harness, level: str, kept: bool) -> None:
     """Images from elsewhere stay at the level ``relaxed`` only."""
-    decision = await world.pipeline(f"sanitize-html={level}").run({**MESSAGE, "mime": HTML})
+    decision = await harness.pipeline(f"sanitize-html={level}").run({**MESSAGE, "mime": HTML})
     assert decision.message is not None
     assert ("x.example" in decision.message["mime"]) == kept
 
 
-async def test_no_hook_and_no_pipeline(world: World) -> None:
+async def test_no_hook_and_no_pipeline(harness: Harness) -> None:
     """Where nothing is configured there is nothing to ask."""
-    assert world.hooks.hook(None, timeout_s=1) is None
-    assert world.hooks.pipeline((), timeout_s=1) is None
+    assert harness.hooks.hook(None, timeout_s=1) is None
+    assert harness.hooks.pipeline((), timeout_s=1) is None
 
 
 # What comes with mtaq, and what the guide shows.
@@ -594,9 +595,9 @@ def examples(monkeypatch: pytest.MonkeyPatch) -> Path:
     return EXAMPLES
 
 
-async def test_example_python_hook(world: World, examples: Path) -> None:
+async def test_example_python_hook(harness: Harness, examples: Path) -> None:
     """``scripts/hooks/python_hook.py`` knows senders, recipients and dangerous attachments."""
-    asked = world.hook("python://python_hook:Rules")
+    asked = harness.hook("python://python_hook:Rules")
     assert await asked.sender(SENDER) == accept()
     assert await asked.sender({**SENDER, "envelope": "a@spam.example"}) == reject()
     assert await asked.recipient(RECIPIENT) == accept()
@@ -608,17 +609,17 @@ async def test_example_python_hook(world: World, examples: Path) -> None:
     assert (await asked.message({**MESSAGE, "mime": mime})).status == "5.7.0"
 
 
-async def test_example_python_pipeline(world: World, examples: Path) -> None:
+async def test_example_python_pipeline(harness: Harness, examples: Path) -> None:
     """``scripts/hooks/python_pipeline.py`` drops out-of-office notices and marks the rest."""
-    steps = world.pipeline("python://python_pipeline:drop_out_of_office,python://python_pipeline:mark")
+    steps = harness.pipeline("python://python_pipeline:drop_out_of_office,python://python_pipeline:mark")
     assert await steps.run({**MESSAGE, "mime": "Auto-Submitted: auto-replied\r\n\r\n"}) == drop()
     assert await steps.run(MESSAGE) == accept({**MESSAGE, "mime": "X-Passed: mark\r\n" + MESSAGE["mime"]})
 
 
 @pytest.mark.peers("jq")
-async def test_example_exec_hook(world: World) -> None:
+async def test_example_exec_hook(harness: Harness) -> None:
     """``scripts/hooks/exec_hook.sh`` answers at all three points."""
-    asked = world.hook(f"exec://{EXAMPLES}/exec_hook.sh")
+    asked = harness.hook(f"exec://{EXAMPLES}/exec_hook.sh")
     assert await asked.sender(SENDER) == accept()
     spam = {**SENDER, "client": {**SENDER["client"], "helo": "spam.example"}}
     assert await asked.sender(spam) == reject("not from there")
@@ -628,14 +629,14 @@ async def test_example_exec_hook(world: World) -> None:
     assert await asked.message(MESSAGE) == accept({**MESSAGE, "tags": ["seen by a shell script"]})
 
 
-async def test_example_exec_pipeline(world: World) -> None:
+async def test_example_exec_pipeline(harness: Harness) -> None:
     """``scripts/hooks/exec_pipeline.py`` drops what nobody reads and numbers the rest."""
-    steps = world.pipeline(f"exec://{EXAMPLES}/exec_pipeline.py")
+    steps = harness.pipeline(f"exec://{EXAMPLES}/exec_pipeline.py")
     assert await steps.run({**MESSAGE, "envelope": "noreply-7@example.org"}) == drop()
     assert await steps.run(MESSAGE) == accept({**MESSAGE, "order": 2})
 
 
-async def test_example_http_server(world: World) -> None:
+async def test_example_http_server(harness: Harness) -> None:
     """``scripts/hooks/http_server.py`` serves a hook and a pipeline."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, EXAMPLES / "http_server.py", "--port", "0", stdout=-1, stderr=subprocess.DEVNULL
@@ -643,7 +644,7 @@ async def test_example_http_server(world: World) -> None:
     try:
         assert process.stdout is not None
         url = f"http://127.0.0.1:{int((await process.stdout.readline()).split()[-1])}/"
-        asked, steps = world.hook(url), world.pipeline(url)
+        asked, steps = harness.hook(url), harness.pipeline(url)
         assert await asked.sender(SENDER) == accept()
         assert await asked.sender({**SENDER, "envelope": ""}) == reject("no bounces here")
         full = {**RECIPIENT, "recipient": "full@example.com"}
@@ -668,9 +669,9 @@ def test_the_guide_shows_what_is_given() -> None:
 
 
 @pytest.mark.parametrize("answer", blocks("json")[3:])
-async def test_answers_of_the_guide(world: World, tmp_path: Path, answer: str) -> None:
+async def test_answers_of_the_guide(harness: Harness, tmp_path: Path, answer: str) -> None:
     """Each answer that the guide shows is understood."""
-    decision = await world.hook(program(tmp_path, f"printf %s '{answer.strip()}'")).message(MESSAGE)
+    decision = await harness.hook(program(tmp_path, f"printf %s '{answer.strip()}'")).message(MESSAGE)
     said = json.loads(answer)
     if "changes" in said:
         assert decision == accept({**MESSAGE, **said["changes"]})
@@ -678,34 +679,34 @@ async def test_answers_of_the_guide(world: World, tmp_path: Path, answer: str) -
         assert decision == reject(said["text"], code=said["code"], status=said["status"])
 
 
-def guide_module(number: int, folder: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+def guide_module(number: int, directory: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     """Write one of the guide's examples in Python as a module and return its URL."""
-    name = f"guide_{number}_" + re.sub(r"\W", "_", folder.name)
-    (folder / f"{name}.py").write_text(blocks("python")[number], encoding="utf-8")
-    monkeypatch.syspath_prepend(folder)
+    name = f"guide_{number}_" + re.sub(r"\W", "_", directory.name)
+    (directory / f"{name}.py").write_text(blocks("python")[number], encoding="utf-8")
+    monkeypatch.syspath_prepend(directory)
     return f"python://{name}:" + ("Rules" if number == 0 else "rules")
 
 
-async def test_python_of_the_guide(world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_python_of_the_guide(harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The guide's class, its function for all points and its step do what the guide says."""
     stranger = {**RECIPIENT, "recipient": "x@example.net", "client": {**SENDER["client"], "user": None}}
     rules, function, step = (guide_module(number, tmp_path, monkeypatch) for number in range(3))
-    asked = world.hook(rules)
+    asked = harness.hook(rules)
     assert await asked.sender(SENDER) == accept()
     assert await asked.recipient(RECIPIENT) == accept()
     assert await asked.recipient(stranger) == reject("no such mailbox", status="5.1.1")
     assert await asked.message(MESSAGE) == accept({**MESSAGE, "tags": ["checked"]})
     assert await asked.message({**MESSAGE, "tags": ["unwanted"]}) == drop()
-    assert await world.hook(function).sender(SENDER) == accept()
-    assert await world.hook(function).recipient(stranger) == reject()
-    assert await world.pipeline(step).run(MESSAGE) == accept({**MESSAGE, "mime": "X-Seen: yes\r\n" + MESSAGE["mime"]})
+    assert await harness.hook(function).sender(SENDER) == accept()
+    assert await harness.hook(function).recipient(stranger) == reject()
+    assert await harness.pipeline(step).run(MESSAGE) == accept({**MESSAGE, "mime": "X-Seen: yes\r\n" + MESSAGE["mime"]})
     assert len(blocks("python")) == 4  # the last is for aiosmtpd's Mailbox
 
 
-async def test_program_of_the_guide(world: World, tmp_path: Path) -> None:
+async def test_program_of_the_guide(harness: Harness, tmp_path: Path) -> None:
     """The guide's shell script does what the guide says."""
     [script] = blocks("sh")
-    asked = world.hook(program(tmp_path, script))
+    asked = harness.hook(program(tmp_path, script))
     assert await asked.sender(SENDER) == accept()
     assert await asked.recipient(RECIPIENT) == accept()
     unknown = {**RECIPIENT, "recipient": "x@example.com"}

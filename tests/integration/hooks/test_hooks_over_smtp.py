@@ -16,8 +16,8 @@ import pytest
 
 from mtaq.client.sync import connect
 from tests.support.instance import ROOT, Relay, free_port, wait_until
-from tests.support.raw_smtp import Wire
-from tests.support.waiting import PATIENCE_S
+from tests.support.raw_smtp import RawSmtpClient
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.extended
 
@@ -57,7 +57,7 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Relay]]:
     relays = []
 
     def started(**options: object) -> Relay:
-        relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}", verb="receive", smtp_threads=1, **options)
+        relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}", command="receive", smtp_threads=1, **options)
         relays.append(relay)
         relay.options["smtp-port"] = f"{relay.port},{free_port()}"
         relay.start()
@@ -68,9 +68,9 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Relay]]:
         relay.cleanup()
 
 
-def program(folder: Path, name: str, text: str) -> str:
+def program(directory: Path, name: str, text: str) -> str:
     """Write a program and return its URL."""
-    path = folder / name
+    path = directory / name
     path.write_text(text, encoding="utf-8")
     path.chmod(0o755)
     return f"exec://{path}"
@@ -80,7 +80,7 @@ def other_port(relay: Relay) -> int:
     return int(str(relay.options["smtp-port"]).partition(",")[2])
 
 
-def sent(client: Wire, envelope: str, *recipients: str) -> str:
+def sent(client: RawSmtpClient, envelope: str, *recipients: str) -> str:
     """Send a message and return the last reply."""
     for command in (f"MAIL FROM:<{envelope}>", *(f"RCPT TO:<{recipient}>" for recipient in recipients)):
         reply = client.say(command)
@@ -89,10 +89,10 @@ def sent(client: Wire, envelope: str, *recipients: str) -> str:
     return client.data(CONTENT)
 
 
-def inbox(folder: Path, count: int) -> list[dict[str, Any]]:
+def inbox(directory: Path, count: int) -> list[dict[str, Any]]:
     """Take so many messages out of the inbox."""
     taken: list[dict[str, Any]] = []
-    with connect(f"embedded://{folder / 'queue'}") as queues:
+    with connect(f"embedded://{directory / 'queue'}") as queues:
         for message in queues.consume("inbox"):
             with message:
                 taken.append(dict(message))
@@ -106,7 +106,7 @@ def test_a_hook_decides_and_a_pipeline_follows(start: Callable[..., Relay], tmp_
     hook, step = program(tmp_path, "hook", HOOK), program(tmp_path, "step", STEP)
     relay = start(smtp_hook=hook, smtp_pipeline=step, smtp_hook_timeout=30)
     relay.wait_ready()
-    with Wire(relay.port) as client:
+    with RawSmtpClient(relay.port) as client:
         client.say("EHLO client.test")
         assert client.say("MAIL FROM:<>") == "550 5.7.1 no bounces 250 2.0.0 forged"
         assert client.say("MAIL FROM:<ada@example.org>").startswith("250 2.1.0")
@@ -144,7 +144,7 @@ def test_ports_of_their_own_and_a_reload(start: Callable[..., Relay], tmp_path: 
     relay.options[f"smtp-hook@{relay.port}"] = hook
 
     def reply(port: int) -> str:
-        with Wire(port) as client:
+        with RawSmtpClient(port) as client:
             client.say("EHLO client.test")
             return client.say("MAIL FROM:<ada@example.org>")
 
@@ -175,7 +175,7 @@ def test_a_program_that_hangs_holds_up_nobody_else(start: Callable[..., Relay], 
     """While one client waits for its answer others are served, and then it is told to try again."""
     relay = start(smtp_hook=program(tmp_path, "hook", HOOK), smtp_hook_timeout=2)
     relay.wait_ready()
-    with Wire(relay.port) as slow, Wire(relay.port) as other:
+    with RawSmtpClient(relay.port) as slow, RawSmtpClient(relay.port) as other:
         slow.say("EHLO client.test")
         slow.send(b"MAIL FROM:<slow@example.org>\r\nNOOP\r\n")
         other.say("EHLO client.test")
@@ -205,14 +205,14 @@ def test_a_module_of_the_operator(start: Callable[..., Relay], tmp_path: Path) -
     )
     steps = "sanitize-html,parse-full,python://rules:step"
     relay = Relay(
-        tmp_path, f"embedded://{tmp_path / 'queue'}", verb="receive", smtp_threads=1,
+        tmp_path, f"embedded://{tmp_path / 'queue'}", command="receive", smtp_threads=1,
         smtp_hook="python://rules:Rules", smtp_pipeline=steps,
     )  # fmt: skip
     relay.environment["PYTHONPATH"] = str(tmp_path)
     try:
         relay.start()
         relay.wait_ready()
-        with Wire(relay.port) as client:
+        with RawSmtpClient(relay.port) as client:
             client.say("EHLO client.test")
             assert sent(client, "ada@example.org", "x@example.com") == "550 5.7.1 rejected by local policy"
             client.say("RSET")
@@ -231,7 +231,7 @@ def test_no_secret_of_a_hook_is_shown(start: Callable[..., Relay], tmp_path: Pat
     url = f"http://user:hunter2@127.0.0.1:{free_port()}/?key=hunter3"
     relay = start(smtp_hook=url, smtp_pipeline=url)
     relay.wait_ready()
-    with Wire(relay.port) as client:
+    with RawSmtpClient(relay.port) as client:
         client.say("EHLO client.test")
         assert client.say("MAIL FROM:<ada@example.org>").startswith("451 4.7.1")
     wait_until(lambda: relay.events("hook.failed"), "the line")
@@ -239,7 +239,7 @@ def test_no_secret_of_a_hook_is_shown(start: Callable[..., Relay], tmp_path: Pat
     assert not [pid for pid in pids if b"hunter" in Path(f"/proc/{pid}/cmdline").read_bytes()]
     shown = subprocess.run(
         [sys.executable, "-m", "mtaq", "config", "show", "--config", str(relay.configuration)],
-        capture_output=True, text=True, cwd=ROOT, timeout=PATIENCE_S, check=True,
+        capture_output=True, text=True, cwd=ROOT, timeout=MAX_WAIT_S, check=True,
         env={name: value for name, value in os.environ.items() if not name.startswith("MTAQ_")},
     )  # fmt: skip
     assert "user:***@" in shown.stdout

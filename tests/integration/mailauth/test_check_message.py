@@ -22,7 +22,7 @@ from mtaq.runtime import exits
 from tests.support.dmarc import check_dmarc
 from tests.support.dns_server import DnsServer, Zones
 from tests.support.guide import blocks, commands, section
-from tests.support.zones import driven
+from tests.support.zones import run_with_zones
 
 ENVELOPE = ("--ip", "192.0.2.1", "--helo", "mail.example.net", "--from", "bounce@example.net")
 ZONES: dict[str, Any] = {
@@ -55,8 +55,8 @@ async def test_the_example_of_the_guide(check: Check, capsys: pytest.CaptureFixt
     guide = section("inbound-checks.md", "Checking a saved message")
     [message], [(command, shown)] = blocks(guide), commands(guide)
     Path("mail.eml").write_text(message)
-    program, verb, *arguments = shlex.split(command)
-    assert (program, verb) == ("mtaq", "check-message")
+    program, subcommand, *arguments = shlex.split(command)
+    assert (program, subcommand) == ("mtaq", "check-message")
     assert await check(ZONES, *arguments) == exits.OK
     assert capsys.readouterr().out == shown
 
@@ -66,8 +66,8 @@ def test_the_field_of_the_guide() -> None:
     [shown] = blocks(section("inbound-checks.md", "Authentication-Results"))
     envelope = Address("bounce", "example.net")
     steps = check_spf(client_ip="192.0.2.1", helo="mail.example.net", envelope=envelope, receiver="mx.example.org")
-    spf = driven(steps, ZONES)
-    dmarc = driven(check_dmarc(b"From: ceo@bank.example\r\n\r\n", spf=(spf.domain, spf.result), dkim=[]), ZONES)
+    spf = run_with_zones(steps, ZONES)
+    dmarc = run_with_zones(check_dmarc(b"From: ceo@bank.example\r\n\r\n", spf=(spf.domain, spf.result), dkim=[]), ZONES)
     field = format_authres("mx.example.org", [*spf.verdicts(), *dmarc.verdicts()])
     assert field.decode().replace("\r\n", "\n") == shown
 

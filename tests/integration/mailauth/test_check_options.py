@@ -17,12 +17,12 @@ import pytest
 import trustme
 from jsonschema import Draft202012Validator
 
-from tests.support.checking_relay import Checking, Client, inbox, running_checks
+from tests.support.checking_relay import CheckingRelay, Client, inbox, running_checks
 from tests.support.dkim_signer import Key, ed25519_key, record, rsa_key, signed
 from tests.support.instance import ROOT, free_port, wait_until
 from tests.support.received import example
 from tests.support.spam_servers import GTUBE, RSPAMD, SPAMD, running_rspamd, running_spamd
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.slow
 
@@ -45,15 +45,15 @@ QUEUES = {"rabbitmq_local": "local", "rabbitmq_refused": "refused", "rabbitmq_ou
 
 
 @contextlib.contextmanager
-def running(folder: Path, **options: object) -> Iterator[Checking]:
+def running(directory: Path, **options: object) -> Iterator[CheckingRelay]:
     """Run a relay with *options* and the zones above."""
-    with running_checks(folder, **(QUEUES | options)) as relay:
+    with running_checks(directory, **(QUEUES | options)) as relay:
         relay.dns.zones = dict(ZONES)
         yield relay
 
 
 @pytest.fixture(scope="module")
-def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Checking]:
+def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CheckingRelay]:
     """A relay that refuses for SPF and DMARC, has a local address, and tells local readers of its checks."""
     with running(
         tmp_path_factory.mktemp("relay"),
@@ -65,7 +65,7 @@ def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Checking]:
         yield relay
 
 
-def taken(relay: Checking, queue: str) -> dict[str, Any]:
+def taken(relay: CheckingRelay, queue: str) -> dict[str, Any]:
     """Take one message out of *queue*; it is valid by its schema."""
     with contextlib.closing(inbox(relay, queue)) as messages:
         message = next(messages)
@@ -73,10 +73,12 @@ def taken(relay: Checking, queue: str) -> dict[str, Any]:
     return message
 
 
-def hand_over(relay: Checking, client_ip: str, content: bytes = CONTENT, **more: str) -> str:
+def send_message(relay: CheckingRelay, client_ip: str, content: bytes = CONTENT, **more: str) -> str:
     """Send a message of ada@example.org and return the reply."""
     with Client(relay.port, client_ip) as client:
-        return client.hand_over(content, more.get("mail_from", "ada@example.org"), more.get("to", "joan@example.com"))
+        return client.send_message(
+            content, more.get("mail_from", "ada@example.org"), more.get("to", "joan@example.com")
+        )
 
 
 def names(message: dict[str, Any]) -> list[str]:
@@ -85,10 +87,10 @@ def names(message: dict[str, Any]) -> list[str]:
     return [line.split(":")[0] for line in head if line[0] not in " \t"]
 
 
-def test_for_a_local_reader(relay: Checking) -> None:
+def test_for_a_local_reader(relay: CheckingRelay) -> None:
     """Results stand between Return-Path and our Received; what claimed to be ours is gone, what is others' stays."""
     forged = FORGED % b"relay.test" + FORGED % b"(x) RELAY.test 1" + FORGED % b"mx.example"
-    assert hand_over(relay, GOOD, forged + CONTENT, to="grace@example.com").startswith("250")
+    assert send_message(relay, GOOD, forged + CONTENT, to="grace@example.com").startswith("250")
     message = taken(relay, "local")
     assert names(message)[:5] == [
         "Return-Path",
@@ -106,17 +108,17 @@ def test_for_a_local_reader(relay: Checking) -> None:
     assert [next(iter(item)) for item in message["checks"]] == ["spf", "dkim", "dmarc", "arc", "iprev"]
 
 
-def test_for_others(relay: Checking) -> None:
+def test_for_others(relay: CheckingRelay) -> None:
     """Others are not told in the header, and what was forged is gone for them as well; the JSON tells."""
-    assert hand_over(relay, GOOD, FORGED % b"relay.test" + CONTENT).startswith("250")
+    assert send_message(relay, GOOD, FORGED % b"relay.test" + CONTENT).startswith("250")
     message = taken(relay, "inbox")
     assert names(message)[:2] == ["Received", "From"]
     assert message["checks"][0]["spf"] == "pass"
 
 
-def test_refused_for_spf(relay: Checking) -> None:
+def test_refused_for_spf(relay: CheckingRelay) -> None:
     """The client is told what the domain has to say, and the evidence has what was found."""
-    answer = hand_over(relay, BAD)
+    answer = send_message(relay, BAD)
     assert answer == "550 5.7.23 SPF: example.org explains: 192.0.2.66 is not ours"
     message = taken(relay, "refused")
     assert message["refused"] == {
@@ -128,26 +130,26 @@ def test_refused_for_spf(relay: Checking) -> None:
     assert message["checks"][0]["spf"] == "fail"
 
 
-def test_refused_for_dmarc(relay: Checking) -> None:
+def test_refused_for_dmarc(relay: CheckingRelay) -> None:
     """A message that only claims to be from the domain is refused as its owner wants it."""
-    assert hand_over(relay, BAD, mail_from="") == "550 5.7.1 rejected per DMARC policy for example.org"
+    assert send_message(relay, BAD, mail_from="") == "550 5.7.1 rejected per DMARC policy for example.org"
     assert taken(relay, "refused")["refused"]["stage"] == "check"
     line = next(line for line in reversed(relay.events("message.refused")) if line.get("dmarc"))
     assert (line["spf"], line["dkim"], line["dmarc"]) == ("none", "none", "fail")
 
 
-def test_silence_refuses_nobody(relay: Checking) -> None:
+def test_silence_refuses_nobody(relay: CheckingRelay) -> None:
     """A server that does not answer is no reason to refuse."""
     relay.dns.zones = ZONES | {"silent.test": "SERVFAIL", "_dmarc.silent.test": "SERVFAIL"}
     content = CONTENT.replace(b"ada@example.org", b"ada@silent.test")
-    assert hand_over(relay, BAD, content, mail_from="ada@silent.test").startswith("250")
+    assert send_message(relay, BAD, content, mail_from="ada@silent.test").startswith("250")
     checks = {next(iter(item)): next(iter(item.values())) for item in taken(relay, "inbox")["checks"]}
     assert (checks["spf"], checks["dmarc"]) == ("temperror", "temperror")
     undecided = [event["check"] for event in relay.events("check.undecided")]
     assert undecided == ["spf", "dmarc"]
 
 
-def test_a_large_message_with_two_signatures(relay: Checking) -> None:
+def test_a_large_message_with_two_signatures(relay: CheckingRelay) -> None:
     """An Ed25519 and an RSA signature over 2 MB pass; with one octet changed on the way none does."""
     large = CONTENT + b"a line of mail, and another one after it, until it is large\r\n" * 35_000
     keys: dict[str, Key] = {"s1": ed25519_key(), "s2": rsa_key()}
@@ -159,7 +161,7 @@ def test_a_large_message_with_two_signatures(relay: Checking) -> None:
         for selector, text in texts.items()
     }
     for content, word in ((large, "pass"), (large[:-3] + b"X\r\n", "fail")):
-        assert hand_over(relay, GOOD, content).startswith("250")
+        assert send_message(relay, GOOD, content).startswith("250")
         checks = taken(relay, "inbox")["checks"]
         assert [(item["dkim"], item["selector"]) for item in checks if "dkim" in item] == [(word, "s2"), (word, "s1")]
         assert next(item["aligned"] for item in checks if "dmarc" in item) == {"spf": True, "dkim": word == "pass"}
@@ -176,7 +178,7 @@ def test_who_has_logged_in(tmp_path: Path) -> None:
     ) as relay:  # fmt: skip
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-        with smtplib.SMTP("127.0.0.1", relay.port, timeout=PATIENCE_S) as client:
+        with smtplib.SMTP("127.0.0.1", relay.port, timeout=MAX_WAIT_S) as client:
             client.starttls(context=context)
             with pytest.raises(smtplib.SMTPDataError) as caught:
                 client.sendmail("ada@example.org", ["joan@example.com"], CONTENT)
@@ -198,16 +200,16 @@ def test_spam(tmp_path: Path) -> None:
         options = {"smtp_check": "spam", "smtp_check_reject": "spam", "spamassassin_port": port}
         with running(tmp_path, **options) as relay:
             spam = CONTENT + GTUBE + b"\r\n"
-            assert hand_over(relay, GOOD, spam) == "550 5.7.1 message rejected as spam"
+            assert send_message(relay, GOOD, spam) == "550 5.7.1 message rejected as spam"
             refused = taken(relay, "refused")
             assert (refused["checks"][0]["spam"], "GTUBE" in refused["checks"][0]["rules"]) == ("spam", True)
-            assert hand_over(relay, GOOD).startswith("250")
+            assert send_message(relay, GOOD).startswith("250")
             assert taken(relay, "inbox")["checks"][0]["spam"] == "ham"
             relay.options["spamassassin-port"] = free_port()
             relay.write_configuration()
-            relay.verb("reload")
-            deadline = time.monotonic() + PATIENCE_S
-            while (answer := hand_over(relay, GOOD, spam)).startswith("550") and time.monotonic() < deadline:
+            relay.run_command("reload")
+            deadline = time.monotonic() + MAX_WAIT_S
+            while (answer := send_message(relay, GOOD, spam)).startswith("550") and time.monotonic() < deadline:
                 time.sleep(0.1)
             assert answer.startswith("250")
             assert taken(relay, "inbox")["checks"] == [
@@ -222,12 +224,12 @@ def test_the_block_of_the_guide(tmp_path: Path) -> None:
     assert options["smtp-check-reject"] == "dmarc"
     wanted = {key.replace("-", "_"): value for key, value in options.items()}
     with running(tmp_path, smtp_parse="headers", **wanted) as relay:
-        assert hand_over(relay, BAD).startswith("550 5.7.1")
+        assert send_message(relay, BAD).startswith("550 5.7.1")
         history = tmp_path / "data" / "history"
         wait_until(lambda: any(b'"lunch on Friday"' in file.read_bytes() for file in history.glob("*")), "the subject")
-        assert hand_over(relay, GOOD).startswith("250")
+        assert send_message(relay, GOOD).startswith("250")
         assert names(taken(relay, "inbox"))[:2] == ["Authentication-Results", "Received"]
-        assert hand_over(relay, "172.18.0.1").startswith("250")  # an application on Docker's network
+        assert send_message(relay, "172.18.0.1").startswith("250")  # an application on Docker's network
         assert taken(relay, "inbox")["checks"][-1]["dmarc"] == "fail"
 
 
@@ -241,8 +243,8 @@ def test_the_block_of_the_guide_about_rspamd(tmp_path: Path) -> None:
         options = example("inbound-checks.md", "rspamd-address", {"127.0.0.1:11333": f"127.0.0.1:{port}"})
         wanted: dict[str, object] = {key.replace("-", "_"): value for key, value in options.items()}
         with running(tmp_path, smtp_auth_results="nonlocal", **wanted) as relay:
-            assert hand_over(relay, GOOD, CONTENT + GTUBE + b"\r\n") == "550 5.7.1 message rejected as spam"
-            assert hand_over(relay, GOOD, CONTENT + b"bargain\r\n").startswith("250")
+            assert send_message(relay, GOOD, CONTENT + GTUBE + b"\r\n") == "550 5.7.1 message rejected as spam"
+            assert send_message(relay, GOOD, CONTENT + b"bargain\r\n").startswith("250")
             message = taken(relay, "inbox")
     spam = next(item for item in message["checks"] if "spam" in item)
     assert (spam["spam"], spam["action"], spam["engine"]) == ("ham", "add header", "rspamd")

@@ -17,9 +17,9 @@ import pytest
 
 from tests.conformance.test_dmarc import zones as dmarc_zones
 from tests.conformance.vectors import ABSENT, cases, departs, home, is_here
-from tests.support.checking_relay import Checking, Client, NotSpoken, inbox, running_checks
+from tests.support.checking_relay import CheckingRelay, Client, CommandRejected, inbox, running_checks
 from tests.support.dkim_signer import ed25519_key, record, signed
-from tests.support.queues import fresh_name
+from tests.support.queues import unique_name
 from tests.support.rabbitmq import RabbitNode
 from tests.support.zones import openspf_zones, split_zones
 
@@ -43,7 +43,7 @@ class Exchange:
         failed: Names that DNS failed for, and when a zone that says so was in use last.
     """
 
-    relay: Checking
+    relay: CheckingRelay
     messages: Iterator[dict[str, Any]]
     failed: dict[str, float] = field(default_factory=dict)
 
@@ -57,7 +57,7 @@ class Exchange:
         self.failed |= dict.fromkeys(failing(zones), time.monotonic())
         self.relay.dns.zones = zones
         with Client(self.relay.port, client_ip, helo) as client:
-            answer = client.hand_over(content, mail_from)
+            answer = client.send_message(content, mail_from)
             assert answer.startswith("250"), answer
         found: list[Check] = next(self.messages)["checks"]
         return found
@@ -74,10 +74,10 @@ def failing(zones: dict[str, Any]) -> list[str]:
 
 
 @contextlib.contextmanager
-def exchange(folder: Path, *, address: str = "", queue: str = "inbox") -> Iterator[Exchange]:
+def exchange(directory: Path, *, address: str = "", queue: str = "inbox") -> Iterator[Exchange]:
     """Run a relay that publishes to *queue*."""
     with (
-        running_checks(folder, address=address, rabbitmq_inbox=queue, rabbitmq_outbox=f"{queue}-out") as relay,
+        running_checks(directory, address=address, rabbitmq_inbox=queue, rabbitmq_outbox=f"{queue}-out") as relay,
         contextlib.closing(inbox(relay, queue)) as messages,
     ):
         yield Exchange(relay, messages)
@@ -86,13 +86,13 @@ def exchange(folder: Path, *, address: str = "", queue: str = "inbox") -> Iterat
 @pytest.fixture(scope="module", params=["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def wire(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Exchange]:
     """A relay over each kind of queue."""
-    folder = tmp_path_factory.mktemp("checks")
+    directory = tmp_path_factory.mktemp("checks")
     if request.param == "embedded":
-        with exchange(folder) as over:
+        with exchange(directory) as over:
             yield over
     else:
         node: RabbitNode = request.getfixturevalue("rabbitmq")
-        with exchange(folder, address=node.address, queue=fresh_name("checks")) as over:
+        with exchange(directory, address=node.address, queue=unique_name("checks")) as over:
             yield over
 
 
@@ -108,7 +108,7 @@ def differing(suite: str, is_met: Callable[[dict[str, Any]], bool | None]) -> tu
         try:
             if is_met(case) is departs(suite, case["id"]):
                 wrong.append(str(case["id"]))
-        except NotSpoken:
+        except CommandRejected:
             unspoken.append(str(case["id"]))
     return wrong, unspoken
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.checking_relay import Checking, Client, inbox, running_checks
+from tests.support.checking_relay import CheckingRelay, Client, inbox, running_checks
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
@@ -50,26 +50,26 @@ ZONES: dict[str, Any] = {
 
 
 @pytest.fixture(scope="module")
-def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Checking]:
+def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CheckingRelay]:
     """A relay with all checks, and the waits of DNS as they are installed."""
-    folder = tmp_path_factory.mktemp("hostile")
-    with running_checks(folder, dns_interval=3, dns_attempts=5, smtp_connections_per_ip=1000) as relay:
+    directory = tmp_path_factory.mktemp("hostile")
+    with running_checks(directory, dns_interval=3, dns_attempts=5, smtp_connections_per_ip=1000) as relay:
         relay.dns.zones = dict(ZONES)
         relay.dns.forged = {"forged.test"}
         yield relay
 
 
-def hand_over(relay: Checking, domain: str) -> float:
+def send_message(relay: CheckingRelay, domain: str) -> float:
     """Send a message from *domain*, and return the seconds that it took."""
     began = time.monotonic()
     with Client(relay.port, "192.0.2.1") as client:
         content = f"From: ada@{domain}\r\nSubject: hello\r\n\r\nhello\r\n".encode()
-        answer = client.hand_over(content, f"ada@{domain}")
+        answer = client.send_message(content, f"ada@{domain}")
         assert answer.startswith("250"), answer
     return time.monotonic() - began
 
 
-def verdicts(relay: Checking, count: int = 1) -> dict[str, dict[str, str]]:
+def verdicts(relay: CheckingRelay, count: int = 1) -> dict[str, dict[str, str]]:
     """Take *count* messages, and return the words of their checks by sender's domain."""
     found = {}
     with contextlib.closing(inbox(relay)) as messages:
@@ -95,28 +95,28 @@ def verdicts(relay: Checking, count: int = 1) -> dict[str, dict[str, str]]:
         ("silent.test", "temperror"),
     ],
 )
-def test_the_right_verdict(relay: Checking, domain: str, word: str) -> None:
+def test_the_right_verdict(relay: CheckingRelay, domain: str, word: str) -> None:
     """Each trick has the verdict of the standard, and its message is taken."""
-    hand_over(relay, domain)
+    send_message(relay, domain)
     assert verdicts(relay)[domain]["spf"] == word
 
 
-def test_others_do_not_wait(relay: Checking) -> None:
+def test_others_do_not_wait(relay: CheckingRelay) -> None:
     """Plain sessions end while dozens of others wait for servers that never answer; how much slower is printed."""
-    hand_over(relay, "plain.test")
-    alone = [hand_over(relay, "plain.test") for _ in range(PLAIN)]
+    send_message(relay, "plain.test")
+    alone = [send_message(relay, "plain.test") for _ in range(PLAIN)]
     silent = [f"s{number}.silent.test" for number in range(HOSTILE)]
     nobody = dict.fromkeys([*silent, *(f"_dmarc.{domain}" for domain in silent)], "SILENT")
     relay.dns.zones = ZONES | nobody | {f"p{number}.test": IN_ORDER for number in range(PLAIN // 10)}
     with ThreadPoolExecutor(HOSTILE) as threads:
-        waiting = [threads.submit(hand_over, relay, domain) for domain in silent]
+        waiting = [threads.submit(send_message, relay, domain) for domain in silent]
         while len({query.name for query in relay.dns.queries} & set(silent)) < HOSTILE:
             time.sleep(0.01)
         beside = []
         while len(beside) < PLAIN and not any(session.done() for session in waiting):
-            beside.append(hand_over(relay, "plain.test"))
+            beside.append(send_message(relay, "plain.test"))
         assert len(beside) >= FIRST, "plain sessions wait for silent servers"
-        unknown = [hand_over(relay, f"p{number}.test") for number in range(PLAIN // 10)]
+        unknown = [send_message(relay, f"p{number}.test") for number in range(PLAIN // 10)]
         wait(waiting)
         assert all(session.result() for session in waiting)
     slowest = max(alone), max(beside)

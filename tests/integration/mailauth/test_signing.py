@@ -17,12 +17,12 @@ from mtaq.mailauth.dkim import check_dkim, find_signatures
 from mtaq.mailauth.dkim_message import SignedMessage
 from mtaq.state.rules.dkim import DkimKey, build_txt_record, generate, parse_key_fields
 from tests.support import opendkim
-from tests.support.delivery import START, World, options, outbox_json, set_entries
+from tests.support.delivery import START, DeliveryHarness, options, outbox_json, set_rules
 from tests.support.dns_server import DnsServer
-from tests.support.in_process_sink import SinkHere, scripted
+from tests.support.in_process_sink import InProcessSink, scripted
 from tests.support.keys import ed25519_pem, ed25519_record, rsa_pem, rsa_record
 from tests.support.rules import about
-from tests.support.zones import Zones, driven, split_zones
+from tests.support.zones import Zones, run_with_zones, split_zones
 
 ZONES: Zones = {
     "rsa._domainkey.example.com": {"TXT": [rsa_record()]},
@@ -46,20 +46,20 @@ needs_opendkim = pytest.mark.skipif(not opendkim.OPENDKIM.exists(), reason="inst
 
 
 @asynccontextmanager
-async def delivery(folder: Path, script: str = "") -> AsyncIterator[tuple[World, SinkHere]]:
+async def delivery(directory: Path, script: str = "") -> AsyncIterator[tuple[DeliveryHarness, InProcessSink]]:
     """A delivery service whose mail goes to a sink."""
-    async with scripted(folder, script) as sink:
+    async with scripted(directory, script) as sink:
         sinking = options(smtp_sink_address="127.0.0.1", smtp_sink_port=sink.port)
-        async with World(options=sinking) as world:
-            yield world, sink
+        async with DeliveryHarness(options=sinking) as harness:
+            yield harness, sink
 
 
-async def sent(folder: Path, message: dict[str, Any], *, script: str = "", state: tuple[Any, ...] = ()) -> bytes:
+async def sent(directory: Path, message: dict[str, Any], *, script: str = "", state: tuple[Any, ...] = ()) -> bytes:
     """Deliver *message*; return it as the sink has it."""
-    async with delivery(folder, script) as (world, sink):
-        set_entries(world.control, "dkim_keys", *state)
-        await world.deliver(message)
-        result = world.result("results")
+    async with delivery(directory, script) as (harness, sink):
+        set_rules(harness.control, "dkim_keys", *state)
+        await harness.deliver(message)
+        result = harness.result("results")
         assert (result["state"], result["result"]) == ("message", "accepted"), result
         [content] = sink.contents()
         return content
@@ -72,7 +72,7 @@ def signed(**properties: Any) -> dict[str, Any]:
 
 def judged(content: bytes, zones: Zones = ZONES) -> dict[str, str]:
     """What our own verifier says, by selector."""
-    result = driven(check_dkim(find_signatures(SignedMessage(content)), now=START), zones)
+    result = run_with_zones(check_dkim(find_signatures(SignedMessage(content)), now=START), zones)
     return {signature.signature_id.selector: signature.result for signature in result.signatures}
 
 
@@ -171,13 +171,13 @@ async def test_seals(key: dict[str, Any], tmp_path: Path) -> None:
     """Sealed and signed; dkimpy accepts the chain, and a second hop prolongs it."""
     both = key | {"protocols": ["dkim", "arc"]}
     checks = [{"spf": "pass", "smtp.mailfrom": "ada@example.com"}, {"arc": "none"}]
-    folders = [tmp_path / "first", tmp_path / "second"]
-    for folder in folders:
-        folder.mkdir()
-    content = await sent(folders[0], signed(dkim=both, checks=checks, hostname="mx.example.com"))
+    directories = [tmp_path / "first", tmp_path / "second"]
+    for directory in directories:
+        directory.mkdir()
+    content = await sent(directories[0], signed(dkim=both, checks=checks, hostname="mx.example.com"))
     again = signed(mime=content.decode(), dkim=both, checks=[{"arc": "pass", "instances": 1}])
-    content = await sent(folders[1], again)
-    result = driven(check_arc(find_chain(SignedMessage(content)), now=START), ZONES)
+    content = await sent(directories[1], again)
+    result = run_with_zones(check_arc(find_chain(SignedMessage(content)), now=START), ZONES)
     assert (result.result, result.instances) == ("pass", 2)
     if key is RSA:  # dkimpy knows no other for ARC
         verdict, _, reason = dkim.arc_verify(content, dnsfunc=from_zones)
@@ -192,24 +192,24 @@ async def test_a_large_message(tmp_path: Path) -> None:
 
 async def test_keys_stay_here(tmp_path: Path) -> None:
     """A private key is in no result, no line of the log and no entry of the journal; retries carry it on."""
-    async with delivery(tmp_path, "rcpt: 450 4.2.1 later") as (world, sink):
-        await world.deliver(signed(dkim=ED25519 | {"expire": 86_400}))
-        [retry] = world.queues.stored["outbox"]
-        [told] = world.queues.stored["retry"]
+    async with delivery(tmp_path, "rcpt: 450 4.2.1 later") as (harness, sink):
+        await harness.deliver(signed(dkim=ED25519 | {"expire": 86_400}))
+        [retry] = harness.queues.stored["outbox"]
+        [told] = harness.queues.stored["retry"]
         assert retry.json["dkim"]["key"] == ed25519_pem()
         assert told.json["dkim"] == {"domain": "example.com", "selector": "ed", "expire": 86_400}
         secret = ed25519_pem().splitlines()[1]
-        assert secret not in repr(world.lines.records)
-        assert secret not in repr(world.journal.entries)
+        assert secret not in repr(harness.lines.records)
+        assert secret not in repr(harness.journal.entries)
         assert not sink.contents()
 
 
 async def test_a_key_that_is_none(tmp_path: Path) -> None:
     """The message fails without a connection, and its result names the property."""
-    async with delivery(tmp_path) as (world, sink):
-        await world.deliver(signed(dkim=RSA | {"key": "-----BEGIN PRIVATE KEY-----\nSECRET\n"}))
-        result = world.result("results")
+    async with delivery(tmp_path) as (harness, sink):
+        await harness.deliver(signed(dkim=RSA | {"key": "-----BEGIN PRIVATE KEY-----\nSECRET\n"}))
+        result = harness.result("results")
         assert (result["state"], result["result"]) == ("process", "invalid")
         assert result["description"] == "dkim.key: not a PEM private key"
         assert sink.lines() == []
-        assert "SECRET" not in repr([stored.json for stored in world.queues.stored["results"]])
+        assert "SECRET" not in repr([stored.json for stored in harness.queues.stored["results"]])

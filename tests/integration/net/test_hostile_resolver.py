@@ -18,7 +18,7 @@ from mtaq.dns.resolver import Resolver, ResolverOptions
 from mtaq.model.dns import DnsAnswer, DnsQuery, DnsStatus
 from tests.support.dns_server import DnsServer
 from tests.support.dns_thread import running_dns
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.extended
 
@@ -47,7 +47,7 @@ def resolver(server: DnsServer, **options: Any) -> Resolver:
 
 
 async def ask(server: DnsServer, name: str = "a.test", kind: Any = "A", **options: Any) -> DnsAnswer:
-    return await asyncio.wait_for(resolver(server, **options).lookup(DnsQuery(name, kind)), PATIENCE_S)
+    return await asyncio.wait_for(resolver(server, **options).lookup(DnsQuery(name, kind)), MAX_WAIT_S)
 
 
 def header(query: bytes, answers: int = 1, *, flags: int = 0x8180, additional: int = 0) -> bytes:
@@ -339,7 +339,7 @@ async def test_silent_names_do_not_keep_others_out(busy_server: DnsServer, monke
     asking = resolver(busy_server, capacity=50, attempts=100, interval_s=600, timeout_s=600)
     silent = [asyncio.create_task(asking.lookup(DnsQuery(f"silent{number}.test", "TXT"))) for number in range(200)]
     await asyncio.sleep(0)
-    assert (await asyncio.wait_for(asking.lookup(DnsQuery("a.test", "A")), PATIENCE_S)).records == ("127.0.0.9",)
+    assert (await asyncio.wait_for(asking.lookup(DnsQuery("a.test", "A")), MAX_WAIT_S)).records == ("127.0.0.9",)
     assert not any(task.done() for task in silent)
     for task in silent:
         task.cancel()

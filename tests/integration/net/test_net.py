@@ -26,7 +26,7 @@ from mtaq.net.listeners import Listener, listen
 from mtaq.net.monitor import MonitorResponse, MonitorServer
 from mtaq.net.slots import ConnectionSlots
 from mtaq.net.tls import client_context, server_context, tls_info
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.compiled
 
@@ -410,7 +410,7 @@ def test_cancelled_handshake(run: Callable[[Any], Any]) -> None:
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0.05):
                     await stream.start_tls(client_context(verified=False), "mx.test")
-            await asyncio.wait_for(closed.wait(), PATIENCE_S)
+            await asyncio.wait_for(closed.wait(), MAX_WAIT_S)
 
     run(main())
 
@@ -461,7 +461,7 @@ def test_listen_and_hand_down() -> None:
     assert (inherited.ip, inherited.port, inherited.implicit_tls) == ("127.0.0.1", first.port, True)
     assert str(second) == f"127.0.0.2:{second.port}"
     first.sock.close()
-    with socket.create_connection(("127.0.0.1", inherited.port), timeout=PATIENCE_S):
+    with socket.create_connection(("127.0.0.1", inherited.port), timeout=MAX_WAIT_S):
         inherited.sock.setblocking(True)
         inherited.sock.accept()[0].close()
     inherited.sock.close()
@@ -633,7 +633,7 @@ def test_visitors_that_vanish_print_nothing(capfd: pytest.CaptureFixture[str]) -
 
     def slow_page() -> MonitorResponse:
         started.set()
-        go_on.wait(PATIENCE_S)
+        go_on.wait(MAX_WAIT_S)
         return MonitorResponse(200, "text/plain", b"x" * 10_000_000)
 
     monitor = MonitorServer(
@@ -641,7 +641,7 @@ def test_visitors_that_vanish_print_nothing(capfd: pytest.CaptureFixture[str]) -
     )
     client = socket.create_connection(("127.0.0.1", monitor.port), 30)
     client.sendall(b"GET /slow HTTP/1.0\r\n\r\n")
-    started.wait(PATIENCE_S)
+    started.wait(MAX_WAIT_S)
     client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     client.close()
     go_on.set()

@@ -25,7 +25,7 @@ from mtaq.model.dns import DnsQuery, DnsStatus, MxHost, RecordType, Resolved
 from mtaq.model.errors import NoSuchDomain, OutOfFiles, ResolverTimeout
 from tests.support.dns_server import DnsServer
 from tests.support.dns_thread import running_dns
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 
 class Clock:
@@ -457,7 +457,7 @@ async def test_an_old_answer_is_not_waited_for_long(server: DnsServer, monkeypat
     server.zones["a.test"] = {"A": ["127.0.0.8"]}
     server.gate.clear()
     clock.now += 10
-    assert await asyncio.wait_for(asking.lookup(question), PATIENCE_S) == answer
+    assert await asyncio.wait_for(asking.lookup(question), MAX_WAIT_S) == answer
     server.gate.set()
     clock.now += 5
     assert (await asking.lookup(question)).records == ("127.0.0.8",)

@@ -14,8 +14,8 @@ import pytest
 import trustme
 
 from tests.support.instance import Relay, free_port, wait_until
-from tests.support.raw_smtp import Wire
-from tests.support.waiting import PATIENCE_S
+from tests.support.raw_smtp import RawSmtpClient
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.extended
 
@@ -31,30 +31,30 @@ class Target(Relay):
         secure_port: TLS from the first byte.
     """
 
-    def __init__(self, folder: Path, **options: object) -> None:
-        both = folder / "both.pem"
+    def __init__(self, directory: Path, **options: object) -> None:
+        both = directory / "both.pem"
         trustme.CA().issue_cert("relay.test").private_key_and_cert_chain_pem.write_to_path(str(both))
         self.secure_port = free_port()
         defaults: dict[str, object] = {
             "smtp_secure_port": self.secure_port, "smtp_certificate": both, "smtp_key": both, "smtp_threads": 1,
             "smtp_connections_in": CAP, "smtp_connections_wait": 1, "smtp_timeout": 2,
         }  # fmt: skip
-        super().__init__(folder, f"embedded://{folder / 'queue'}", verb="receive")
+        super().__init__(directory, f"embedded://{directory / 'queue'}", command="receive")
         self.options |= {key.replace("_", "-"): value for key, value in (defaults | options).items()}
 
     def sessions_open(self) -> float:
         """Return what ``/metrics`` says."""
-        with urllib.request.urlopen(f"http://127.0.0.1:{self.metrics_port}/metrics", timeout=PATIENCE_S) as page:
+        with urllib.request.urlopen(f"http://127.0.0.1:{self.metrics_port}/metrics", timeout=MAX_WAIT_S) as page:
             [line] = [line for line in page.read().splitlines() if line.startswith(b"mtaq_sessions_open ")]
         return float(line.split()[1])
 
     def assert_all_slots_free(self) -> None:
         """As many clients as the cap allows are served at once, and nothing was logged as a fault."""
-        wires: list[Wire] = []
+        wires: list[RawSmtpClient] = []
 
         def fill() -> bool:
             while len(wires) < CAP:
-                wire = Wire(self.port)
+                wire = RawSmtpClient(self.port)
                 if not wire.greeting.startswith("220"):
                     wire.close()
                     return False
@@ -135,7 +135,7 @@ def test_a_handshake_broken_off_gives_its_slot_back(target: Target, secure: bool
 
 def test_clients_beyond_the_cap_get_no_handshake(target: Target) -> None:
     """On the secure port a client beyond the cap is closed without TLS, so it cannot linger without a slot."""
-    held = [Wire(target.port) for _ in range(CAP)]
+    held = [RawSmtpClient(target.port) for _ in range(CAP)]
     with connect(target.secure_port) as client:
         client.sendall(HALF_A_HELLO)
         with contextlib.suppress(ConnectionResetError):

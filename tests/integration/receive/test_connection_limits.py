@@ -23,7 +23,7 @@ TOTAL, IN, OUT = 100, 50, 75
 STORM_S = 30 if os.environ.get("LONG") else 3
 CONNECTS_PER_S = 1000
 #: How long a client of the storm waits to be greeted.
-PATIENCE_S = 2.0
+MAX_WAIT_S = 2.0
 
 _FLOCK = struct.Struct("@hhqqi")
 
@@ -172,7 +172,7 @@ async def relay(tmp_path: Path, sink: SlowSink) -> AsyncIterator[Relay]:
 @pytest.fixture
 def locks(relay: Relay) -> Iterator[LockTable]:
     """The lock table of the instance."""
-    table = LockTable(relay.folder / "instance" / "slots")
+    table = LockTable(relay.directory / "instance" / "slots")
     yield table
     table.close()
 
@@ -267,11 +267,11 @@ async def visit(port: int, tally: Tally, outcomes: dict[str, int], *, sends: boo
     client = Client(port, tally)
     outcome = "none"
     try:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(MAX_WAIT_S):
             await client.open()
         outcome = client.greeting[:3]
         if outcome == "220" and sends:
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(MAX_WAIT_S):
                 await client.send([f"grace@site{random.randrange(200)}.test" for _ in range(5)])
         elif outcome == "220":
             await asyncio.sleep(random.uniform(0, 0.1))

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.dns_server import DnsServer
 from tests.support.instance import Relay, free_port
-from tests.support.raw_smtp import Wire
+from tests.support.raw_smtp import RawSmtpClient
 from tests.support.received import example, received
 
 CONTENT = b"Subject: hello\r\n\r\nhello\r\n"
@@ -25,11 +25,11 @@ ZONES = {
 class Front:
     """A relay that only receives, on two ports, and the name server that it asks."""
 
-    def __init__(self, folder: Path, dns: DnsServer) -> None:
-        self.address = f"embedded://{folder / 'queue'}"
+    def __init__(self, directory: Path, dns: DnsServer) -> None:
+        self.address = f"embedded://{directory / 'queue'}"
         self.other_port = free_port()
         self.relay = Relay(
-            folder, self.address, verb="receive", dns_nameserver=f"127.0.0.1:{dns.port}", dns_attempts=1,
+            directory, self.address, command="receive", dns_nameserver=f"127.0.0.1:{dns.port}", dns_attempts=1,
             dns_interval=1, dns_timeout=1, smtp_threads=1,
         )  # fmt: skip
         ports = {"@2525": f"@{self.other_port}", "@25:": f"@{self.relay.port}:", "25,2525": self.ports}
@@ -56,7 +56,7 @@ async def front(tmp_path: Path) -> AsyncIterator[Front]:
 
 def dialog(port: int, *lines: str) -> list[str]:
     """Say *lines* and return code and status of each reply."""
-    with Wire(port) as wire:
+    with RawSmtpClient(port) as wire:
         wire.say("EHLO client.test")
         return [" ".join(wire.say(line).split(" ")[:2]) for line in lines]
 
@@ -90,7 +90,7 @@ async def test_probes_learn_the_truth_and_leave_nothing(front: Front) -> None:
 
 def deliver(port: int, *recipients: str) -> None:
     """Hand a message over."""
-    with Wire(port) as wire:
+    with RawSmtpClient(port) as wire:
         wire.say("EHLO client.test")
         wire.say("MAIL FROM:<ada@good.test>")
         for recipient in recipients:
@@ -120,7 +120,7 @@ async def test_the_copy_for_a_queue(front: Front) -> None:
 
 async def test_an_address_without_a_domain_where_any_is_taken(tmp_path: Path) -> None:
     """``any`` takes a local-part alone; by default it is a bad address."""
-    relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}", verb="receive", smtp_threads=1)
+    relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}", command="receive", smtp_threads=1)
     port = free_port()
     relay.options |= {"smtp-port": f"{relay.port},{port}"}
     relay.options |= {f"smtp-{whose}-domain@{port}": "any" for whose in ("sender", "recipient")}

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.instance import Relay
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 
 @pytest.mark.compiled
@@ -19,11 +19,11 @@ def test_a_client_of_ipv6_is_served(tmp_path: Path) -> None:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
         pytest.skip("this machine has no IPv6")
-    relay = Relay(tmp_path, f"embedded://{tmp_path}/queue", verb="receive", smtp_ip="::1", smtp_range="::1")
+    relay = Relay(tmp_path, f"embedded://{tmp_path}/queue", command="receive", smtp_ip="::1", smtp_range="::1")
     try:
         relay.start()
         relay.wait_ready()
-        with smtplib.SMTP("::1", relay.port, "client.test", timeout=PATIENCE_S) as client:
+        with smtplib.SMTP("::1", relay.port, "client.test", timeout=MAX_WAIT_S) as client:
             client.sendmail("ada@example.org", ["grace@example.com"], b"Subject: a\r\n\r\nb\r\n")
         assert [event["peer_ip"] for event in relay.events("message.accepted")] == ["::1"]
     finally:

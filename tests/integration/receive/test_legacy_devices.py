@@ -11,7 +11,7 @@ import pytest
 import trustme
 
 from tests.support.instance import Relay, free_port
-from tests.support.raw_smtp import Wire
+from tests.support.raw_smtp import RawSmtpClient
 
 AUTH = b"AUTH PLAIN " + base64.b64encode(b"\0ada\0secret")
 DEVICE_IP = "127.0.0.2"
@@ -34,7 +34,7 @@ def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LegacyRelay]:
     certificate = trustme.CA().issue_cert("relay.test", key_type=trustme.KeyType.RSA)
     certificate.private_key_and_cert_chain_pem.write_to_path(str(pem))
     relay = LegacyRelay(
-        directory, f"embedded://{directory / 'queue'}", verb="receive", smtp_auth="hardcoded://ada:secret"
+        directory, f"embedded://{directory / 'queue'}", command="receive", smtp_auth="hardcoded://ada:secret"
     )
     relay.legacy_port, relay.plaintext_port = free_port(), free_port()
     relay.options |= {
@@ -66,14 +66,14 @@ def test_other_clients_and_ports_still_need_tls(relay: LegacyRelay) -> None:
         (relay.plaintext_port, "127.0.0.3", False),
         (relay.port, DEVICE_IP, False),
     ):
-        with Wire(port, source_ip=source_ip) as wire:
+        with RawSmtpClient(port, source_ip=source_ip) as wire:
             assert ("AUTH" in wire.say("EHLO scanner.test")) is is_allowed
             assert wire.say(AUTH)[:3] == ("235" if is_allowed else "538")
 
 
 def test_starttls_forgets_a_plaintext_login(relay: LegacyRelay) -> None:
     """RFC 3207 §4.2."""
-    with Wire(relay.legacy_port, source_ip=DEVICE_IP) as wire:
+    with RawSmtpClient(relay.legacy_port, source_ip=DEVICE_IP) as wire:
         wire.say("EHLO scanner.test")
         assert wire.say(AUTH).startswith("235")
         wire.start_tls()

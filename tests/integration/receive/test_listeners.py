@@ -10,16 +10,16 @@ from contextlib import closing
 import pytest
 import trustme
 
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 from tests.support.inbound_relay import messages
 from tests.support.instance import Relay, free_port
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 INTERNAL_IP = "127.0.0.2"
 
 
 def run_mtaq(relay: Relay, *arguments: str) -> int:
-    return run_verb(*arguments, "--config", str(relay.configuration)).returncode
+    return run_cli(*arguments, "--config", str(relay.configuration)).returncode
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +32,7 @@ def relay(tmp_path_factory: pytest.TempPathFactory, internal_port: int) -> Itera
     directory = tmp_path_factory.mktemp("listeners")
     trustme.CA().issue_cert("relay.test").private_key_and_cert_chain_pem.write_to_path(directory / "server.pem")
     relay = Relay(
-        directory, f"embedded://{directory / 'queue'}", verb="receive", smtp_threads=1, smtp_ip="127.0.0.1",
+        directory, f"embedded://{directory / 'queue'}", command="receive", smtp_threads=1, smtp_ip="127.0.0.1",
         smtp_certificate="server.pem", smtp_key="./server.pem", smtp_recipient_delimiter="+", rabbitmq_local="local",
     )  # fmt: skip
     relay.options |= {
@@ -51,16 +51,16 @@ def relay(tmp_path_factory: pytest.TempPathFactory, internal_port: int) -> Itera
 
 
 def test_each_port_listens_only_on_its_own_addresses(relay: Relay, internal_port: int) -> None:
-    with smtplib.SMTP(INTERNAL_IP, internal_port, timeout=PATIENCE_S) as client:
+    with smtplib.SMTP(INTERNAL_IP, internal_port, timeout=MAX_WAIT_S) as client:
         assert client.starttls()[0] == 220
     for address in (("127.0.0.1", internal_port), (INTERNAL_IP, relay.port)):
         with pytest.raises(ConnectionRefusedError):
-            socket.create_connection(address, timeout=PATIENCE_S)
+            socket.create_connection(address, timeout=MAX_WAIT_S)
 
 
 def test_extension_is_local_and_unknown_mailbox_gets_5_1_1(relay: Relay) -> None:
     recipients = ["support+billing@example.com", "nobody@example.com", "ann@example.org"]
-    with smtplib.SMTP("127.0.0.1", relay.port, timeout=PATIENCE_S) as client:
+    with smtplib.SMTP("127.0.0.1", relay.port, timeout=MAX_WAIT_S) as client:
         rejections = client.sendmail("ada@example.net", recipients, "Subject: x\r\n\r\nhi\r\n")
     assert {address: text[:5] for address, (_, text) in rejections.items()} == {
         "nobody@example.com": b"5.1.1",
@@ -72,5 +72,5 @@ def test_extension_is_local_and_unknown_mailbox_gets_5_1_1(relay: Relay) -> None
 
 
 def test_client_that_may_relay_reaches_other_mailboxes_of_a_local_domain(relay: Relay, internal_port: int) -> None:
-    with smtplib.SMTP(INTERNAL_IP, internal_port, timeout=PATIENCE_S) as client:
+    with smtplib.SMTP(INTERNAL_IP, internal_port, timeout=MAX_WAIT_S) as client:
         assert client.sendmail("ada@example.net", ["ann@example.com"], "Subject: x\r\n\r\nhi\r\n") == {}

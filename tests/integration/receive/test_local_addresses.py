@@ -14,12 +14,12 @@ from typing import Any
 import pytest
 from jsonschema import Draft202012Validator
 
-from tests.support.inbound_relay import PASSWORD, USER, FrontDoor, messages
+from tests.support.inbound_relay import PASSWORD, USER, InboundRelay, messages
 from tests.support.instance import ROOT, wait_until
-from tests.support.queues import fresh_name
+from tests.support.queues import unique_name
 from tests.support.rabbitmq import RabbitNode
-from tests.support.raw_smtp import Wire
-from tests.support.waiting import PATIENCE_S
+from tests.support.raw_smtp import RawSmtpClient
+from tests.support.waiting import MAX_WAIT_S
 
 INBOX_SCHEMA = Draft202012Validator(json.loads((ROOT / "docs" / "schema" / "inbox.json").read_text(encoding="utf-8")))
 
@@ -39,20 +39,20 @@ exit 0
 """
 
 
-class Scene:
+class Harness:
     """An instance with a queue for each kind of mail.
 
     Attributes:
         relay: The instance.
     """
 
-    def __init__(self, folder: Path, address: str, stack: ExitStack) -> None:
-        prefix = fresh_name("local")
-        hook = folder / "hook"
+    def __init__(self, directory: Path, address: str, stack: ExitStack) -> None:
+        prefix = unique_name("local")
+        hook = directory / "hook"
         hook.write_text(HOOK)
         hook.chmod(0o755)
         queues = {f"rabbitmq-{name}": f"{prefix}.{name}" for name in ("inbox", "local", "refused", "outbox", "dead")}
-        self.relay = FrontDoor(folder, address, smtp_hook=f"exec://{hook}", cluster_exchange=prefix, **queues)
+        self.relay = InboundRelay(directory, address, smtp_hook=f"exec://{hook}", cluster_exchange=prefix, **queues)
         self.relay.start()
         stack.callback(self.relay.cleanup)
         self.relay.wait_ready()
@@ -69,14 +69,14 @@ class Scene:
 
     def user(self) -> smtplib.SMTP:
         """Return a session of somebody who has logged in."""
-        client = smtplib.SMTP("127.0.0.1", self.relay.submission, timeout=PATIENCE_S)
+        client = smtplib.SMTP("127.0.0.1", self.relay.submission, timeout=MAX_WAIT_S)
         client.starttls(context=self.relay.trust)
         client.login(USER, PASSWORD)
         return client
 
     def answer(self, recipient: str, port: int | None = None, envelope: str = "eve@example.net") -> str:
         """Return code and status of the answer to a recipient, given to a client that is nobody."""
-        with Wire(port or self.relay.mx) as client:
+        with RawSmtpClient(port or self.relay.mx) as client:
             client.say("EHLO client.test")
             client.say(f"MAIL FROM:<{envelope}>")
             return client.say(f"RCPT TO:<{recipient}>")[:9]
@@ -88,7 +88,7 @@ class Scene:
 
     def send(self, envelope: str, *recipients: str, content: bytes = CONTENT, port: int | None = None) -> str:
         """Send a message, to the exchanger unless there is a port, and return the last reply."""
-        with Wire(port or self.relay.mx) as client:
+        with RawSmtpClient(port or self.relay.mx) as client:
             client.say("EHLO client.test")
             client.say(f"MAIL FROM:<{envelope}>")
             for recipient in recipients:
@@ -97,65 +97,65 @@ class Scene:
 
 
 @pytest.fixture(scope="module", params=["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
-def scene(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
+def harness(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Harness]:
     """One instance for all tests, on each queue, to which two patterns are local."""
-    folder, address = tmp_path_factory.mktemp("scene"), ""
+    directory, address = tmp_path_factory.mktemp("harness"), ""
     if request.param == "rabbitmq":
         node: RabbitNode = request.getfixturevalue("rabbitmq")
         address = node.address
     with ExitStack() as stack:
-        scene = Scene(folder, address, stack)
-        scene.relay.local("add", ANN)
-        scene.relay.local("add", "*@lists.example")
-        scene.wait_local(ANN, LIST)
-        yield scene
+        harness = Harness(directory, address, stack)
+        harness.relay.local("add", ANN)
+        harness.relay.local("add", "*@lists.example")
+        harness.wait_local(ANN, LIST)
+        yield harness
 
 
 @pytest.fixture
 def sender() -> str:
     """A reverse-path that no other test has."""
-    return f"{fresh_name('sender')}@example.net"
+    return f"{unique_name('sender')}@example.net"
 
 
-def test_a_running_instance_sees_what_is_added_and_removed(scene: Scene) -> None:
+def test_a_running_instance_sees_what_is_added_and_removed(harness: Harness) -> None:
     """``mtaq local add`` and ``remove``: what reception answers is another within two seconds."""
-    address = f"{fresh_name('new')}@local.example"
-    assert scene.answer(address) == "550 5.1.1"
-    for verb, answer in (("add", "250 2.1.5"), ("remove", "550 5.1.1")):
+    address = f"{unique_name('new')}@local.example"
+    assert harness.answer(address) == "550 5.1.1"
+    for command, answer in (("add", "250 2.1.5"), ("remove", "550 5.1.1")):
         begin = time.monotonic()
-        scene.relay.local(verb, address)
-        wait_until(lambda wanted=answer: scene.answer(address) == wanted, f"the answer to change: {verb}", SEEN_S)
-        print(f"{verb} was seen {time.monotonic() - begin:.2f} s after the verb was started")
+        harness.relay.local(command, address)
+        wait_until(lambda wanted=answer: harness.answer(address) == wanted, f"the answer to change: {command}", SEEN_S)
+        print(f"{command} was seen {time.monotonic() - begin:.2f} s after the verb was started")
 
 
-def test_local_addresses_need_neither_login_nor_tls(scene: Scene, sender: str) -> None:
+def test_local_addresses_need_neither_login_nor_tls(harness: Harness, sender: str) -> None:
     """A stranger in clear may write to us, and to nobody else."""
-    assert [scene.answer(address)[:3] for address in (ANN, LIST, "ANN@Local.Example")] == ["250"] * 3
-    assert scene.answer(ELSEWHERE) == "550 5.7.1"
-    assert scene.send(sender, ANN).startswith("250")
-    message = scene.next("local", sender)
+    assert [harness.answer(address)[:3] for address in (ANN, LIST, "ANN@Local.Example")] == ["250"] * 3
+    assert harness.answer(ELSEWHERE) == "550 5.7.1"
+    assert harness.send(sender, ANN).startswith("250")
+    message = harness.next("local", sender)
     assert message["connection"]["secure"] is False
     assert "user" not in message["connection"]
     assert message["connection"]["trusted"] is False
 
 
-def test_a_submission_port_wants_a_login_for_local_addresses_too(scene: Scene) -> None:
+def test_a_submission_port_wants_a_login_for_local_addresses_too(harness: Harness) -> None:
     """As the guide sets it up: a stranger's mail, which other ports check, does not get in there."""
-    with Wire(scene.relay.submission) as client:
+    with RawSmtpClient(harness.relay.submission) as client:
         client.say("EHLO client.test")
         assert client.say("MAIL FROM:<eve@example.net>").startswith("530 5.7.0")
 
 
-def test_a_message_with_local_and_other_recipients_is_split(scene: Scene, sender: str) -> None:
+def test_a_message_with_local_and_other_recipients_is_split(harness: Harness, sender: str) -> None:
     """Each recipient's JSON is in the queue that is right for it, and only local mail has a Return-Path."""
-    with scene.user() as client:
+    with harness.user() as client:
         client.mail(sender)
         for recipient in (ANN, ELSEWHERE, LIST):
             assert client.rcpt(recipient)[0] == 250
         code, text = client.data(CONTENT)
     assert code == 250
     ids = dict(re.findall(r"(\S+\.[0-9]+) for (\S+)", text.decode()))
-    local, other = [scene.next("local", sender), scene.next("local", sender)], scene.next("inbox", sender)
+    local, other = [harness.next("local", sender), harness.next("local", sender)], harness.next("inbox", sender)
     local.sort(key=lambda message: message["message-id"])
     assert {message["message-id"]: message["recipient"] for message in (*local, other)} == ids
     assert [message["recipient"] for message in local] == [ANN, LIST]
@@ -169,10 +169,10 @@ def test_a_message_with_local_and_other_recipients_is_split(scene: Scene, sender
         assert message["connection"]["trusted"] is True
 
 
-def test_a_notice_to_us_has_an_empty_return_path(scene: Scene) -> None:
+def test_a_notice_to_us_has_an_empty_return_path(harness: Harness) -> None:
     """The null reverse-path stays one."""
-    assert scene.send("", ANN).startswith("250")
-    message = scene.next("local", "")
+    assert harness.send("", ANN).startswith("250")
+    message = harness.next("local", "")
     assert message["mime"].startswith("Return-Path: <>\r\n")
 
 
@@ -183,43 +183,43 @@ def refused(message: dict[str, Any]) -> tuple[object, ...]:
     return message["refused"]["code"], message["refused"]["status"], message["refused"]["stage"]
 
 
-def test_a_refused_recipient_is_kept_as_evidence(scene: Scene, sender: str) -> None:
+def test_a_refused_recipient_is_kept_as_evidence(harness: Harness, sender: str) -> None:
     """The envelope and the client of a refused RCPT are in the queue; there is no content yet."""
-    assert scene.answer(ELSEWHERE, envelope=sender) == "550 5.7.1"
-    message = scene.next("refused", sender)
+    assert harness.answer(ELSEWHERE, envelope=sender) == "550 5.7.1"
+    message = harness.next("refused", sender)
     assert refused(message) == (550, "5.7.1", "rcpt")
     assert (message["recipient"], message["size"], message["mime"]) == (ELSEWHERE, 0, "")
     assert message["connection"]["helo"] == "client.test"
 
 
-def test_refused_content_is_kept_as_evidence(scene: Scene, sender: str) -> None:
+def test_refused_content_is_kept_as_evidence(harness: Harness, sender: str) -> None:
     """A message that is refused for its content is there for each recipient, as it was sent."""
     content = b"Received: from a by b; Thu, 1 Jan 2026 00:00:00 +0000\r\n" * 60 + CONTENT
-    assert scene.send(sender, ANN, LIST, content=content).startswith("554 5.4.6")
-    kept = [scene.next("refused", sender) for _ in range(2)]
+    assert harness.send(sender, ANN, LIST, content=content).startswith("554 5.4.6")
+    kept = [harness.next("refused", sender) for _ in range(2)]
     assert {message["recipient"] for message in kept} == {ANN, LIST}
     for message in kept:
         assert refused(message) == (554, "5.4.6", "content")
         assert message["mime"] == content.decode()
 
 
-def test_what_a_hook_refused_is_kept_as_evidence(scene: Scene, sender: str) -> None:
+def test_what_a_hook_refused_is_kept_as_evidence(harness: Harness, sender: str) -> None:
     """The hook's own code, status and words are in the evidence."""
-    assert scene.send(f"reject-{sender}", ANN) == "554 5.7.26 not from you"
-    message = scene.next("refused", f"reject-{sender}")
+    assert harness.send(f"reject-{sender}", ANN) == "554 5.7.26 not from you"
+    message = harness.next("refused", f"reject-{sender}")
     assert refused(message) == (554, "5.7.26", "hook")
     assert "not from you" in message["refused"]["reason"]
     assert message["mime"] == CONTENT.decode()
 
 
-def test_what_is_put_off_is_no_evidence(scene: Scene, sender: str) -> None:
+def test_what_is_put_off_is_no_evidence(harness: Harness, sender: str) -> None:
     """A transient refusal is not kept: the client comes again."""
-    with Wire(scene.relay.mx) as client:
+    with RawSmtpClient(harness.relay.mx) as client:
         client.say("EHLO client.test")
         client.say(f"MAIL FROM:<{sender}>")
         for _ in range(50):
             client.say(f"RCPT TO:<{ANN}>")
         assert client.say(f"RCPT TO:<{ANN}>").startswith("452")
         assert client.say(f"RCPT TO:<{ELSEWHERE}>").startswith("452")
-    assert scene.answer(ELSEWHERE, envelope=sender) == "550 5.7.1"
-    assert refused(scene.next("refused", sender)) == (550, "5.7.1", "rcpt")
+    assert harness.answer(ELSEWHERE, envelope=sender) == "550 5.7.1"
+    assert refused(harness.next("refused", sender)) == (550, "5.7.1", "rcpt")

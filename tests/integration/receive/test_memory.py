@@ -16,9 +16,9 @@ import pytest
 
 from tests.benchmarks.processes import memory_bytes
 from tests.support.instance import Relay, wait_until
-from tests.support.queues import fresh_name
+from tests.support.queues import unique_name
 from tests.support.rabbitmq import RabbitNode
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.rabbitmq]
 
@@ -40,11 +40,11 @@ CASES = (
 @pytest.fixture
 def relay(rabbitmq: RabbitNode, tmp_path: Path) -> Iterator[Relay]:
     """Reception alone, not yet started, with an inbox of its own."""
-    inbox = fresh_name("inbox")
+    inbox = unique_name("inbox")
     relay = Relay(
         tmp_path,
         rabbitmq.address,
-        verb="receive",
+        command="receive",
         rabbitmq_inbox=inbox,
         rabbitmq_maxsize="128MB",
         smtp_connections=2000,
@@ -60,7 +60,7 @@ class Client:
     """A session of few words."""
 
     def __init__(self, port: int) -> None:
-        self._socket = socket.create_connection(("127.0.0.1", port), timeout=PATIENCE_S)
+        self._socket = socket.create_connection(("127.0.0.1", port), timeout=MAX_WAIT_S)
         self._replies = self._socket.makefile("rb")
         assert self._reply().startswith(b"220")
         assert self.say(b"EHLO client.test").startswith(b"250")

@@ -14,7 +14,7 @@ from jsonschema import Draft202012Validator
 from tests.conformance.test_mime import CASES, on_the_wire
 from tests.support.inbound_relay import messages
 from tests.support.instance import ROOT, Relay
-from tests.support.raw_smtp import Wire
+from tests.support.raw_smtp import RawSmtpClient
 
 SCHEMA = Draft202012Validator(json.loads((ROOT / "docs" / "schema" / "inbox.json").read_text(encoding="utf-8")))
 
@@ -28,7 +28,7 @@ def test_content_comes_out_as_it_went_in(tmp_path: Path, parse: str) -> None:
     """Below our ``Received:`` field the JSON has the vector's octets, whether or not they are looked into."""
     address = f"embedded://{tmp_path}/queue"
     relay = Relay(
-        tmp_path, address, verb="receive", smtp_threads=1, smtp_parse=parse, smtp_extract="false", smtp_repair="none"
+        tmp_path, address, command="receive", smtp_threads=1, smtp_parse=parse, smtp_extract="false", smtp_repair="none"
     )
     relay.start()
     try:
@@ -48,7 +48,7 @@ def test_content_comes_out_as_it_went_in(tmp_path: Path, parse: str) -> None:
 def send_all(port: int) -> list[str]:
     """Send the cases in one session; return the digests of those that were accepted."""
     accepted = []
-    with Wire(port) as client:
+    with RawSmtpClient(port) as client:
         client.say("EHLO client.test")
         for suite, case in CASES[::STEP]:
             client.say("MAIL FROM:<ada@example.org> BODY=8BITMIME")

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from tests.support.inbound_relay import EXCHANGER, PASSWORD, SUBMISSION, USER, FrontDoor, messages
+from tests.support.inbound_relay import EXCHANGER, PASSWORD, SUBMISSION, USER, InboundRelay, messages
 from tests.support.instance import free_port, wait_until
-from tests.support.raw_smtp import Wire
-from tests.support.waiting import PATIENCE_S
+from tests.support.raw_smtp import RawSmtpClient
+from tests.support.waiting import MAX_WAIT_S
 
 LOCAL, ELSEWHERE = "ann@local.example", "bob@elsewhere.example"
 FIELDS = b"Subject: hello\r\nX-MQ-Tag: mine\r\nX-MQ-Customer: 9\r\n\r\nhello\r\n"
@@ -33,7 +33,7 @@ exit 0
 """
 
 
-class Instance(FrontDoor):
+class Instance(InboundRelay):
     """The example, and beside it a port for the own network, one with a hook, and one that is closed.
 
     Attributes:
@@ -42,10 +42,10 @@ class Instance(FrontDoor):
         closed: Switched off.
     """
 
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder)
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
         self.internal, self.hooked, self.closed = free_port(), free_port(), free_port()
-        hook = folder / "hook"
+        hook = directory / "hook"
         hook.write_text(HOOK)
         hook.chmod(0o755)
         self.options["smtp-port"] = f"{self.options['smtp-port']},{self.internal},{self.hooked},{self.closed}"
@@ -84,9 +84,9 @@ def inbox(instance: Instance) -> Iterator[Iterator[dict[str, Any]]]:
 def session(instance: Instance, port: int, user: str = "", password: str = "") -> Iterator[smtplib.SMTP]:
     """A session under TLS, logged in if there is a user."""
     with (
-        smtplib.SMTP_SSL("127.0.0.1", port, timeout=PATIENCE_S, context=instance.trust)
+        smtplib.SMTP_SSL("127.0.0.1", port, timeout=MAX_WAIT_S, context=instance.trust)
         if port == instance.secure
-        else smtplib.SMTP("127.0.0.1", port, timeout=PATIENCE_S)
+        else smtplib.SMTP("127.0.0.1", port, timeout=MAX_WAIT_S)
     ) as client:
         if port != instance.secure:
             client.starttls(context=instance.trust)
@@ -98,7 +98,7 @@ def session(instance: Instance, port: int, user: str = "", password: str = "") -
 
 def answers(port: int, *recipients: str) -> list[str]:
     """Return the answer to each recipient, of a client that is nobody and speaks no TLS."""
-    with Wire(port) as client:
+    with RawSmtpClient(port) as client:
         client.say("EHLO client.test")
         client.say("MAIL FROM:<eve@example.net>")
         return [client.say(f"RCPT TO:<{recipient}>") for recipient in recipients]
@@ -137,7 +137,7 @@ def test_logins_of_one_port_are_none_on_another(instance: Instance) -> None:
 
 def test_logins_are_not_offered_in_clear(instance: Instance) -> None:
     """On the submission port AUTH comes with TLS."""
-    with Wire(instance.submission) as client:
+    with RawSmtpClient(instance.submission) as client:
         assert "AUTH" not in client.say("EHLO client.test")
         assert client.say("AUTH PLAIN AGEAYg==").startswith("538 5.7.11")
 
@@ -152,13 +152,13 @@ def test_each_port_has_its_name_and_its_certificate(instance: Instance) -> None:
             assert ("DNS", name) in certificate["subjectAltName"]
             assert client.ehlo()[1].split()[0] == name.encode()
     for port, name in ((instance.mx, EXCHANGER), (instance.submission, SUBMISSION)):
-        with Wire(port) as client:
+        with RawSmtpClient(port) as client:
             assert client.greeting.startswith(f"220 {name} ")
 
 
 def test_each_port_announces_and_enforces_its_limits(instance: Instance) -> None:
     """SIZE and the number of recipients differ, in what EHLO says and in what is refused."""
-    with Wire(instance.mx) as exchanger, Wire(instance.hooked) as other:
+    with RawSmtpClient(instance.mx) as exchanger, RawSmtpClient(instance.hooked) as other:
         said = exchanger.say("EHLO client.test")
         assert "SIZE 5242880" in said
         assert "RCPTMAX=50" in said
@@ -178,7 +178,7 @@ def test_fields_of_strangers_stay_and_those_of_users_become_properties(
     instance: Instance, inbox: Iterator[dict[str, Any]]
 ) -> None:
     """On the exchanger x-mq fields are text; on submission they are taken."""
-    with smtplib.SMTP("127.0.0.1", instance.mx, timeout=PATIENCE_S) as client:
+    with smtplib.SMTP("127.0.0.1", instance.mx, timeout=MAX_WAIT_S) as client:
         send(client, LOCAL)
     with session(instance, instance.submission, USER, PASSWORD) as client:
         send(client, ELSEWHERE)
@@ -195,9 +195,9 @@ def test_a_range_of_one_port_keeps_others_out_and_lets_its_own_relay(
     instance: Instance, inbox: Iterator[dict[str, Any]]
 ) -> None:
     """The environment's ``MTAQ_SMTP_RANGE__port`` counts above the file: one client is let in, and needs no login."""
-    with Wire(instance.internal) as client:
+    with RawSmtpClient(instance.internal) as client:
         assert client.greeting.startswith("554 5.7.1")
-    with Wire(instance.internal, source_ip=INSIDE) as client:
+    with RawSmtpClient(instance.internal, source_ip=INSIDE) as client:
         client.say("EHLO client.test")
         client.say("MAIL FROM:<eve@example.net>")
         assert client.say(f"RCPT TO:<{ELSEWHERE}>").startswith("250")
@@ -209,10 +209,10 @@ def test_a_range_of_one_port_keeps_others_out_and_lets_its_own_relay(
 
 def test_a_hook_of_one_port_is_asked_there_alone(instance: Instance) -> None:
     """The hook refuses all senders; on the other ports they are taken."""
-    with Wire(instance.hooked) as client:
+    with RawSmtpClient(instance.hooked) as client:
         client.say("EHLO client.test")
         assert client.say("MAIL FROM:<eve@example.net>").startswith("550 5.7.1")
-    with Wire(instance.mx) as client:
+    with RawSmtpClient(instance.mx) as client:
         client.say("EHLO client.test")
         assert client.say("MAIL FROM:<eve@example.net>").startswith("250")
 

@@ -22,7 +22,7 @@ from tests.conformance.vectors import cases
 from tests.support.guide import blocks, section
 from tests.support.haproxy import DEFAULTS, PROGRAM, Haproxy
 from tests.support.instance import ROOT, Relay, free_port, wait_until
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 needs_haproxy = [
     pytest.mark.peers,
@@ -47,19 +47,19 @@ class Target(Relay):
         trust: A client's context that trusts it.
     """
 
-    def __init__(self, folder: Path, **options: object) -> None:
+    def __init__(self, directory: Path, **options: object) -> None:
         authority = trustme.CA()
-        self.pem = folder / "relay.pem"
+        self.pem = directory / "relay.pem"
         authority.issue_cert("relay.test", FRONT).private_key_and_cert_chain_pem.write_to_path(str(self.pem))
         self.trust = ssl.create_default_context()
         authority.configure_trust(self.trust)
         self.secure_port = free_port()
-        self.queue = f"embedded://{folder / 'queue'}"
+        self.queue = f"embedded://{directory / 'queue'}"
         defaults: dict[str, object] = {
             "smtp_secure_port": self.secure_port, "smtp_certificate": self.pem, "smtp_key": self.pem,
             "smtp_threads": 1, "smtp_range": CLIENT, "smtp_proxy": PROXY, "smtp_mappable_ips": FRONT,
         }  # fmt: skip
-        super().__init__(folder, self.queue, verb="receive")
+        super().__init__(directory, self.queue, command="receive")
         self.options |= {key.replace("_", "-"): value for key, value in (defaults | options).items()}
 
 
@@ -265,7 +265,7 @@ def test_proxies_that_stall_and_lie_give_their_slots_back(tmp_path: Path) -> Non
             assert slow.reply() == ""  # closed in time
         wait_until(lambda: is_full_of_slow_ones(target), "a client beyond two slow proxies to be told 421")
         wait_until(lambda: is_greeted(target), "a client to be greeted again")
-        with urllib.request.urlopen(f"http://127.0.0.1:{target.metrics_port}/metrics", timeout=PATIENCE_S) as page:
+        with urllib.request.urlopen(f"http://127.0.0.1:{target.metrics_port}/metrics", timeout=MAX_WAIT_S) as page:
             assert re.search(rb"mtaq_proxy_headers_refused_total (9|[1-9][0-9]+)\.0", page.read())
 
 
@@ -309,10 +309,10 @@ class Sent:
         source = (CLIENT, 0)
         if way == "tls":
             client: smtplib.SMTP = smtplib.SMTP_SSL(
-                *address, timeout=PATIENCE_S, source_address=source, context=target.trust, local_hostname="client.test"
+                *address, timeout=MAX_WAIT_S, source_address=source, context=target.trust, local_hostname="client.test"
             )
         else:
-            client = smtplib.SMTP(*address, timeout=PATIENCE_S, source_address=source, local_hostname="client.test")
+            client = smtplib.SMTP(*address, timeout=MAX_WAIT_S, source_address=source, local_hostname="client.test")
         with client:
             client.ehlo()
             if way == "starttls":

@@ -17,7 +17,7 @@ from jsonschema import Draft202012Validator
 from mtaq.broker.embedded import EmbeddedBroker
 from mtaq.model.queue_message import INBOX_TYPE, OUTBOX_TYPE, RESULT_TYPE, QueueDelivery, QueueMessage
 from tests.support.instance import ROOT, Relay, Sink
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 EXPECTED = {"inbox": 3, "results": 4, "success": 2, "failure": 2, "retry": 1}
 """Queue → how many messages come there: three are received, one more is put into the outbox by a script."""
@@ -36,7 +36,7 @@ def problems(kind: str, body: bytes) -> list[str]:
 
 
 def send(port: int) -> None:
-    with smtplib.SMTP("127.0.0.1", port, timeout=PATIENCE_S) as client:
+    with smtplib.SMTP("127.0.0.1", port, timeout=MAX_WAIT_S) as client:
         for recipient, content in CONTENTS.items():
             client.sendmail("ada@example.org", [recipient], content, ["BODY=8BITMIME"])
 
@@ -83,7 +83,7 @@ async def collect(broker: EmbeddedBroker, port: int) -> dict[str, list[QueueDeli
     for name in EXPECTED:
         broker.consume(name, prefetch=10, on_message=arrived.put_nowait)
     await asyncio.to_thread(send, port)
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(MAX_WAIT_S):
         while sum(map(len, published.values())) < sum(EXPECTED.values()):
             message = await arrived.get()
             message.ack()
@@ -105,4 +105,4 @@ def orders(message: dict[str, Any]) -> dict[str, Any]:
 
 async def put(broker: EmbeddedBroker, message: dict[str, Any]) -> None:
     assert problems("outbox", orjson.dumps(message)) == []
-    await broker.publish("outbox", QueueMessage(body=orjson.dumps(message), type=OUTBOX_TYPE), timeout_s=PATIENCE_S)
+    await broker.publish("outbox", QueueMessage(body=orjson.dumps(message), type=OUTBOX_TYPE), timeout_s=MAX_WAIT_S)

@@ -23,10 +23,10 @@ import pytest
 from tests.benchmarks.postfix import Postfix, can_run_postfix
 from tests.support.directories import public_directory
 from tests.support.haproxy import DEFAULTS, PROGRAM, Haproxy
-from tests.support.inbound_relay import EXCHANGER, PASSWORD, SUBMISSION, USER, FrontDoor, messages
+from tests.support.inbound_relay import EXCHANGER, PASSWORD, SUBMISSION, USER, InboundRelay, messages
 from tests.support.instance import free_port, wait_until
 from tests.support.programs import program_path
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.peers
 
@@ -80,12 +80,12 @@ ROUTES: dict[str, tuple[str, Tls, str]] = {
 }
 
 
-class Scene:
+class Harness:
     """The relay, haproxy in front of it, and its inbox."""
 
-    def __init__(self, folder: Path, stack: ExitStack) -> None:
-        self.folder = folder
-        self.relay = FrontDoor(folder, smtp_proxy=PROXY)
+    def __init__(self, directory: Path, stack: ExitStack) -> None:
+        self.directory = directory
+        self.relay = InboundRelay(directory, smtp_proxy=PROXY)
         for port in (self.relay.submission, self.relay.secure):
             self.relay.options[f"smtp-auth@{port}"] = LOGINS
         self.relay.start()
@@ -99,7 +99,7 @@ class Scene:
             for name, front in self.fronts.items()
         )
         listens = tuple((FRONT, front) for front in self.fronts.values())
-        stack.enter_context(Haproxy(folder, DEFAULTS + "".join(sections), listens=listens))
+        stack.enter_context(Haproxy(directory, DEFAULTS + "".join(sections), listens=listens))
         self._inbox = messages(self.relay.address, "inbox")
         stack.callback(self._inbox.close)
         wait_until(self._knows_local_addresses, "the local addresses to be known")
@@ -132,19 +132,19 @@ class Scene:
         return [event["mechanism"] for event in self.relay.events("login.accepted")]
 
     def _knows_local_addresses(self) -> bool:
-        with smtplib.SMTP("127.0.0.1", self.relay.mx, timeout=PATIENCE_S) as client:
+        with smtplib.SMTP("127.0.0.1", self.relay.mx, timeout=MAX_WAIT_S) as client:
             client.ehlo()
             client.mail("ada@example.org")
             return client.rcpt("grace@proxied-mx.example.com")[0] == 250
 
 
 @pytest.fixture(scope="module")
-def scene() -> Iterator[Scene]:
+def harness() -> Iterator[Harness]:
     """What all clients share."""
     if PROGRAM is None:
         pytest.skip("install haproxy (Debian package) to run this")
     with ExitStack() as stack:
-        yield Scene(stack.enter_context(public_directory()), stack)
+        yield Harness(stack.enter_context(public_directory()), stack)
 
 
 def run(command: list[str], text: str = "", **environment: str) -> str:
@@ -154,7 +154,7 @@ def run(command: list[str], text: str = "", **environment: str) -> str:
         input=text,
         capture_output=True,
         text=True,
-        timeout=PATIENCE_S,
+        timeout=MAX_WAIT_S,
         check=False,
         env=os.environ | environment,
     )
@@ -170,19 +170,19 @@ def content(route: Route, subject: str) -> str:
 # The clients. Each sends one message over a route, and trusts nobody but the relay's authority.
 
 
-def by_swaks(scene: Scene, route: Route, subject: str) -> None:
+def by_swaks(harness: Harness, route: Route, subject: str) -> None:
     """swaks."""
     command = ["swaks", "--server", route.ip, "--port", str(route.port), "--from", USER, "--to", route.recipient]
     command += ["--header", f"Subject: {subject}", "--suppress-data"]
     if route.tls != "none":
         command.append("-tls" if route.tls == "starttls" else "-tlsc")
-        command += ["--tls-verify", "--tls-ca-path", str(scene.relay.authority)]
+        command += ["--tls-verify", "--tls-ca-path", str(harness.relay.authority)]
     if route.mechanism:
         command += ["--auth", route.mechanism, "--auth-user", USER, "--auth-password", PASSWORD]
     run(command)
 
 
-def by_curl(scene: Scene, route: Route, subject: str) -> None:
+def by_curl(harness: Harness, route: Route, subject: str) -> None:
     """curl."""
     name = route.host if route.tls != "none" else route.ip
     scheme = "smtps" if route.tls == "implicit" else "smtp"
@@ -190,37 +190,37 @@ def by_curl(scene: Scene, route: Route, subject: str) -> None:
     command += ["--connect-to", f"{name}:{route.port}:{route.ip}:{route.port}", "--upload-file", "-", "--crlf"]
     command += ["--mail-from", USER, "--mail-rcpt", route.recipient]
     if route.tls != "none":
-        command += ["--ssl-reqd", "--cacert", str(scene.relay.authority)]
+        command += ["--ssl-reqd", "--cacert", str(harness.relay.authority)]
     if route.mechanism:
         command += ["--login-options", f"AUTH={route.mechanism}", "--user", f"{USER}:{PASSWORD}"]
     run(command, content(route, subject))
 
 
-def by_msmtp(scene: Scene, route: Route, subject: str) -> None:
+def by_msmtp(harness: Harness, route: Route, subject: str) -> None:
     """msmtp."""
     lines = [
         "account default", f"host {route.ip}", f"port {route.port}", f"from {USER}",
         f"tls {'off' if route.tls == 'none' else 'on'}", f"tls_starttls {'on' if route.tls == 'starttls' else 'off'}",
-        f"tls_trust_file {scene.relay.authority}", f"tls_host_override {route.host}",
+        f"tls_trust_file {harness.relay.authority}", f"tls_host_override {route.host}",
     ]  # fmt: skip
     if route.mechanism:
         lines += [f"auth {route.mechanism.lower()}", f"user {USER}", f'password "{PASSWORD}"']
-    configuration = scene.folder / "msmtprc"
+    configuration = harness.directory / "msmtprc"
     configuration.write_text("\n".join(lines) + "\n")
     configuration.chmod(0o600)
     run(["msmtp", "--file", str(configuration), route.recipient], content(route, subject))
 
 
-def by_smtplib(scene: Scene, route: Route, subject: str) -> None:
+def by_smtplib(harness: Harness, route: Route, subject: str) -> None:
     """Python's smtplib."""
     session: smtplib.SMTP
     if route.tls == "implicit":
-        session = smtplib.SMTP_SSL(route.ip, route.port, timeout=PATIENCE_S, context=scene.relay.trust)
+        session = smtplib.SMTP_SSL(route.ip, route.port, timeout=MAX_WAIT_S, context=harness.relay.trust)
     else:
-        session = smtplib.SMTP(route.ip, route.port, timeout=PATIENCE_S)
+        session = smtplib.SMTP(route.ip, route.port, timeout=MAX_WAIT_S)
     with session:
         if route.tls == "starttls":
-            session.starttls(context=scene.relay.trust)
+            session.starttls(context=harness.relay.trust)
         session.ehlo()
         if route.mechanism:
             session.user, session.password = USER, PASSWORD
@@ -236,12 +236,12 @@ require("nodemailer").createTransport(options).sendMail(message, (error) => {
 """
 
 
-def by_nodemailer(scene: Scene, route: Route, subject: str) -> None:
+def by_nodemailer(harness: Harness, route: Route, subject: str) -> None:
     """nodemailer."""
     options: dict[str, Any] = {
         "host": route.ip, "port": route.port, "secure": route.tls == "implicit",
         "ignoreTLS": route.tls == "none", "requireTLS": route.tls == "starttls",
-        "tls": {"ca": scene.relay.authority.read_text(), "servername": route.host},
+        "tls": {"ca": harness.relay.authority.read_text(), "servername": route.host},
     }  # fmt: skip
     if route.mechanism:
         options |= {"auth": {"user": USER, "pass": PASSWORD}, "authMethod": route.mechanism}
@@ -249,10 +249,10 @@ def by_nodemailer(scene: Scene, route: Route, subject: str) -> None:
     run(["node", "-e", NODEMAILER], json.dumps({"options": options, "message": message}), NODE_PATH=NODE_PATH)
 
 
-def by_openssl(scene: Scene, route: Route, subject: str) -> None:
+def by_openssl(harness: Harness, route: Route, subject: str) -> None:
     """A person with openssl s_client; it speaks TLS on every port."""
     command = ["openssl", "s_client", "-quiet", "-connect", f"{route.ip}:{route.port}", "-verify_return_error"]
-    command += ["-CAfile", str(scene.relay.authority), "-verify_hostname", route.host]
+    command += ["-CAfile", str(harness.relay.authority), "-verify_hostname", route.host]
     command += [] if route.tls == "implicit" else ["-starttls", "smtp"]
     lines = ["EHLO client.test", f"MAIL FROM:<{USER}>", f"RCPT TO:<{route.recipient}>", "DATA"]
     if route.mechanism == "PLAIN":
@@ -286,7 +286,7 @@ def first_digit(stream: Any) -> str:
     return line[:1].decode()
 
 
-CLIENTS: dict[str, tuple[str, Callable[[Scene, Route, str], None]]] = {
+CLIENTS: dict[str, tuple[str, Callable[[Harness, Route, str], None]]] = {
     "swaks": (program_path("swaks"), by_swaks),
     "curl": (program_path("curl"), by_curl),
     "msmtp": (program_path("msmtp"), by_msmtp),
@@ -299,28 +299,28 @@ CLIENTS: dict[str, tuple[str, Callable[[Scene, Route, str], None]]] = {
 
 @pytest.mark.parametrize("client", CLIENTS)
 @pytest.mark.parametrize("name", ROUTES)
-def test_a_client_delivers(scene: Scene, client: str, name: str) -> None:
+def test_a_client_delivers(harness: Harness, client: str, name: str) -> None:
     """The message is in the inbox, with the port, the TLS and the user by which it came."""
     program, send = CLIENTS[client]
     if program and not Path(program).exists():
         pytest.skip(f"install {client} (Debian package) to run this")
-    route, subject, before = scene.route(name), f"{client} {uuid.uuid4().hex}", len(scene.mechanisms())
-    send(scene, route, subject)
-    connection = scene.arrived(route, subject)
+    route, subject, before = harness.route(name), f"{client} {uuid.uuid4().hex}", len(harness.mechanisms())
+    send(harness, route, subject)
+    connection = harness.arrived(route, subject)
     assert connection["secure"] is (route.tls != "none" or client == "openssl")
-    assert scene.mechanisms()[before:] == ([route.mechanism] if route.mechanism else [])
+    assert harness.mechanisms()[before:] == ([route.mechanism] if route.mechanism else [])
 
 
 @pytest.mark.skipif(shutil.which("msmtp") is None, reason="install msmtp (Debian package) to run this")
 @pytest.mark.parametrize("name", ["submission-plain", "secure", "proxied-secure"])
-def test_a_client_logs_in_with_scram(scene: Scene, name: str) -> None:
+def test_a_client_logs_in_with_scram(harness: Harness, name: str) -> None:
     """msmtp proves that it knows the password without sending it, and that the relay does."""
-    known = scene.route(name)
+    known = harness.route(name)
     route = Route(known.name, known.ip, known.port, known.tls, "SCRAM-SHA-256", known.host)
     subject = f"scram {uuid.uuid4().hex}"
-    by_msmtp(scene, route, subject)
-    scene.arrived(route, subject)
-    assert scene.mechanisms()[-1] == "SCRAM-SHA-256"
+    by_msmtp(harness, route, subject)
+    harness.arrived(route, subject)
+    assert harness.mechanisms()[-1] == "SCRAM-SHA-256"
 
 
 # Postfix
@@ -331,16 +331,16 @@ class Smarthost(Postfix):
 
     name = "smarthost"
 
-    def __init__(self, scene: Scene) -> None:
-        routes = [scene.route(name) for name in ROUTES]
+    def __init__(self, harness: Harness) -> None:
+        routes = [harness.route(name) for name in ROUTES]
         settings = (
-            f"smtp_tls_CAfile = {scene.relay.authority}\nsmtp_sasl_tls_security_options = noanonymous\n"
+            f"smtp_tls_CAfile = {harness.relay.authority}\nsmtp_sasl_tls_security_options = noanonymous\n"
             "smtp_sasl_security_options = noanonymous\n"
             # What a busy machine kept it from sending at once is tried again at once.
             "minimal_backoff_time = 1s\nmaximal_backoff_time = 2s\nqueue_run_delay = 1s\n"
         )
-        super().__init__(scene.folder, sessions=10, settings=settings)
-        configuration = self.folder / "conf"
+        super().__init__(harness.directory, sessions=10, settings=settings)
+        configuration = self.directory / "conf"
         transports = [f"{route.name}.example.com {route.name}:[{route.ip}]:{route.port}\n" for route in routes]
         passwords = {f"[{route.ip}]:{route.port} {USER}:{PASSWORD}\n" for route in routes if route.mechanism}
         for name, lines in (("transport", transports), ("passwords", passwords)):
@@ -364,11 +364,11 @@ def service(route: Route) -> str:
 
 
 @pytest.fixture(scope="module")
-def smarthost(scene: Scene) -> Iterator[Smarthost]:
+def smarthost(harness: Harness) -> Iterator[Smarthost]:
     """Postfix, which every test of it shares."""
     if not can_run_postfix():
         pytest.skip("install postfix (Debian package) and be root to run this")
-    postfix = Smarthost(scene)
+    postfix = Smarthost(harness)
     postfix.start()
     try:
         yield postfix
@@ -377,12 +377,12 @@ def smarthost(scene: Scene) -> Iterator[Smarthost]:
 
 
 @pytest.mark.parametrize("name", ROUTES)
-def test_postfix_uses_the_relay_as_its_smarthost(scene: Scene, smarthost: Smarthost, name: str) -> None:
+def test_postfix_uses_the_relay_as_its_smarthost(harness: Harness, smarthost: Smarthost, name: str) -> None:
     """What Postfix was given to send is in the inbox, and Postfix says that it was sent."""
-    route, subject = scene.route(name), f"postfix {uuid.uuid4().hex}"
-    with smtplib.SMTP("127.0.0.1", smarthost.port, timeout=PATIENCE_S) as session:
+    route, subject = harness.route(name), f"postfix {uuid.uuid4().hex}"
+    with smtplib.SMTP("127.0.0.1", smarthost.port, timeout=MAX_WAIT_S) as session:
         session.sendmail(USER, [route.recipient], content(route, subject))
-    connection = scene.arrived(route, subject)
+    connection = harness.arrived(route, subject)
     assert connection["secure"] is (route.tls != "none")
     assert connection["helo"] == "postfix.test"
     begin = f"to=<{route.recipient}>, relay={route.ip}[{route.ip}]:{route.port}"

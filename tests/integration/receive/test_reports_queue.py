@@ -24,13 +24,13 @@ from mtaq.model.queue_message import INBOX_TYPE, REPORT_TYPE, QueueMessage, Queu
 from mtaq.reports import parse_report
 from mtaq.telemetry.event_types import REPORT_RECOGNIZED
 from tests.support.guide import blocks, section
-from tests.support.inbound_relay import PASSWORD, USER, FrontDoor, messages
+from tests.support.inbound_relay import PASSWORD, USER, InboundRelay, messages
 from tests.support.instance import ROOT, wait_until
-from tests.support.queues import Inbox, fresh_name
+from tests.support.queues import Inbox, unique_name
 from tests.support.rabbitmq import RabbitNode
-from tests.support.raw_smtp import Wire
+from tests.support.raw_smtp import RawSmtpClient
 from tests.support.received import example
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 from tests.unit.reports.mails import AGGREGATE, TLS_REPORT, aggregate_mail, attachment, dsn_mail, mixed, part
 from tests.unit.reports.test_nonstandard import QMAIL
 
@@ -56,17 +56,17 @@ REPORTS = {
 class Office:
     """An instance to which ``*@reports.example`` is local, with the guide's queues."""
 
-    def __init__(self, folder: Path, address: str = "", **options: str) -> None:
+    def __init__(self, directory: Path, address: str = "", **options: str) -> None:
         names = example("inbound-checks.md", "rabbitmq-reports", {})
         names |= {name.replace("_", "-"): value for name, value in options.items()}
-        prefix = fresh_name("reports")
+        prefix = unique_name("reports")
         self.names = {
             name: f"{prefix}.{names.get(f'rabbitmq-{name}', name)}"
             for name in ("inbox", "outbox", "dead", "local", "reports")
             if names.get(f"rabbitmq-{name}", name)
         }
         queues = {f"rabbitmq-{name}": value for name, value in self.names.items()}
-        self.relay = FrontDoor(folder, address, cluster_exchange=prefix, **queues)
+        self.relay = InboundRelay(directory, address, cluster_exchange=prefix, **queues)
         self.relay.start()
         try:
             self.relay.wait_ready()
@@ -82,14 +82,14 @@ class Office:
 
     def answer(self, recipient: str) -> str:
         """Return how a recipient is answered."""
-        with Wire(self.relay.mx) as client:
+        with RawSmtpClient(self.relay.mx) as client:
             client.say("EHLO client.test")
             client.say("MAIL FROM:<eve@example.net>")
             return client.say(f"RCPT TO:<{recipient}>")[:3]
 
     def send(self, content: bytes, envelope: str, *recipients: str) -> None:
         """Send a message to the exchanger; it is always accepted."""
-        with Wire(self.relay.mx) as client:
+        with RawSmtpClient(self.relay.mx) as client:
             client.say("EHLO client.test")
             client.say(f"MAIL FROM:<{envelope}>")
             for recipient in recipients:
@@ -163,7 +163,7 @@ async def test_only_the_local_recipients_copies_are_reports(office: Office) -> N
 
 
 def send_as_user(office: Office, content: bytes, recipients: list[str]) -> None:
-    with smtplib.SMTP("127.0.0.1", office.relay.submission, timeout=PATIENCE_S) as client:
+    with smtplib.SMTP("127.0.0.1", office.relay.submission, timeout=MAX_WAIT_S) as client:
         client.starttls(context=office.relay.trust)
         client.login(USER, PASSWORD)
         client.sendmail(USER, recipients, content)
@@ -204,13 +204,13 @@ async def test_the_guides_consumer(tmp_path: Path) -> None:
     await broker.start()
     await broker.declare([QueueSpec(name="reports")])
     for kind in ("dsn", "arf", "dmarc", "mdn", "tlsrpt"):
-        await broker.publish("reports", QueueMessage(body=in_the_queue(kind), type=REPORT_TYPE), timeout_s=PATIENCE_S)
+        await broker.publish("reports", QueueMessage(body=in_the_queue(kind), type=REPORT_TYPE), timeout_s=MAX_WAIT_S)
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-c", script, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
         env=os.environ | {"MTAQ_RABBITMQ_ADDRESS": f"embedded://{tmp_path / 'queues'}"},
     )  # fmt: skip
     assert process.stdout is not None
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(MAX_WAIT_S):
         lines = [await process.stdout.readline() for _ in range(3)]
         process.terminate()
         _, errors = await process.communicate()

@@ -14,7 +14,7 @@ import pytest
 
 from tests.support.instance import Relay
 from tests.support.load import read_reply
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
@@ -92,7 +92,7 @@ async def trickling(port: int, count: int) -> AsyncIterator[list[Slow]]:
                 lambda: Slow(in_content=number % 2 == 0), "127.0.0.1", port, local_addr=source
             )
             slow.append(client)
-            await asyncio.wait_for(client.ready, PATIENCE_S)
+            await asyncio.wait_for(client.ready, MAX_WAIT_S)
 
     async def trickle() -> None:
         for part in range(1_000_000):
@@ -150,9 +150,9 @@ def memory_bytes(relay: Relay) -> int:
 
 
 @asynccontextmanager
-async def running(folder: Path, **options: object) -> AsyncIterator[Relay]:
+async def running(directory: Path, **options: object) -> AsyncIterator[Relay]:
     """Run a relay that only receives."""
-    relay = Relay(folder, f"embedded://{folder / 'queue'}", verb="receive", **options, smtp_threads=2)
+    relay = Relay(directory, f"embedded://{directory / 'queue'}", command="receive", **options, smtp_threads=2)
     try:
         relay.start()
         await asyncio.to_thread(relay.wait_ready)

@@ -1,8 +1,8 @@
 """What attackers try, each trick by its name, on a running instance.
 
 Whatever is tried gets the right code, nothing of it leaks or ends a process, and the next honest message is taken.
-Names that are meant to leave their place in an LDAP tree are tried on a real directory in ``smtpauth/test_backends.py``,
-PROXY headers of every kind in ``test_proxy_protocol.py``, clients that break off and stall in ``test_abusive_clients.py``.
+See also smtpauth/test_backends.py (LDAP injection), test_proxy_protocol.py (malformed PROXY headers) and
+test_abusive_clients.py (clients that disconnect or stall).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import trustme
 
 from mtaq.client.sync import connect
 from tests.support.instance import Relay, free_port, wait_until
-from tests.support.raw_smtp import Wire
+from tests.support.raw_smtp import RawSmtpClient
 
 pytestmark = [pytest.mark.compiled, pytest.mark.extended]
 
@@ -66,13 +66,13 @@ class Site(Relay):
         pids: Its workers.
     """
 
-    def __init__(self, folder: Path, **options: object) -> None:
-        both, hook = folder / "both.pem", folder / "hook"
+    def __init__(self, directory: Path, **options: object) -> None:
+        both, hook = directory / "both.pem", directory / "hook"
         trustme.CA().issue_cert("relay.test").private_key_and_cert_chain_pem.write_to_path(str(both))
         hook.write_text(HOOK, encoding="utf-8")
         hook.chmod(0o755)
-        self.address = f"embedded://{folder / 'queue'}"
-        super().__init__(folder, self.address, verb="receive")
+        self.address = f"embedded://{directory / 'queue'}"
+        super().__init__(directory, self.address, command="receive")
         self.trusted, self.login, self.hooked, self.secure = (free_port() for _ in range(4))
         self.pids: list[int] = []
         self.options |= {
@@ -90,9 +90,9 @@ class Site(Relay):
         self.wait_ready()
         self.pids = sorted(self.worker_pids("receive"))
 
-    def session(self, port: int | None = None, **arguments: Any) -> Wire:
+    def session(self, port: int | None = None, **arguments: Any) -> RawSmtpClient:
         """Connect, and say EHLO."""
-        wire = Wire(port or self.port, **arguments)
+        wire = RawSmtpClient(port or self.port, **arguments)
         assert wire.greeting.startswith("220"), wire.greeting
         assert wire.say("EHLO client.test").startswith("250")
         return wire
@@ -120,7 +120,9 @@ class Site(Relay):
             assert json.loads(line)["event"] not in ("bug", "library", "worker.died")
 
 
-def sent(wire: Wire, content: bytes, *, sender: str = "ada@example.org", recipient: str = "grace@example.com") -> str:
+def sent(
+    wire: RawSmtpClient, content: bytes, *, sender: str = "ada@example.org", recipient: str = "grace@example.com"
+) -> str:
     """Send a message and return the final reply, or the first refusal."""
     for command in (f"MAIL FROM:<{sender}>", f"RCPT TO:<{recipient}>"):
         answer = wire.say(command)
@@ -162,7 +164,7 @@ V2 = b"\r\n\r\n\0\r\nQUIT\n\x21\x11" + struct.pack("!H4s4sHH", 12, socket.inet_a
 @pytest.mark.parametrize("is_first", [True, False])
 def test_forged_proxy_header_from_an_untrusted_peer(site: Site, header: bytes, is_first: bool) -> None:
     """It is bad SMTP, before the greeting and after it, and the client stays who it is."""
-    with Wire(site.port, begin=header if is_first else b"") as wire:
+    with RawSmtpClient(site.port, begin=header if is_first else b"") as wire:
         if wire.greeting.startswith("554 5.5.1"):  # seen before the greeting was said
             assert wire.reply() == ""
             return
@@ -205,7 +207,7 @@ def test_xclient(site: Site, verb: str) -> None:
 @pytest.mark.parametrize("verb", ["GET", "POST", "HEAD", "PUT", "OPTIONS", "CONNECT"])
 def test_http_to_the_smtp_port(site: Site, verb: str) -> None:
     """A browser that was lured here sends no mail: the session ends with its first line."""
-    with Wire(site.port) as wire:
+    with RawSmtpClient(site.port) as wire:
         wire.send(f"{verb} / HTTP/1.1\r\nHost: relay.test\r\n\r\n".encode())
         wire.send(b"EHLO client.test\r\nMAIL FROM:<a@example.org>\r\nRCPT TO:<b@example.com>\r\nDATA\r\n\r\n.\r\n")
         with contextlib.suppress(ConnectionError):
@@ -596,7 +598,7 @@ def inject_into(site: Site) -> None:
     """Say ``INJECTION`` wherever something is said."""
     line, name = INJECTION.strip().encode(), INJECTION.encode()
     for verb in (b"EHLO ", b"HELO ", b"NOOP ", b"VRFY ", b"", b"MAIL FROM:", b"MAIL FROM:<", b"AUTH "):
-        with Wire(site.port) as wire:
+        with RawSmtpClient(site.port) as wire:
             for said in (line, b"\x1b[31mred", b'{"event":"bug"}', b"a\nINJECTED", "\u202e\u2028\x85".encode()):
                 wire.say(verb + said + b">")
     with site.session() as wire:
@@ -630,7 +632,7 @@ def inject_into(site: Site) -> None:
     block += b"\x20" + struct.pack("!H", len(tls)) + tls
     v2 = b"\r\n\r\n\0\r\nQUIT\n\x21\x11" + struct.pack("!H", len(block)) + block
     for header in (b"PROXY TCP4 " + name, b"PROXY TCP4 " + line + b"\r\n"):
-        with contextlib.suppress(ConnectionResetError), Wire(site.port, source_ip=PROXY, begin=header) as wire:
+        with contextlib.suppress(ConnectionResetError), RawSmtpClient(site.port, source_ip=PROXY, begin=header) as wire:
             assert wire.greeting == ""
     for header in (b"PROXY UNKNOWN " + line + b"\r\n", v2):
         with site.session(source_ip=PROXY, begin=header) as wire:

@@ -11,20 +11,20 @@ import pytest
 import trustme
 
 from tests.support.instance import Relay
-from tests.support.raw_smtp import Wire
+from tests.support.raw_smtp import RawSmtpClient
 from tests.support.received import received
 
 LOGIN = "AUTH PLAIN AGFkYQBzZWNyZXQ="  # ada, secret
 
 
 @contextmanager
-def running(folder: Path, **options: object) -> Iterator[Relay]:
+def running(directory: Path, **options: object) -> Iterator[Relay]:
     """Run a reception with a certificate."""
-    pem = folder / "relay.pem"
+    pem = directory / "relay.pem"
     trustme.CA().issue_cert("relay.test", "127.0.0.1").private_key_and_cert_chain_pem.write_to_path(str(pem))
     relay = Relay(
-        folder, f"embedded://{folder / 'queue'}", verb="receive", smtp_threads=1, smtp_certificate=pem, smtp_key=pem,
-        **options,
+        directory, f"embedded://{directory / 'queue'}", command="receive", smtp_threads=1, smtp_certificate=pem,
+        smtp_key=pem, **options,
     )  # fmt: skip
     try:
         relay.start()
@@ -34,7 +34,7 @@ def running(folder: Path, **options: object) -> Iterator[Relay]:
         relay.cleanup()
 
 
-def introduced(wire: Wire, *, tls: bool) -> str:
+def introduced(wire: RawSmtpClient, *, tls: bool) -> str:
     """Say EHLO, inside TLS if wanted, and return what is announced."""
     announced = wire.say("EHLO client.test")
     if tls:
@@ -43,7 +43,7 @@ def introduced(wire: Wire, *, tls: bool) -> str:
     return announced
 
 
-def send(wire: Wire, mail: str, *recipients: str) -> None:
+def send(wire: RawSmtpClient, mail: str, *recipients: str) -> None:
     """Send a message with these parameters."""
     for command in (f"MAIL FROM:<ada@example.org>{mail}", *(f"RCPT TO:{item}" for item in recipients)):
         assert wire.say(command).startswith("250"), command
@@ -53,7 +53,7 @@ def send(wire: Wire, mail: str, *recipients: str) -> None:
 def test_dsn_parameters_are_in_the_json_of_their_recipient(tmp_path: Path) -> None:
     """RET and ENVID go to all, NOTIFY and ORCPT to the one they were given for; without them there is no ``dsn``."""
     grace = "<grace@example.com> NOTIFY=SUCCESS,FAILURE ORCPT=rfc822;g+2Bx@example.net"
-    with running(tmp_path) as relay, Wire(relay.port) as wire:
+    with running(tmp_path) as relay, RawSmtpClient(relay.port) as wire:
         assert "250-DSN" in introduced(wire, tls=False)
         send(wire, " RET=HDRS ENVID=a+2B1", grace, "<joan@example.com>")
         send(wire, "", "<mary@example.com>")
@@ -67,7 +67,7 @@ def test_dsn_parameters_are_in_the_json_of_their_recipient(tmp_path: Path) -> No
 
 def announced_to(relay: Relay, *, tls: bool = False, login: bool = False) -> str:
     """Return what a client is told in answer to EHLO."""
-    with Wire(relay.port) as wire:
+    with RawSmtpClient(relay.port) as wire:
         announced = introduced(wire, tls=tls or login)
         if login:
             assert wire.say(LOGIN).startswith("235")
@@ -94,7 +94,7 @@ def test_dsn_is_for_those_who_are_known(tmp_path: Path, options: dict[str, Any],
 
 def test_where_dsn_is_not_offered_its_parameters_are_refused(tmp_path: Path) -> None:
     """555 5.5.4: they would not be kept."""
-    with running(tmp_path, dsn_advertise="false") as relay, Wire(relay.port) as wire:
+    with running(tmp_path, dsn_advertise="false") as relay, RawSmtpClient(relay.port) as wire:
         introduced(wire, tls=False)
         assert wire.say("MAIL FROM:<ada@example.org> RET=FULL").startswith("555 5.5.4")
 
@@ -103,7 +103,7 @@ def test_requiretls_is_offered_inside_tls_and_reaches_the_json(tmp_path: Path) -
     """RFC 8689: a client in clear cannot demand it."""
     with running(tmp_path) as relay:
         assert "REQUIRETLS" not in announced_to(relay)
-        with Wire(relay.port) as wire:
+        with RawSmtpClient(relay.port) as wire:
             assert "REQUIRETLS" in introduced(wire, tls=True)
             send(wire, " REQUIRETLS", "<grace@example.com>")
         [message] = received(str(relay.options["rabbitmq-address"]), 1)

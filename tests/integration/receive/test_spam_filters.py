@@ -19,7 +19,7 @@ from mtaq.spam.rspamd import Rspamd
 from mtaq.spam.spamassassin import SpamAssassin
 from tests.support.ports import free_port
 from tests.support.spam_servers import GTUBE, RSPAMD, SPAMD, running_rspamd, running_spamd
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 from tests.unit.receive.checking import Dns
 from tests.unit.receive.fakes import event_log
 from tests.unit.spam.fakes import ORIGIN
@@ -53,7 +53,7 @@ def rspamd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
         yield port
 
 
-async def judged(engine: SpamEngine, content: bytes, *, timeout_s: float = PATIENCE_S) -> tuple[SpamResult, list[str]]:
+async def judged(engine: SpamEngine, content: bytes, *, timeout_s: float = MAX_WAIT_S) -> tuple[SpamResult, list[str]]:
     told: list[str] = []
     spam = SpamFilter(engine, on_unavailable=lambda name, reason: told.append(reason), timeout_s=timeout_s)
     return await spam.scan(content, GLOBAL), told
@@ -86,8 +86,8 @@ async def test_spamd_reports_rdns_none_only_without_confirmed_reverse_dns(
     spamd: int, address: str, is_confirmed: bool
 ) -> None:
     dns = Dns({("139.6.0.193.in-addr.arpa", "PTR"): ("mail.example.org",), ("mail.example.org", "A"): (address,)})
-    spam = SpamFilter(spamassassin(spamd), on_unavailable=print, timeout_s=PATIENCE_S)
-    report = await CheckRunner(dns, events=event_log()[0], timeout_s=PATIENCE_S).run(HAM, GLOBAL, ["spam"], spam=spam)
+    spam = SpamFilter(spamassassin(spamd), on_unavailable=print, timeout_s=MAX_WAIT_S)
+    report = await CheckRunner(dns, events=event_log()[0], timeout_s=MAX_WAIT_S).run(HAM, GLOBAL, ["spam"], spam=spam)
     [result] = report.to_json()
     assert result["spam"] == "ham"
     assert ("RDNS_NONE" in result["rules"]) is not is_confirmed

@@ -21,12 +21,12 @@ MESSAGE = "From: ada@example.org\nTo: grace@example.com\nSubject: hello\n\nhello
 class Spooling:
     """A relay that only receives, with the two folders of the document."""
 
-    def __init__(self, folder: Path, **options: object) -> None:
-        self.address = f"embedded://{folder / 'queue'}"
-        self.spool, self.failed = folder / "spool", folder / "failed"
+    def __init__(self, directory: Path, **options: object) -> None:
+        self.address = f"embedded://{directory / 'queue'}"
+        self.spool, self.failed = directory / "spool", directory / "failed"
         self.spool.mkdir()
         self.failed.mkdir()
-        self.relay = Relay(folder, self.address, verb="receive", smtp_threads=2)
+        self.relay = Relay(directory, self.address, command="receive", smtp_threads=2)
         replaced = {"/var/spool/mtaq-failed": self.failed, "/var/spool/mtaq": self.spool}
         self.relay.options |= example("submitting-mail.md", "spool-directory", replaced) | options
 

@@ -10,7 +10,7 @@ import pytest
 
 from mtaq.client.sync import connect
 from tests.support.instance import Relay, wait_until
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 ENVELOPE = (b"MAIL FROM:<ada@example.org>", b"RCPT TO:<bob@example.com>")
 LINE = b"x" * 98 + b"\r\n"
@@ -21,7 +21,7 @@ class Client:
     """A session on a socket, so that anything can be said."""
 
     def __init__(self, port: int) -> None:
-        self.socket = socket.create_connection(("127.0.0.1", port), timeout=PATIENCE_S)
+        self.socket = socket.create_connection(("127.0.0.1", port), timeout=MAX_WAIT_S)
         self._replies = self.socket.makefile("rb")
         self.reply()
         self.say(b"EHLO client.test")
@@ -48,10 +48,10 @@ class Client:
 @pytest.fixture(scope="module")
 def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Relay]:
     """Reception with a store, for all tests of this file."""
-    folder = tmp_path_factory.mktemp("relay")
+    directory = tmp_path_factory.mktemp("relay")
     there = Relay(
-        folder, f"embedded://{folder / 'queue'}", verb="receive", smtp_threads=1, smtp_maxsize=1_000_000,
-        storage_address=f"dir://{folder / 'store'}", storage_threshold=200_000,
+        directory, f"embedded://{directory / 'queue'}", command="receive", smtp_threads=1, smtp_maxsize=1_000_000,
+        storage_address=f"dir://{directory / 'store'}", storage_threshold=200_000,
         smtp_repair="date,message-id,blank-line",
     )  # fmt: skip
     there.start()
@@ -70,7 +70,7 @@ def client(relay: Relay) -> Iterator[Client]:
 
 def objects(relay: Relay) -> list[str]:
     """Return what is in the store, half a content included."""
-    return [path.name for path in (relay.folder / "store").rglob("*") if path.is_file() and len(path.name) >= 32]
+    return [path.name for path in (relay.directory / "store").rglob("*") if path.is_file() and len(path.name) >= 32]
 
 
 def received(relay: Relay) -> Any:

@@ -12,9 +12,9 @@ import pytest
 import trustme
 
 from tests.support.instance import Relay, free_port, wait_until
-from tests.support.raw_smtp import Wire
+from tests.support.raw_smtp import RawSmtpClient
 from tests.support.received import example, received
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 CONTENT = b"Subject: hello\r\n\r\nhello\r\n"
 
@@ -22,14 +22,14 @@ CONTENT = b"Subject: hello\r\n\r\nhello\r\n"
 class Secured:
     """A relay with a configuration of the guide; its ports are free ones of this machine."""
 
-    def __init__(self, folder: Path, containing: str) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, containing: str) -> None:
+        self.directory = directory
         self.authority, self.clients = trustme.CA(), trustme.CA()
-        self.certificate, self.key = folder / "cert.pem", folder / "key.pem"
+        self.certificate, self.key = directory / "cert.pem", directory / "key.pem"
         self.renew()
-        self.clients.cert_pem.write_to_path(str(folder / "clients.pem"))
-        self.address = f"embedded://{folder / 'queue'}"
-        self.relay = Relay(folder, self.address, verb="receive", smtp_threads=1)
+        self.clients.cert_pem.write_to_path(str(directory / "clients.pem"))
+        self.address = f"embedded://{directory / 'queue'}"
+        self.relay = Relay(directory, self.address, command="receive", smtp_threads=1)
         self.submission, self.secure = free_port(), free_port()
         letsencrypt = "/etc/letsencrypt/live/mail.example.com"
         replaced: dict[str, object] = {"25,587": f"{self.relay.port},{self.submission}", "@587": f"@{self.submission}"}
@@ -41,7 +41,7 @@ class Secured:
         else:
             replaced |= {
                 "/etc/mtaq/mail.example.com.pem": self.certificate, "/etc/mtaq/mail.example.com.key": self.key,
-                "/etc/mtaq/clients-ca.pem": folder / "clients.pem",
+                "/etc/mtaq/clients-ca.pem": directory / "clients.pem",
             }  # fmt: skip
         self.relay.options |= example("tls.md", containing, replaced)
 
@@ -58,7 +58,7 @@ class Secured:
         """Connect with ``openssl s_client`` and return what it says."""
         done = subprocess.run(
             ["openssl", "s_client", "-connect", f"127.0.0.1:{port}", *arguments], input="QUIT\n",
-            capture_output=True, text=True, timeout=PATIENCE_S, check=False,
+            capture_output=True, text=True, timeout=MAX_WAIT_S, check=False,
         )  # fmt: skip
         return done.stdout + done.stderr
 
@@ -69,7 +69,7 @@ class Secured:
         context.check_hostname = False
         if client is not None:
             client.configure_cert(context)
-        session = smtplib.SMTP("127.0.0.1", port, timeout=PATIENCE_S)
+        session = smtplib.SMTP("127.0.0.1", port, timeout=MAX_WAIT_S)
         session.starttls(context=context)
         return session
 
@@ -185,7 +185,7 @@ def test_a_certificate_of_another_authority_does_not_get_in(client_certificates:
     stranger = trustme.CA().issue_cert("ada@example.com")
     with pytest.raises((OSError, smtplib.SMTPException)), secured.starttls(secured.submission, stranger) as session:
         session.noop()
-    with Wire(secured.submission) as wire:
+    with RawSmtpClient(secured.submission) as wire:
         assert wire.say("EHLO client.test").startswith("250")
 
 
@@ -193,7 +193,7 @@ def test_mistakes_are_told_at_once(tmp_path: Path) -> None:
     """A cipher string that chooses nothing, a version that is none, authorities that cannot be read: exit status 78."""
     trustme.CA().issue_cert("relay.test").private_key_and_cert_chain_pem.write_to_path(str(tmp_path / "both.pem"))
     relay = Relay(
-        tmp_path, f"embedded://{tmp_path / 'queue'}", verb="receive", smtp_certificate=tmp_path / "both.pem",
+        tmp_path, f"embedded://{tmp_path / 'queue'}", command="receive", smtp_certificate=tmp_path / "both.pem",
         smtp_key=tmp_path / "both.pem", smtp_ciphers="NOPE", smtp_tls_min="0.9",
         smtp_tls_client_ca=tmp_path / "missing.pem",
     )  # fmt: skip

@@ -18,12 +18,12 @@ from mtaq.diagnostics.finding import ERROR, OK
 from mtaq.diagnostics.routes import check_smarthosts
 from mtaq.state.database import Database
 from tests.benchmarks.peers import end, wait_listening
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 from tests.support.directories import public_directory
 from tests.support.inbound_relay import messages
 from tests.support.instance import Relay, free_port
 from tests.support.programs import program_path
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = [
     pytest.mark.peers("dovecot", "/usr/lib/dovecot/lmtp"),
@@ -89,7 +89,7 @@ def relay() -> Iterator[Relay]:
         servers = {"tcp": f"127.0.0.1:{port}", "socket": directory / "dovecot" / "lmtp", "down": directory / "missing"}
         for name, server in servers.items():
             arguments = ("route", "add", name, "--lmtp", str(server), "--domain", f"{name}.example")
-            assert run_verb(*arguments, "--config", str(relay.configuration)).returncode == 0
+            assert run_cli(*arguments, "--config", str(relay.configuration)).returncode == 0
         relay.start()
         relay.wait_ready()
         yield relay
@@ -97,7 +97,7 @@ def relay() -> Iterator[Relay]:
 
 def send(relay: Relay, recipients: list[str], content: str, queue: str = "results") -> list[dict[str, Any]]:
     """Send one message, and return the result of each recipient in order."""
-    with smtplib.SMTP("127.0.0.1", relay.port, timeout=PATIENCE_S) as client:
+    with smtplib.SMTP("127.0.0.1", relay.port, timeout=MAX_WAIT_S) as client:
         client.sendmail("ada@example.org", recipients, content)
     with contextlib.closing(messages(str(relay.options["rabbitmq-address"]), queue)) as results:
         by_recipient = {result["recipient"]: result["results"][-1] for result in islice(results, len(recipients))}
@@ -120,7 +120,7 @@ def test_each_recipient_gets_its_own_result(relay: Relay, domain: str, lines: in
         ("message", 552, "quota"),
         ("message", 250, None),
     ]
-    assert [count_copies(relay.folder, user, content) for user in users] == [1, 0, 0, 1]
+    assert [count_copies(relay.directory, user, content) for user in users] == [1, 0, 0, 1]
 
 
 def test_missing_socket_defers_mail(relay: Relay) -> None:

@@ -16,10 +16,10 @@ import trustme
 from mtaq.config import DeliveryTimeouts
 from tests.benchmarks.peers import end, wait_listening
 from tests.benchmarks.postfix import Postfix, PostfixHold, can_run_postfix
-from tests.support.delivery import World, options, outbox_json, surroundings
+from tests.support.delivery import DeliveryHarness, network_context, options, outbox_json
 from tests.support.ports import free_port
 from tests.support.providers import USER, TokenServer
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = [
     pytest.mark.peers("postfix", "dovecot"),
@@ -83,7 +83,7 @@ def oauth2_postfix(directory: Path, tokens: TokenServer, ca: trustme.CA) -> Iter
     (directory / "dovecot.conf").write_text(DOVECOT.format(directory=directory, port=port))
     (directory / "oauth2.conf").write_text(OAUTH2.format(port=tokens.server_port))
     postfix = Postfix(directory, sessions=10, settings=POSTFIX.format(directory=directory, port=port))
-    with (postfix.folder / "conf" / "master.cf").open("a") as master:
+    with (postfix.directory / "conf" / "master.cf").open("a") as master:
         master.write("tlsmgr unix - - n 1000? 1 tlsmgr\n")
     dovecot = subprocess.Popen(["dovecot", "-F", "-c", str(directory / "dovecot.conf")], start_new_session=True)
     try:
@@ -95,10 +95,10 @@ def oauth2_postfix(directory: Path, tokens: TokenServer, ca: trustme.CA) -> Iter
         end(dovecot)
 
 
-async def send(world: World, count: int) -> None:
+async def send(harness: DeliveryHarness, count: int) -> None:
     """Deliver *count* different messages concurrently."""
     messages = (outbox_json(mime=f"Subject: {number}\r\n\r\nhello\r\n") for number in range(count))
-    await asyncio.gather(*map(world.deliver, messages))
+    await asyncio.gather(*map(harness.deliver, messages))
 
 
 async def test_xoauth2_with_expiry_and_revocation_under_load(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -117,16 +117,16 @@ async def test_xoauth2_with_expiry_and_revocation_under_load(directory: Path, mo
             delivery_connections_per_site=4,
             delivery_timeouts=DeliveryTimeouts(),
         )
-        async with World(options=settings, network=surroundings(verified_tls=context)) as world:
-            delivered = world.queues.stored["success"]
+        async with DeliveryHarness(options=settings, network=network_context(verified_tls=context)) as harness:
+            delivered = harness.queues.stored["success"]
 
             async def wait_for_deliveries(count: int) -> None:
-                async with asyncio.timeout(PATIENCE_S):
+                async with asyncio.timeout(MAX_WAIT_S):
                     while len(delivered) < count:
-                        assert not world.queues.stored["retry"], world.queues.stored["retry"][0].json["results"]
+                        assert not harness.queues.stored["retry"], harness.queues.stored["retry"][0].json["results"]
                         await asyncio.sleep(0.002)
 
-            load = asyncio.create_task(send(world, 150))
+            load = asyncio.create_task(send(harness, 150))
             await wait_for_deliveries(20)
             now = 3400  # the first token is about to expire
             await wait_for_deliveries(60)
@@ -148,15 +148,15 @@ async def test_failover_between_two_instances(directory: Path) -> None:
     try:
         first.start()
         second.start()
-        async with World(options=settings) as world:
-            await send(world, 10)
+        async with DeliveryHarness(options=settings) as harness:
+            await send(harness, 10)
             assert (first.collect(), second.collect()) == (10, 0)
             await asyncio.to_thread(first.stop)
-            await send(world, 10)
+            await send(harness, 10)
             assert (first.collect(), second.collect()) == (10, 10)
             await asyncio.to_thread(first.start)
-            await send(world, 10)
-            assert (first.collect(), second.collect(), len(world.queues.stored["success"])) == (20, 10, 30)
+            await send(harness, 10)
+            assert (first.collect(), second.collect(), len(harness.queues.stored["success"])) == (20, 10, 30)
     finally:
         first.stop()
         second.stop()

@@ -24,7 +24,7 @@ from mtaq.state.rules.dns_override import DnsOverride, OverrideHost
 from mtaq.state.rules.pause import Pause
 from mtaq.state.rules.route import RouteRule
 from mtaq.state.scopes import Scope
-from tests.support.delivery import START, World, options, outbox_json, set_entries, surroundings
+from tests.support.delivery import START, DeliveryHarness, network_context, options, outbox_json, set_rules
 from tests.support.fake_mx import FakeMx, Script
 from tests.support.ports import free_port
 from tests.support.providers import USER, ProviderSink, TokenServer
@@ -43,11 +43,11 @@ def provider(tokens: TokenServer) -> Iterator[ProviderSink]:
         yield sink
 
 
-def world_for(provider: ProviderSink, **changes: Any) -> World:
+def world_for(provider: ProviderSink, **changes: Any) -> DeliveryHarness:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     provider.ca.configure_trust(context)
     settings = {"smarthost": provider.address, "smarthost_username": USER, "delivery_messages_per_connection": 1}
-    return World(options=options(**settings | changes), network=surroundings(verified_tls=context))
+    return DeliveryHarness(options=options(**settings | changes), network=network_context(verified_tls=context))
 
 
 def oauth2(tokens: TokenServer) -> dict[str, str]:
@@ -59,17 +59,17 @@ def route(name: str, *ports: int, **fields: Any) -> RouteRule:
     return RouteRule(name=name, hosts=tuple(f"127.0.0.1:{port}" for port in ports), created_at=START, **fields)
 
 
-def count(world: World, queue: str) -> int:
-    return len(world.queues.stored[queue])
+def count(harness: DeliveryHarness, queue: str) -> int:
+    return len(harness.queues.stored[queue])
 
 
 async def test_precedence_of_routes_and_overrides() -> None:
     async with FakeMx() as default, FakeMx() as named, FakeMx() as office:
         settings = options(smarthost=f"[127.0.0.1]:{default.port}")
-        async with World(options=settings) as world:
-            set_entries(world.control, "routes", route("news", named.port, tags=("news",)))
+        async with DeliveryHarness(options=settings) as harness:
+            set_rules(harness.control, "routes", route("news", named.port, tags=("news",)))
             hosts = (OverrideHost("127.0.0.1", office.port),)
-            set_entries(world.control, "dns_overrides", DnsOverride(domain="a.test", hosts=hosts, created_at=START))
+            set_rules(harness.control, "dns_overrides", DnsOverride(domain="a.test", hosts=hosts, created_at=START))
             for message, server in (
                 (outbox_json(), default),
                 (outbox_json(tags=["news"]), named),
@@ -78,22 +78,22 @@ async def test_precedence_of_routes_and_overrides() -> None:
                 (outbox_json("bob@a.test", route="news"), named),
             ):
                 before = len(server.mail)
-                await world.deliver(message)
+                await harness.deliver(message)
                 assert len(server.mail) == before + 1, message
-            await world.deliver(outbox_json(route="typo"))
-            assert world.result("retry")["status"] == "4.3.5"
+            await harness.deliver(outbox_json(route="typo"))
+            assert harness.result("retry")["status"] == "4.3.5"
 
 
 async def test_route_matches_the_mx_site_and_looks_it_up_only_when_needed():
     async with FakeMx() as default, FakeMx() as hosted, FakeMx() as named:
-        world = World(options=options(smarthost=f"127.0.0.1:{default.port}"))
-        world.resolver.add("hosted.test", (10, "a.mx.big.test", "127.0.0.1"), (20, "backup.test", "127.0.0.1"))
-        world.resolver.add("other.test", (10, "mx.other.test", "127.0.0.1"))
-        world.resolver.mx["slow.test"] = ResolverTimeout("no answer")
+        harness = DeliveryHarness(options=options(smarthost=f"127.0.0.1:{default.port}"))
+        harness.resolver.add("hosted.test", (10, "a.mx.big.test", "127.0.0.1"), (20, "backup.test", "127.0.0.1"))
+        harness.resolver.add("other.test", (10, "mx.other.test", "127.0.0.1"))
+        harness.resolver.mx["slow.test"] = ResolverTimeout("no answer")
         by_site = route("hosted", hosted.port, sites=("*.big.test",), senders=("example.org",))
         by_domain, by_tag = route("vip", named.port, domains=("vip.test",)), route("news", named.port, tags=("news",))
-        set_entries(world.control, "routes", by_site, by_domain, by_tag)
-        async with world:
+        set_rules(harness.control, "routes", by_site, by_domain, by_tag)
+        async with harness:
             for message, server, needs_lookup in (
                 (outbox_json("bob@hosted.test", tags=["news"]), hosted, True),
                 (outbox_json("bob@other.test", tags=["news"]), named, True),
@@ -102,86 +102,98 @@ async def test_route_matches_the_mx_site_and_looks_it_up_only_when_needed():
                 (outbox_json("bob@vip.test"), named, False),
                 (outbox_json("bob@slow.test", route="hosted"), hosted, False),
             ):
-                before, world.resolver.asked = len(server.mail), []
-                await world.deliver(message)
+                before, harness.resolver.asked = len(server.mail), []
+                await harness.deliver(message)
                 assert len(server.mail) == before + 1, message
-                assert any(name.endswith(".test") for name in world.resolver.asked) == needs_lookup, message
-            await world.deliver(outbox_json("bob@slow.test"))
-            assert world.result("retry")["state"] == "dns"
+                assert any(name.endswith(".test") for name in harness.resolver.asked) == needs_lookup, message
+            await harness.deliver(outbox_json("bob@slow.test"))
+            assert harness.result("retry")["state"] == "dns"
 
 
 async def test_route_is_a_custom_property_on_a_relay_without_named_routes() -> None:
-    async with FakeMx() as server, World(options=options(smarthost="127.0.0.1", smarthost_port=server.port)) as world:
+    async with (
+        FakeMx() as server,
+        DeliveryHarness(options=options(smarthost="127.0.0.1", smarthost_port=server.port)) as harness,
+    ):
         for value in ("billing", {"team": "billing"}, 7):
-            await world.deliver(outbox_json(route=value))
+            await harness.deliver(outbox_json(route=value))
         assert len(server.mail) == 3
 
 
 async def test_every_host_and_then_the_fallback_gets_a_turn() -> None:
     busy = Script(replies={"banner": b"421 4.7.0 too many connections from your IP\r\n"})
-    async with FakeMx(busy) as one, FakeMx(busy) as two, FakeMx(busy) as three, FakeMx() as backup, World() as world:
+    async with (
+        FakeMx(busy) as one,
+        FakeMx(busy) as two,
+        FakeMx(busy) as three,
+        FakeMx() as backup,
+        DeliveryHarness() as harness,
+    ):
         main = route("main", free_port(), one.port, two.port, three.port, fallback="backup", replace_sender="x@a.test")
-        set_entries(world.control, "routes", main, route("backup", backup.port, fallback="main"))
+        set_rules(harness.control, "routes", main, route("backup", backup.port, fallback="main"))
         await asyncio.sleep(2 * RECHECK_DEBOUNCE_S)  # the recheck after a rule change would restart the attempt
-        await world.deliver(outbox_json(route="main"))
+        await harness.deliver(outbox_json(route="main"))
         assert [len(server.dialogs) for server in (one, two, three)] == [1, 1, 1]
         assert backup.mail[0].commands[0].startswith("MAIL FROM:<ada@example.org>")
 
 
 async def test_no_failover_after_an_unanswered_final_dot() -> None:
-    async with FakeMx(Script(drop=frozenset({"content"}))) as first, FakeMx() as second, World() as world:
+    async with FakeMx(Script(drop=frozenset({"content"}))) as first, FakeMx() as second, DeliveryHarness() as harness:
         main = route("main", first.port, second.port, fallback="backup")
-        set_entries(world.control, "routes", main, route("backup", second.port))
-        await world.deliver(outbox_json(route="main"))
-        assert (count(world, "retry"), second.dialogs) == (1, [])
+        set_rules(harness.control, "routes", main, route("backup", second.port))
+        await harness.deliver(outbox_json(route="main"))
+        assert (count(harness, "retry"), second.dialogs) == (1, [])
 
 
 async def test_an_operators_pause_does_not_fail_over() -> None:
-    async with FakeMx() as mx, World() as world:
-        set_entries(world.control, "routes", route("main", mx.port, fallback="backup"), route("backup", mx.port))
-        set_entries(world.control, "pauses", Pause(scope=Scope(), route="main", created_at=START))
-        await world.deliver(outbox_json(route="main"))
-        assert (count(world, "outbox"), mx.dialogs) == (1, [])
-        await world.deliver(outbox_json(route="backup"))
+    async with FakeMx() as mx, DeliveryHarness() as harness:
+        set_rules(harness.control, "routes", route("main", mx.port, fallback="backup"), route("backup", mx.port))
+        set_rules(harness.control, "pauses", Pause(scope=Scope(), route="main", created_at=START))
+        await harness.deliver(outbox_json(route="main"))
+        assert (count(harness, "outbox"), mx.dialogs) == (1, [])
+        await harness.deliver(outbox_json(route="backup"))
         assert len(mx.mail) == 1
 
 
 async def test_rejected_password_pauses_until_a_probe_resume_or_reload(provider: ProviderSink) -> None:
-    async with world_for(provider, smarthost_password="old-password") as world:
-        await asyncio.gather(*(world.deliver(outbox_json(security=level)) for level in ("required", "verified") * 5))
-        await world.deliver(outbox_json())
-        assert (provider.logins, len(world.lines.of("delivery.route_paused"))) == (1, 1)
-        assert world.queues.stored["outbox"][-1].queue_message.headers["parked-reason"] == "pause"
-        world.clock.forward(601)
-        await world.deliver(outbox_json())
-        await world.deliver(outbox_json())
+    async with world_for(provider, smarthost_password="old-password") as harness:
+        await asyncio.gather(*(harness.deliver(outbox_json(security=level)) for level in ("required", "verified") * 5))
+        await harness.deliver(outbox_json())
+        assert (provider.logins, len(harness.lines.of("delivery.route_paused"))) == (1, 1)
+        assert harness.queues.stored["outbox"][-1].queue_message.headers["parked-reason"] == "pause"
+        harness.clock.forward(601)
+        await harness.deliver(outbox_json())
+        await harness.deliver(outbox_json())
         assert provider.logins == 2
-        world.control.unsaved.clear()  # the pause is saved, and then removed by `mtaq resume`
-        set_entries(world.control, "pauses")
-        await world.deliver(outbox_json())
+        harness.control.unsaved.clear()  # the pause is saved, and then removed by `mtaq resume`
+        set_rules(harness.control, "pauses")
+        await harness.deliver(outbox_json())
         assert provider.logins == 3
-        world.service.reload(replace(world.options, smarthost_password="right-password"))
-        await world.deliver(outbox_json())
-        assert (len(provider.mail), count(world, "failure")) == (1, 0)
+        harness.service.reload(replace(harness.options, smarthost_password="right-password"))
+        await harness.deliver(outbox_json())
+        assert (len(provider.mail), count(harness, "failure")) == (1, 0)
 
 
 async def test_an_operators_pause_holds_mail_that_would_fail_over(provider: ProviderSink) -> None:
-    async with FakeMx() as backup, world_for(provider, smarthost_password="old", smarthost_fallback="backup") as world:
-        set_entries(world.control, "routes", route("backup", backup.port))
-        await world.deliver(outbox_json())
-        assert (len(backup.mail), len(world.lines.of("delivery.route_paused"))) == (1, 1)
-        world.control.add(Pause(scope=Scope(), route="default", created_at=START))
-        await world.deliver(outbox_json())
+    async with (
+        FakeMx() as backup,
+        world_for(provider, smarthost_password="old", smarthost_fallback="backup") as harness,
+    ):
+        set_rules(harness.control, "routes", route("backup", backup.port))
+        await harness.deliver(outbox_json())
+        assert (len(backup.mail), len(harness.lines.of("delivery.route_paused"))) == (1, 1)
+        harness.control.add(Pause(scope=Scope(), route="default", created_at=START))
+        await harness.deliver(outbox_json())
         assert len(backup.mail) == 1
-        assert world.queues.stored["outbox"][-1].queue_message.headers["parked-reason"] == "pause"
+        assert harness.queues.stored["outbox"][-1].queue_message.headers["parked-reason"] == "pause"
 
 
 async def test_a_messages_bad_password_is_tried_once_and_pauses_nothing(provider: ProviderSink) -> None:
-    async with world_for(provider, smarthost_password="right-password") as world:
+    async with world_for(provider, smarthost_password="right-password") as harness:
         own = {"hostname": "127.0.0.1", "port": provider.server_address[1], "username": USER, "password": "wrong"}
         for message in (outbox_json(smarthost=own), outbox_json(smarthost=own), outbox_json()):
-            await world.deliver(message)
-        assert (provider.rejections["login"], count(world, "retry"), len(provider.mail)) == (1, 2, 1)
+            await harness.deliver(message)
+        assert (provider.rejections["login"], count(harness, "retry"), len(provider.mail)) == (1, 2, 1)
 
 
 @pytest.mark.parametrize(
@@ -195,23 +207,25 @@ async def test_a_messages_bad_password_is_tried_once_and_pauses_nothing(provider
 async def test_exhausted_quota_moves_mail_to_the_fallback(provider: ProviderSink, name: str, reply: str) -> None:
     provider.quota, provider.quota_reply = 0, reply
     changes = {"smarthost_provider": name, "smarthost_password": "right-password", "smarthost_fallback": "backup"}
-    async with FakeMx() as backup, world_for(provider, **changes) as world:
-        set_entries(world.control, "routes", route("backup", backup.port))
-        await world.deliver(outbox_json())
-        await world.deliver(outbox_json())
-        assert (provider.rejections["quota"], count(world, "retry"), len(backup.mail)) == (1, 1, 1)
+    async with FakeMx() as backup, world_for(provider, **changes) as harness:
+        set_rules(harness.control, "routes", route("backup", backup.port))
+        await harness.deliver(outbox_json())
+        await harness.deliver(outbox_json())
+        assert (provider.rejections["quota"], count(harness, "retry"), len(backup.mail)) == (1, 1, 1)
 
 
 @pytest.mark.parametrize("is_allowed", [False, True])
 async def test_plaintext_auth_is_opt_in(is_allowed: bool) -> None:
     script = Script(replies={"EHLO": b"250-mx.test\r\n250 AUTH PLAIN\r\n", "AUTH": b"235 ok\r\n"})
-    async with FakeMx(script) as mx, World() as world:
-        set_entries(
-            world.control, "routes", route("lan", mx.port, username="a", password="b", allow_plaintext_auth=is_allowed)
+    async with FakeMx(script) as mx, DeliveryHarness() as harness:
+        set_rules(
+            harness.control,
+            "routes",
+            route("lan", mx.port, username="a", password="b", allow_plaintext_auth=is_allowed),
         )
-        await world.deliver(outbox_json(route="lan"))
+        await harness.deliver(outbox_json(route="lan"))
         assert any(line.startswith("AUTH") for line in mx.dialogs[0]) == bool(mx.mail) == is_allowed
-        assert bool(world.lines.of("delivery.plaintext_auth")) == is_allowed
+        assert bool(harness.lines.of("delivery.plaintext_auth")) == is_allowed
 
 
 async def test_verified_tls_with_only_rsa_key_exchange() -> None:
@@ -222,32 +236,35 @@ async def test_verified_tls_with_only_rsa_key_exchange() -> None:
     server.set_ciphers("AES128-SHA")
     client = smtp_client_context(verified=True)
     ca.configure_trust(client)
-    async with FakeMx(Script(tls=server)) as mx, World(network=surroundings(verified_tls=client)) as world:
-        set_entries(world.control, "routes", route("old", mx.port, security="verified"))
-        await world.deliver(outbox_json(route="old"))
-        assert world.result("success")["cipher"]["name"] == "AES128-SHA"
+    async with (
+        FakeMx(Script(tls=server)) as mx,
+        DeliveryHarness(network=network_context(verified_tls=client)) as harness,
+    ):
+        set_rules(harness.control, "routes", route("old", mx.port, security="verified"))
+        await harness.deliver(outbox_json(route="old"))
+        assert harness.result("success")["cipher"]["name"] == "AES128-SHA"
 
 
 async def test_a_token_is_never_sent_to_an_unverified_server(provider: ProviderSink) -> None:
-    world = world_for(provider, smarthost_security="optional", **oauth2(provider.tokens))
-    untrusting = surroundings(verified_tls=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
-    async with World(options=world.options, network=untrusting) as world:
-        await world.deliver(outbox_json())
-        assert (world.result("retry")["state"], provider.logins) == ("starttls", 0)
+    harness = world_for(provider, smarthost_security="optional", **oauth2(provider.tokens))
+    untrusting = network_context(verified_tls=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+    async with DeliveryHarness(options=harness.options, network=untrusting) as harness:
+        await harness.deliver(outbox_json())
+        assert (harness.result("retry")["state"], provider.logins) == ("starttls", 0)
 
 
 async def test_a_rejected_token_is_refreshed_once(provider: ProviderSink, tokens: TokenServer) -> None:
-    async with world_for(provider, **oauth2(tokens)) as world:
-        await world.deliver(outbox_json())
+    async with world_for(provider, **oauth2(tokens)) as harness:
+        await harness.deliver(outbox_json())
         tokens.revoke()
-        await world.deliver(outbox_json())
+        await harness.deliver(outbox_json())
         assert (len(provider.mail), len(tokens.requests)) == (2, 2)
         tokens.revoke()
         tokens.response = 200, b'{"access_token": "lacks-the-permission"}'
-        await world.deliver(outbox_json())
-        await world.deliver(outbox_json())
-        assert (world.result("retry")["code"], len(tokens.requests)) == (535, 3)
-        assert world.lines.of("delivery.route_paused")
+        await harness.deliver(outbox_json())
+        await harness.deliver(outbox_json())
+        assert (harness.result("retry")["code"], len(tokens.requests)) == (535, 3)
+        assert harness.lines.of("delivery.route_paused")
 
 
 @pytest.mark.parametrize(
@@ -256,24 +273,24 @@ async def test_a_rejected_token_is_refreshed_once(provider: ProviderSink, tokens
 )
 async def test_mail_waits_for_the_token_endpoint(provider: ProviderSink, response: Any, is_paused: bool) -> None:
     tokens = provider.tokens
-    async with world_for(provider, **oauth2(tokens)) as world:
+    async with world_for(provider, **oauth2(tokens)) as harness:
         tokens.response, tokens.client_secret = response, "rotated"
-        await world.deliver(outbox_json())
-        assert (world.result("retry")["state"], provider.logins) == ("auth", 0)
-        assert world.lines.of("delivery.token_failed")
-        assert bool(world.lines.of("delivery.route_paused")) == is_paused
-        assert "my-client-secret" not in repr((world.lines.records, world.queues.stored, world.control.unsaved))
+        await harness.deliver(outbox_json())
+        assert (harness.result("retry")["state"], provider.logins) == ("auth", 0)
+        assert harness.lines.of("delivery.token_failed")
+        assert bool(harness.lines.of("delivery.route_paused")) == is_paused
+        assert "my-client-secret" not in repr((harness.lines.records, harness.queues.stored, harness.control.unsaved))
 
 
 async def test_the_token_file_is_reread(provider: ProviderSink, tokens: TokenServer, tmp_path: Any) -> None:
     path = tmp_path / "token"
-    async with world_for(provider, smarthost_oauth2_token_file=str(path)) as world:
-        await world.deliver(outbox_json())
-        assert world.result("retry")["state"] == "auth"
+    async with world_for(provider, smarthost_oauth2_token_file=str(path)) as harness:
+        await harness.deliver(outbox_json())
+        assert harness.result("retry")["state"] == "auth"
         for template in ("%s\n", '{"access_token": "%s"}', '{"token": "%s"}'):
             tokens.revoke()
             path.write_text(template % tokens.issue())
-            await world.deliver(outbox_json())
+            await harness.deliver(outbox_json())
         assert (len(provider.mail), tokens.rejected) == (3, 0)
 
 

@@ -11,7 +11,7 @@ from mtaq.deliver.routing.rejections import MAX_STREAK
 from mtaq.state.replies import ReplyPattern
 from mtaq.state.rules.response import ResponsePattern
 from mtaq.state.rules.route import RouteRule
-from tests.support.delivery import START, World, options, outbox_json, set_entries
+from tests.support.delivery import START, DeliveryHarness, options, outbox_json, set_rules
 from tests.support.fake_mx import OK, FakeMx, Script
 
 UNKNOWN_REPLY = "554 5.7.9000 Subscription lapsed for <{recipient}>, reference Xq{number}b"
@@ -28,8 +28,8 @@ ACCOUNT_REPLIES = [
 class Smarthost:
     """A delivery service, and a smarthost whose reply to the content can be changed."""
 
-    def __init__(self, world: World, mx: FakeMx) -> None:
-        self.world, self.mx, self.count = world, mx, 0
+    def __init__(self, harness: DeliveryHarness, mx: FakeMx) -> None:
+        self.harness, self.mx, self.count = harness, mx, 0
 
     def answer(self, reply: str | None) -> None:
         self.mx.scripts[0].replies["content"] = OK["content"] if reply is None else f"{reply}\r\n".encode()
@@ -39,39 +39,39 @@ class Smarthost:
         self.count += 1
         recipient = recipient or f"r{self.count}@example.com"
         self.answer(reply and reply.format(recipient=recipient, number=self.count))
-        self.world.queues.stored.clear()
-        await self.world.deliver(outbox_json(recipient, envelope=sender, mime=f"Subject: {self.count}\r\n\r\nhi\r\n"))
-        return next((queue for queue in ("success", "failure", "retry") if self.world.queues.stored[queue]), "held")
+        self.harness.queues.stored.clear()
+        await self.harness.deliver(outbox_json(recipient, envelope=sender, mime=f"Subject: {self.count}\r\n\r\nhi\r\n"))
+        return next((queue for queue in ("success", "failure", "retry") if self.harness.queues.stored[queue]), "held")
 
     @property
     def pause_count(self) -> int:
-        return len(self.world.lines.of("delivery.route_paused"))
+        return len(self.harness.lines.of("delivery.route_paused"))
 
 
 @asynccontextmanager
 async def smarthost(**changes):
-    async with FakeMx() as mx, World(options=options(smarthost=f"127.0.0.1:{mx.port}", **changes)) as world:
-        yield Smarthost(world, mx)
-        assert not world.lines.of("bug")
+    async with FakeMx() as mx, DeliveryHarness(options=options(smarthost=f"127.0.0.1:{mx.port}", **changes)) as harness:
+        yield Smarthost(harness, mx)
+        assert not harness.lines.of("bug")
 
 
 @pytest.mark.parametrize("reply", ACCOUNT_REPLIES)
 async def test_known_account_reply_pauses_the_sender_and_then_the_route(reply: str):
     async with smarthost() as host:
         assert await host.send(reply) == "retry"
-        assert host.world.result("retry")["category"] not in ("bad-mailbox", "bad-domain", "tls")
+        assert host.harness.result("retry")["category"] not in ("bad-mailbox", "bad-domain", "tls")
         assert await host.send(reply, "ADA@example.org") == "held"
         assert await host.send(reply, "bob@example.org") == "retry"
         assert await host.send(reply, "cat@example.org") == "held"
         assert host.pause_count == 2
-        host.world.clock.forward(601)
+        host.harness.clock.forward(601)
         assert await host.send(None) == "success"
 
 
 async def test_other_senders_keep_the_route_while_one_fails_over():
     async with FakeMx() as backup, smarthost(smarthost_fallback="backup") as host:
         fallback = RouteRule(name="backup", hosts=(f"127.0.0.1:{backup.port}",), created_at=START)
-        set_entries(host.world.control, "routes", fallback)
+        set_rules(host.harness.control, "routes", fallback)
         assert await host.send(ACCOUNT_REPLIES[0]) == "retry"
         assert [await host.send(None), await host.send(None, "bob@example.org")] == ["success", "success"]
         assert ["ada@" in mail.commands[0] for mail in (*backup.mail, *host.mx.mail)] == [True, False]
@@ -82,8 +82,8 @@ async def test_one_message_to_many_recipients_is_submitted_once(reply: str, expe
     async with smarthost(delivery_max_recipients=100) as host:
         host.answer(reply)
         messages = [outbox_json(f"r{n}@example.com", message_id=f"test.{'0' * 26}.{n + 2}") for n in range(30)]
-        await asyncio.gather(*map(host.world.deliver, messages))
-        assert len(host.world.queues.stored[expected_queue]) == 30
+        await asyncio.gather(*map(host.harness.deliver, messages))
+        assert len(host.harness.queues.stored[expected_queue]) == 30
         assert sum(dialog.count("DATA") for dialog in host.mx.dialogs) == 1
 
 
@@ -91,14 +91,14 @@ async def test_unknown_reply_holds_mail_after_a_streak():
     async with smarthost() as host:
         outcomes = [await host.send(UNKNOWN_REPLY, f"bounce-{n}@example.org") for n in range(MAX_STREAK + 2)]
         assert outcomes == ["failure"] * (MAX_STREAK - 1) + ["retry", "held", "held"]
-        [event] = host.world.lines.of("delivery.route_paused")
+        [event] = host.harness.lines.of("delivery.route_paused")
         assert "Subscription lapsed" in event["reason"]
 
-        host.world.clock.forward(601)
+        host.harness.clock.forward(601)
         outcomes = [await host.send(UNKNOWN_REPLY, f"again-{n}@example.org") for n in range(MAX_STREAK + 1)]
         assert outcomes == ["retry"] * MAX_STREAK + ["held"]
 
-        host.world.clock.forward(601)
+        host.harness.clock.forward(601)
         assert [await host.send(None), await host.send(UNKNOWN_REPLY)] == ["success", "failure"]
 
 
@@ -108,7 +108,7 @@ async def test_streak_of_one_sender_holds_only_that_sender(reply: str):
         outcomes = [await host.send(reply) for _ in range(MAX_STREAK + 1)]
         assert outcomes[-2:] == ["retry", "held"]
         assert await host.send(None, "bob@example.org") == "success"
-        host.world.clock.forward(601)
+        host.harness.clock.forward(601)
         assert await host.send(reply) == "retry"
         assert await host.send(reply, "bob@example.org") == "failure"
 
@@ -153,15 +153,15 @@ async def test_accepted_message_ends_the_streak():
 async def test_response_pattern_overrides_the_hold(action):
     async with smarthost() as host:
         pattern = ResponsePattern(position=1, reply=ReplyPattern(code="554"), action=action, created_at=START)
-        set_entries(host.world.control, "response_patterns", pattern)
+        set_rules(host.harness.control, "response_patterns", pattern)
         assert {await host.send(UNKNOWN_REPLY) for _ in range(MAX_STREAK + 2)} == {"failure"}
         assert not host.pause_count
 
 
 async def test_direct_delivery_is_never_held():
     rejecting = Script(replies={"content": b"554 5.7.1 no\r\n"})
-    async with FakeMx(rejecting) as mx, World(options=options(delivery_port=mx.port)) as world:
-        world.resolver.add("example.com", (10, "mx.example.com", mx.ip))
+    async with FakeMx(rejecting) as mx, DeliveryHarness(options=options(delivery_port=mx.port)) as harness:
+        harness.resolver.add("example.com", (10, "mx.example.com", mx.ip))
         for number in range(MAX_STREAK + 2):
-            await world.deliver(outbox_json(f"r{number}@example.com"))
-        assert len(world.queues.stored["failure"]) == MAX_STREAK + 2
+            await harness.deliver(outbox_json(f"r{number}@example.com"))
+        assert len(harness.queues.stored["failure"]) == MAX_STREAK + 2

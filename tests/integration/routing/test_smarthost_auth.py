@@ -10,7 +10,7 @@ import pytest
 import trustme
 
 from mtaq.telemetry.history import build_entry
-from tests.support.delivery import World, options, outbox_json
+from tests.support.delivery import DeliveryHarness, options, outbox_json
 from tests.support.fake_mx import FakeMx, Script
 
 pytestmark = pytest.mark.compiled
@@ -34,50 +34,50 @@ def submission(context):
     return lambda **replies: Script(tls=context, replies={"EHLO": ehlo, "AUTH": b"235 2.7.0 welcome\r\n", **replies})
 
 
-def told(world: World) -> str:
+def told(harness: DeliveryHarness) -> str:
     """Everything that was published, logged or kept in the history."""
-    queues: Any = world.queues
+    queues: Any = harness.queues
     published = [item.queue_message.body for name in ("results", "success", "failure") for item in queues.stored[name]]
-    kept = [build_entry(record, detail) for _, record, detail in world.kept]
+    kept = [build_entry(record, detail) for _, record, detail in harness.kept]
     assert "EHLO out.test" in repr(kept)
-    return repr(published) + repr(world.lines.records) + repr(kept)
+    return repr(published) + repr(harness.lines.records) + repr(kept)
 
 
 async def test_the_smarthost_of_the_configuration_wants_a_login(submission):
     """STARTTLS comes first although `optional` is what holds for others; the result names the mechanism."""
     async with FakeMx(submission()) as mx:
         changes = {"smarthost": "127.0.0.1", "smarthost_port": mx.port, "smarthost_username": "ada"}
-        around = World(options=options(smarthost_password=SECRET, delivery_security="optional", **changes))
-        async with around as world:
-            await world.deliver(outbox_json())
-            await world.deliver(outbox_json("cem@elsewhere.example"))
+        around = DeliveryHarness(options=options(smarthost_password=SECRET, delivery_security="optional", **changes))
+        async with around as harness:
+            await harness.deliver(outbox_json())
+            await harness.deliver(outbox_json("cem@elsewhere.example"))
             assert [mail.secure for mail in mx.mail] == [True, True]
             [dialog] = mx.dialogs
             assert dialog[:4] == ["EHLO out.test", "STARTTLS", "EHLO out.test", f"AUTH PLAIN {PLAIN}"]
-            assert [item.json["results"][0]["authentication"] for item in world.queues.stored["success"]] == [
+            assert [item.json["results"][0]["authentication"] for item in harness.queues.stored["success"]] == [
                 "PLAIN", "PLAIN",
             ]  # fmt: skip
-            assert SECRET not in told(world)
+            assert SECRET not in told(harness)
 
 
 async def test_a_message_brings_its_own_login(submission):
     """Another user has another connection; the result keeps the user, and hides the password."""
-    async with FakeMx(submission()) as mx, World() as world:
+    async with FakeMx(submission()) as mx, DeliveryHarness() as harness:
         for user in ("ada", "eve"):
             smarthost = {"hostname": "127.0.0.1", "port": mx.port, "username": user, "password": SECRET}
-            await world.deliver(outbox_json(smarthost=smarthost))
+            await harness.deliver(outbox_json(smarthost=smarthost))
         assert len(mx.mail) == len(mx.dialogs) == 2
-        shown = [item.json["smarthost"] for item in world.queues.stored["success"]]
+        shown = [item.json["smarthost"] for item in harness.queues.stored["success"]]
         assert [(each["username"], each["password"]) for each in shown] == [("ada", "***"), ("eve", "***")]
-        assert SECRET not in told(world)
+        assert SECRET not in told(harness)
 
 
 async def test_a_retry_keeps_the_password(submission):
     """What goes back to the outbox needs it; the copy for the queue of retries does not."""
-    async with FakeMx(submission(MAIL=b"451 4.3.0 later\r\n")) as mx, World() as world:
+    async with FakeMx(submission(MAIL=b"451 4.3.0 later\r\n")) as mx, DeliveryHarness() as harness:
         smarthost = {"hostname": "127.0.0.1", "port": mx.port, "username": "ada", "password": SECRET}
-        await world.deliver(outbox_json(smarthost=smarthost))
-        [again], [copy] = world.queues.stored["outbox"], world.queues.stored["retry"]
+        await harness.deliver(outbox_json(smarthost=smarthost))
+        [again], [copy] = harness.queues.stored["outbox"], harness.queues.stored["retry"]
         assert again.json["smarthost"]["password"] == SECRET
         assert copy.json["smarthost"]["password"] == "***"
 
@@ -85,20 +85,20 @@ async def test_a_retry_keeps_the_password(submission):
 async def test_without_tls_nothing_is_said(submission):
     """The message waits for better times."""
     script = Script(replies={"EHLO": b"250-mx.test\r\n250 AUTH PLAIN\r\n"})
-    async with FakeMx(script) as mx, World() as world:
+    async with FakeMx(script) as mx, DeliveryHarness() as harness:
         smarthost = {"hostname": "127.0.0.1", "port": mx.port, "username": "ada", "password": SECRET}
-        await world.deliver(outbox_json(smarthost=smarthost))
+        await harness.deliver(outbox_json(smarthost=smarthost))
         assert not any(line.startswith("AUTH") for dialog in mx.dialogs for line in dialog)
-        assert world.result("retry")["state"] == "starttls"
+        assert harness.result("retry")["state"] == "starttls"
 
 
 @pytest.mark.parametrize("reply", [b"535 5.7.8 no\r\n", b"454 4.7.0 later\r\n"])
 async def test_a_refused_login_returns_no_mail(submission, reply):
     """Credentials are the operator's to mend."""
-    async with FakeMx(submission(AUTH=reply)) as mx, World() as world:
+    async with FakeMx(submission(AUTH=reply)) as mx, DeliveryHarness() as harness:
         smarthost = {"hostname": "127.0.0.1", "port": mx.port, "username": "ada", "password": SECRET}
-        await world.deliver(outbox_json(smarthost=smarthost))
-        item = world.result("retry")
+        await harness.deliver(outbox_json(smarthost=smarthost))
+        item = harness.result("retry")
         assert (item["state"], item["result"], item["code"], item["category"]) == (
             "auth", "error", int(reply[:3]), "auth",
         )  # fmt: skip
@@ -108,8 +108,8 @@ async def test_the_login_of_the_configuration_is_not_for_the_hosts_of_messages(s
     """Whoever names a host of his own does not get our password."""
     async with FakeMx(submission()) as mx:
         changes = {"smarthost": "other.test", "smarthost_username": "ada", "smarthost_password": SECRET}
-        async with World(options=options(**changes)) as world:
-            await world.deliver(outbox_json(smarthost={"hostname": "127.0.0.1", "port": mx.port}))
+        async with DeliveryHarness(options=options(**changes)) as harness:
+            await harness.deliver(outbox_json(smarthost={"hostname": "127.0.0.1", "port": mx.port}))
             assert not any(line.startswith("AUTH") for line in mx.dialogs[0])
 
 
@@ -119,12 +119,12 @@ async def test_the_login_of_the_configuration_is_not_for_the_hosts_of_messages(s
 @pytest.mark.parametrize("reply", ['500 5.5.1 Command unrecognized: "%s"', "%s", "235%s", "999 %s"])
 async def test_a_host_that_repeats_the_password_is_not_quoted(submission, reply, heard):
     """Many answer what they do not understand with what they heard."""
-    async with FakeMx(submission(AUTH=(reply % heard).encode() + b"\r\n")) as mx, World() as world:
+    async with FakeMx(submission(AUTH=(reply % heard).encode() + b"\r\n")) as mx, DeliveryHarness() as harness:
         smarthost = {"hostname": "127.0.0.1", "port": mx.port, "username": "ada", "password": SECRET}
-        await world.deliver(outbox_json(smarthost=smarthost))
-        assert world.result("retry")["state"] == "auth"
+        await harness.deliver(outbox_json(smarthost=smarthost))
+        assert harness.result("retry")["state"] == "auth"
         told = str(
-            [world.result("retry"), world.lines.records, [entry.data for entry in world.journal.entries.values()]]
+            [harness.result("retry"), harness.lines.records, [entry.data for entry in harness.journal.entries.values()]]
         )
         for secret in (SECRET, PLAIN, b64encode(SECRET.encode()).decode()):
             assert secret not in told

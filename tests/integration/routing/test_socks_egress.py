@@ -20,7 +20,7 @@ from tests.support.in_process_sink import scripted
 from tests.support.inbound_relay import messages
 from tests.support.instance import wait_until
 from tests.support.namespaces import Network, can_create_namespaces, dropping_packets
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = [
     pytest.mark.peers("microsocks", "ip"),
@@ -88,7 +88,7 @@ class Site:
         return result.stdout
 
     def send(self, header: str, *recipients: str) -> None:
-        with smtplib.SMTP("127.0.0.1", self.relay.port, timeout=PATIENCE_S) as client:
+        with smtplib.SMTP("127.0.0.1", self.relay.port, timeout=MAX_WAIT_S) as client:
             for recipient in recipients:
                 client.sendmail("ada@example.org", [recipient], f"{header}\r\nSubject: {recipient}\r\n\r\nhi\r\n")
 

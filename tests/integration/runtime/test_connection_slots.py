@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from mtaq.net.slots import MAX_SLOTS, ConnectionSlots
-from tests.support.slot_worker import SlotProcess, most_at_once
+from tests.support.slot_worker import SlotProcess, peak_concurrency
 
 Start = Callable[..., SlotProcess]
 
@@ -52,9 +52,9 @@ def test_the_sum_and_both_sides_hold_in_a_storm(start: Start) -> None:
     for seed, (_, worker) in enumerate(workers):
         worker.begin("storm", 4000, 40, seed)
     traces = [(side, worker.result()) for side, worker in workers]
-    assert most_at_once(*(trace for _, trace in traces)) == 100
-    assert most_at_once(*(trace for side, trace in traces if side == "in")) == 50
-    assert 50 < most_at_once(*(trace for side, trace in traces if side == "out")) <= 75
+    assert peak_concurrency(*(trace for _, trace in traces)) == 100
+    assert peak_concurrency(*(trace for side, trace in traces if side == "in")) == 50
+    assert 50 < peak_concurrency(*(trace for side, trace in traces if side == "out")) <= 75
     held = sorted((slot, since, until) for _, trace in traces for since, until, slot in trace)
     assert all(one[2] <= other[1] for one, other in pairwise(held) if one[0] == other[0])
 
@@ -87,7 +87,7 @@ def test_claims_of_one_client_at_the_same_time(start: Start) -> None:
     assert [worker.do("take", 0) for worker in workers] == [0] * 4
     for seed, worker in enumerate(workers):
         worker.begin("claims", 2000, "192.0.2.1", 5, seed)
-    assert most_at_once(*(worker.result() for worker in workers)) == 5
+    assert peak_concurrency(*(worker.result() for worker in workers)) == 5
 
 
 def test_clients_are_told_apart(path: Path, start: Start) -> None:

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.instance import Relay, Sink, wait_until
-from tests.support.queues import fresh_name
+from tests.support.queues import unique_name
 from tests.support.rabbitmq import RabbitNode
-from tests.support.raw_smtp import Wire
+from tests.support.raw_smtp import RawSmtpClient
 
 pytestmark = [pytest.mark.slow]
 
@@ -37,14 +37,14 @@ class Whole:
 @pytest.fixture(scope="module", params=["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def whole(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Whole]:
     """Run relay and sink for all tests of this file, once on each queue."""
-    folder = tmp_path_factory.mktemp("whole")
-    address = f"embedded://{folder / 'queue'}"
+    directory = tmp_path_factory.mktemp("whole")
+    address = f"embedded://{directory / 'queue'}"
     if request.param == "rabbitmq":
         node: RabbitNode = request.getfixturevalue("rabbitmq")
         address = node.address
-    sink, outbox = Sink(folder), fresh_name("whole")
+    sink, outbox = Sink(directory), unique_name("whole")
     relay = Relay(
-        folder, address, smtp_sink_address="127.0.0.1", smtp_sink_port=sink.port, rabbitmq_inbox=outbox,
+        directory, address, smtp_sink_address="127.0.0.1", smtp_sink_port=sink.port, rabbitmq_inbox=outbox,
         rabbitmq_outbox=outbox, rabbitmq_dead=f"{outbox}.dead", rabbitmq_maxsize="128MB", smtp_maxsize="100MB",
     )  # fmt: skip
     try:
@@ -78,7 +78,7 @@ CONTENTS = {
 def test_content_arrives_byte_for_byte_over_data(whole: Whole, name: str) -> None:
     """What came by DATA is delivered unchanged behind our Received field."""
     content = CONTENTS[name]
-    with Wire(whole.relay.port) as wire:
+    with RawSmtpClient(whole.relay.port) as wire:
         wire.say("EHLO client.test")
         assert wire.say("MAIL FROM:<ada@example.org> BODY=8BITMIME").startswith("250")
         assert wire.say("RCPT TO:<grace@example.com>").startswith("250")
@@ -94,7 +94,7 @@ def test_content_arrives_byte_for_byte_over_data(whole: Whole, name: str) -> Non
 def test_binary_content_arrives_byte_for_byte_over_bdat(whole: Whole) -> None:
     """BINARYMIME content with NULs, bare CRs and LFs and no line end at its end is delivered unchanged."""
     content = HEADER + random.Random(1).randbytes(300_000) + b"\0\r\n.\r\n\n.\n\r.\rend"
-    with Wire(whole.relay.port) as wire:
+    with RawSmtpClient(whole.relay.port) as wire:
         wire.say("EHLO client.test")
         assert wire.say("MAIL FROM:<ada@example.org> BODY=BINARYMIME").startswith("250")
         assert wire.say("RCPT TO:<grace@example.com>").startswith("250")
@@ -106,7 +106,7 @@ def test_binary_content_arrives_byte_for_byte_over_bdat(whole: Whole) -> None:
 def test_content_without_a_final_line_end_arrives_as_it_is(whole: Whole) -> None:
     """DATA would add a line end; BDAT does not need to, and a peer that has it gets the content as it came."""
     content = HEADER + b"no line end"
-    with Wire(whole.relay.port) as wire:
+    with RawSmtpClient(whole.relay.port) as wire:
         wire.say("EHLO client.test")
         assert wire.say("MAIL FROM:<ada@example.org> BODY=8BITMIME").startswith("250")
         assert wire.say("RCPT TO:<grace@example.com>").startswith("250")
@@ -117,7 +117,7 @@ def test_content_without_a_final_line_end_arrives_as_it_is(whole: Whole) -> None
 
 def test_utf8_addresses_arrive(whole: Whole) -> None:
     """SMTPUTF8 addresses go through to a peer that announces it."""
-    with Wire(whole.relay.port) as wire:
+    with RawSmtpClient(whole.relay.port) as wire:
         wire.say("EHLO client.test")
         assert wire.say("MAIL FROM:<jürgen@bücher.example> SMTPUTF8 BODY=8BITMIME").startswith("250")
         assert wire.say("RCPT TO:<用户@例子.example>").startswith("250")
@@ -131,7 +131,7 @@ def test_utf8_addresses_arrive(whole: Whole) -> None:
 
 def test_the_null_reverse_path_arrives(whole: Whole) -> None:
     """A notice from <> stays one from <>."""
-    with Wire(whole.relay.port) as wire:
+    with RawSmtpClient(whole.relay.port) as wire:
         wire.say("EHLO client.test")
         wire.say("MAIL FROM:<>")
         wire.say("RCPT TO:<grace@example.com>")
@@ -144,7 +144,7 @@ def test_fifty_megabytes_arrive(whole: Whole) -> None:
     """A large message is delivered unchanged."""
     line = bytes(random.Random(2).choices(b"abcdefghijklmnopqrstuvwxyz.", k=996)) + b"\r\n"
     content = HEADER + (b"." + line) * (50 * 1024 * 1024 // 999)
-    with Wire(whole.relay.port, timeout_s=120) as wire:
+    with RawSmtpClient(whole.relay.port, timeout_s=120) as wire:
         wire.say("EHLO client.test")
         assert wire.say(f"MAIL FROM:<ada@example.org> SIZE={len(content)}").startswith("250")
         assert wire.say("RCPT TO:<grace@example.com>").startswith("250")
@@ -158,7 +158,7 @@ def test_fifty_megabytes_arrive(whole: Whole) -> None:
 def test_a_thousand_recipients_get_one_message_each(whole: Whole) -> None:
     """One transaction for 1,000 recipients becomes 1,000 deliveries; the reply names the range of their ids."""
     recipients = [f"r{number}@example.com" for number in range(1000)]
-    with Wire(whole.relay.port) as wire:
+    with RawSmtpClient(whole.relay.port) as wire:
         wire.say("EHLO client.test")
         wire.say("MAIL FROM:<ada@example.org>")
         for recipient in recipients:

@@ -18,8 +18,8 @@ import trustme
 
 from mtaq.config.process import cpu_count, limit_workers
 from tests.support.instance import ROOT, Relay, free_port, wait_until
-from tests.support.raw_smtp import Wire
-from tests.support.waiting import PATIENCE_S
+from tests.support.raw_smtp import RawSmtpClient
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.extended
 
@@ -29,7 +29,7 @@ CONTENT = b"Subject: hello\r\n\r\nhello\r\n"
 @pytest.fixture
 def relay(tmp_path: Path) -> Iterator[Relay]:
     """A relay on the embedded queue that only receives; each test starts it."""
-    relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}", verb="receive", smtp_threads=1)
+    relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}", command="receive", smtp_threads=1)
     yield relay
     relay.cleanup()
 
@@ -39,7 +39,7 @@ def mtaq(*arguments: str) -> subprocess.CompletedProcess[str]:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("MTAQ_")}
     return subprocess.run(
         [sys.executable, "-m", "mtaq", *arguments],
-        capture_output=True, text=True, env=environment, timeout=PATIENCE_S, cwd=ROOT,
+        capture_output=True, text=True, env=environment, timeout=MAX_WAIT_S, cwd=ROOT,
     )  # fmt: skip
 
 
@@ -72,7 +72,7 @@ def test_sigterm_lets_a_transaction_finish_and_turns_others_away(relay: Relay) -
     relay.start()
     relay.wait_ready()
     assert relay.process is not None
-    with Wire(relay.port) as idle, Wire(relay.port) as busy:
+    with RawSmtpClient(relay.port) as idle, RawSmtpClient(relay.port) as busy:
         idle.say("EHLO client.test")
         busy.say("EHLO client.test")
         busy.say("MAIL FROM:<ada@example.org>")
@@ -92,7 +92,7 @@ def test_a_second_sigterm_ends_at_once(relay: Relay) -> None:
     relay.start()
     relay.wait_ready()
     assert relay.process is not None
-    with Wire(relay.port) as busy:
+    with RawSmtpClient(relay.port) as busy:
         busy.say("EHLO client.test")
         busy.say("MAIL FROM:<ada@example.org>")
         busy.say("RCPT TO:<grace@example.com>")
@@ -108,7 +108,7 @@ def test_reload_changes_what_can_change_and_keeps_sessions(relay: Relay) -> None
     """``mtaq reload``: a new limit holds for new sessions, open ones live on, what needs a restart is named."""
     relay.start()
     relay.wait_ready()
-    with Wire(relay.port) as before:
+    with RawSmtpClient(relay.port) as before:
         assert "SIZE 104857600" in before.say("EHLO client.test")
         relay.options |= {"smtp-maxsize": "1MB", "smtp-connections-in": 7}
         relay.write_configuration()
@@ -118,7 +118,7 @@ def test_reload_changes_what_can_change_and_keeps_sessions(relay: Relay) -> None
         assert "smtp-connections-in" in loaded[-1]["needs_restart"]
 
         def announced() -> bool:
-            with Wire(relay.port) as after:
+            with RawSmtpClient(relay.port) as after:
                 return "SIZE 1048576" in after.say("EHLO client.test")
 
         wait_until(announced, "the new size to be announced")
@@ -136,7 +136,7 @@ def test_a_broken_new_configuration_changes_nothing(relay: Relay) -> None:
     relay.process.send_signal(signal.SIGHUP)
     [refused] = wait_until(lambda: relay.events("config.refused"), "the refusal to be logged")
     assert "smtp-maxsize" in refused["error"]
-    with Wire(relay.port) as wire:
+    with RawSmtpClient(relay.port) as wire:
         assert "SIZE 104857600" in wire.say("EHLO client.test")
 
 
@@ -183,7 +183,7 @@ def test_health_tells_by_its_exit_status(relay: Relay) -> None:
 def test_secrets_do_not_stand_in_the_process_list(tmp_path: Path) -> None:
     """The password of the broker reaches the workers, and no argument of theirs."""
     address = "amqp://mtaq:Zeph1r-secret@127.0.0.1:1/"
-    relay = Relay(tmp_path, address, verb="receive", smtp_threads=1)
+    relay = Relay(tmp_path, address, command="receive", smtp_threads=1)
     try:
         relay.start()
         wait_until(lambda: relay.events("broker.lost"), "the workers to have tried")
@@ -199,7 +199,7 @@ def test_connections_beyond_the_cap_wait_and_are_told(tmp_path: Path) -> None:
     relay = Relay(
         tmp_path,
         f"embedded://{tmp_path / 'queue'}",
-        verb="receive",
+        command="receive",
         smtp_connections_in=2,
         smtp_connections_wait=1,
         smtp_threads=2,
@@ -207,10 +207,10 @@ def test_connections_beyond_the_cap_wait_and_are_told(tmp_path: Path) -> None:
     try:
         relay.start()
         relay.wait_ready()
-        with Wire(relay.port) as first, Wire(relay.port) as second:
+        with RawSmtpClient(relay.port) as first, RawSmtpClient(relay.port) as second:
             assert first.greeting.startswith("220")
             assert second.greeting.startswith("220")
-            with Wire(relay.port) as third:
+            with RawSmtpClient(relay.port) as third:
                 assert third.greeting.startswith("421 4.7.0")
         wait_until(lambda: relay.greeting().startswith("220"), "a slot to be free")
     finally:
@@ -219,11 +219,11 @@ def test_connections_beyond_the_cap_wait_and_are_told(tmp_path: Path) -> None:
 
 def test_clients_out_of_range_are_refused(tmp_path: Path) -> None:
     """Who is not in smtp-range gets 554 5.7.1 and a closed connection; by default that is everybody."""
-    relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}", verb="receive", smtp_threads=1, smtp_range="")
+    relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}", command="receive", smtp_threads=1, smtp_range="")
     try:
         relay.start()
         relay.wait_ready()
-        with Wire(relay.port) as wire:
+        with RawSmtpClient(relay.port) as wire:
             assert wire.greeting.startswith("554 5.7.1")
             assert wire.reply() == ""
     finally:
@@ -232,7 +232,7 @@ def test_clients_out_of_range_are_refused(tmp_path: Path) -> None:
 
 def test_a_journal_of_a_newer_version_ends_the_start(tmp_path: Path) -> None:
     """Data that this program cannot read: a sentence, and exit status 78; no worker is started again and again."""
-    relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}", verb="deliver", smtp_threads=1)
+    relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}", command="deliver", smtp_threads=1)
     journal = tmp_path / "data" / "journal"
     journal.mkdir(parents=True)
     with closing(sqlite3.connect(journal / "journal.db")) as database:
@@ -267,12 +267,12 @@ def test_a_metrics_port_in_use_is_named(relay: Relay) -> None:
 
 def test_a_worker_that_cannot_start_prints_no_traceback(relay: Relay) -> None:
     """A file of the run directory that cannot be opened: the worker says which one, and is tried again."""
-    (relay.folder / "instance" / "slots").mkdir(parents=True)
+    (relay.directory / "instance" / "slots").mkdir(parents=True)
     relay.start()
     wait_until(lambda: len(relay.events("worker.died")) > 1, "the second try")
     assert relay.stop() == 0
     text = relay.log.read_text()
-    assert f"mtaq: {relay.folder}/instance/slots: Is a directory" in text
+    assert f"mtaq: {relay.directory}/instance/slots: Is a directory" in text
     assert "Traceback" not in text
 
 
@@ -281,15 +281,15 @@ def test_metrics_that_cannot_be_written_print_no_traceback(relay: Relay) -> None
     """Files of metrics are opened while a worker is imported: it says which one cannot be, and is tried again."""
     relay.start()
     relay.wait_ready()
-    folder = relay.folder / "instance" / "metrics-receive"
-    folder.rename(folder.with_name("away"))
+    directory = relay.directory / "instance" / "metrics-receive"
+    directory.rename(directory.with_name("away"))
     [pid] = relay.worker_pids("receive")
     os.kill(pid, signal.SIGKILL)
     wait_until(lambda: 71 in [event.get("status") for event in relay.events("worker.died")], "a worker to give up")
-    folder.with_name("away").rename(folder)
+    directory.with_name("away").rename(directory)
     wait_until(lambda: relay.greeting().startswith("220"), "a worker that has its files")
     text = relay.log.read_text()
-    assert f"mtaq: {folder}/" in text
+    assert f"mtaq: {directory}/" in text
     assert "Traceback" not in text
 
 
@@ -297,7 +297,7 @@ def test_a_journal_that_cannot_be_opened_prints_no_traceback(tmp_path: Path) -> 
     """Delivery says what is wrong with its journal, and is tried again."""
     journal = tmp_path / "data" / "journal"
     journal.mkdir(parents=True)
-    relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}", verb="deliver", smtp_threads=1)
+    relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}", command="deliver", smtp_threads=1)
     relay.start()
     try:
         wait_until(lambda: any(journal.iterdir()), "the journal")
@@ -320,7 +320,7 @@ def test_signals_while_it_starts(relay: Relay, signum: signal.Signals) -> None:
     """From the pid file on, SIGTERM and Ctrl-C end it in order, and SIGHUP does not end it."""
     relay.start()
     assert relay.process is not None
-    wait_until((relay.folder / "instance" / "receive.pid").exists, "the pid file")
+    wait_until((relay.directory / "instance" / "receive.pid").exists, "the pid file")
     os.killpg(relay.process.pid, signum)
     if signum is signal.SIGHUP:
         relay.wait_ready()
@@ -347,7 +347,7 @@ def test_workers_of_a_killed_supervisor_leave_the_port_at_once(relay: Relay) -> 
     relay.wait_ready()
     assert relay.process is not None
     [pid] = relay.worker_pids("receive")
-    with Wire(relay.port) as busy:
+    with RawSmtpClient(relay.port) as busy:
         busy.say("EHLO client.test")
         busy.say("MAIL FROM:<ada@example.org>")
         busy.say("RCPT TO:<grace@example.com>")
@@ -385,7 +385,7 @@ def test_a_reload_with_the_running_certificate_gone_leaves_no_orphan(relay: Rela
     relay.process.send_signal(signal.SIGHUP)
 
     def told() -> bool:
-        with Wire(relay.port) as client:
+        with RawSmtpClient(relay.port) as client:
             client.say("EHLO client.test")
             assert client.say("STARTTLS").startswith("220")
         return bool(relay.events("certificate.refused"))
@@ -414,7 +414,7 @@ def test_a_reload_that_cannot_be_made_leaves_no_orphan(relay: Relay, tmp_path: P
     relay.process.send_signal(signal.SIGHUP)
     [refused] = wait_until(lambda: relay.events("config.refused"), "the worker's word")
     assert str(path) in refused["error"]
-    with Wire(relay.port) as wire:
+    with RawSmtpClient(relay.port) as wire:
         assert "SIZE 104857600" in wire.say("EHLO client.test")
         assert wire.say("STARTTLS").startswith("220")
     [pid] = relay.worker_pids("receive")

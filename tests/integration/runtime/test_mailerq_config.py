@@ -26,7 +26,7 @@ smtp-validate-address: loose
 dsn-advertise: 1
 
 # queues
-rabbitmq-address: embedded://{folder}/queue
+rabbitmq-address: embedded://{directory}/queue
 rabbitmq-queue: mail
 rabbitmq-inbox: mail
 rabbitmq-results: mail.results
@@ -59,10 +59,10 @@ dns-sockets: 8
 dns-buffersize: 2MB
 
 # everything else
-database-address: sqlite://{folder}/relay.db
+database-address: sqlite://{directory}/relay.db
 database-ttl: 300
 database-validate: true
-storage-address: directory://{folder}/mails?depth=2&compression=gzip
+storage-address: directory://{directory}/mails?depth=2&compression=gzip
 storage-policy: out
 storage-ttl: 600
 download-ttl: 600
@@ -92,12 +92,12 @@ class BroughtAlong(Relay):
     def write_configuration(self) -> None:
         """Write the file with this test's ports and folder."""
         self.configuration.write_text(
-            FILE.format(port=self.port, folder=self.folder, sink_port=self.sink_port, www_port=free_port())
+            FILE.format(port=self.port, directory=self.directory, sink_port=self.sink_port, www_port=free_port())
         )
         self.environment = {
             "MTAQ_METRICS_PORT": str(self.metrics_port),
-            "MTAQ_DATA_DIRECTORY": str(self.folder / "data"),
-            "MTAQ_RUN_DIRECTORY": str(self.folder / "instance"),
+            "MTAQ_DATA_DIRECTORY": str(self.directory / "data"),
+            "MTAQ_RUN_DIRECTORY": str(self.directory / "instance"),
         }
 
 

@@ -15,8 +15,8 @@ import pytest
 import trustme
 
 from tests.support.instance import Relay, Sink, free_port, wait_until
-from tests.support.raw_smtp import Wire
-from tests.support.waiting import PATIENCE_S
+from tests.support.raw_smtp import RawSmtpClient
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.extended
 
@@ -63,12 +63,12 @@ def test_starttls_and_a_secure_port(programs: ExitStack, tmp_path: Path) -> None
     start(programs, relay)
     relay.wait_ready()
     # What the library resolves a name to is not the matter here: the certificate's name is.
-    with smtplib.SMTP("127.0.0.1", relay.port, timeout=PATIENCE_S) as client:
+    with smtplib.SMTP("127.0.0.1", relay.port, timeout=MAX_WAIT_S) as client:
         client._host = "relay.test"
         client.starttls(context=trust)
         assert "starttls" not in client.esmtp_features
         client.sendmail("ada@example.org", ["one@example.com"], CONTENT)
-    with smtplib.SMTP_SSL("127.0.0.1", secure_port, timeout=PATIENCE_S, context=without_name(trust)) as client:
+    with smtplib.SMTP_SSL("127.0.0.1", secure_port, timeout=MAX_WAIT_S, context=without_name(trust)) as client:
         client.sendmail("ada@example.org", ["two@example.com"], CONTENT)
     wait_until(lambda: len(sink.notes()) == 2, "both messages")
     for content in sink.contents():
@@ -91,13 +91,13 @@ def test_a_secure_port_closes_on_strangers_without_a_handshake(programs: ExitSta
     trustme.CA().issue_cert("relay.test").private_key_and_cert_chain_pem.write_to_path(str(tmp_path / "both.pem"))
     secure_port = free_port()
     relay = Relay(
-        tmp_path, f"embedded://{tmp_path / 'queue'}", verb="receive", smtp_secure_port=secure_port, smtp_threads=1,
+        tmp_path, f"embedded://{tmp_path / 'queue'}", command="receive", smtp_secure_port=secure_port, smtp_threads=1,
         smtp_certificate=tmp_path / "both.pem", smtp_key=tmp_path / "both.pem",
         **{f"smtp_range@{secure_port}": "10.0.0.0/8"},
     )  # fmt: skip
     start(programs, relay)
     relay.wait_ready()
-    with Wire(secure_port) as wire:
+    with RawSmtpClient(secure_port) as wire:
         assert wire.greeting == ""
 
 
@@ -106,16 +106,16 @@ def test_receive_and_deliver_are_programs_of_their_own(programs: ExitStack, tmp_
     address, sink = f"embedded://{tmp_path / 'queue'}", Sink(tmp_path)
     for name in ("a", "b"):
         (tmp_path / name).mkdir()
-    receive = Relay(tmp_path / "a", address, verb="receive", rabbitmq_inbox="outbox")
+    receive = Relay(tmp_path / "a", address, command="receive", rabbitmq_inbox="outbox")
     deliver = Relay(
-        tmp_path / "b", address, verb="deliver", rabbitmq_inbox="outbox",
+        tmp_path / "b", address, command="deliver", rabbitmq_inbox="outbox",
         smtp_sink_address="127.0.0.1", smtp_sink_port=sink.port,
     )  # fmt: skip
     for program in (sink, receive, deliver):
         start(programs, program)
     receive.wait_ready()
     deliver.wait_ready()
-    with Wire(receive.port) as wire:
+    with RawSmtpClient(receive.port) as wire:
         wire.say("EHLO client.test")
         wire.say("MAIL FROM:<ada@example.org>")
         wire.say("RCPT TO:<grace@example.com>")
@@ -132,7 +132,7 @@ def test_the_user_is_dropped_to_and_ports_survive_a_worker(programs: ExitStack, 
     queue = open_folder / "queue"
     queue.mkdir()
     os.chown(queue, 65534, 65534)
-    relay = Relay(open_folder, f"embedded://{queue}", verb="receive", user="nobody", smtp_threads=1)
+    relay = Relay(open_folder, f"embedded://{queue}", command="receive", user="nobody", smtp_threads=1)
     relay.python, relay.environment = python_for_everybody()
     start(programs, relay)
     relay.wait_ready()
@@ -151,7 +151,7 @@ def test_a_run_directory_with_files_of_another_user_ends_the_instance(programs: 
     slots = open_folder / "instance" / "slots"
     slots.parent.mkdir()
     slots.touch(0o600)
-    relay = Relay(open_folder, "amqp://127.0.0.1:1/", verb="receive", user="nobody", smtp_threads=1)
+    relay = Relay(open_folder, "amqp://127.0.0.1:1/", command="receive", user="nobody", smtp_threads=1)
     relay.python, relay.environment = python_for_everybody()
     start(programs, relay)
     assert relay.wait() == 77

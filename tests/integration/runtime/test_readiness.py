@@ -13,17 +13,17 @@ import pytest
 from mtaq.broker import BrokerOptions, open_broker
 from mtaq.broker.address import parse_addresses
 from mtaq.model.queue_message import QueueMessage, QueueSpec
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 from tests.support.instance import Relay, wait_until
-from tests.support.queues import fresh_name
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.queues import unique_name
+from tests.support.waiting import MAX_WAIT_S, until
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
 def relay(tmp_path):
-    relay = Relay(tmp_path, f"embedded://{tmp_path}/queue", verb="deliver")
+    relay = Relay(tmp_path, f"embedded://{tmp_path}/queue", command="deliver")
     yield relay
     relay.cleanup()
 
@@ -31,9 +31,9 @@ def relay(tmp_path):
 def wait_until_stalled(relay):
     """Return the output of ``mtaq status`` once ``mtaq health`` shows the worker as stalled."""
     config = ("--config", str(relay.configuration))
-    wait_until(lambda: '"stalled"' in run_verb("health", *config).stdout, "the worker to stall")
+    wait_until(lambda: '"stalled"' in run_cli("health", *config).stdout, "the worker to stall")
     assert not relay.health()
-    status = json.loads(run_verb("status", "--json", *config).stdout)
+    status = json.loads(run_cli("status", "--json", *config).stdout)
     assert not status["ready"]
     return {problem["rule"]: problem["text"] for problem in status["problems"]}
 
@@ -61,7 +61,7 @@ def test_host_without_a_share_of_the_limits_is_not_ready(relay, postgresql):
 
 
 def test_host_whose_outbox_was_deleted_is_not_ready(relay, rabbitmq):
-    outbox = fresh_name("outbox")
+    outbox = unique_name("outbox")
     relay.options |= {"rabbitmq-address": rabbitmq.address, "rabbitmq-outbox": outbox}
     relay.start()
     relay.wait_ready()
@@ -73,14 +73,14 @@ def test_host_whose_outbox_was_deleted_is_not_ready(relay, rabbitmq):
 
 async def test_consumer_with_a_full_window_and_no_progress_has_stalled(rabbitmq, monkeypatch):
     monkeypatch.setattr("mtaq.broker.rabbitmq.consume.STALL_AFTER_S", 0.0)
-    broker, queue = open_broker(BrokerOptions(addresses=parse_addresses(rabbitmq.address))), fresh_name("queue")
+    broker, queue = open_broker(BrokerOptions(addresses=parse_addresses(rabbitmq.address))), unique_name("queue")
     await broker.start()
     try:
         await broker.declare([QueueSpec(name=queue)])
         deliveries = asyncio.Queue()
         broker.consume(queue, prefetch=2, on_message=deliveries.put_nowait)
         for is_full in (False, True):
-            await broker.publish(queue, QueueMessage(body=b"{}", type="test"), timeout_s=PATIENCE_S)
+            await broker.publish(queue, QueueMessage(body=b"{}", type="test"), timeout_s=MAX_WAIT_S)
             delivery = await deliveries.get()
             await until(lambda is_full=is_full: bool(broker.describe_consumer_failure(queue)) == is_full)
         delivery.ack()

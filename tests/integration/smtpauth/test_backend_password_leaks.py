@@ -58,8 +58,8 @@ FORMS = [
     "http://127.0.0.1:{port}/",
     "https://127.0.0.1:{port}/",
     "radius://mtaq:shared-with-radius@127.0.0.1:{port}",
-    "file://{folder}/absent",
-    "exec://{folder}/login",
+    "file://{directory}/absent",
+    "exec://{directory}/login",
     "users://ada",
 ]
 
@@ -74,7 +74,7 @@ async def test_no_password_is_told(form: str, is_there: bool, tmp_path: Path, ca
     (tmp_path / "login").chmod(0o755)
     told: list[str] = []
     async with echoing() as port:
-        text = form.format(port=port if is_there else free_port(), folder=tmp_path)
+        text = form.format(port=port if is_there else free_port(), directory=tmp_path)
         parsed = parse_auth_backends(text)
         authenticator = build_authenticator(
             parsed,

@@ -22,7 +22,7 @@ from tests.support.login_servers import (
     FREERADIUS,
     PASSWORD,
     SLAPD,
-    Directory,
+    LdapServer,
     WebServer,
     free_port,
     running_freeradius,
@@ -79,19 +79,19 @@ Ask = Callable[..., "asyncio.Future[AuthVerdict]"]
 
 
 @pytest.fixture(scope="module")
-def slapd(tmp_path_factory: pytest.TempPathFactory, authority: trustme.CA) -> Iterator[Directory]:
+def slapd(tmp_path_factory: pytest.TempPathFactory, authority: trustme.CA) -> Iterator[LdapServer]:
     """A directory with Ada, somebody with an odd name, and a guest one level below."""
-    folder = tmp_path_factory.mktemp("slapd")
+    directory = tmp_path_factory.mktemp("slapd")
     certificate = authority.issue_cert("127.0.0.1")
-    certificate.cert_chain_pems[0].write_to_path(folder / "tls.pem")
-    certificate.private_key_pem.write_to_path(folder / "tls.key")
+    certificate.cert_chain_pems[0].write_to_path(directory / "tls.pem")
+    certificate.private_key_pem.write_to_path(directory / "tls.key")
     users = {
         f"uid=ada,{BASE_DN}": "ada",
         f"uid=\\23 \\22lead\\22\\2c \\3cx\\3e\\3b\\3d\\2b\\5cé\\20,{BASE_DN}": ODD_NAME,
         f"uid=guest,ou=guests,{BASE_DN}": "guest",
     }
-    with running_slapd(folder, users, certificate=folder / "tls.pem", key=folder / "tls.key") as directory:
-        yield directory
+    with running_slapd(directory, users, certificate=directory / "tls.pem", key=directory / "tls.key") as ldap_server:
+        yield ldap_server
 
 
 @pytest.mark.peers
@@ -100,7 +100,7 @@ class TestLdap:
     """``ldap://`` and ``ldaps://``, against slapd."""
 
     @pytest.mark.parametrize("user", ["ada", ODD_NAME])
-    async def test_the_right_password(self, slapd: Directory, ask: Ask, user: str) -> None:
+    async def test_the_right_password(self, slapd: LdapServer, ask: Ask, user: str) -> None:
         """A user of the directory is accepted, in clear and under TLS, whatever its name is made of."""
         assert await ask(f"ldap://127.0.0.1:{slapd.port}/{BASE_DN}", user) is ACCEPTED
         assert await ask(f"ldaps://127.0.0.1:{slapd.tls_port}/{BASE_DN}", user) is ACCEPTED
@@ -123,17 +123,17 @@ class TestLdap:
         ],
     )
     async def test_no_password_and_tricks_with_names(
-        self, slapd: Directory, ask: Ask, user: str, password: str, reasons: list[str]
+        self, slapd: LdapServer, ask: Ask, user: str, password: str, reasons: list[str]
     ) -> None:
         """A wrong password, none, and names that mean something in a DN or filter are refused by a plain no."""
         assert await ask(f"ldap://127.0.0.1:{slapd.port}/{BASE_DN}", user, password) is REFUSED
         assert reasons == []
 
-    async def test_the_guest_exists(self, slapd: Directory, ask: Ask) -> None:
+    async def test_the_guest_exists(self, slapd: LdapServer, ask: Ask) -> None:
         """Whom the injected name was to reach could log in where the operator allows it."""
         assert await ask(f"ldap://127.0.0.1:{slapd.port}/ou=guests,{BASE_DN}", "guest") is ACCEPTED
 
-    async def test_the_certificate_is_verified(self, slapd: Directory, ask: Ask, reasons: list[str]) -> None:
+    async def test_the_certificate_is_verified(self, slapd: LdapServer, ask: Ask, reasons: list[str]) -> None:
         """A directory whose certificate does not name it is not asked."""
         assert await ask(f"ldaps://localhost:{slapd.tls_port}/{BASE_DN}", "ada") is UNAVAILABLE
         assert "certificate" in reasons[0].lower()

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 import trustme
 
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 from tests.support.instance import Relay, wait_until
-from tests.support.raw_smtp import Wire
+from tests.support.raw_smtp import RawSmtpClient
 
 pytestmark = pytest.mark.extended
 
@@ -28,12 +28,12 @@ for name in os.listdir("/proc/self/fd"):
         files[name] = os.readlink("/proc/self/fd/" + name)
     except FileNotFoundError:
         pass  # the listing's own
-with open("{folder}/files.new", "w") as out:
+with open("{directory}/files.new", "w") as out:
     json.dump(files, out)
-os.rename("{folder}/files.new", "{folder}/files")
+os.rename("{directory}/files.new", "{directory}/files")
 """
 
-HANG = "#!/bin/sh\ntouch {folder}/asked\nsleep 600\n"
+HANG = "#!/bin/sh\ntouch {directory}/asked\nsleep 600\n"
 
 
 @pytest.fixture
@@ -46,7 +46,7 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Relay]]:
     def started(**options: object) -> Relay:
         defaults: dict[str, object] = {"smtp_auth": "hardcoded://ada:secret", "smtp_threads": 1}
         relay = Relay(
-            tmp_path, f"embedded://{tmp_path / 'queue'}", verb="receive", smtp_certificate=both, smtp_key=both,
+            tmp_path, f"embedded://{tmp_path / 'queue'}", command="receive", smtp_certificate=both, smtp_key=both,
             **(defaults | options),
         )  # fmt: skip
         relays.append(relay)
@@ -59,24 +59,24 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Relay]]:
         relay.cleanup()
 
 
-def program(folder: Path, text: str) -> str:
+def program(directory: Path, text: str) -> str:
     """Write a login program and return its form."""
-    path = folder / "login"
-    path.write_text(text.format(folder=folder, python=sys.executable))
+    path = directory / "login"
+    path.write_text(text.format(directory=directory, python=sys.executable))
     path.chmod(0o755)
     return f"exec://{path}"
 
 
-def session(relay: Relay, source_ip: str = "127.0.0.1") -> Wire:
+def session(relay: Relay, source_ip: str = "127.0.0.1") -> RawSmtpClient:
     """Connect and come to where a login can be tried."""
-    wire = Wire(relay.port, source_ip=source_ip)
+    wire = RawSmtpClient(relay.port, source_ip=source_ip)
     wire.say("EHLO client.test")
     wire.start_tls()
     wire.say("EHLO client.test")
     return wire
 
 
-def begin(wire: Wire, password: str) -> None:
+def begin(wire: RawSmtpClient, password: str) -> None:
     """Say AUTH and do not wait for the answer."""
     wire.send(b"AUTH PLAIN " + base64.b64encode(f"\0ada\0{password}".encode()) + b"\r\n")
 
@@ -91,7 +91,7 @@ def log_in(relay: Relay, password: str, source_ip: str = "127.0.0.1") -> str:
 def blocks(relay: Relay) -> list[dict[str, Any]]:
     """Return what ``mtaq block list`` shows."""
     rows: list[dict[str, Any]] = json.loads(
-        run_verb("block", "list", "--json", "--config", str(relay.configuration)).stdout
+        run_cli("block", "list", "--json", "--config", str(relay.configuration)).stdout
     )
     return rows
 

@@ -22,10 +22,10 @@ from urllib.parse import quote, quote_plus
 import pytest
 import trustme
 
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 from tests.support.instance import Relay, free_port, wait_until
-from tests.support.raw_smtp import Wire
-from tests.support.waiting import PATIENCE_S
+from tests.support.raw_smtp import RawSmtpClient
+from tests.support.waiting import MAX_WAIT_S
 from tests.unit.smtp.test_scram import client_final
 
 pytestmark = pytest.mark.extended
@@ -103,17 +103,17 @@ def echoing() -> Iterator[int]:
 LOGIN = "#!/bin/sh\ncat; cat >&2; read x; kill -9 $$\n"
 
 
-def options(folder: Path, port: int, relay: Relay, others: list[int], log_format: str) -> dict[str, object]:
+def options(directory: Path, port: int, relay: Relay, others: list[int], log_format: str) -> dict[str, object]:
     """Return a configuration with a secret wherever there can be one; *port* is where back ends are looked for."""
     both, login, secret = (
-        folder / "both.pem",
-        folder / "login",
+        directory / "both.pem",
+        directory / "login",
         {name: quote(s, safe="") for name, s in SECRETS.items()},
     )
     trustme.CA().issue_cert("relay.test").private_key_and_cert_chain_pem.write_to_path(str(both))
     login.write_text(LOGIN)
     login.chmod(0o755)
-    (folder / "users").write_bytes(b"ada\n\xff:\xff\nada:$6$x\n")
+    (directory / "users").write_bytes(b"ada\n\xff:\xff\nada:$6$x\n")
     own, asking, secure = others
     return {
         "smtp-port": f"{relay.port},{own},{asking}", "smtp-secure-port": secure,
@@ -124,7 +124,7 @@ def options(folder: Path, port: int, relay: Relay, others: list[int], log_format
         f"smtp-auth@{asking}": " ".join((
             f"ldap://127.0.0.1:{port}/dc=example", f"ldaps://127.0.0.1:{port}/dc=example",
             f"radius://mtaq:{secret['radius']}@127.0.0.1:{port}", f"http://127.0.0.1:{port}/?key={secret['query']}",
-            f"https://127.0.0.1:{port}/", f"file://{folder}/users", f"exec://{login}",
+            f"https://127.0.0.1:{port}/", f"file://{directory}/users", f"exec://{login}",
             *(["users://nobody-known"] if os.access("/etc/shadow", os.R_OK) else []),
         )),
         f"smtp-relay@{own}": "range", f"smtp-relay@{secure}": "range", f"smtp-relay@{asking}": "range",
@@ -133,7 +133,7 @@ def options(folder: Path, port: int, relay: Relay, others: list[int], log_format
     }  # fmt: skip
 
 
-def log_in(wire: Wire, password: str) -> list[str]:
+def log_in(wire: RawSmtpClient, password: str) -> list[str]:
     """Try every mechanism with *password*; return the last replies."""
     plain, ada, coded = (base64.b64encode(text.encode()).decode() for text in (f"\0ada\0{password}", "ada", password))
     answers = [wire.say(f"AUTH PLAIN {plain}")]
@@ -153,7 +153,7 @@ def log_in(wire: Wire, password: str) -> list[str]:
     return answers
 
 
-def log_in_by_scram(wire: Wire, password: str) -> str:
+def log_in_by_scram(wire: RawSmtpClient, password: str) -> str:
     """Try SCRAM with *password*; return the last reply."""
     first = "n,,n=ada,r=fyko+d2lbbFgONRv9qkxdawL"
     challenge = wire.say("AUTH SCRAM-SHA-256 " + base64.b64encode(first.encode()).decode())
@@ -162,16 +162,16 @@ def log_in_by_scram(wire: Wire, password: str) -> str:
     return wire.say("") if answer.startswith("334") else answer
 
 
-def secured(port: int) -> Wire:
+def secured(port: int) -> RawSmtpClient:
     """Connect, begin TLS and say EHLO."""
-    wire = Wire(port)
+    wire = RawSmtpClient(port)
     wire.say("EHLO client.test")
     wire.start_tls()
     wire.say("EHLO client.test")
     return wire
 
 
-def send(wire: Wire, content: bytes = CONTENT) -> str:
+def send(wire: RawSmtpClient, content: bytes = CONTENT) -> str:
     """Send a message; return the last reply."""
     for command in ("MAIL FROM:<ada@example.org>", "RCPT TO:<grace@example.com>"):
         answer = wire.say(command)
@@ -182,7 +182,7 @@ def send(wire: Wire, content: bytes = CONTENT) -> str:
 
 def mtaq(*arguments: str, given: str = "") -> bytes:
     """Run a verb and return all it printed."""
-    done = run_verb(*arguments, given=given.encode())
+    done = run_cli(*arguments, given=given.encode())
     return (done.stdout + done.stderr).encode()
 
 
@@ -203,14 +203,14 @@ def told_by_metrics(relay: Relay) -> bytes:
     """Return every page of ``metrics-port``."""
     pages = b""
     for page in ("metrics", "ready", "live"):
-        with urllib.request.urlopen(f"http://127.0.0.1:{relay.metrics_port}/{page}", timeout=PATIENCE_S) as answer:
+        with urllib.request.urlopen(f"http://127.0.0.1:{relay.metrics_port}/{page}", timeout=MAX_WAIT_S) as answer:
             pages += answer.read()
     return pages
 
 
-def written_in(folder: Path, relay: Relay) -> dict[Path, bytes]:
+def written_in(directory: Path, relay: Relay) -> dict[Path, bytes]:
     """Return the content of every file that an instance wrote: logs, queues, state, counters, metrics."""
-    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file() and path != relay.configuration}
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file() and path != relay.configuration}
 
 
 #: Only processes with a real startup have their own command line and environment in /proc.
@@ -222,7 +222,7 @@ def test_no_password_is_logged(tmp_path: Path, log_format: str, are_there: bool)
     """Logins by every mechanism, back ends and hooks that fail: no secret is written or shown anywhere."""
     with ExitStack() as stack:
         port = stack.enter_context(echoing()) if are_there else free_port()
-        relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}", verb="receive", smtp_threads=1)
+        relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}", command="receive", smtp_threads=1)
         stack.callback(relay.cleanup)
         own, asking, secure = others = [free_port() for _ in range(3)]
         relay.options |= options(tmp_path, port, relay, others, log_format)
@@ -239,7 +239,7 @@ def test_no_password_is_logged(tmp_path: Path, log_format: str, are_there: bool)
             assert log_in(wire, RIGHT)[0].startswith("235 2.7.0")
             assert send(wire).startswith("250")
             assert send(wire, b"x-mq-tags: a\r\n" + CONTENT).startswith("550")
-        with Wire(relay.port) as clear:  # says everything before it knows better
+        with RawSmtpClient(relay.port) as clear:  # says everything before it knows better
             clear.say("EHLO client.test")
             log_in(clear, SECRETS["typed"])
             assert send(clear, f"X-Secret: {SECRETS['content']}\r\n\r\n".encode() + CONTENT).startswith("451 4.7.1")
@@ -247,10 +247,10 @@ def test_no_password_is_logged(tmp_path: Path, log_format: str, are_there: bool)
             nonsense.sendall(f"EHLO a\r\nAUTH PLAIN {SECRETS['typed']}\r\n".encode())
         shown = [told_by_processes(relay), told_by_metrics(relay)]
         configuration = ("--config", str(relay.configuration))
-        shown += [mtaq("config", verb, *configuration) for verb in ("show", "check")]
+        shown += [mtaq("config", command, *configuration) for command in ("show", "check")]
         for number, password in ((own, RIGHT), (own, WRONG), (asking, WRONG)):
-            verb = ("check-auth", "ada", "--password-stdin", "--port", str(number))
-            shown.append(mtaq(*verb, *configuration, given=f"{password}\n"))
+            command = ("check-auth", "ada", "--password-stdin", "--port", str(number))
+            shown.append(mtaq(*command, *configuration, given=f"{password}\n"))
         relay.options["smtp-maxsize"] = "1MB"
         relay.write_configuration()
         shown.append(mtaq("reload", *configuration))
@@ -285,7 +285,7 @@ def test_no_password_of_broker_and_database_is_logged(
         lost = b"broker.lost" if part == "broker" else b"state.lost"
         wait_until(lambda: lost in relay.log.read_bytes(), "it to be missed")
         configuration = ("--config", str(relay.configuration))
-        shown = [told_by_processes(relay)] + [mtaq("config", verb, *configuration) for verb in ("show", "check")]
+        shown = [told_by_processes(relay)] + [mtaq("config", command, *configuration) for command in ("show", "check")]
         shown.append(mtaq("block", "list", *configuration))
         assert relay.stop() == 0
         assert b"mtaq:***@" in b"".join(shown)
@@ -319,7 +319,7 @@ def test_no_password_is_quoted_from_a_line_with_a_mistake(tmp_path: Path, line: 
     """What is wrong with a line is told without its secret."""
     path = tmp_path / "mtaq.conf"
     path.write_text(f"smtp-port: 2525\n{line}\n")
-    for verb in (("config", "check"), ("config", "show"), ("receive",)):
-        shown = mtaq(*verb, "--config", str(path))
+    for command in (("config", "check"), ("config", "show"), ("receive",)):
+        shown = mtaq(*command, "--config", str(path))
         assert f"{path}:2: {line.partition(':')[0]}: ".encode() in shown
         assert found_in(shown) == set()

@@ -19,7 +19,7 @@ from mtaq.model.times import utc_now
 from mtaq.state.database import Database
 from mtaq.state.rules.sender import SenderPermission
 from mtaq.state.rules.token import ApiToken, hash_token
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 from tests.support.instance import Relay, Sink, free_port, wait_until
 
 USERS = ("ada", "free", "limited", "racing")
@@ -66,7 +66,7 @@ class Site:
 
     def command(self, *arguments: str) -> Any:
         """Run ``mtaq sender``."""
-        return run_verb("sender", *arguments, "--config", str(self.relay.configuration))
+        return run_cli("sender", *arguments, "--config", str(self.relay.configuration))
 
 
 @pytest.fixture(scope="module")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from mtaq.runtime import exits
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 from tests.support.instance import Relay, wait_until
 from tests.support.ports import free_port
 
@@ -21,15 +21,15 @@ def test_health_and_status_name_the_database(tmp_path: Path) -> None:
     config = ("--config", str(relay.configuration))
 
     def worker_states() -> set[str]:
-        return {row["broker"] for row in json.loads(run_verb("health", *config).stdout or "{}").get("workers", [])}
+        return {row["broker"] for row in json.loads(run_cli("health", *config).stdout or "{}").get("workers", [])}
 
     try:
         relay.start()
         wait_until(lambda: worker_states() == {"waiting-for-database"}, "the workers to wait for the database")
-        problems = json.loads(run_verb("status", "--json", *config).stdout)["problems"]
+        problems = json.loads(run_cli("status", "--json", *config).stdout)["problems"]
         rules = {problem["rule"] for problem in problems}
         assert "away state.lost" in rules
         assert "away broker" not in rules
-        assert run_verb("status", *config).returncode == exits.UNAVAILABLE
+        assert run_cli("status", *config).returncode == exits.UNAVAILABLE
     finally:
         relay.cleanup()

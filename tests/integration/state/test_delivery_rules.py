@@ -31,7 +31,7 @@ from mtaq.state.suppressions import find_suppression
 from mtaq.state.tables import MIGRATIONS
 from mtaq.telemetry.events import EventLog, Record
 from tests.support.rules import START, Clock, about, place, suppression
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 ANN = Address("ann", "example.com")
 
@@ -95,7 +95,7 @@ async def state(build: Callable[..., State]) -> State:
 
 
 async def wait_until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(MAX_WAIT_S):
         while not condition():
             await asyncio.sleep(0.01)
 

@@ -33,8 +33,8 @@ from mtaq.state.tables import MIGRATIONS
 from mtaq.state.values import parse_pattern
 from mtaq.telemetry.events import EventLog, Record
 from tests.support.postgresql import PACKAGE, PASSWORD, PostgresServer, is_installed, running_server
-from tests.support.queues import fresh_name
-from tests.support.waiting import PATIENCE_S
+from tests.support.queues import unique_name
+from tests.support.waiting import MAX_WAIT_S
 
 START = datetime(2026, 3, 1, 12, tzinfo=UTC)
 ANN = Address("ann", "example.com")
@@ -118,7 +118,7 @@ async def state(build: Open) -> State:
 
 
 async def wait_until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(MAX_WAIT_S):
         while not condition():
             await asyncio.sleep(0.01)
 
@@ -462,7 +462,7 @@ async def test_a_database_that_hangs(state, database, lines, monkeypatch):
 
     def hang(self: Database, *kinds: object, **options: object) -> object:
         if next(hanging, False):
-            released.wait(PATIENCE_S)
+            released.wait(MAX_WAIT_S)
         return read(self, *kinds, **options)
 
     monkeypatch.setattr(Database, "read", hang)
@@ -514,7 +514,7 @@ async def test_the_server_comes_late(own_server, build, lines):
     await wait_until(lambda: bool(lines.named("state.lost")))
     assert PASSWORD not in str(lines.records)
     await asyncio.to_thread(own_server.start)
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(MAX_WAIT_S):
         await starting
     assert len(lines.named("state.lost")) == len(lines.named("state.restored")) == 1
 
@@ -595,7 +595,7 @@ async def test_other_processes_see_it(address, database):
     )
     try:
         assert watcher.stdout is not None
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(MAX_WAIT_S):
             assert await watcher.stdout.readline() == b"started\n"
             database.put([local("*@example.com")], now=START)
             database.put([block("198.51.100.0/24")], now=START)
@@ -611,11 +611,11 @@ async def test_other_processes_see_it(address, database):
 @on_sqlite
 async def test_told_by_the_exchange(rabbitmq, build, database):
     """Over the fanout exchange a change is in force elsewhere, although nobody looks for it."""
-    exchange = fresh_name("cluster")
+    exchange = unique_name("cluster")
     brokers = [open_broker(BrokerOptions(addresses=parse_addresses(rabbitmq.address))) for _ in range(2)]
     for broker in brokers:
         await broker.start()
-    writer = build(announce=lambda body: brokers[0].broadcast(exchange, body, timeout_s=PATIENCE_S))
+    writer = build(announce=lambda body: brokers[0].broadcast(exchange, body, timeout_s=MAX_WAIT_S))
     reader = build(poll_s=1000)
     listening = asyncio.Event()
 

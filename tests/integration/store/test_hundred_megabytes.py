@@ -20,7 +20,7 @@ from tests.benchmarks.processes import memory_bytes
 from tests.support.instance import ROOT, Relay, Sink, wait_until
 from tests.support.rabbitmq import RabbitNode, running_node
 from tests.support.s3_server import CannotInstall, S3Server
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 MB = 1_000_000
 BLOCK = (b".." + b"x" * 300 + "Grüße".encode() + b"\r\n") * 3000
@@ -28,7 +28,7 @@ BLOCKS = 100 * MB // len(BLOCK) + 1
 HEADER = b"From: ada@example.org\r\nTo: bob@example.com\r\nSubject: film\r\n\r\n"
 
 #: Above what each process has after a small message.
-MOST_BYTES = 20 * MB
+MAX_BYTES = 20 * MB
 
 pytestmark = [pytest.mark.slow, pytest.mark.rabbitmq]
 
@@ -36,7 +36,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.rabbitmq]
 def send(port: int, blocks: int) -> str:
     """Send a message of so many blocks without holding it; return the digest of its body."""
     digest = hashlib.sha256()
-    with socket.create_connection(("127.0.0.1", port), timeout=PATIENCE_S) as client, client.makefile("rb") as replies:
+    with socket.create_connection(("127.0.0.1", port), timeout=MAX_WAIT_S) as client, client.makefile("rb") as replies:
         for words in (
             b"",
             b"HELO here\r\n",
@@ -121,4 +121,4 @@ def test_hundred_megabytes_through_everything(tmp_path: Path, storage: str, node
         more = {name: memory_bytes(pid, "VmHWM") - before[name] for name, pid in pids.items()}
         for name, taken in more.items():
             print(f"  {name:10} {before[name] / MB:5.0f} MB, at most {taken / MB:4.1f} MB more")
-        assert max(more.values()) < MOST_BYTES
+        assert max(more.values()) < MAX_BYTES

@@ -16,7 +16,7 @@ import pytest
 
 from mtaq.client.sync import connect
 from mtaq.examples.webhook import as_posted
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 from tests.support.instance import Relay, Sink, wait_until
 from tests.support.s3_server import CannotInstall, S3Server
 
@@ -46,7 +46,7 @@ def sink(tmp_path: Path) -> Iterator[Sink]:
     there.cleanup()
 
 
-def started(folder: Path, sink: Sink, **options: object) -> Relay:
+def started(directory: Path, sink: Sink, **options: object) -> Relay:
     """A relay with a store."""
     usual: dict[str, object] = {
         "smtp_threads": 1,
@@ -54,11 +54,11 @@ def started(folder: Path, sink: Sink, **options: object) -> Relay:
         "smtp_sink_address": "127.0.0.1",
         "smtp_sink_port": sink.port,
         "rabbitmq_results": "results",
-        "storage_address": f"dir://{folder / 'store'}",
+        "storage_address": f"dir://{directory / 'store'}",
         "storage_reschedule": 1,
         "retry_interval": 1,
     }
-    relay = Relay(folder, f"embedded://{folder / 'queue'}", **usual | options)
+    relay = Relay(directory, f"embedded://{directory / 'queue'}", **usual | options)
     relay.start()
     relay.wait_ready()
     return relay
@@ -69,8 +69,8 @@ def send(relay: Relay, content: bytes, *recipients: str) -> None:
         client.sendmail("ada@example.org", recipients or ["bob@example.com"], content)
 
 
-def objects(folder: Path) -> list[Path]:
-    return [path for path in (folder / "store").rglob("*") if len(path.name) == 32]
+def objects(directory: Path) -> list[Path]:
+    return [path for path in (directory / "store").rglob("*") if len(path.name) == 32]
 
 
 def test_through_a_script_and_out(tmp_path: Path, sink: Sink):
@@ -93,7 +93,7 @@ def test_through_a_script_and_out(tmp_path: Path, sink: Sink):
         assert {body_hash(each) for each in sink.contents()} == {body_hash(content)}
         assert b"X-MQ-" not in sink.contents()[0]
         assert len(objects(tmp_path)) == 1
-        checked = run_verb("store", "check", "--config", str(relay.configuration))
+        checked = run_cli("store", "check", "--config", str(relay.configuration))
         assert "OK: 1 objects" in checked.stdout, checked.stderr
     finally:
         relay.cleanup()
@@ -137,9 +137,9 @@ def test_a_web_service_gets_all_of_it(tmp_path: Path, sink: Sink, ending: bytes)
         relay.cleanup()
 
 
-def verb(relay: Relay, *arguments: str, given: bytes = b"") -> bytes:
+def run_command(relay: Relay, *arguments: str, given: bytes = b"") -> bytes:
     """Run a verb of ``mtaq`` on the configuration of *relay*; return what it prints."""
-    done = run_verb(*arguments, "--config", str(relay.configuration), given=given)
+    done = run_cli(*arguments, "--config", str(relay.configuration), given=given)
     assert done.returncode == 0, done.stderr
     return done.stdout.encode()
 
@@ -150,13 +150,13 @@ def test_verbs_know_where_the_content_is(tmp_path: Path, sink: Sink):
     content = large(2 * MB)
     try:
         send(relay, content)
-        [shown] = [json.loads(line) for line in verb(relay, "queue", "peek", "inbox", "--json").splitlines()]
-        assert verb(relay, "store", "get", shown["message"]["key"]) == content
+        [shown] = [json.loads(line) for line in run_command(relay, "queue", "peek", "inbox", "--json").splitlines()]
+        assert run_command(relay, "store", "get", shown["message"]["key"]) == content
         if "FAKETIME" not in os.environ:  # files keep their real times, and would be too old
-            assert json.loads(verb(relay, "store", "sweep", "--json"))["deleted"] == 0
-        exported = verb(relay, "queue", "export", "inbox", "--no-store")
+            assert json.loads(run_command(relay, "store", "sweep", "--json"))["deleted"] == 0
+        exported = run_command(relay, "queue", "export", "inbox", "--no-store")
         assert len(exported) < 5000
-        verb(relay, "queue", "import", "outbox", given=exported)
+        run_command(relay, "queue", "import", "outbox", given=exported)
         wait_until(lambda: sink.notes(), "the message")
         assert body_hash(sink.contents()[0]) == body_hash(content)
     finally:
@@ -168,17 +168,17 @@ def test_content_stays_while_a_script_stands_still(tmp_path: Path, sink: Sink):
     relay = started(tmp_path, sink)
     try:
         send(relay, large(2 * MB))
-        exported = json.loads(verb(relay, "queue", "export", "inbox"))
+        exported = json.loads(run_command(relay, "queue", "export", "inbox"))
         del exported["from"]  # it is imported where it came from
         exported["body"] = json.dumps(json.loads(exported["body"]) | {"received": "2026-01-01 00:00:00"})
-        verb(relay, "queue", "purge", "inbox", "--yes")
-        verb(relay, "queue", "import", "inbox", given=json.dumps(exported).encode())
+        run_command(relay, "queue", "purge", "inbox", "--yes")
+        run_command(relay, "queue", "import", "inbox", given=json.dumps(exported).encode())
         for path in (tmp_path / "store").rglob("*"):
             os.utime(path, (time.time() - 60 * 86400,) * 2)
         if "FAKETIME" not in os.environ:  # files keep their real times, and would be too old
-            assert json.loads(verb(relay, "store", "sweep", "--json"))["deleted"] == 0
-        verb(relay, "queue", "purge", "inbox", "--yes")
-        assert json.loads(verb(relay, "store", "sweep", "--json"))["deleted"] == 1
+            assert json.loads(run_command(relay, "store", "sweep", "--json"))["deleted"] == 0
+        run_command(relay, "queue", "purge", "inbox", "--yes")
+        assert json.loads(run_command(relay, "store", "sweep", "--json"))["deleted"] == 1
     finally:
         relay.cleanup()
 
@@ -186,25 +186,25 @@ def test_content_stays_while_a_script_stands_still(tmp_path: Path, sink: Sink):
 class FolderThatGoes:
     """A store on a disk that can be unmounted."""
 
-    def __init__(self, folder: Path) -> None:
-        self.address = f"dir://{folder / 'store'}"
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.address = f"dir://{directory / 'store'}"
+        self._directory = directory
 
     def go(self) -> None:
         """Be gone."""
-        (self._folder / "store").rename(self._folder / "away")
+        (self._directory / "store").rename(self._directory / "away")
 
     def come(self) -> None:
         """Be there again."""
-        (self._folder / "away").rename(self._folder / "store")
+        (self._directory / "away").rename(self._directory / "store")
 
 
 class BucketThatGoes:
     """A store whose server can be killed."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         try:
-            self._server = S3Server(folder)
+            self._server = S3Server(directory)
         except CannotInstall as reason:
             pytest.skip(str(reason))
         self._server.start()

@@ -161,13 +161,13 @@ async def test_a_wrong_bucket_or_password_loses_nothing(s3: S3Server):
 @pytest.mark.parametrize("is_mount_point", [False, True])
 async def test_a_folder_that_is_not_there_is_unavailable(is_mount_point: bool, tmp_path: Path):
     """Its disk may not be mounted: a start must not put an empty store in its place."""
-    folder, note = tmp_path / "disk", tmp_path / "note"
-    prepare_directory(folder, note)
-    folder.rename(tmp_path / "away")
+    directory, note = tmp_path / "disk", tmp_path / "note"
+    prepare_directory(directory, note)
+    directory.rename(tmp_path / "away")
     if is_mount_point:
-        folder.mkdir()
-    prepare_directory(folder, note)
-    store = MessageStore(parse_storage_address(f"dir://{folder}"), timeout_s=60, threads=2)
+        directory.mkdir()
+    prepare_directory(directory, note)
+    store = MessageStore(parse_storage_address(f"dir://{directory}"), timeout_s=60, threads=2)
     with pytest.raises(StoreUnavailable):
         await store.check(StoredKey(uuid4().hex))
     with pytest.raises(StoreUnavailable):

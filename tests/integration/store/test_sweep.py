@@ -22,9 +22,9 @@ from mtaq.model.queue_message import OUTBOX_TYPE, QueueMessage, QueueSpec
 from mtaq.model.times import format_time, utc_now
 from mtaq.store.content import open_message_store
 from mtaq.store.directory import prepare_directory
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 from tests.support.queues import Inbox
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 RABBITMQ = pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)
 
@@ -54,8 +54,8 @@ class Host:
 
     async def publish(self, queue: str, *, days: int = 0, **properties: Any) -> None:
         """Publish a message, delayed by *days*."""
-        parcel = QueueMessage(body=json.dumps(properties).encode(), type=OUTBOX_TYPE)
-        await self.broker.publish(self.prefix + queue, parcel, timeout_s=PATIENCE_S, delay_s=days * 86400)
+        queue_message = QueueMessage(body=json.dumps(properties).encode(), type=OUTBOX_TYPE)
+        await self.broker.publish(self.prefix + queue, queue_message, timeout_s=MAX_WAIT_S, delay_s=days * 86400)
 
     async def sweep(self, *days: int) -> int:
         """Sweep on each of *days* from now, and return the number of deleted objects."""
@@ -65,7 +65,7 @@ class Host:
     async def command(self, command: str, queue: str, *flags: str, stdin: str = "") -> CompletedProcess[str]:
         """Run ``mtaq queue COMMAND``."""
         arguments = ("queue", command, self.prefix + queue, *flags, *self.options)
-        return await asyncio.to_thread(run_verb, *arguments, given=stdin.encode())
+        return await asyncio.to_thread(run_cli, *arguments, given=stdin.encode())
 
 
 @pytest.fixture
@@ -173,7 +173,7 @@ async def test_the_sweep_and_the_queue_commands_see_the_host_queues(host: Host) 
         await host.publish(queue, key=await host.key(), recipient=f"{queue}@example.com")
     assert await host.sweep(40, 80) == 0
 
-    rows = json.loads((await asyncio.to_thread(run_verb, "queue", "list", "--json", *host.options)).stdout)
+    rows = json.loads((await asyncio.to_thread(run_cli, "queue", "list", "--json", *host.options)).stdout)
     assert sum(row["ready"] for row in rows) == 3
     exported = (await host.command("export", "outbox")).stdout
     assert all(f"{queue}@example.com" in exported for queue in queues)

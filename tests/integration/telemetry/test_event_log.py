@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from mtaq.telemetry.event_types import EVENTS
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 from tests.support.instance import Relay, Sink, wait_until
-from tests.support.raw_smtp import Wire
+from tests.support.raw_smtp import RawSmtpClient
 
 #: Known only when there was a login, a repair, a check, TLS, a notice or a mail host by name.
 SOMETIMES = {"user", "repaired", "spf", "dkim", "dmarc", "arc", "iprev", "spam", "tls_version", "mx_host", "concerns",
@@ -39,14 +39,14 @@ def relay(tmp_path: Path) -> Iterator[Relay]:
 def test_a_message_from_its_client_to_its_ends(relay: Relay) -> None:
     """Reception, refusal, delivery, deferral and failure each have their line, with every field that is declared."""
     recipients = ["ok@example.com", "later@example.com", "never@example.com"]
-    with Wire(relay.port) as client:
+    with RawSmtpClient(relay.port) as client:
         for command in ("EHLO client.test", "MAIL FROM:<ada@example.org>", *(f"RCPT TO:<{to}>" for to in recipients)):
             assert client.say(command).startswith("250")
         assert client.data(b"Subject: x\r\n\r\n" + b"hello " * 200 + b"\r\n").startswith("250")
         assert client.say("MAIL FROM:<ada@example.org>").startswith("250")
         assert client.say("RCPT TO:<x@example.com>").startswith("250")
         assert client.data(b"Received: a\r\nReceived: b\r\n\r\nx\r\n").startswith("554")
-        assert Wire(relay.port).greeting.startswith("421")
+        assert RawSmtpClient(relay.port).greeting.startswith("421")
     wanted = {"service.started", "worker.started", "session.closed", "session.refused", "message.accepted",
               "message.refused", "message.returned", "delivery.delivered", "delivery.deferred", "delivery.failed",
               "delivery.folded"}  # fmt: skip
@@ -63,11 +63,11 @@ def test_a_pause_and_its_end(relay: Relay) -> None:
     """What waits for a pause is parked, and sent forward when the pause is over."""
 
     def mtaq(*words: str) -> None:
-        run_verb(*words, "--config", str(relay.configuration)).check_returncode()
+        run_cli(*words, "--config", str(relay.configuration)).check_returncode()
 
     def parked() -> bool:
         """Send one more, and say whether one waits: the pause is known a little after it was made."""
-        with Wire(relay.port) as client:
+        with RawSmtpClient(relay.port) as client:
             for command in ("EHLO client.test", "MAIL FROM:<ada@example.org>", "RCPT TO:<ok@example.com>"):
                 assert client.say(command).startswith("250")
             assert client.data(b"Subject: x\r\n\r\nhello\r\n").startswith("250")

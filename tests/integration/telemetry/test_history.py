@@ -14,9 +14,9 @@ from mtaq.client import connect
 from mtaq.telemetry.history_files import HistorySearch, list_history_files
 from mtaq.telemetry.shape import diff_shapes
 from mtaq.telemetry.transcript import transcript_lines, unpack_transcript
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 from tests.support.instance import ROOT, Relay, Sink, wait_until
-from tests.support.raw_smtp import Wire
+from tests.support.raw_smtp import RawSmtpClient
 
 LONG = "rcpt to=long@*: 550 5.7.1 one|two|three"
 RULES = ("rcpt to=later@*: 450 4.2.0 later", "rcpt to=never@*: 550 5.1.1 no such user", LONG)
@@ -25,21 +25,26 @@ RULES = ("rcpt to=later@*: 450 4.2.0 later", "rcpt to=never@*: 550 5.1.1 no such
 SUBJECT = b"Subject: =?utf-8?q?=1B]0;owned=07?= Your invoice"
 
 
-class Scene:
+class Harness:
     """A relay with a script between its queues, and a sink behind it."""
 
-    def __init__(self, folder: Path, **options: object) -> None:
-        self.sink = Sink(folder, *(word for rule in RULES for word in ("--rule", rule)))
-        self.queue = f"embedded://{folder / 'queue'}"
+    def __init__(self, directory: Path, **options: object) -> None:
+        self.sink = Sink(directory, *(word for rule in RULES for word in ("--rule", rule)))
+        self.queue = f"embedded://{directory / 'queue'}"
         self.relay = Relay(
-            folder, self.queue, smtp_sink_address="127.0.0.1", smtp_sink_port=self.sink.port, smtp_threads=1, **options
+            directory,
+            self.queue,
+            smtp_sink_address="127.0.0.1",
+            smtp_sink_port=self.sink.port,
+            smtp_threads=1,
+            **options,
         )
-        self.folder = folder / "data" / "history"
+        self.directory = directory / "data" / "history"
         self.redirect = ""
 
     def send(self, *recipients: str) -> None:
         """Hand a message to the relay, and be its script."""
-        with Wire(self.relay.port) as client:
+        with RawSmtpClient(self.relay.port) as client:
             commands = ("EHLO client.test", "MAIL FROM:<ada@example.org>", *(f"RCPT TO:<{to}>" for to in recipients))
             for command in commands:
                 assert client.say(command).startswith("250")
@@ -61,36 +66,36 @@ class Scene:
 
     def mtaq(self, *words: str, status: int = 0) -> str:
         """Run a verb and return what it prints."""
-        done = run_verb(*words, "--config", str(self.relay.configuration))
+        done = run_cli(*words, "--config", str(self.relay.configuration))
         assert done.returncode == status, done.stderr
         return done.stdout + done.stderr
 
     def find(self, text: str) -> list[dict[str, object]]:
         """Return what the history has of *text* by now."""
-        return HistorySearch(self.folder).find([text])
+        return HistorySearch(self.directory).find([text])
 
 
 @pytest.fixture
-def scene(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Scene]:
+def harness(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Harness]:
     """A scene that runs, with the options that a test asks for."""
-    scene = Scene(tmp_path, **getattr(request, "param", {}))
+    harness = Harness(tmp_path, **getattr(request, "param", {}))
     try:
-        scene.sink.start()
-        scene.relay.start()
-        scene.relay.wait_ready()
-        yield scene
+        harness.sink.start()
+        harness.relay.start()
+        harness.relay.wait_ready()
+        yield harness
     finally:
-        scene.relay.cleanup()
-        scene.sink.cleanup()
+        harness.relay.cleanup()
+        harness.sink.cleanup()
 
 
-def test_the_way_of_a_message(scene: Scene) -> None:
+def test_the_way_of_a_message(harness: Harness) -> None:
     """Reception, script and attempts are joined by their ids, without content and without the others' attempts."""
-    scene.send("ok@example.com", "later@example.com", "never@example.com")
-    found = wait_until(lambda: [it for it in scene.find("never@example.com") if "dialogue" in it], "the failure")
+    harness.send("ok@example.com", "later@example.com", "never@example.com")
+    found = wait_until(lambda: [it for it in harness.find("never@example.com") if "dialogue" in it], "the failure")
     (failed,) = [line for line in found if line["event"] == "delivery.failed"]
     (accepted,) = wait_until(
-        lambda: [line for line in scene.find("never@example.com") if line["event"] == "message.accepted"],
+        lambda: [line for line in harness.find("never@example.com") if line["event"] == "message.accepted"],
         "what the other process writes",
     )
     assert str(failed["message_id"]).startswith(str(accepted["message_id"]))
@@ -105,60 +110,69 @@ def test_the_way_of_a_message(scene: Scene) -> None:
     assert {"EHLO relay.test", "RCPT TO:<never@example.com>", "550 5.1.1 no such user"} <= set(said)
     assert not any("ok@example.com" in text or "later@example.com" in text for text in said)
     delivered = wait_until(
-        lambda: [it for it in scene.find("RCPT TO:<ok@example.com>") if "pieces" in it], "the other dialogue"
+        lambda: [it for it in harness.find("RCPT TO:<ok@example.com>") if "pieces" in it], "the other dialogue"
     )
     assert transcript_lines(unpack_transcript(delivered[0]["pieces"]), include_connection_setup=False)[-1][1:] == (
         "<",
         "250 2.6.0 accepted",
     )
-    assert not scene.find("nobody's business")
+    assert not harness.find("nobody's business")
 
 
-def test_trace_and_tail(scene: Scene) -> None:
+def test_trace_and_tail(harness: Harness) -> None:
     """``mtaq trace`` ends with a sentence for whoever asks, ``mtaq tail`` shows what is asked for; both are inert."""
-    command = [sys.executable, "-m", "mtaq", "tail", "event:failed", "-to:other", "--config", scene.relay.configuration]
-    shown = scene.relay.folder / "tail"
+    command = [
+        sys.executable,
+        "-m",
+        "mtaq",
+        "tail",
+        "event:failed",
+        "-to:other",
+        "--config",
+        harness.relay.configuration,
+    ]
+    shown = harness.relay.directory / "tail"
     with shown.open("wb") as output, subprocess.Popen(command, cwd=ROOT, stdout=output, stderr=output) as tail:
         try:
-            scene.send("ok@example.com", "never@example.com")
+            harness.send("ok@example.com", "never@example.com")
             wait_until(lambda: b"never@example.com" in shown.read_bytes(), "the failure to be shown")
         finally:
             tail.terminate()
     assert b"ok@example.com" not in shown.read_bytes()
-    told = scene.mtaq("trace", "NEVER@example.com")
+    told = harness.mtaq("trace", "NEVER@example.com")
     assert "Processed by your script" in told
     assert "< 550 5.1.1 no such user" in told
     assert "ok@example.com" not in told
     assert "550 5.1.1 no such user" in told.splitlines()[-1]
-    assert "Delivered on the first attempt" in scene.mtaq("trace", "to:ok", "event:delivered", "-site:other")
+    assert "Delivered on the first attempt" in harness.mtaq("trace", "to:ok", "event:delivered", "-site:other")
     assert not {"\x1b", "\x07"} & {*told, *shown.read_text()}
-    scene.mtaq("trace", "nobody@example.com", status=1)
-    assert "Try since:2h" in scene.mtaq("trace", "since:yesterday", status=64)
+    harness.mtaq("trace", "nobody@example.com", status=1)
+    assert "Try since:2h" in harness.mtaq("trace", "since:yesterday", status=64)
 
 
-def test_questions_that_other_logs_leave_open(scene: Scene) -> None:
+def test_questions_that_other_logs_leave_open(harness: Harness) -> None:
     """Refusals of malformed addresses, all lines of a reply, the first recipient of a redirected message."""
-    with Wire(scene.relay.port) as client:
+    with RawSmtpClient(harness.relay.port) as client:
         for command in ("EHLO client.test", "MAIL FROM:<ada@example.org>"):
             assert client.say(command).startswith("250")
         assert client.say("RCPT TO:<ann@exam ple.com>").startswith("5")
-    told = scene.mtaq("trace", "ann@exam")
+    told = harness.mtaq("trace", "ann@exam")
     assert "Rejected with 5" in told
     assert "client.test, 127.0.0.1" in told
-    scene.redirect = "long@example.net"
-    scene.send("first@example.com")
-    wait_until(lambda: [it for it in scene.find("long@example.net") if it["event"] == "delivery.failed"], "the end")
-    told = scene.mtaq("trace", "first@example.com")
+    harness.redirect = "long@example.net"
+    harness.send("first@example.com")
+    wait_until(lambda: [it for it in harness.find("long@example.net") if it["event"] == "delivery.failed"], "the end")
+    told = harness.mtaq("trace", "first@example.com")
     assert "set recipient to long@example.net" in told
     assert "550 5.7.1 one two three" in told
     assert "550-5.7.1 two" in told
 
 
-@pytest.mark.parametrize("scene", [{"history_subjects": "no", "history_dialogues": 0}], indirect=True)
-def test_what_is_not_wanted_is_not_kept(scene: Scene) -> None:
+@pytest.mark.parametrize("harness", [{"history_subjects": "no", "history_dialogues": 0}], indirect=True)
+def test_what_is_not_wanted_is_not_kept(harness: Harness) -> None:
     """Subjects and successful dialogues can be left out, and the log never has either."""
-    scene.send("ok@example.com")
-    wait_until(lambda: [it for it in scene.find("ok@example.com") if it["event"] == "delivery.delivered"], "the end")
-    assert not scene.find("Your invoice")
-    assert "Your invoice" not in scene.relay.log.read_text()
-    assert not list_history_files(scene.folder, ["dialogues"])
+    harness.send("ok@example.com")
+    wait_until(lambda: [it for it in harness.find("ok@example.com") if it["event"] == "delivery.delivered"], "the end")
+    assert not harness.find("Your invoice")
+    assert "Your invoice" not in harness.relay.log.read_text()
+    assert not list_history_files(harness.directory, ["dialogues"])

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
-from tests.integration.telemetry.test_history import Scene
+from tests.integration.telemetry.test_history import Harness
 from tests.support.instance import wait_until
 
 
@@ -43,18 +43,18 @@ def spans() -> Iterator[tuple[str, list[Any]]]:
 def test_one_trace_from_smtp_to_the_last_answer(tmp_path: Path, spans: tuple[str, list[Any]]) -> None:
     """Reception is the root, the script its child, and the attempt the script's; also without a history on disk."""
     address, got = spans
-    scene = Scene(tmp_path, traces_endpoint=address, history_size=0)
-    scene.relay.environment["OTEL_BSP_SCHEDULE_DELAY"] = "200"
+    harness = Harness(tmp_path, traces_endpoint=address, history_size=0)
+    harness.relay.environment["OTEL_BSP_SCHEDULE_DELAY"] = "200"
     try:
-        scene.sink.start()
-        scene.relay.start()
-        scene.relay.wait_ready()
-        scene.send("never@example.com")
+        harness.sink.start()
+        harness.relay.start()
+        harness.relay.wait_ready()
+        harness.send("never@example.com")
         wait_until(lambda: {"receive", "script"} <= {span.name for span in got}, "the first spans")
         wait_until(lambda: [span for span in got if span.status.message], "the failed attempt")
     finally:
-        scene.relay.cleanup()
-        scene.sink.cleanup()
+        harness.relay.cleanup()
+        harness.sink.cleanup()
     by_name = {span.name: span for span in got if not span.status.message}
     receive, script = by_name["receive"], by_name["script"]
     (deliver,) = [span for span in got if span.status.message]  # the notice to the sender is in the trace, too
@@ -66,4 +66,4 @@ def test_one_trace_from_smtp_to_the_last_answer(tmp_path: Path, spans: tuple[str
     told = {attribute.key: attribute.value for attribute in deliver.attributes}
     assert told["smtp.reply.code"].int_value == 550
     assert receive.end_time_unix_nano <= deliver.end_time_unix_nano
-    assert not scene.folder.exists()
+    assert not harness.directory.exists()

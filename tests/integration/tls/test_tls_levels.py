@@ -20,21 +20,21 @@ from mtaq.client import connect
 from mtaq.state.rules.rewrite import RewriteRule
 from mtaq.state.rules.tls import TlsLevel
 from mtaq.state.scopes import Scope
-from tests.support.delivery import START, World, options, outbox_json, set_entries
+from tests.support.delivery import START, DeliveryHarness, options, outbox_json, set_rules
 from tests.support.fake_mx import FakeMx, Script
 from tests.support.instance import Relay
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 BASICS: Any = {"created_at": START}
 
 
 @asynccontextmanager
-async def scene(*scripts: Script, **changes: Any) -> AsyncIterator[tuple[World, FakeMx]]:
+async def harness(*scripts: Script, **changes: Any) -> AsyncIterator[tuple[DeliveryHarness, FakeMx]]:
     """A relay whose outbox leads to one mail host, which has no TLS unless *scripts* say otherwise."""
     async with FakeMx(*scripts) as mx:
         sink = {"smtp_sink_address": "127.0.0.1", "smtp_sink_port": mx.port}
-        async with World(options=options(**sink, **changes)) as world:
-            yield world, mx
+        async with DeliveryHarness(options=options(**sink, **changes)) as delivery:
+            yield delivery, mx
 
 
 @pytest.fixture(scope="module")
@@ -47,69 +47,69 @@ def encrypted() -> Script:
 
 async def test_a_domain_for_which_tls_is_required_gets_nothing_in_clear():
     """Its host offers none: the message waits. Mail for other domains goes, and this too when the entry is gone."""
-    async with scene() as (world, mx):
-        set_entries(world.control, "tls_levels", TlsLevel(**BASICS, scope=Scope(domain="a.test"), level="required"))
-        await world.deliver(outbox_json("bob@a.test"))
-        result = world.result("retry")
+    async with harness() as (delivery, mx):
+        set_rules(delivery.control, "tls_levels", TlsLevel(**BASICS, scope=Scope(domain="a.test"), level="required"))
+        await delivery.deliver(outbox_json("bob@a.test"))
+        result = delivery.result("retry")
         assert (result["state"], result["result"], result["status"]) == ("starttls", "error", "4.7.4")
         assert (result["tls-policy"], result["category"]) == ("required", "tls")
         assert not any(line.startswith("MAIL") for dialog in mx.dialogs for line in dialog)
-        await world.deliver(outbox_json("bob@b.test"))
+        await delivery.deliver(outbox_json("bob@b.test"))
         assert [mail.secure for mail in mx.mail] == [False]
-        assert world.result("success")["tls-policy"] == "opportunistic"
-        set_entries(world.control, "tls_levels")
-        await world.deliver(outbox_json("bob@a.test"))
+        assert delivery.result("success")["tls-policy"] == "opportunistic"
+        set_rules(delivery.control, "tls_levels")
+        await delivery.deliver(outbox_json("bob@a.test"))
         assert [mail.commands[1] for mail in mx.mail] == ["RCPT TO:<bob@b.test>", "RCPT TO:<bob@a.test>"]
 
 
 async def test_an_entry_ends_by_itself():
     """From then on the configuration holds."""
-    async with scene() as (world, mx):
+    async with harness() as (delivery, mx):
         ends = START + timedelta(seconds=60)
         entry = TlsLevel(**BASICS, scope=Scope(domain="*.test"), level="verified", expires_at=ends)
-        set_entries(world.control, "tls_levels", entry)
-        await world.deliver(outbox_json("bob@a.test"))
-        assert (world.result("retry")["tls-policy"], mx.mail) == ("verified", [])
-        world.clock.forward(60)
-        await world.deliver(outbox_json("bob@a.test"))
+        set_rules(delivery.control, "tls_levels", entry)
+        await delivery.deliver(outbox_json("bob@a.test"))
+        assert (delivery.result("retry")["tls-policy"], mx.mail) == ("verified", [])
+        delivery.clock.forward(60)
+        await delivery.deliver(outbox_json("bob@a.test"))
         assert len(mx.mail) == 1
 
 
 async def test_a_connection_that_may_be_in_clear_is_not_used_for_what_must_not(encrypted: Script):
     """Mail for one site, before and after it was said: the second message has a connection of its own."""
-    async with scene(encrypted, delivery_security="optional") as (world, mx):
-        await world.deliver(outbox_json())
-        set_entries(world.control, "tls_levels", TlsLevel(**BASICS, scope=Scope(site="example.com"), level="required"))
-        await world.deliver(outbox_json())
+    async with harness(encrypted, delivery_security="optional") as (delivery, mx):
+        await delivery.deliver(outbox_json())
+        set_rules(delivery.control, "tls_levels", TlsLevel(**BASICS, scope=Scope(site="example.com"), level="required"))
+        await delivery.deliver(outbox_json())
         assert [(mail.connection, mail.secure) for mail in mx.mail] == [(0, False), (1, True)]
 
 
 async def test_what_waits_when_an_entry_comes_is_looked_at_again():
     """A message that stands in line for a connection in clear does not go by it any more."""
-    async with scene(delivery_connections_per_site=1) as (world, mx):
+    async with harness(delivery_connections_per_site=1) as (delivery, mx):
         mx.gate.clear()
-        running = world.queues.hand_out(outbox_json("ann@a.test"))
+        running = delivery.queues.dispatch(outbox_json("ann@a.test"))
         await mx.wait_for(lambda: mx.dialogs and "DATA" in mx.dialogs[0])
-        waiting = world.queues.hand_out(outbox_json("bob@a.test"))
-        set_entries(world.control, "tls_levels", TlsLevel(**BASICS, scope=Scope(), level="required"))
+        waiting = delivery.queues.dispatch(outbox_json("bob@a.test"))
+        set_rules(delivery.control, "tls_levels", TlsLevel(**BASICS, scope=Scope(), level="required"))
         mx.gate.set()
         assert (await running.outcome(), await waiting.outcome()) == ("ack", "ack")
         assert [mail.commands[1] for mail in mx.mail] == ["RCPT TO:<ann@a.test>"]
-        assert world.result("retry")["tls-policy"] == "required"
+        assert delivery.result("retry")["tls-policy"] == "required"
 
 
 async def test_a_message_has_its_own_way_and_a_rewrite_rule_the_last_word():
     """The message's `security` goes before an entry; a rule that sets it goes before both."""
-    async with scene() as (world, mx):
-        set_entries(world.control, "tls_levels", TlsLevel(**BASICS, scope=Scope(domain="a.test"), level="required"))
-        await world.deliver(outbox_json("bob@a.test", security="opportunistic"))
+    async with harness() as (delivery, mx):
+        set_rules(delivery.control, "tls_levels", TlsLevel(**BASICS, scope=Scope(domain="a.test"), level="required"))
+        await delivery.deliver(outbox_json("bob@a.test", security="opportunistic"))
         assert len(mx.mail) == 1
         rule = RewriteRule(
             **BASICS, position=1, kind="wildcard", recipient="*@a.test", properties={"security": "verified"}
         )
-        set_entries(world.control, "rewrite_rules", rule)
-        await world.deliver(outbox_json("bob@a.test", security="opportunistic"))
-        assert (len(mx.mail), world.result("retry")["tls-policy"]) == (1, "verified")
+        set_rules(delivery.control, "rewrite_rules", rule)
+        await delivery.deliver(outbox_json("bob@a.test", security="opportunistic"))
+        assert (len(mx.mail), delivery.result("retry")["tls-policy"]) == (1, "verified")
 
 
 class Running:
@@ -124,7 +124,7 @@ class Running:
         command = [sys.executable, "-m", "mtaq", *arguments, "--config", str(self.relay.configuration)]
         clean = {name: value for name, value in os.environ.items() if not name.startswith("MTAQ_")}
         done = await asyncio.to_thread(
-            subprocess.run, command, env=clean, capture_output=True, text=True, timeout=PATIENCE_S
+            subprocess.run, command, env=clean, capture_output=True, text=True, timeout=MAX_WAIT_S
         )
         assert done.returncode == 0, done.stderr
 
@@ -141,7 +141,7 @@ class Running:
 
     async def until(self, recipient: str, state: str) -> dict[str, Any]:
         """Send messages until one ends in *state*."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(MAX_WAIT_S):
             while (result := await self.outcome(recipient))["state"] != state:
                 await asyncio.sleep(0.2)
             return result
@@ -153,7 +153,7 @@ async def running(tmp_path: Path) -> AsyncIterator[tuple[Running, FakeMx]]:
     address = f"embedded://{tmp_path / 'queue'}"
     async with FakeMx() as mx:
         relay = Relay(
-            tmp_path, address, verb="deliver", smtp_sink_address="127.0.0.1", smtp_sink_port=mx.port, smtp_threads=1,
+            tmp_path, address, command="deliver", smtp_sink_address="127.0.0.1", smtp_sink_port=mx.port, smtp_threads=1,
             rabbitmq_success="outcomes", rabbitmq_retry="outcomes",
         )  # fmt: skip
         try:

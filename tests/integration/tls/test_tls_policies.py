@@ -26,7 +26,16 @@ from mtaq.state.rules.tls import TlsLevel
 from mtaq.state.scopes import Scope
 from mtaq.telemetry.events import EventLog
 from tests.support.certificates import Issued, issue
-from tests.support.delivery import START, Clock, Lines, World, options, outbox_json, set_entries, surroundings
+from tests.support.delivery import (
+    START,
+    Clock,
+    DeliveryHarness,
+    Lines,
+    network_context,
+    options,
+    outbox_json,
+    set_rules,
+)
 from tests.support.fake_mx import FakeMx, Script
 from tests.support.policy_server import PolicyServer, policy
 from tests.support.ports import free_port
@@ -138,9 +147,9 @@ def zone(origin: str) -> str:
 @pytest.fixture(scope="module")
 def unbound(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Unbound]:
     """A resolver that validates; the TLSA record of one host was changed after it was signed."""
-    folder = tmp_path_factory.mktemp("unbound")
-    resolver = Unbound(folder, signed=zone("signed.test"), insecure=zone("insecure.test"))
-    file: Path = folder / "signed.test"
+    directory = tmp_path_factory.mktemp("unbound")
+    resolver = Unbound(directory, signed=zone("signed.test"), insecure=zone("insecure.test"))
+    file: Path = directory / "signed.test"
     forged, count = re.subn(rf"(?m)^(_{PORT}\._tcp\.bogus \d+ IN TLSA 3 1 1 )\S{{4}}", r"\g<1>ffff", file.read_text())
     assert count == 1
     file.write_text(forged)
@@ -152,15 +161,15 @@ def unbound(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Unbound]:
 class Sender:
     """What delivers, and what it noted about handshakes."""
 
-    world: World
+    harness: DeliveryHarness
     web: PolicyServer
     told: list[tuple[str, TlsSession]]
 
     async def send(self, domain: str, queue: str = "success", **properties: Any) -> dict[str, Any]:
         """Deliver a message to *domain*; return what the last message in *queue* says."""
-        await self.world.deliver(outbox_json(f"bob@{domain}", **properties))
-        assert self.world.queues.stored[queue], dict(self.world.queues.stored)
-        result: dict[str, Any] = self.world.queues.stored[queue][-1].json["results"][-1]
+        await self.harness.deliver(outbox_json(f"bob@{domain}", **properties))
+        assert self.harness.queues.stored[queue], dict(self.harness.queues.stored)
+        result: dict[str, Any] = self.harness.queues.stored[queue][-1].json["results"][-1]
         return result
 
     def failures(self, domain: str) -> list[tuple[str, str | None]]:
@@ -169,7 +178,7 @@ class Sender:
 
 
 @contextlib.asynccontextmanager
-async def sender(unbound: Unbound, folder: Path, *, trust_ad: bool = True, **changes: Any) -> AsyncIterator[Sender]:
+async def sender(unbound: Unbound, directory: Path, *, trust_ad: bool = True, **changes: Any) -> AsyncIterator[Sender]:
     """Delivery that asks unbound, and fetches policies from one web server."""
     clock, lines = Clock(), Lines()
     names = Resolver(ResolverOptions(nameservers=(unbound.address,), hosts=Path("/nonexistent"), trust_ad=trust_ad))
@@ -181,7 +190,7 @@ async def sender(unbound: Unbound, folder: Path, *, trust_ad: bool = True, **cha
         sts = StsPolicyCache(
             lookup=names.lookup,
             fetch=web.fetcher(),
-            store=PolicyStore(folder / "mta-sts"),
+            store=PolicyStore(directory / "mta-sts"),
             clock=clock,
             events=EventLog(lines, node="test", clock=clock),
         )
@@ -193,15 +202,15 @@ async def sender(unbound: Unbound, folder: Path, *, trust_ad: bool = True, **cha
             on_session=lambda domain, session: told.append((domain, session)),
             clock=clock,
         )
-        world = World(
+        harness = DeliveryHarness(
             options=options(delivery_port=PORT, **changes),
             resolver=names,
             tls=tls,
             clock=clock,
-            network=surroundings(verified_tls=verified),
+            network=network_context(verified_tls=verified),
         )
-        async with world:
-            yield Sender(world, web, told)
+        async with harness:
+            yield Sender(harness, web, told)
 
 
 @contextlib.asynccontextmanager
@@ -245,7 +254,7 @@ async def test_a_host_that_matches_none_gets_nothing(mail: Sender) -> None:
 async def test_an_operator_demands_dane(mail: Sender) -> None:
     """A host that matches its records gets the message; one without them gets none, however good its certificate is."""
     entry = TlsLevel(created_at=START, scope=Scope(), level="dane-only")
-    set_entries(mail.world.control, "tls_levels", entry)
+    set_rules(mail.harness.control, "tls_levels", entry)
     async with running(EE) as proved, running(TRUSTED) as trusted:
         result = await mail.send(f"at.{EE.name}")
         assert (result["tls-policy"], result["certificate"]["verified"], len(proved.mail)) == ("dane", True, 1)
@@ -331,7 +340,7 @@ async def test_records_that_say_nothing_demand_encryption(mail: Sender) -> None:
         assert mail.failures(domain) == [("tlsa", "tlsa-invalid")]
         mx.scripts = [Script()]
     async with running(USELESS, Script()) as mx:
-        mail.world.queues.stored.clear()
+        mail.harness.queues.stored.clear()
         await mail.send(domain, "retry")
         assert mx.mail == []
 

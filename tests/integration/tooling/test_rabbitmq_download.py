@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.peers]
 )
 def test_the_reason_is_a_line(variable: tuple[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Neither half a download nor an exception of another kind stops the run."""
-    monkeypatch.setattr(servers, "FOLDER", tmp_path / "rabbitmq-newer")
+    monkeypatch.setattr(servers, "DIRECTORY", tmp_path / "rabbitmq-newer")
     monkeypatch.setenv(*variable)
     monkeypatch.setenv("https_proxy", "http://127.0.0.1:9/")
     (tmp_path / "rabbitmq-newer.left").mkdir()  # of a run that was killed

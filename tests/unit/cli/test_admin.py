@@ -9,7 +9,7 @@ from subprocess import CompletedProcess
 import pytest
 
 from mtaq.runtime import exits
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 
 MESSAGE = {"envelope": "ann@example.com", "recipient": "bob@example.org", "mime": "Subject: x\r\n\r\n"}
 
@@ -21,7 +21,7 @@ def mtaq(directory: Path, *arguments: str, stdin: str = "") -> CompletedProcess[
         f"--run-directory={directory}",
         f"--rabbitmq-address=embedded://{directory}/queue",
     )
-    return run_verb(*arguments, *options, "--user=", given=stdin.encode())
+    return run_cli(*arguments, *options, "--user=", given=stdin.encode())
 
 
 @pytest.mark.parametrize("field", ["envelope", "recipient"])

@@ -17,7 +17,7 @@ from mtaq.cluster.quota_tables import QuotaTables
 from mtaq.model.times import utc_now
 from mtaq.state.database import Database, StateUnavailable
 from mtaq.state.tables import MIGRATIONS
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 TABLE = "CREATE TABLE IF NOT EXISTS mtaq_example (value int PRIMARY KEY)"
 
@@ -31,7 +31,7 @@ async def database(postgresql):
 
 
 async def until(condition):
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(MAX_WAIT_S):
         while not await condition():
             await asyncio.sleep(0.02)
 
@@ -64,7 +64,7 @@ async def test_a_hung_statement_times_out_and_the_pool_recovers(database):
 async def test_a_connection_that_was_closed_while_idle_is_replaced(database, postgresql):
     ((backend,),) = await database.query("SELECT pg_backend_pid()")
     administrator = SharedDatabase(postgresql.address("postgres"))
-    await administrator.query("SELECT pg_terminate_backend(%s, 60000)", [backend], timeout_s=PATIENCE_S)
+    await administrator.query("SELECT pg_terminate_backend(%s, 60000)", [backend], timeout_s=MAX_WAIT_S)
     await administrator.close()
     assert await database.query("SELECT 1") == [(1,)]
 
@@ -73,7 +73,7 @@ async def test_query_error_during_cancellation_does_not_swallow_cancellation(dat
     """Otherwise background tasks carry on, and shutdown waits for them for ever."""
     stubborn = """DO $$ BEGIN PERFORM pg_sleep(3600);
         EXCEPTION WHEN query_canceled THEN RAISE EXCEPTION 'another error'; END $$"""
-    query = asyncio.create_task(database.query(stubborn, timeout_s=PATIENCE_S))
+    query = asyncio.create_task(database.query(stubborn, timeout_s=MAX_WAIT_S))
     sleeping = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND datname = current_database()"
     await until(lambda: database.query(sleeping))
     query.cancel()
@@ -83,7 +83,7 @@ async def test_query_error_during_cancellation_does_not_swallow_cancellation(dat
 
 async def test_text_is_decoded_whatever_the_encoding_of_the_database(database, postgresql):
     [(name,)] = await database.query("SELECT current_database() || '_ascii'")
-    await database.query(f"CREATE DATABASE {name} ENCODING 'SQL_ASCII' TEMPLATE template0", timeout_s=PATIENCE_S)
+    await database.query(f"CREATE DATABASE {name} ENCODING 'SQL_ASCII' TEMPLATE template0", timeout_s=MAX_WAIT_S)
     unencoded = SharedDatabase(postgresql.address(name))
     rows = await unencoded.query("SELECT %s::text", ["reçu"])
     await unencoded.close()
@@ -176,7 +176,7 @@ async def test_existing_schema_needs_no_ownership_and_no_lock(address, admin, tm
         QuotaTables(database), ApiRequestTable(database), JournalTable(database, 1)
         database.add_schema(*HISTORY_SCHEMA)
         try:
-            return await database.query("SELECT current_user", timeout_s=PATIENCE_S)
+            return await database.query("SELECT current_user", timeout_s=MAX_WAIT_S)
         finally:
             await database.close()
 

@@ -19,7 +19,7 @@ from mtaq.telemetry.event_types import MESSAGE_INJECTED
 from mtaq.telemetry.events import EventLog, format_json_line, open_sink
 from tests.support.pgbouncer import running_pgbouncer
 from tests.support.ports import free_port
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 
 class Host:
@@ -76,7 +76,7 @@ async def sync_all(*hosts):
 
 
 async def until(condition):
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(MAX_WAIT_S):
         while not condition():
             await asyncio.sleep(0.02)
 
@@ -226,7 +226,7 @@ async def test_watcher_role_is_handed_over_after_final_lines_are_shared(open_hos
         assert not second.is_watcher
         record_events(a.settings, MESSAGE_INJECTED, [{"message_id": "last"}], at=utc_now())
         first.close()
-        assert await second.catch_up(PATIENCE_S)
+        assert await second.catch_up(MAX_WAIT_S)
         assert b.ids() == ["last"]
         await until(lambda: second.is_watcher)
     finally:
@@ -243,7 +243,7 @@ async def test_a_host_without_history_copies_nothing_and_clears_an_abandoned_tab
     monkeypatch.setattr(history_table, "ABANDONED_AFTER_S", 0)
     thread = start_sharing(off)
     try:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(MAX_WAIT_S):
             while await a.table_bytes():
                 await asyncio.sleep(0.02)
     finally:

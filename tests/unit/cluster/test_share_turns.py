@@ -94,7 +94,7 @@ class Site(FakeOpener):
 
     async def open(self, *_):
         self.open_now += 1
-        self.most_open = max(self.most_open, self.open_now)
+        self.peak_connections = max(self.peak_connections, self.open_now)
         await asyncio.sleep(CONNECT_S)
         return Connection(self, self.endings)
 
@@ -178,7 +178,7 @@ def test_instances_sharing_connections_reach_but_do_not_exceed_rate_limit(
     with asyncio.Runner(loop_factory=simulated_loop) as runner:
         opener = runner.run(send_backlog(tmp_path, limits, int(per_minute * BACKLOG_MINUTES), names, settings))
     times = opener.arrivals
-    assert opener.most_open == connections
+    assert opener.peak_connections == connections
     # No window of 61 s has more, so only a delay of over a second can make a receiver count more in 60 s.
     assert max(bisect_left(times, at + 61) - number for number, at in enumerate(times)) <= per_minute
     assert (len(times) - 1) * 60 / (times[-1] - times[0]) >= 0.9 * per_minute

@@ -79,44 +79,44 @@ async def test_all_hosts_honour_local_claims(hosts, links, tmp_path, monkeypatch
 
 
 async def test_mail_without_a_key_costs_no_query(hosts, links):
-    async with relay(keys=hosts[0]) as (world, mx):
-        await world.deliver(outbox_json())
+    async with relay(keys=hosts[0]) as (harness, mx):
+        await harness.deliver(outbox_json())
         assert (len(mx.mail), links[0].sent_bytes) == (1, 0)
 
 
-async def redeliver_parked(world):
-    for parked in world.queues.stored.pop("outbox"):
-        world.clock.forward(parked.delay_s)
+async def redeliver_parked(harness):
+    for parked in harness.queues.stored.pop("outbox"):
+        harness.clock.forward(parked.delay_s)
         copy = parked.queue_message
         assert copy.headers["parked-reason"] == "database"
         assert "results" not in parked.json
-        assert await world.deliver(copy.body, publish_id=copy.publish_id, headers=dict(copy.headers)) == "ack"
+        assert await harness.deliver(copy.body, publish_id=copy.publish_id, headers=dict(copy.headers)) == "ack"
 
 
 @pytest.mark.parametrize(
     "copies", [[("one", "m1"), ("two", "m2")], [(None, "m1"), (None, "m2")], [(None, ""), (None, "")]]
 )
 async def test_keyed_mail_is_parked_during_an_outage_and_then_sent_once(hosts, links, copies):
-    async with relay(keys=hosts[0]) as (world, mx):
+    async with relay(keys=hosts[0]) as (harness, mx):
         links[0].cut()
         for message_id, publish_id in copies:
-            assert await world.deliver(order(message_id), publish_id=publish_id) == "ack"
-        await redeliver_parked(world)
-        await world.deliver(outbox_json("eve@example.com"))
+            assert await harness.deliver(order(message_id), publish_id=publish_id) == "ack"
+        await redeliver_parked(harness)
+        await harness.deliver(outbox_json("eve@example.com"))
         assert len(mx.mail) == 1
         await links[0].restore()
-        await redeliver_parked(world)
-        assert (len(mx.mail), world.result("failure")["result"]) == (2, "invalid")
+        await redeliver_parked(harness)
+        assert (len(mx.mail), harness.result("failure")["result"]) == (2, "invalid")
 
 
 async def test_a_message_whose_claim_was_not_confirmed_is_not_its_own_duplicate(hosts, links):
     await hosts[0].claim(KEYS[0], "connect", ttl_s=1000)
-    async with relay(keys=hosts[0]) as (world, mx):
+    async with relay(keys=hosts[0]) as (harness, mx):
         links[0].freeze()
-        delivery = asyncio.create_task(world.deliver(order(None), publish_id=""))
+        delivery = asyncio.create_task(harness.deliver(order(None), publish_id=""))
         await wait_for_no_rows(links[1].database, "SELECT FROM mtaq_idempotency_keys HAVING count(*) < 2")
         links[0].cut()
         await delivery
         await links[0].restore()
-        await redeliver_parked(world)
+        await redeliver_parked(harness)
         assert len(mx.mail) == 1

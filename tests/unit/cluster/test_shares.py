@@ -27,7 +27,7 @@ from mtaq.state.rules.warm_up import DailyCap
 from mtaq.state.scopes import DeliveryPath, Scope
 from mtaq.telemetry.events import EventLog
 from tests.conftest import LONG
-from tests.support.delivery import START, Lines, live_control, options, set_entries
+from tests.support.delivery import START, Lines, live_rules, options, set_rules
 from tests.support.pgbouncer import running_pgbouncer
 from tests.support.waiting import until
 from tests.unit.deliver.scheduler.test_dispatch import ACCEPTED, Bench, FakeOpener
@@ -414,8 +414,8 @@ async def test_a_warm_up_count_survives_a_reboot_and_is_counted_once(cluster):
 
 async def test_the_console_shows_the_usage_of_all_instances(cluster):
     everyone = await cluster.start()
-    rules = live_control(lambda: datetime.now(UTC))
-    set_entries(rules, "throttles", Throttle(scope=Scope(), limits=Limits(messages_per_minute=60), created_at=START))
+    rules = live_rules(lambda: datetime.now(UTC))
+    set_rules(rules, "throttles", Throttle(scope=Scope(), limits=Limits(messages_per_minute=60), created_at=START))
     await cluster.run(10, backlog(everyone, compute_limits(rules, DeliveryPath("", "mx"))))
     for instance in everyone:
         assert instance.try_connect(20) == 0
@@ -450,7 +450,7 @@ async def test_dispatchers_pass_one_connection_around_behind_pgbouncer(cluster, 
     opener = FakeOpener()
     benches = [make_bench(instance, opener) for instance in everyone]
     assert await asyncio.gather(*(bench.put() for bench in benches)) == [ACCEPTED] * 3
-    assert opener.most_open == 1
+    assert opener.peak_connections == 1
     for bench in benches:
         await bench.dispatcher.stop(1)
 

@@ -8,7 +8,7 @@ from mtaq.model.times import format_time
 from mtaq.state.rules.pause import Pause
 from mtaq.state.scopes import Scope
 from tests.integration.deliver.test_outcomes import order, relay
-from tests.support.delivery import START, outbox_json, set_entries
+from tests.support.delivery import START, outbox_json, set_rules
 from tests.support.fake_mx import Script
 
 pytestmark = pytest.mark.compiled
@@ -24,67 +24,67 @@ async def keys(tmp_path):
     await keys.close()
 
 
-async def redeliver(world, **headers):
-    [stored] = world.queues.stored.pop("outbox")
+async def redeliver(harness, **headers):
+    [stored] = harness.queues.stored.pop("outbox")
     message = stored.queue_message
-    await world.deliver(message.body, publish_id=message.publish_id, headers={**message.headers, **headers})
+    await harness.deliver(message.body, publish_id=message.publish_id, headers={**message.headers, **headers})
 
 
-def pause(world, *, automatic=False):
-    set_entries(world.control, "pauses", Pause(scope=Scope(), automatic=automatic, created_at=START))
+def pause(harness, *, automatic=False):
+    set_rules(harness.control, "pauses", Pause(scope=Scope(), automatic=automatic, created_at=START))
 
 
 @pytest.mark.parametrize("message_id", ["one", None])
 @pytest.mark.parametrize("cause", ["paused", "deferred"])
 async def test_cancelling_releases_the_idempotency_key(keys, message_id, cause):
     scripts = [Script(replies={"RCPT": b"450 4.2.0 later\r\n"})] if cause == "deferred" else []
-    async with relay(*scripts, Script(), keys=keys, delivery_idle=0) as (world, mx):
+    async with relay(*scripts, Script(), keys=keys, delivery_idle=0) as (harness, mx):
         if cause == "paused":
-            pause(world)
-        await world.deliver(order(message_id), publish_id="")
-        await redeliver(world, **CANCELLED)
+            pause(harness)
+        await harness.deliver(order(message_id), publish_id="")
+        await redeliver(harness, **CANCELLED)
         await mx.wait_for(lambda: mx.open == 0)
-        set_entries(world.control, "pauses")
-        await world.deliver(order("two"))
-        assert world.result("failure")["description"] == "cancelled by the operator"
-        assert world.result("success")["result"] == "accepted"
+        set_rules(harness.control, "pauses")
+        await harness.deliver(order("two"))
+        assert harness.result("failure")["description"] == "cancelled by the operator"
+        assert harness.result("success")["result"] == "accepted"
 
 
 @pytest.mark.parametrize("message_ids", [("one", "two"), (None, None)])
 async def test_cancelling_a_duplicate_keeps_the_key_of_the_original(keys, message_ids):
-    async with relay(keys=keys) as (world, mx):
-        await world.deliver(order(message_ids[0]))
-        await world.deliver(order(message_ids[1]), headers=CANCELLED)
-        await world.deliver(order("three"))
+    async with relay(keys=keys) as (harness, mx):
+        await harness.deliver(order(message_ids[0]))
+        await harness.deliver(order(message_ids[1]), headers=CANCELLED)
+        await harness.deliver(order("three"))
         assert len(mx.mail) == 1
 
 
 @pytest.mark.parametrize("message_id", ["one", None])
 async def test_dead_letter_holds_no_idempotency_key_until_it_is_requeued(keys, message_id):
-    async with relay(keys=keys) as (world, mx):
-        await world.deliver(order(message_id) | {"mime": None, "key": "needs-a-store.eml"})
-        [dead_letter] = world.queues.stored["dead"]
-        await world.deliver(order("corrected"))
+    async with relay(keys=keys) as (harness, mx):
+        await harness.deliver(order(message_id) | {"mime": None, "key": "needs-a-store.eml"})
+        [dead_letter] = harness.queues.stored["dead"]
+        await harness.deliver(order("corrected"))
         assert len(mx.mail) == 1
         message = dead_letter.queue_message
-        await world.deliver(message.body, publish_id=message.publish_id, headers={"redelivered": True})
-        assert "duplicate of message corrected" in world.result("failure")["description"]
+        await harness.deliver(message.body, publish_id=message.publish_id, headers={"redelivered": True})
+        assert "duplicate of message corrected" in harness.result("failure")["description"]
 
 
 async def test_arrival_time_survives_dead_lettering():
-    async with relay() as (world, _):
-        await world.deliver(outbox_json(maxattempts="lots"), headers={ARRIVED_HEADER: 4711})
-        assert world.queues.stored["dead"][0].queue_message.headers[ARRIVED_HEADER] == 4711
+    async with relay() as (harness, _):
+        await harness.deliver(outbox_json(maxattempts="lots"), headers={ARRIVED_HEADER: 4711})
+        assert harness.queues.stored["dead"][0].queue_message.headers[ARRIVED_HEADER] == 4711
 
 
 async def test_arrival_time_survives_parking_and_retries():
-    async with relay(Script(replies={"RCPT": b"450 4.2.0 later\r\n"})) as (world, _):
-        pause(world)
-        await world.deliver(outbox_json())
-        arrived_ms = world.queues.stored["outbox"][0].queue_message.headers[ARRIVED_HEADER]
-        set_entries(world.control, "pauses")
-        await redeliver(world)
-        [retry] = world.queues.stored["outbox"]
+    async with relay(Script(replies={"RCPT": b"450 4.2.0 later\r\n"})) as (harness, _):
+        pause(harness)
+        await harness.deliver(outbox_json())
+        arrived_ms = harness.queues.stored["outbox"][0].queue_message.headers[ARRIVED_HEADER]
+        set_rules(harness.control, "pauses")
+        await redeliver(harness)
+        [retry] = harness.queues.stored["outbox"]
         assert (len(retry.json["results"]), retry.queue_message.headers[ARRIVED_HEADER]) == (1, arrived_ms)
 
 
@@ -92,28 +92,28 @@ async def test_arrival_time_survives_parking_and_retries():
     ("automatic", "has_deadline", "is_sent"), [(False, False, True), (True, False, False), (False, True, False)]
 )
 async def test_only_an_operators_pause_outlasts_the_default_lifetime(automatic, has_deadline, is_sent):
-    async with relay(max_delivertime=DAY_S) as (world, mx):
-        pause(world, automatic=automatic)
+    async with relay(max_delivertime=DAY_S) as (harness, mx):
+        pause(harness, automatic=automatic)
         deadline = {"maxdelivertime": format_time(START.replace(hour=23))} if has_deadline else {}
-        await world.deliver(outbox_json(**deadline))
-        world.clock.forward(5 * DAY_S)
-        await redeliver(world)
+        await harness.deliver(outbox_json(**deadline))
+        harness.clock.forward(5 * DAY_S)
+        await redeliver(harness)
         if is_sent:
-            assert world.queues.stored["outbox"][0].delay_s > 60
-            set_entries(world.control, "pauses")
-            await redeliver(world)
-        assert (len(mx.mail), len(world.queues.stored["failure"])) == (is_sent, not is_sent)
+            assert harness.queues.stored["outbox"][0].delay_s > 60
+            set_rules(harness.control, "pauses")
+            await redeliver(harness)
+        assert (len(mx.mail), len(harness.queues.stored["failure"])) == (is_sent, not is_sent)
 
 
 @pytest.mark.parametrize(("wait_s", "is_sent"), [(DAY_S // 2, True), (2 * DAY_S, False)])
 async def test_resumed_mail_may_wait_one_more_lifetime_for_its_attempt(wait_s, is_sent):
-    async with relay(max_delivertime=DAY_S) as (world, mx):
-        pause(world)
-        await world.deliver(outbox_json())
-        world.clock.forward(5 * DAY_S)
-        pause(world, automatic=True)
-        await redeliver(world)
-        world.clock.forward(wait_s)
-        set_entries(world.control, "pauses")
-        await redeliver(world)
+    async with relay(max_delivertime=DAY_S) as (harness, mx):
+        pause(harness)
+        await harness.deliver(outbox_json())
+        harness.clock.forward(5 * DAY_S)
+        pause(harness, automatic=True)
+        await redeliver(harness)
+        harness.clock.forward(wait_s)
+        set_rules(harness.control, "pauses")
+        await redeliver(harness)
         assert len(mx.mail) == is_sent

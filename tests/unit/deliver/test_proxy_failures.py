@@ -8,7 +8,7 @@ import pytest
 
 from mtaq.deliver.routing import offline
 from mtaq.state.rules.source import Source
-from tests.support.delivery import START, World, options, outbox_json, set_entries
+from tests.support.delivery import START, DeliveryHarness, options, outbox_json, set_rules
 from tests.support.fake_mx import FakeMx
 from tests.support.ports import free_port
 from tests.unit.deliver.routing.test_reroute import View, take_rerouted
@@ -41,20 +41,22 @@ async def test_proxy_failure_defers_mail_from_a_mapped_ip(
     async with (
         FakeMx() as mx,
         await asyncio.start_server(serve, "127.0.0.1", 0) as proxy,
-        World(options=options(delivery_port=mx.port)) as world,
+        DeliveryHarness(options=options(delivery_port=mx.port)) as harness,
     ):
-        world.resolver.add("example.com", (10, "mx.example.com", "127.0.0.1"))
+        harness.resolver.add("example.com", (10, "mx.example.com", "127.0.0.1"))
         address = f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
-        set_entries(world.control, "sources", Source(ip=PUBLIC_IP, proxy=address, created_at=START))
-        await world.deliver(outbox_json(ips=[PUBLIC_IP], connection={"local-ip": PUBLIC_IP}))
-    assert world.result("retry")["state"] == state
+        set_rules(harness.control, "sources", Source(ip=PUBLIC_IP, proxy=address, created_at=START))
+        await harness.deliver(outbox_json(ips=[PUBLIC_IP], connection={"local-ip": PUBLIC_IP}))
+    assert harness.result("retry")["state"] == state
     assert requests == [b"\x05\x01\x00\x01\x7f\x00\x00\x01" + mx.port.to_bytes(2)]  # an IP address, not a name
-    assert "delivery.host_offline" not in [line["event"] for line in world.lines.records]
+    assert "delivery.host_offline" not in [line["event"] for line in harness.lines.records]
 
 
 async def test_proxied_ip_is_not_rerouted_to_a_host_that_has_it() -> None:
-    async with World(options=options(smtp_sink_address="127.0.0.1"), hosts=View(1, {PUBLIC_IP: {2}})) as world:
-        set_entries(world.control, "sources", Source(ip=PUBLIC_IP, proxy=f"127.0.0.1:{free_port()}", created_at=START))
-        await world.deliver(outbox_json(ips=[PUBLIC_IP]))
-    assert take_rerouted(world) is None
-    assert (world.result("retry")["state"], world.result("retry")["status"]) == ("bind", "4.3.5")
+    async with DeliveryHarness(
+        options=options(smtp_sink_address="127.0.0.1"), hosts=View(1, {PUBLIC_IP: {2}})
+    ) as harness:
+        set_rules(harness.control, "sources", Source(ip=PUBLIC_IP, proxy=f"127.0.0.1:{free_port()}", created_at=START))
+        await harness.deliver(outbox_json(ips=[PUBLIC_IP]))
+    assert take_rerouted(harness) is None
+    assert (harness.result("retry")["state"], harness.result("retry")["status"]) == ("bind", "4.3.5")

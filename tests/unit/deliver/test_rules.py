@@ -14,7 +14,7 @@ from mtaq.state.replies import ReplyPattern
 from mtaq.state.rules.flood import FloodPattern
 from mtaq.state.rules.throttle import Limits
 from mtaq.telemetry.events import EventLog
-from tests.support.delivery import START, Lines, live_control, set_entries
+from tests.support.delivery import START, Lines, live_rules, set_rules
 
 pytestmark = pytest.mark.compiled
 
@@ -24,7 +24,7 @@ BUSY = AttemptResult(state="mailfrom", result="error", code=421, description="to
 def test_repeated_flood_replies_trigger_only_one_recheck():
     lines = Lines()
     took_effect: list[None] = []
-    control = live_control(lambda: START)
+    control = live_rules(lambda: START)
     orders = DeliveryRules(
         control,
         events=EventLog(lines, node="test", clock=lambda: START + timedelta(seconds=1)),
@@ -35,7 +35,7 @@ def test_repeated_flood_replies_trigger_only_one_recheck():
         created_at=START, position=1, reply=ReplyPattern(code="421"),
         limits=Limits(messages_per_minute=60), limits_s=600,
     )  # fmt: skip
-    set_entries(control, "flood_patterns", pattern)
+    set_rules(control, "flood_patterns", pattern)
     message = decode_outbox(b'{"recipient": "bob@example.com", "mime": "Subject: x\\r\\n\\r\\n"}')
     for _ in range(10):
         orders.apply_to_reply(BUSY, DeliveryPath(domain="example.com", site="mx"), message)

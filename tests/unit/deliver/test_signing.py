@@ -37,7 +37,7 @@ from mtaq.telemetry.events import EventLog
 from tests.support.delivery import NAMES, Lines, options
 from tests.support.keys import ed25519_pem, ed25519_record, rsa_pem, rsa_record, signing_key
 from tests.support.rules import about, control
-from tests.support.zones import Zones, answer_from, driven
+from tests.support.zones import Zones, answer_from, run_with_zones
 
 pytestmark = pytest.mark.compiled
 
@@ -64,7 +64,7 @@ def state_key(domain: str = "example.com", selector: str = "rsa", pem: str = "",
     )
 
 
-class World:
+class Harness:
     def __init__(self, *keys: DkimKey, zones: Zones = ZONES, names: Any = NAMES, resolves: bool = True) -> None:
         self.lines, self.asked, self.threads = Lines(), list[DnsQuery](), list[threading.Thread]()
         self._zones = zones
@@ -102,26 +102,26 @@ class World:
 
 def signers(content: bytes) -> list[str]:
     """Assert that every signature verifies, and return the signers from top to bottom."""
-    result = driven(check_dkim(find_signatures(SignedMessage(content)), now=NOW), ZONES)
+    result = run_with_zones(check_dkim(find_signatures(SignedMessage(content)), now=NOW), ZONES)
     assert {signature.result for signature in result.signatures} <= {"pass"}, result
     return [f"{signature.signature_id.selector}.{signature.signature_id.domain}" for signature in result.signatures]
 
 
 def verify_chain(content: bytes) -> tuple[str, int]:
-    result = driven(check_arc(find_chain(SignedMessage(content)), now=NOW), ZONES)
+    result = run_with_zones(check_arc(find_chain(SignedMessage(content)), now=NOW), ZONES)
     return result.result, result.instances
 
 
 async def test_mail_without_matching_key_is_unchanged() -> None:
-    for world in (World(), World(state_key("example.net"))):
+    for harness in (Harness(), Harness(state_key("example.net"))):
         message = outbox()
         transaction = build_transaction(message, *parse_envelope(message, options()))
-        assert await world.signing.plan(message, transaction) is transaction
+        assert await harness.signing.plan(message, transaction) is transaction
 
 
 async def test_every_key_in_the_message_signs_in_order() -> None:
-    world = World()
-    transaction = await world.sent(outbox(dkim=[ED, ED | {"selector": "rsa", "key": rsa_pem(1024)}]))
+    harness = Harness()
+    transaction = await harness.sent(outbox(dkim=[ED, ED | {"selector": "rsa", "key": rsa_pem(1024)}]))
     assert signers(transaction.content) == ["ed.example.com", "rsa.example.com"]
     assert transaction.content.endswith(CONTENT.encode())
     assert transaction.prepare_for_peer is None
@@ -141,7 +141,7 @@ async def test_stored_keys_sign_mail_from_their_domains(author: str, expected: l
         state_key(signs=["example.com", "*.example.com"]),
         state_key("example.net", "ed", ed25519_pem(), signs=["example.com"]),
     ]
-    transaction = await World(*keys).plan(outbox(mime=CONTENT.replace("Ada <ada@example.com>", author)))
+    transaction = await Harness(*keys).plan(outbox(mime=CONTENT.replace("Ada <ada@example.com>", author)))
     if expected:
         assert transaction.prepare_for_peer is not None
         transaction = await transaction.prepare_for_peer(transaction, PLAIN)
@@ -150,15 +150,15 @@ async def test_stored_keys_sign_mail_from_their_domains(author: str, expected: l
 
 async def test_internationalized_from_domain_finds_its_key() -> None:
     """See RFC 8616."""
-    world = World(state_key("mañana.example"))
+    harness = Harness(state_key("mañana.example"))
     for domain in ("mañana.example", "xn--maana-pta.example"):
-        transaction = await world.sent(outbox(mime=f"From: a@{domain}\r\n\r\n", smtputf8=True))
+        transaction = await harness.sent(outbox(mime=f"From: a@{domain}\r\n\r\n", smtputf8=True))
         assert signers(transaction.content) == ["rsa.xn--maana-pta.example"]
 
 
 async def test_message_key_replaces_stored_key_with_same_name() -> None:
-    world = World(state_key("example.com", "ed", ed25519_pem()), state_key())
-    transaction = await world.sent(outbox(dkim=ED | {"headers": ["X-More"]}, mime="X-More: 1\r\n" + CONTENT))
+    harness = Harness(state_key("example.com", "ed", ed25519_pem()), state_key())
+    transaction = await harness.sent(outbox(dkim=ED | {"headers": ["X-More"]}, mime="X-More: 1\r\n" + CONTENT))
     assert signers(transaction.content) == ["ed.example.com", "rsa.example.com"]
     (first, _) = SignedMessage(transaction.content).get_all(b"dkim-signature")
     assert "x-more" in parse_tags(first.value)["h"]
@@ -166,7 +166,7 @@ async def test_message_key_replaces_stored_key_with_same_name() -> None:
 
 async def test_message_can_set_oversigning_canonicalization_and_expiry() -> None:
     dkim_property = ED | {"oversign": ["reply-to"], "canonicalization": "simple/relaxed", "expire": 3600}
-    transaction = await World().sent(outbox(dkim=dkim_property))
+    transaction = await Harness().sent(outbox(dkim=dkim_property))
     (field,) = SignedMessage(transaction.content).get_all(b"dkim-signature")
     tags = parse_tags(field.value)
     assert (tags["c"], int(tags["x"]) - int(tags["t"]), tags["h"]) == (
@@ -175,8 +175,8 @@ async def test_message_can_set_oversigning_canonicalization_and_expiry() -> None
 
 
 async def test_stored_key_signs_its_extra_headers() -> None:
-    world = World(state_key(headers=["feedback-id"]))
-    transaction = await world.sent(outbox(mime="Feedback-ID: 1\r\n" + CONTENT))
+    harness = Harness(state_key(headers=["feedback-id"]))
+    transaction = await harness.sent(outbox(mime="Feedback-ID: 1\r\n" + CONTENT))
     (field,) = SignedMessage(transaction.content).get_all(b"dkim-signature")
     assert parse_tags(field.value)["h"].endswith(":feedback-id")
 
@@ -185,14 +185,14 @@ async def test_signing_happens_after_header_edits_and_line_ending_repair() -> No
     message = outbox(
         mime="From: a@example.com\nSubject: é\n\nbody ü\n", headers={"replace": {"Subject": "new"}}, dkim=ED
     )
-    content = (await World().sent(message)).content
+    content = (await Harness().sent(message)).content
     assert b"\r\nSubject: new\r\n\r\nbody \xc3\xbc\r\n" in content
     assert signers(content) == ["ed.example.com"]
 
 
-async def failure(world: World, message: OutboxMessage) -> Any:
+async def failure(harness: Harness, message: OutboxMessage) -> Any:
     with pytest.raises(HostFailure) as raised:
-        await world.sent(message)
+        await harness.sent(message)
     assert "SECRET" not in f"{raised.value!r} {raised.value.result!r} {raised.value.__cause__!r}"
     return raised.value.result
 
@@ -208,30 +208,30 @@ async def failure(world: World, message: OutboxMessage) -> Any:
     ],
 )
 async def test_unusable_message_key_fails_permanently_without_leaking_key(dkim_property: Any, description: str) -> None:
-    ending = await failure(World(), outbox(dkim=dkim_property))
+    ending = await failure(Harness(), outbox(dkim=dkim_property))
     assert (ending.state, ending.result, ending.final, ending.description) == ("process", "invalid", True, description)
     assert failure_category(ending) == "other"  # not the recipient's fault
 
 
 async def test_signing_message_without_from_fails_permanently() -> None:
-    ending = await failure(World(), outbox(dkim=ED, mime="Subject: x\r\n\r\n"))
+    ending = await failure(Harness(), outbox(dkim=ED, mime="Subject: x\r\n\r\n"))
     assert (ending.state, ending.result, ending.final) == ("process", "invalid", True)
     assert ending.description == "dkim: no From header"
 
 
 async def test_unusable_stored_key_defers_mail() -> None:
     """The mail must not go out unsigned."""
-    world = World(replace(state_key(), pem="SECRET"))
-    ending = await failure(world, outbox())
+    harness = Harness(replace(state_key(), pem="SECRET"))
+    ending = await failure(harness, outbox())
     assert (ending.state, ending.result, ending.final, ending.code) == ("process", "error", False, 451)
     assert ending.description == ("DKIM key rsa._domainkey.example.com cannot be used: not a PEM private key")
 
 
 async def test_mail_without_from_skips_stored_keys_and_is_logged() -> None:
-    world = World(state_key())
-    transaction = await world.plan(outbox(mime="Subject: x\r\n\r\n"))
+    harness = Harness(state_key())
+    transaction = await harness.plan(outbox(mime="Subject: x\r\n\r\n"))
     assert transaction.prepare_for_peer is None
-    assert world.unsigned == ["cannot select a DKIM key: no From header"]
+    assert harness.unsigned == ["cannot select a DKIM key: no From header"]
 
 
 # ARC sealing.
@@ -255,7 +255,7 @@ def header_tags(content: bytes, name: bytes) -> dict[str, str]:
 async def test_first_arc_seal_records_checks_and_covers_dkim_signature() -> None:
     checks = [{"spf": "pass", "smtp.mailfrom": "a@example.com"}, {"arc": "none"}]
     message = outbox(dkim=ED | {"protocols": ["dkim", "arc"]}, checks=checks, hostname="mx.example.com")
-    content = (await World().sent(message)).content
+    content = (await Harness().sent(message)).content
     assert verify_chain(content) == ("pass", 1)
     assert signers(content) == ["ed.example.com"]
     assert content.index(b"ARC-Seal") < content.index(b"DKIM-Signature")
@@ -265,7 +265,7 @@ async def test_first_arc_seal_records_checks_and_covers_dkim_signature() -> None
 
 
 async def test_arc_only_key_adds_no_dkim_signature() -> None:
-    content = (await World().sent(outbox(dkim=[ARC, ARC | {"selector": "rsa", "key": rsa_pem(1024)}]))).content
+    content = (await Harness().sent(outbox(dkim=[ARC, ARC | {"selector": "rsa", "key": rsa_pem(1024)}]))).content
     assert (verify_chain(content), signers(content)) == (("pass", 1), [])
     assert header_tags(content, b"arc-seal")["s"] == "ed"
 
@@ -276,61 +276,61 @@ async def test_seal_uses_authserv_id_then_receiving_hostname_then_ehlo_name() ->
         (NAMES, {"hostname": "mx.test"}, b"mx.test"),
         (NAMES, {}, b"out.test"),
     ):
-        content = (await World(names=names).sent(outbox(dkim=ARC, **properties))).content
+        content = (await Harness(names=names).sent(outbox(dkim=ARC, **properties))).content
         assert SignedMessage(content).get_all(b"arc-authentication-results")[0].value.startswith(b" i=1; " + expected)
 
 
 async def test_seal_uses_own_authentication_results_headers_without_checks() -> None:
     mime = "Authentication-Results: out.test; spf=fail\r\nAuthentication-Results: x.test; dkim=pass\r\n" + CONTENT
-    content = (await World().sent(outbox(dkim=ARC, mime=mime))).content
+    content = (await Harness().sent(outbox(dkim=ARC, mime=mime))).content
     (results,) = SignedMessage(content).get_all(b"arc-authentication-results")
     assert results.value == b" i=1; out.test; arc=none; spf=fail"
 
 
 @pytest.mark.parametrize("word", ["pass", "fail"])
 async def test_chain_verified_on_receipt_is_not_verified_again(word: str) -> None:
-    world = World()
+    harness = Harness()
     message = outbox(dkim=ARC, mime=came_sealed(2), checks=[{"arc": word, "instances": 2}])
-    content = (await world.sent(message)).content
+    content = (await harness.sent(message)).content
     assert (header_tags(content, b"arc-seal")["cv"], header_tags(content, b"arc-seal")["i"]) == (word, "3")
     assert verify_chain(content) == (word, 3)
-    assert world.asked == []
+    assert harness.asked == []
 
 
 @pytest.mark.parametrize(
     "checks", [[], [{"arc": "none"}], [{"arc": "pass", "instances": 1}], [{"arc": "fail"}], ["arc"], None]
 )
 async def test_unverified_chain_is_verified_before_header_edits(checks: Any) -> None:
-    world = World()
+    harness = Harness()
     edits = {"replace": {"Subject": "[list] x"}}
-    content = (await world.sent(outbox(dkim=ARC, mime=came_sealed(2), checks=checks, headers=edits))).content
+    content = (await harness.sent(outbox(dkim=ARC, mime=came_sealed(2), checks=checks, headers=edits))).content
     assert (header_tags(content, b"arc-seal")["cv"], header_tags(content, b"arc-seal")["i"]) == ("pass", "3")
     assert b"arc=pass" in SignedMessage(content).get_all(b"arc-authentication-results")[0].value
-    assert world.asked
+    assert harness.asked
 
 
 async def test_broken_chain_is_sealed_with_cv_fail_only_once() -> None:
     """See RFC 8617 §5.1."""
     broken = came_sealed(1).replace("hello", "hullo")
-    content = (await World().sent(outbox(dkim=ARC, mime=broken))).content
+    content = (await Harness().sent(outbox(dkim=ARC, mime=broken))).content
     assert header_tags(content, b"arc-seal")["cv"] == "fail"
-    again = World()
+    again = Harness()
     assert (await again.sent(outbox(dkim=ARC, mime=content.decode()))).content == content
     assert again.unsigned == ["not sealed: an earlier hop sealed the chain as failed (cv=fail)"]
 
 
 @pytest.mark.parametrize(
-    ("world", "checks"),
+    ("harness", "checks"),
     [
-        (lambda: World(zones={"ed._domainkey.example.net": "SERVFAIL"}), []),
-        (World, [{"arc": "temperror", "instances": 1}]),
-        (lambda: World(resolves=False), []),
+        (lambda: Harness(zones={"ed._domainkey.example.net": "SERVFAIL"}), []),
+        (Harness, [{"arc": "temperror", "instances": 1}]),
+        (lambda: Harness(resolves=False), []),
     ],
 )
 async def test_message_is_sent_unsealed_if_chain_keys_cannot_be_looked_up(
-    world: Callable[[], World], checks: Any
+    harness: Callable[[], Harness], checks: Any
 ) -> None:
-    around = world()
+    around = harness()
     message = outbox(dkim=ED | {"protocols": ["arc", "dkim"]}, mime=came_sealed(1), checks=checks)
     content = (await around.sent(message)).content
     assert SignedMessage(content).count(b"arc-seal") == 1
@@ -353,7 +353,7 @@ def binary(**properties: Any) -> OutboxMessage:
 @pytest.mark.parametrize("dkim_property", [None, ED])
 async def test_binary_content_is_converted_per_server_before_signing(dkim_property: Any) -> None:
     message = binary(dkim=dkim_property)
-    whole, lines = [(await World().sent(message, peer)) for peer in (BINARY, PLAIN)]
+    whole, lines = [(await Harness().sent(message, peer)) for peer in (BINARY, PLAIN)]
     assert (whole.body, lines.body) == ("binarymime", "7bit")
     assert whole.content.endswith(b"\r\n\r\n\0\n\r")
     assert lines.content.endswith(b"Content-Transfer-Encoding: base64\r\n\r\nAAoN\r\n")
@@ -363,7 +363,7 @@ async def test_binary_content_is_converted_per_server_before_signing(dkim_proper
 
 async def test_unconvertible_binary_content_is_incompatible_with_plain_server() -> None:
     message = replace(binary(dkim=ED), content=b"From: a@example.com\r\nContent-Type: multipart/mixed\r\n\r\n\0")
-    transaction = await World().sent(message, PLAIN)
+    transaction = await Harness().sent(message, PLAIN)
     assert transaction.body == "binarymime"
     assert find_incompatibility(transaction, PeerExtensions()) is not None
 
@@ -373,14 +373,14 @@ async def test_session_rejects_transaction_that_is_not_signed_yet() -> None:
     session.receive_data(b"220 mx\r\n")
     session.data_to_send()
     session.receive_data(b"250 mx\r\n")
-    transaction = await World().plan(outbox(dkim=ED))
+    transaction = await Harness().plan(outbox(dkim=ED))
     with pytest.raises(LocalProtocolError):
         session.begin(transaction)
 
 
 async def test_size_estimate_includes_future_signatures() -> None:
-    world = World()
-    transaction = await world.plan(outbox(dkim=[ED, ARC]))
+    harness = Harness()
+    transaction = await harness.plan(outbox(dkim=[ED, ARC]))
     assert transaction.prepare_for_peer is not None
     prepared = await transaction.prepare_for_peer(transaction, PLAIN)
     assert prepared.size_bytes <= transaction.size_bytes <= prepared.size_bytes + 5_000
@@ -388,10 +388,10 @@ async def test_size_estimate_includes_future_signatures() -> None:
 
 
 async def test_large_message_is_signed_in_a_thread() -> None:
-    world = World()
-    await world.sent(outbox(dkim=ED))
-    await world.sent(outbox(dkim=ED, mime=CONTENT + "x" * 100_000))
-    loop_thread, other = world.threads
+    harness = Harness()
+    await harness.sent(outbox(dkim=ED))
+    await harness.sent(outbox(dkim=ED, mime=CONTENT + "x" * 100_000))
+    loop_thread, other = harness.threads
     assert loop_thread is threading.current_thread()
     assert other is not loop_thread
 
@@ -455,7 +455,7 @@ async def test_private_key_is_kept_for_retries_but_not_in_results_or_repr(dkim_p
 
 
 async def test_transaction_repr_does_not_contain_key() -> None:
-    transaction = await World(state_key()).plan(outbox(dkim=ED))
+    transaction = await Harness(state_key()).plan(outbox(dkim=ED))
     assert "PRIVATE" not in repr(transaction)
 
 
@@ -471,24 +471,26 @@ async def test_transaction_repr_does_not_contain_key() -> None:
 )
 async def test_stored_keys_sign_only_trusted_mail(connection: dict[str, Any] | None, trusted: bool) -> None:
     """An SPF pass does not make a client trusted. A key in the JSON always signs."""
-    world = World(state_key())
-    transaction = await world.sent(outbox(connection=connection, checks=[{"spf": "pass"}], dkim=ED))
+    harness = Harness(state_key())
+    transaction = await harness.sent(outbox(connection=connection, checks=[{"spf": "pass"}], dkim=ED))
     assert signers(transaction.content) == ["ed.example.com", *(["rsa.example.com"] if trusted else [])]
-    assert bool(world.unsigned) is not trusted
+    assert bool(harness.unsigned) is not trusted
 
 
 FOREIGN_SIGNATURE = "dkim-signature: v=1; d=example.net;\r\n\ts=%s\r\n"
 DATED = f"Date: Sun, 1 Mar 2026 12:00:00 +0000\r\nMessage-ID: <1@example.com>\r\n{CONTENT}DKIM-Signature: body\r\n"
 
 
-async def plan_for(provider: str, world: World, message: OutboxMessage) -> Transaction:
-    return await world.signing.plan(message, build_transaction(message, *parse_envelope(message, options())), provider)
+async def plan_for(provider: str, harness: Harness, message: OutboxMessage) -> Transaction:
+    return await harness.signing.plan(
+        message, build_transaction(message, *parse_envelope(message, options())), provider
+    )
 
 
 @pytest.mark.parametrize("existing", ["", FOREIGN_SIGNATURE % "a"])
 async def test_ses_gets_one_rsa_signature_that_survives_its_header_changes(existing: str):
     message = outbox(mime=existing + DATED, dkim=ED)
-    transaction = await plan_for("ses", World(state_key(headers=("Date",))), message)
+    transaction = await plan_for("ses", Harness(state_key(headers=("Date",))), message)
     content = (await transaction.prepare_for_peer(transaction, PLAIN)).content
     assert content.endswith(DATED.encode())
     assert signers(content.replace(b"<1@example.com>", b"<ses>").replace(b"12:00", b"12:01")) == ["rsa.example.com"]
@@ -497,5 +499,5 @@ async def test_ses_gets_one_rsa_signature_that_survives_its_header_changes(exist
 @pytest.mark.parametrize(("provider", "kept"), [("ses", "a"), ("gmail", "ab")])
 async def test_surplus_signatures_are_removed_only_for_ses(provider: str, kept: str):
     message = outbox(mime=FOREIGN_SIGNATURE % "a" + FOREIGN_SIGNATURE % "b" + DATED)
-    transaction = await plan_for(provider, World(), message)
+    transaction = await plan_for(provider, Harness(), message)
     assert transaction.content.decode() == "".join(FOREIGN_SIGNATURE % name for name in kept) + DATED

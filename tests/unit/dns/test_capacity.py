@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from mtaq.dns.capacity import QueryLimiter
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 FOREVER_S = 3600.0
 
@@ -92,7 +92,7 @@ async def test_queries_are_not_preempted_without_waiters() -> None:
 async def test_every_waiter_gets_a_slot_when_queries_hang() -> None:
     limiter = QueryLimiter(2, contended_timeout_s=0)
     started = await holders(limiter, *[0] * 50)
-    await asyncio.wait_for(asyncio.gather(*(one.task for one in started[:48])), PATIENCE_S)
+    await asyncio.wait_for(asyncio.gather(*(one.task for one in started[:48])), MAX_WAIT_S)
     assert [one.has_turn for one in started[48:]] == [True, True]
     for one in started[48:]:
         await one.let_go()

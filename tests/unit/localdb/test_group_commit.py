@@ -12,7 +12,7 @@ from mtaq.localdb import group_commit
 from mtaq.localdb.group_commit import GroupCommit
 from mtaq.model.errors import BrokerUnavailable, ConfigError
 from mtaq.model.queue_message import BrokerState
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.compiled
 
@@ -38,7 +38,7 @@ class MemoryStore:
 
     def execute_batch(self, operations: Sequence[str]) -> Sequence[str | Exception]:
         self.reached.set()
-        self.gate.wait(PATIENCE_S)
+        self.gate.wait(MAX_WAIT_S)
         if self.broken is not None:
             raise self.broken
         self.batches.append(list(operations))
@@ -81,7 +81,7 @@ async def test_operations_submitted_during_a_batch_form_the_next_batch(
 ) -> None:
     store.gate.clear()
     first = engine.submit("first")
-    await asyncio.to_thread(store.reached.wait, PATIENCE_S)
+    await asyncio.to_thread(store.reached.wait, MAX_WAIT_S)
     others = [engine.submit(name) for name in "abc"]
     store.gate.set()
     assert await asyncio.gather(first, *others) == ["FIRST", "A", "B", "C"]
@@ -91,7 +91,7 @@ async def test_operations_submitted_during_a_batch_form_the_next_batch(
 async def test_batch_is_limited_by_operation_count_and_size(engine: GroupCommit[str, str], store: MemoryStore) -> None:
     store.gate.clear()
     first = engine.submit("first")
-    await asyncio.to_thread(store.reached.wait, PATIENCE_S)
+    await asyncio.to_thread(store.reached.wait, MAX_WAIT_S)
     many = [engine.submit(f"{number}") for number in range(12)]
     large = [engine.submit(name, size_bytes=60) for name in ("x", "y", "z")]
     store.gate.set()
@@ -109,7 +109,7 @@ async def test_operation_cancelled_before_its_batch_is_not_written(
 ) -> None:
     store.gate.clear()
     first = engine.submit("first")
-    await asyncio.to_thread(store.reached.wait, PATIENCE_S)
+    await asyncio.to_thread(store.reached.wait, MAX_WAIT_S)
     engine.submit("taken back").cancel()
     last = engine.submit("last")
     store.gate.set()
@@ -134,7 +134,7 @@ async def test_posted_operations_survive_outage_in_order(engine: GroupCommit[str
 
 
 async def wait_for_recovery(engine: GroupCommit[str, str]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(MAX_WAIT_S):
         while True:
             try:
                 await engine.submit("?")

@@ -10,7 +10,7 @@ import pytest
 
 from mtaq.localdb.file_locks import RangeLocks
 from mtaq.localdb.sqlite_file import SqliteFile
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.compiled
 
@@ -68,7 +68,7 @@ def test_waiting_writer_is_not_overtaken(tmp_path: Path) -> None:
     def second() -> None:
         two = open_file(tmp_path)
         is_open.set()
-        begin.wait(PATIENCE_S)
+        begin.wait(MAX_WAIT_S)
         with two.transaction():
             order.append("two")
         two.close()
@@ -76,7 +76,7 @@ def test_waiting_writer_is_not_overtaken(tmp_path: Path) -> None:
     turn = RangeLocks(tmp_path / "locks")
     thread = threading.Thread(target=second)
     thread.start()
-    is_open.wait(PATIENCE_S)
+    is_open.wait(MAX_WAIT_S)
     with one.transaction():
         begin.set()
         while not turn.is_locked(1):  # the second writer is first in line for the write lock

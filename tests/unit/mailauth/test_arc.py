@@ -16,7 +16,7 @@ from mtaq.mailauth.dkim_message import SignedMessage
 from mtaq.mailauth.verdict import Verdict
 from mtaq.model.dns import DnsQuery
 from tests.support.dkim_signer import MESSAGE, ed25519_key, private_pem, record, rsa_key, sealed
-from tests.support.zones import Zones, driven
+from tests.support.zones import Zones, run_with_zones
 
 NOW = datetime(2026, 12, 1, tzinfo=UTC)
 KEY = rsa_key(1024)
@@ -28,7 +28,7 @@ ZONES: Zones = {f"s1._domainkey.{n}.example": {"TXT": [record(KEY)]} for n in ra
 
 
 def verify_chain(content: bytes, queries: list[DnsQuery] | None = None, zones: Zones = ZONES) -> ArcResult:
-    result = driven(check_arc(find_chain(SignedMessage(content)), now=NOW), zones, queries)
+    result = run_with_zones(check_arc(find_chain(SignedMessage(content)), now=NOW), zones, queries)
     assert isinstance(result, ArcResult)
     return result
 

@@ -16,7 +16,7 @@ from mtaq.mailauth.dkim_sign import CannotSign, Signer, build_signatures
 from mtaq.mailauth.dkim_tags import parse_tags
 from tests.support.dkim_signer import MESSAGE
 from tests.support.keys import ed25519_pem, ed25519_record, rsa_pem, rsa_record, signing_key
-from tests.support.zones import Zones, driven
+from tests.support.zones import Zones, run_with_zones
 
 NOW = datetime(2025, 12, 1, tzinfo=UTC)
 ZONES: Zones = {
@@ -40,7 +40,7 @@ def chain(length: int, signer: Signer = ED25519) -> bytes:
 
 
 def verify_chain(content: bytes) -> tuple[str, int]:
-    result = driven(check_arc(find_chain(SignedMessage(content)), now=NOW), ZONES)
+    result = run_with_zones(check_arc(find_chain(SignedMessage(content)), now=NOW), ZONES)
     return result.result, result.instances
 
 

@@ -17,7 +17,7 @@ from mtaq.mailauth.dkim_message import MAX_HEADER_BYTES, SignedMessage, is_large
 from mtaq.mailauth.verdict import Verdict
 from mtaq.model.dns import DnsQuery
 from tests.support.dkim_signer import MESSAGE, Key, ed25519_key, private_pem, record, rsa_key, signed
-from tests.support.zones import Zones, driven
+from tests.support.zones import Zones, run_with_zones
 
 NOW = datetime(2026, 12, 1, tzinfo=UTC)
 ZONES: Zones = {
@@ -34,7 +34,7 @@ BOTH: list[tuple[Key, dict[str, str]]] = [(rsa_key(), {}), (ed25519_key(), {"s":
 def verify_message(
     content: bytes, queries: list[DnsQuery] | None = None, zones: Zones = ZONES, now: datetime = NOW
 ) -> DkimResult:
-    result = driven(check_dkim(find_signatures(SignedMessage(content)), now=now), zones, queries)
+    result = run_with_zones(check_dkim(find_signatures(SignedMessage(content)), now=now), zones, queries)
     assert isinstance(result, DkimResult)
     return result
 
@@ -274,7 +274,7 @@ def test_large_body_is_hashed_in_a_thread() -> None:
 
     async def in_a_thread() -> DkimResult:
         signatures = await asyncio.to_thread(lambda: find_signatures(SignedMessage(content)))
-        result = driven(check_dkim(signatures, now=NOW), ZONES)
+        result = run_with_zones(check_dkim(signatures, now=NOW), ZONES)
         assert isinstance(result, DkimResult)
         return result
 

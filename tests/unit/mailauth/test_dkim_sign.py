@@ -17,7 +17,7 @@ from mtaq.mailauth.dkim_sign import MAX_FIELDS, CannotSign, Signer, build_signat
 from mtaq.mailauth.dkim_tags import parse_tags
 from tests.support.dkim_signer import MESSAGE
 from tests.support.keys import ed25519_pem, ed25519_record, rsa_pem, rsa_record, signing_key
-from tests.support.zones import Zones, driven
+from tests.support.zones import Zones, run_with_zones
 
 NOW = datetime(2025, 12, 1, tzinfo=UTC)
 ZONES: Zones = {
@@ -39,7 +39,7 @@ def signed(content: bytes, *signers: Signer) -> bytes:
 
 
 def dkim_results(content: bytes, now: datetime = NOW) -> list[str]:
-    result = driven(check_dkim(find_signatures(SignedMessage(content)), now=now), ZONES)
+    result = run_with_zones(check_dkim(find_signatures(SignedMessage(content)), now=now), ZONES)
     return [item["dkim"] for item in result.to_json()]
 
 

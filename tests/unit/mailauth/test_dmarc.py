@@ -15,7 +15,7 @@ from mtaq.mailauth.lookup import MAX_QUERIES
 from mtaq.mailauth.verdict import Verdict
 from mtaq.model.dns import DnsQuery
 from tests.support.dmarc import check_dmarc
-from tests.support.zones import driven
+from tests.support.zones import run_with_zones
 
 PASS = "pass"
 
@@ -39,7 +39,7 @@ def check(
         spf=(spf, PASS) if isinstance(spf, str) else spf,
         dkim=[(name, PASS) if isinstance(name, str) else name for name in dkim],
     )
-    result = driven(steps, zones, queries)
+    result = run_with_zones(steps, zones, queries)
     assert isinstance(result, DmarcResult)
     return result
 

@@ -10,14 +10,14 @@ from hypothesis import strategies as st
 
 from mtaq.mailauth.iprev import IprevResult, check_iprev
 from mtaq.model.dns import DnsQuery
-from tests.support.zones import driven
+from tests.support.zones import run_with_zones
 
 REVERSE = "1.2.0.192.in-addr.arpa"
 REVERSE6 = "1" + ".0" * 23 + ".8.b.d.0.1.0.0.2.ip6.arpa"
 
 
 def check(zones: dict[str, Any], ip: str = "192.0.2.1", queries: list[DnsQuery] | None = None) -> IprevResult:
-    result = driven(check_iprev(ip), zones, queries)
+    result = run_with_zones(check_iprev(ip), zones, queries)
     assert isinstance(result, IprevResult)
     return result
 

@@ -13,7 +13,7 @@ from mtaq.mailauth.lookup import MAX_QUERIES
 from mtaq.mailauth.spf import SpfResult, check_spf
 from mtaq.model.address import Address
 from mtaq.model.dns import DnsQuery
-from tests.support.zones import driven
+from tests.support.zones import run_with_zones
 
 ALICE = Address("alice", "x.test")
 NOW = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
@@ -28,7 +28,7 @@ def check(
     queries: list[DnsQuery] | None = None,
 ) -> SpfResult:
     steps = check_spf(client_ip=ip, helo=helo, envelope=sender, receiver="mx.our.test", now=NOW)
-    result = driven(steps, zones, queries)
+    result = run_with_zones(steps, zones, queries)
     assert isinstance(result, SpfResult)
     return result
 

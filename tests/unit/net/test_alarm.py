@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from mtaq.net.alarm import DeadlineTimer
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 
 async def test_timer_fires_at_earliest_deadline_and_can_be_reused() -> None:
@@ -15,7 +15,7 @@ async def test_timer_fires_at_earliest_deadline_and_can_be_reused() -> None:
         soon = asyncio.get_running_loop().time() + 0.01
         for at in (soon + 86400, soon, soon + 86400):
             alarm.set(at)
-        assert await asyncio.wait_for(fired.get(), PATIENCE_S) >= soon
+        assert await asyncio.wait_for(fired.get(), MAX_WAIT_S) >= soon
         assert fired.empty()
 
 

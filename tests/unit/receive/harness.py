@@ -71,7 +71,7 @@ class FreeSlots:
 
 
 @dataclass
-class Scene:
+class Harness:
     """An SMTP service with a connected client."""
 
     broker: ManualBroker = field(default_factory=ManualBroker)
@@ -83,12 +83,12 @@ class Scene:
     service: SmtpServer = field(init=False)
     connection: SmtpConnection = field(init=False)
 
-    def open(self, port_policy: PortPolicy | None = None) -> Scene:
+    def open(self, port_policy: PortPolicy | None = None) -> Harness:
         """Connect the client."""
         self.prepare()
         return self.connect(port_policy)
 
-    def prepare(self) -> Scene:
+    def prepare(self) -> Harness:
         """Set up the service."""
         events, self.lines = event_log()
         given = facilities(self.broker, self.slots, events, state=self.state, memory_bytes=self.memory_bytes)
@@ -103,7 +103,7 @@ class Scene:
         *,
         spoke_early: bool = False,
         tls: bool = False,
-    ) -> Scene:
+    ) -> Harness:
         """Connect a new client."""
         self.client = Client(tls=tls)
         selected = port_policy or policy(smtp_range="127.0.0.0/8", smtp_hostname="relay.test")

@@ -14,7 +14,7 @@ from mtaq.config.message_checks import CHECKS, Check
 from mtaq.receive import checks as module
 from mtaq.receive.check_report import CheckReport
 from mtaq.receive.checks import CheckRunner
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import MAX_WAIT_S, until
 from tests.unit.receive.checking import CONTENT, HAM, ORIGIN, RECORDS, Dns, Filter
 from tests.unit.receive.fakes import Lines, event_log
 
@@ -178,7 +178,7 @@ async def test_timed_out_parser_thread_holds_its_slot_until_it_ends(monkeypatch:
 
     def held_up(*_: object, **__: object) -> None:
         began.set()
-        held.wait(PATIENCE_S)
+        held.wait(MAX_WAIT_S)
 
     monkeypatch.setattr(module, "_parse_signatures", held_up)
     monkeypatch.setattr(module, "is_large", lambda _: True)

@@ -14,100 +14,100 @@ from mtaq.receive.policy import PortPolicy
 from mtaq.receive.proxy import ProxyHeader
 from mtaq.smtp.scram import ScramKeys
 from tests.unit.receive.fakes import policy
-from tests.unit.receive.harness import TRANSACTION, Scene
+from tests.unit.receive.harness import TRANSACTION, Harness
 
 pytestmark = pytest.mark.compiled
 
 
 async def test_pipelined_commands_are_ignored_after_client_disconnects() -> None:
-    scene = Scene().open()
-    scene.connection.data_received(b"EHLO client.test\r\n" + TRANSACTION + TRANSACTION)
-    await scene.until_published(1)
-    scene.connection.connection_lost(None)
-    scene.broker.settle(0)
-    await scene.until_published(2)
-    assert len(scene.broker.waiting) == 1
-    assert scene.slots.released == [7]
-    assert len(scene.closed_lines()) == 1
+    harness = Harness().open()
+    harness.connection.data_received(b"EHLO client.test\r\n" + TRANSACTION + TRANSACTION)
+    await harness.until_published(1)
+    harness.connection.connection_lost(None)
+    harness.broker.settle(0)
+    await harness.until_published(2)
+    assert len(harness.broker.waiting) == 1
+    assert harness.slots.released == [7]
+    assert len(harness.closed_lines()) == 1
 
 
 async def test_disconnected_client_holds_slot_until_message_is_stored() -> None:
     """Otherwise a reconnecting client could exceed the limit on messages in memory."""
-    scene = Scene().open()
-    scene.connection.data_received(b"EHLO client.test\r\n" + TRANSACTION)
-    await scene.until_published(1)
-    [task] = scene.service.tasks
-    scene.connection.connection_lost(None)
-    assert scene.slots.released == []
-    scene.broker.settle(0)
+    harness = Harness().open()
+    harness.connection.data_received(b"EHLO client.test\r\n" + TRANSACTION)
+    await harness.until_published(1)
+    [task] = harness.service.tasks
+    harness.connection.connection_lost(None)
+    assert harness.slots.released == []
+    harness.broker.settle(0)
     await task
-    assert scene.slots.released == [7]
+    assert harness.slots.released == [7]
 
 
 async def test_starttls_pipelined_by_disconnected_client_does_not_raise() -> None:
-    scene = Scene().open(policy(smtp_range="127.0.0.0/8", starttls=True))
-    scene.connection.data_received(b"EHLO client.test\r\n" + TRANSACTION + b"STARTTLS\r\n")
-    await scene.until_published(1)
-    [task] = scene.service.tasks
-    scene.connection.connection_lost(None)
-    scene.broker.settle(0)
+    harness = Harness().open(policy(smtp_range="127.0.0.0/8", starttls=True))
+    harness.connection.data_received(b"EHLO client.test\r\n" + TRANSACTION + b"STARTTLS\r\n")
+    await harness.until_published(1)
+    [task] = harness.service.tasks
+    harness.connection.connection_lost(None)
+    harness.broker.settle(0)
     await task
 
 
 async def test_disconnect_before_tls_handshake_releases_slot() -> None:
-    scene = Scene().open(policy(smtp_range="127.0.0.0/8", starttls=True))
-    scene.connection.data_received(b"EHLO client.test\r\nSTARTTLS\r\n")
-    [task] = scene.service.tasks
-    scene.connection.connection_lost(None)
+    harness = Harness().open(policy(smtp_range="127.0.0.0/8", starttls=True))
+    harness.connection.data_received(b"EHLO client.test\r\nSTARTTLS\r\n")
+    [task] = harness.service.tasks
+    harness.connection.connection_lost(None)
     await task
-    assert scene.slots.released == [7]
+    assert harness.slots.released == [7]
 
 
 async def test_slot_is_released_once_if_connection_is_lost_twice() -> None:
-    scene = Scene().open()
-    scene.connection.connection_lost(None)
-    scene.connection.connection_lost(None)
-    assert scene.slots.released == [7]
-    assert len(scene.closed_lines()) == 1
+    harness = Harness().open()
+    harness.connection.connection_lost(None)
+    harness.connection.connection_lost(None)
+    assert harness.slots.released == [7]
+    assert len(harness.closed_lines()) == 1
 
 
 async def test_half_closed_client_gets_all_pending_replies() -> None:
-    scene = Scene().open()
-    scene.connection.pause_writing()
-    scene.connection.data_received(b"EHLO client.test\r\nNOOP\r\n")
-    assert scene.connection.eof_received()
-    scene.connection.resume_writing()
-    assert scene.client.received.endswith(b"250 2.0.0 ok\r\n")
-    assert scene.client.closed
+    harness = Harness().open()
+    harness.connection.pause_writing()
+    harness.connection.data_received(b"EHLO client.test\r\nNOOP\r\n")
+    assert harness.connection.eof_received()
+    harness.connection.resume_writing()
+    assert harness.client.received.endswith(b"250 2.0.0 ok\r\n")
+    assert harness.client.closed
 
 
 async def test_rejected_messages_are_not_counted_in_session_log() -> None:
-    scene = Scene().open()
-    scene.connection.data_received(b"EHLO client.test\r\n" + TRANSACTION)
-    await scene.until_published(1)
-    scene.broker.settle(0, OSError("surprise"))
-    await asyncio.gather(*scene.service.tasks)
-    assert b"451 4.3.0" in scene.client.received
-    scene.connection.connection_lost(None)
-    [line] = scene.closed_lines()
+    harness = Harness().open()
+    harness.connection.data_received(b"EHLO client.test\r\n" + TRANSACTION)
+    await harness.until_published(1)
+    harness.broker.settle(0, OSError("surprise"))
+    await asyncio.gather(*harness.service.tasks)
+    assert b"451 4.3.0" in harness.client.received
+    harness.connection.connection_lost(None)
+    [line] = harness.closed_lines()
     assert line["session_messages"] == 0
 
 
 async def test_processing_pauses_while_client_does_not_read_replies() -> None:
-    scene = Scene().open()
-    write = scene.client.write
+    harness = Harness().open()
+    write = harness.client.write
 
     def write_and_stall(data: bytes | bytearray | memoryview) -> None:
         write(data)
-        scene.connection.pause_writing()
+        harness.connection.pause_writing()
 
-    scene.client.write = write_and_stall  # type: ignore[method-assign]  # a peer whose window is full
-    scene.connection.data_received(b"EHLO client.test\r\n" * 5_000 + b"QUIT\r\n")
-    assert len(scene.client.received) < 100_000
-    while not scene.client.closed:
-        scene.connection.resume_writing()
-    assert scene.client.received.count(b"250-ENHANCEDSTATUSCODES\r\n") == 5_000
-    assert scene.client.received.endswith(b"221 2.0.0 goodbye\r\n")
+    harness.client.write = write_and_stall  # type: ignore[method-assign]  # a peer whose window is full
+    harness.connection.data_received(b"EHLO client.test\r\n" * 5_000 + b"QUIT\r\n")
+    assert len(harness.client.received) < 100_000
+    while not harness.client.closed:
+        harness.connection.resume_writing()
+    assert harness.client.received.count(b"250-ENHANCEDSTATUSCODES\r\n") == 5_000
+    assert harness.client.received.endswith(b"221 2.0.0 goodbye\r\n")
 
 
 PATIENT = {"smtp_range": "127.0.0.0/8", "smtp_greeting_delay": "100"}
@@ -122,73 +122,73 @@ def soon() -> PortPolicy:
 
 
 async def test_early_talker_gets_554_and_is_disconnected() -> None:
-    scene = Scene().prepare().connect(spoke_early=True)
-    assert scene.client.received.startswith(b"554 5.5.1 ")
-    assert scene.client.closed
-    [line] = [record for record in scene.lines.records if record["event"] == "session.refused"]
+    harness = Harness().prepare().connect(spoke_early=True)
+    assert harness.client.received.startswith(b"554 5.5.1 ")
+    assert harness.client.closed
+    [line] = [record for record in harness.lines.records if record["event"] == "session.refused"]
     assert (line["reply_code"], line["enhanced_code"]) == (554, "5.5.1")
 
 
 async def test_range_rejection_takes_precedence_over_early_talker_rejection() -> None:
-    scene = Scene().prepare().connect(policy(smtp_range="192.0.2.1"), spoke_early=True)
-    assert scene.client.received.startswith(b"554 5.7.1 ")
+    harness = Harness().prepare().connect(policy(smtp_range="192.0.2.1"), spoke_early=True)
+    assert harness.client.received.startswith(b"554 5.7.1 ")
 
 
 async def test_health_probes_do_not_block_this_host() -> None:
     """Talking early from loopback is not counted; sessions full of errors are."""
-    scene = Scene().prepare()
+    harness = Harness().prepare()
     for _ in range(10):
-        scene.connect(spoke_early=True)
-        scene.connection.connection_lost(None)
-        await asyncio.gather(*scene.service.tasks)
+        harness.connect(spoke_early=True)
+        harness.connection.connection_lost(None)
+        await asyncio.gather(*harness.service.tasks)
     for _ in range(10):
-        assert scene.state.added == []
-        scene.connect()
-        scene.connection.data_received(b"NONSENSE\r\n" * 25)
-        scene.connection.connection_lost(None)
-        await asyncio.gather(*scene.service.tasks)
-    assert scene.state.added == [("127.0.0.1", "10 sessions with protocol abuse")]
+        assert harness.state.added == []
+        harness.connect()
+        harness.connection.data_received(b"NONSENSE\r\n" * 25)
+        harness.connection.connection_lost(None)
+        await asyncio.gather(*harness.service.tasks)
+    assert harness.state.added == [("127.0.0.1", "10 sessions with protocol abuse")]
 
 
 async def test_talking_during_greeting_delay_gets_554() -> None:
-    scene = Scene().open(policy(**PATIENT))
-    assert scene.client.received == b""
-    scene.connection.data_received(b"EHLO client.test\r\n")
-    assert scene.client.received.startswith(b"554 5.5.1 ")
-    assert scene.client.received.count(b"\r\n") == 1
-    assert scene.client.closed
+    harness = Harness().open(policy(**PATIENT))
+    assert harness.client.received == b""
+    harness.connection.data_received(b"EHLO client.test\r\n")
+    assert harness.client.received.startswith(b"554 5.5.1 ")
+    assert harness.client.received.count(b"\r\n") == 1
+    assert harness.client.closed
 
 
 async def test_disconnect_during_greeting_delay_releases_slot() -> None:
-    scene = Scene().open(soon())
-    scene.connection.connection_lost(None)
-    assert scene.slots.released == [7]
+    harness = Harness().open(soon())
+    harness.connection.connection_lost(None)
+    assert harness.slots.released == [7]
     await asyncio.sleep(2 * SOON_S)
-    assert scene.client.received == b""
+    assert harness.client.received == b""
 
 
 async def test_shutdown_during_greeting_delay_sends_421() -> None:
-    scene = Scene().open(policy(**PATIENT))
-    await scene.service.stop(0)
-    assert scene.client.received.startswith(b"421 4.3.2 ")
+    harness = Harness().open(policy(**PATIENT))
+    await harness.service.stop(0)
+    assert harness.client.received.startswith(b"421 4.3.2 ")
 
 
 @pytest.mark.parametrize("source", [None, ("127.0.0.9", 40112)], ids=["for itself", "for a client"])
 async def test_greeting_delay_is_skipped_behind_proxy(source: tuple[str, int] | None) -> None:
     header = ProxyHeader(source=source, destination=source, is_local=source is None)
-    scene = Scene().prepare().connect(policy(**PATIENT), header)
-    assert scene.client.received.startswith(b"220 ")
+    harness = Harness().prepare().connect(policy(**PATIENT), header)
+    assert harness.client.received.startswith(b"220 ")
 
 
 async def test_greeting_is_sent_after_delay() -> None:
-    scene = Scene().open(soon())
-    assert scene.client.received == b""
+    harness = Harness().open(soon())
+    assert harness.client.received == b""
     async with asyncio.timeout(300):
-        while not scene.client.received:
+        while not harness.client.received:
             await asyncio.sleep(SOON_S)
-    assert scene.client.received.startswith(b"220 ")
-    scene.connection.data_received(b"EHLO client.test\r\n")
-    assert b"250-" in scene.client.received
+    assert harness.client.received.startswith(b"220 ")
+    harness.connection.data_received(b"EHLO client.test\r\n")
+    assert b"250-" in harness.client.received
 
 
 class CertificateTls:
@@ -219,27 +219,27 @@ class AnyLogin:
         raise RuntimeError("surprise")
 
 
-def inside_tls() -> Scene:
+def inside_tls() -> Harness:
     """Return a scene whose client has presented a certificate and sent EHLO."""
-    scene = Scene().prepare()
-    scene.service.configure({}, {25: CertificateTls()})
-    scene.connect(policy(smtp_range="127.0.0.0/8", logins=AnyLogin()), tls=True)
-    scene.connection.data_received(b"EHLO client.test\r\n")
-    return scene
+    harness = Harness().prepare()
+    harness.service.configure({}, {25: CertificateTls()})
+    harness.connect(policy(smtp_range="127.0.0.0/8", logins=AnyLogin()), tls=True)
+    harness.connection.data_received(b"EHLO client.test\r\n")
+    return harness
 
 
 async def test_client_with_certificate_can_also_use_auth() -> None:
-    scene = inside_tls()
-    assert scene.connection.info().user == "ada"
-    scene.connection.data_received(b"AUTH PLAIN AGdyYWNlAHNlY3JldA==\r\n")
-    await asyncio.gather(*scene.service.tasks)
-    assert scene.client.received.endswith(b"235 2.7.0 authentication successful\r\n")
-    assert scene.connection.info().user == "grace"
+    harness = inside_tls()
+    assert harness.connection.info().user == "ada"
+    harness.connection.data_received(b"AUTH PLAIN AGdyYWNlAHNlY3JldA==\r\n")
+    await asyncio.gather(*harness.service.tasks)
+    assert harness.client.received.endswith(b"235 2.7.0 authentication successful\r\n")
+    assert harness.connection.info().user == "grace"
 
 
 async def test_exception_in_auth_backend_gets_451_and_is_logged() -> None:
-    scene = inside_tls()
-    scene.connection.data_received(b"AUTH SCRAM-SHA-256 biwsbj11c2VyLHI9YWJjZGVm\r\n")
-    await asyncio.gather(*scene.service.tasks)
-    assert scene.client.received.endswith(b"451 4.3.0 temporary local error, try again later\r\n")
-    assert [record["event"] for record in scene.lines.records if record["event"] == "bug"] == ["bug"]
+    harness = inside_tls()
+    harness.connection.data_received(b"AUTH SCRAM-SHA-256 biwsbj11c2VyLHI9YWJjZGVm\r\n")
+    await asyncio.gather(*harness.service.tasks)
+    assert harness.client.received.endswith(b"451 4.3.0 temporary local error, try again later\r\n")
+    assert [record["event"] for record in harness.lines.records if record["event"] == "bug"] == ["bug"]

@@ -20,7 +20,7 @@ from mtaq.receive.policy import PortPolicy
 from mtaq.smtp import codes
 from mtaq.smtp.scram import ScramKeys
 from tests.unit.receive.fakes import policy
-from tests.unit.receive.harness import Client, Scene
+from tests.unit.receive.harness import Client, Harness
 
 pytestmark = pytest.mark.compiled
 
@@ -97,15 +97,15 @@ class Storm:
 
     def __init__(self, rng: Random, port_policy: PortPolicy) -> None:
         self._chance = rng
-        self.scene = Scene(memory_bytes=rng.choice((500, 5_000, 1_000_000))).prepare()
-        self.scene.service.configure({}, {25: NoCertificate()})
-        self.scene.service.logins._failure_delay_s = 0
+        self.harness = Harness(memory_bytes=rng.choice((500, 5_000, 1_000_000))).prepare()
+        self.harness.service.configure({}, {25: NoCertificate()})
+        self.harness.service.logins._failure_delay_s = 0
         port_policy.hook = rng.choice((None, Deciding(rng)))
         port_policy.authenticator = Deciding(rng)
         self.clients: list[tuple[SmtpConnection, Client]] = []
         for _ in range(rng.randrange(1, 4)):
-            self.scene.connect(port_policy, tls=rng.random() < 0.5)
-            self.clients.append((self.scene.connection, self.scene.client))
+            self.harness.connect(port_policy, tls=rng.random() < 0.5)
+            self.clients.append((self.harness.connection, self.harness.client))
 
     async def step(self) -> None:
         """Perform one random action."""
@@ -132,13 +132,13 @@ class Storm:
 
     def settle(self, error: Exception | None) -> None:
         """Have the broker answer the oldest publish."""
-        number = next((n for n, (_, _, future) in enumerate(self.scene.broker.waiting) if not future.done()), None)
+        number = next((n for n, (_, _, future) in enumerate(self.harness.broker.waiting) if not future.done()), None)
         if number is not None:
-            self.scene.broker.settle(number, error)
+            self.harness.broker.settle(number, error)
 
     async def end(self) -> None:
         """Stop the service and disconnect all clients."""
-        stopping = asyncio.create_task(self.scene.service.stop(5))
+        stopping = asyncio.create_task(self.harness.service.stop(5))
         while not stopping.done():
             self.settle(None)
             await asyncio.sleep(0)
@@ -165,8 +165,8 @@ async def test_random_clients_leak_no_memory_slots_or_tasks(seed: int, monkeypat
         if connection.transport is not None and connection.session.state == "content":
             connection.connection_lost(None)
     await storm.end()
-    service = storm.scene.service
+    service = storm.harness.service
     assert (service.memory.used_bytes, service.memory.is_full) == (0, False)
-    assert len(storm.scene.slots.released) == len(storm.clients)
+    assert len(storm.harness.slots.released) == len(storm.clients)
     assert not service.tasks
     assert unseen == []

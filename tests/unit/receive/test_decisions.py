@@ -38,7 +38,7 @@ class Code:
     recipient = sender
 
 
-def scene(hook: Code | None = None, pipeline: Code | None = None) -> tuple[ReceivedMessage, SessionContext]:
+def harness(hook: Code | None = None, pipeline: Code | None = None) -> tuple[ReceivedMessage, SessionContext]:
     """Return a message for one recipient, and a session with this hook and pipeline."""
     port = policy()
     port.hook, port.pipeline = hook, pipeline
@@ -50,7 +50,7 @@ def scene(hook: Code | None = None, pipeline: Code | None = None) -> tuple[Recei
 
 
 async def test_message_is_unchanged_without_hook_or_pipeline() -> None:
-    draft, session = scene()
+    draft, session = harness()
     before = replace(draft)
     await call_message_hooks(draft, session)
     assert draft == before
@@ -58,7 +58,7 @@ async def test_message_is_unchanged_without_hook_or_pipeline() -> None:
 
 async def test_pipeline_sees_changes_made_by_hook() -> None:
     hook, pipeline = Code({"tags": ["a"], "recipients": ["new@example.com"]}), Code({"mime": "Subject: b\r\n\r\n"})
-    draft, session = scene(hook, pipeline)
+    draft, session = harness(hook, pipeline)
     await call_message_hooks(draft, session)
     assert (pipeline.asked[0]["tags"], pipeline.asked[0]["recipients"]) == (["a"], ["new@example.com"])
     assert draft.content == b"Subject: b\r\n\r\n"
@@ -68,7 +68,7 @@ async def test_pipeline_sees_changes_made_by_hook() -> None:
 @pytest.mark.parametrize(("says", "code"), [(reject("no"), 550), (defer("later"), 451)])
 async def test_hook_rejection_skips_pipeline(says: Decision, code: int) -> None:
     pipeline = Code(accept())
-    draft, session = scene(Code(says), pipeline)
+    draft, session = harness(Code(says), pipeline)
     with pytest.raises(MessageRejected) as caught:
         await call_message_hooks(draft, session)
     assert (caught.value.reply.code, caught.value.stage) == (code, "hook")
@@ -77,7 +77,7 @@ async def test_hook_rejection_skips_pipeline(says: Decision, code: int) -> None:
 
 
 async def test_pipeline_deferral_is_attributed_to_pipeline() -> None:
-    draft, session = scene(Code(accept()), Code(defer("later")))
+    draft, session = harness(Code(accept()), Code(defer("later")))
     with pytest.raises(MessageRejected, match="smtp-pipeline: later"):
         await call_message_hooks(draft, session)
 
@@ -85,7 +85,7 @@ async def test_pipeline_deferral_is_attributed_to_pipeline() -> None:
 @pytest.mark.parametrize("point", ["message", "pipeline"])
 async def test_drop_identifies_hook_and_hook_point(point: str) -> None:
     dropping, passing = Code(replace(drop(), decided_by="exec:///x")), Code(accept())
-    draft, session = scene(*((dropping, passing) if point == "message" else (passing, dropping)))
+    draft, session = harness(*((dropping, passing) if point == "message" else (passing, dropping)))
     with pytest.raises(MessageDropped) as caught:
         await call_message_hooks(draft, session)
     assert (caught.value.hook, caught.value.point) == ("exec:///x", point)

@@ -40,7 +40,7 @@ class Hook:
     recipient = message = sender
 
 
-class World:
+class Harness:
     """The envelope handler with a session and a transaction."""
 
     def __init__(self, hook: Hook | None = None, **options: str) -> None:
@@ -76,74 +76,74 @@ async def resolve_reply(answer: ReplyOrCoroutine) -> Reply:
 
 
 def test_replies_are_immediate_without_dns_or_hooks() -> None:
-    world = World()
-    assert world.sender() is codes.SENDER_OK
-    assert world.sender(None) is codes.SENDER_OK
-    assert world.recipient() is codes.RECIPIENT_OK
-    assert world.refusals() == []
+    harness = Harness()
+    assert harness.sender() is codes.SENDER_OK
+    assert harness.sender(None) is codes.SENDER_OK
+    assert harness.recipient() is codes.RECIPIENT_OK
+    assert harness.refusals() == []
 
 
 def test_rate_limit_is_checked_before_sender_domain_and_hook() -> None:
     hook = Hook()
-    world = World(hook, smtp_rate_per_ip="1", smtp_sender_domain="resolvable")
-    answer = world.sender(NOWHERE)
+    harness = Harness(hook, smtp_rate_per_ip="1", smtp_sender_domain="resolvable")
+    answer = harness.sender(NOWHERE)
     assert not isinstance(answer, Reply)
     answer.close()
-    assert world.sender(NOWHERE) is codes.RATE_EXCEEDED
+    assert harness.sender(NOWHERE) is codes.RATE_EXCEEDED
     assert hook.asked == []
-    assert world.refusals() == [("x@nowhere.test", None, 450)]
+    assert harness.refusals() == [("x@nowhere.test", None, 450)]
 
 
 def test_auth_required_port_rejects_unauthenticated_sender() -> None:
-    world = World()
-    world.facts.policy.options = replace(world.facts.policy.options, smtp_auth_required=True)
-    assert world.sender() is codes.AUTH_REQUIRED
-    assert world.sender(None) is codes.AUTH_REQUIRED
-    world.facts = replace(world.facts, connection=replace(world.facts.connection, user="ada"))
-    assert world.sender() is codes.SENDER_OK
+    harness = Harness()
+    harness.facts.policy.options = replace(harness.facts.policy.options, smtp_auth_required=True)
+    assert harness.sender() is codes.AUTH_REQUIRED
+    assert harness.sender(None) is codes.AUTH_REQUIRED
+    harness.facts = replace(harness.facts, connection=replace(harness.facts.connection, user="ada"))
+    assert harness.sender() is codes.SENDER_OK
 
 
 @pytest.mark.parametrize(("relay", "answer"), [("authenticated", codes.AUTH_REQUIRED), ("none", codes.RELAY_DENIED)])
 def test_client_without_relay_permission_reaches_only_local_addresses(
     relay: Literal["authenticated", "none"], answer: Reply
 ) -> None:
-    world = World()
-    options = replace(world.facts.policy.options, smtp_relay=relay)
+    harness = Harness()
+    options = replace(harness.facts.policy.options, smtp_relay=relay)
     port = PortPolicy(options, port=25, hostnames=Names(), broker_max_bytes=None, starttls=False)
-    world.facts = replace(world.facts, policy=port)
-    assert world.recipient(LOCAL) is codes.RECIPIENT_OK
-    assert world.recipient() is answer
-    assert world.refusals() == [("ada@example.org", "grace@example.com", answer.code)]
+    harness.facts = replace(harness.facts, policy=port)
+    assert harness.recipient(LOCAL) is codes.RECIPIENT_OK
+    assert harness.recipient() is answer
+    assert harness.refusals() == [("ada@example.org", "grace@example.com", answer.code)]
 
 
 @pytest.mark.parametrize("hook", [None, Hook()], ids=["alone", "with a hook"])
 async def test_unresolvable_domains_are_rejected_except_for_local_recipients(hook: Hook | None) -> None:
-    world = World(hook, smtp_sender_domain="resolvable", smtp_recipient_domain="resolvable")
-    world.state.local.add(Address("box", "nowhere.test"))
-    assert await resolve_reply(world.sender(NOWHERE)) is codes.BAD_SENDER_DOMAIN
-    assert await resolve_reply(world.recipient(NOWHERE)) is codes.BAD_RECIPIENT_DOMAIN
+    harness = Harness(hook, smtp_sender_domain="resolvable", smtp_recipient_domain="resolvable")
+    harness.state.local.add(Address("box", "nowhere.test"))
+    assert await resolve_reply(harness.sender(NOWHERE)) is codes.BAD_SENDER_DOMAIN
+    assert await resolve_reply(harness.recipient(NOWHERE)) is codes.BAD_RECIPIENT_DOMAIN
     if hook is not None:
         assert hook.asked == []
-    for accepted in (world.sender(), world.sender(None), world.recipient(), world.recipient(POSTMASTER)):
+    for accepted in (harness.sender(), harness.sender(None), harness.recipient(), harness.recipient(POSTMASTER)):
         assert (await resolve_reply(accepted)).is_positive
-    assert (await resolve_reply(world.recipient(Address("box", "nowhere.test")))).is_positive
+    assert (await resolve_reply(harness.recipient(Address("box", "nowhere.test")))).is_positive
 
 
 @pytest.mark.parametrize("hook", [None, Hook()], ids=["alone", "with a hook"])
 async def test_unqualified_addresses_are_rejected_unless_allowed(hook: Hook | None) -> None:
     bare = Address("grace", "")
     for demand, is_positive in (("qualified", False), ("any", True)):
-        world = World(hook, smtp_sender_domain=demand, smtp_recipient_domain=demand)
-        assert (await resolve_reply(world.sender(bare))).is_positive is is_positive
-        assert (await resolve_reply(world.recipient(bare))).is_positive is is_positive
-        assert (await resolve_reply(world.recipient(POSTMASTER))).is_positive
+        harness = Harness(hook, smtp_sender_domain=demand, smtp_recipient_domain=demand)
+        assert (await resolve_reply(harness.sender(bare))).is_positive is is_positive
+        assert (await resolve_reply(harness.recipient(bare))).is_positive is is_positive
+        assert (await resolve_reply(harness.recipient(POSTMASTER))).is_positive
 
 
 async def test_hook_gets_envelope_and_its_reply_is_sent_and_logged() -> None:
     hook = Hook(lambda asked: reject("no") if asked["hook"] == "sender" else defer("later"))
-    world = World(hook)
-    assert await resolve_reply(world.sender()) == Reply(550, "5.7.1", ("no",))
-    assert await resolve_reply(world.recipient()) == Reply(451, "4.7.1", ("later",))
+    harness = Harness(hook)
+    assert await resolve_reply(harness.sender()) == Reply(550, "5.7.1", ("no",))
+    assert await resolve_reply(harness.recipient()) == Reply(451, "4.7.1", ("later",))
     client = {"ip": "198.51.100.7", "port": 40112, "helo": "client.test", "esmtp": True, "secure": False}
     assert hook.asked == [
         {"hook": "sender", "hostname": "relay.test", "client": client, "envelope": "ada@example.org"},
@@ -155,22 +155,22 @@ async def test_hook_gets_envelope_and_its_reply_is_sent_and_logged() -> None:
             "recipient": "grace@example.com",
         },
     ]
-    assert world.refusals() == [("ada@example.org", None, 550), ("ada@example.org", "grace@example.com", 451)]
+    assert harness.refusals() == [("ada@example.org", None, 550), ("ada@example.org", "grace@example.com", 451)]
 
 
 def test_probe_sender_can_verify_recipients_but_not_send() -> None:
-    world = World(smtp_probe_senders="ada@example.org")
-    assert world.recipient() is codes.RECIPIENT_OK
-    assert world.transaction.rejection is codes.PROBES_ONLY
+    harness = Harness(smtp_probe_senders="ada@example.org")
+    assert harness.recipient() is codes.RECIPIENT_OK
+    assert harness.transaction.rejection is codes.PROBES_ONLY
 
 
 async def test_probe_skips_the_sender_checks_but_not_the_recipient_hook() -> None:
     hook = Hook(lambda _: reject())
-    world = World(hook, smtp_probe_senders=str(NOWHERE), smtp_sender_domain="resolvable")
-    assert await resolve_reply(world.sender(NOWHERE)) is codes.SENDER_OK
+    harness = Harness(hook, smtp_probe_senders=str(NOWHERE), smtp_sender_domain="resolvable")
+    assert await resolve_reply(harness.sender(NOWHERE)) is codes.SENDER_OK
     assert hook.asked == []
-    assert (await resolve_reply(world.sender(ADA))).code == 550
-    assert await resolve_reply(world.sender(NOWHERE._replace(local_part="y"))) is codes.BAD_SENDER_DOMAIN
-    world.transaction = MailTransaction(reverse_path=NOWHERE)
-    assert (await resolve_reply(world.recipient())).code == 550
-    assert world.transaction.rejection is codes.PROBES_ONLY
+    assert (await resolve_reply(harness.sender(ADA))).code == 550
+    assert await resolve_reply(harness.sender(NOWHERE._replace(local_part="y"))) is codes.BAD_SENDER_DOMAIN
+    harness.transaction = MailTransaction(reverse_path=NOWHERE)
+    assert (await resolve_reply(harness.recipient())).code == 550
+    assert harness.transaction.rejection is codes.PROBES_ONLY

@@ -20,7 +20,7 @@ from mtaq.receive import listener
 from mtaq.receive.listener import Acceptor, HandshakeOptions
 from mtaq.receive.proxy import ProxyHeader
 from tests.support.instance import wait_until
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.compiled
 
@@ -142,7 +142,7 @@ async def secure_port(tmp_path: Path) -> AsyncIterator[Server]:
 async def is_closed(client: socket.socket) -> bool:
     """Wait until the server closes the connection without sending anything."""
     try:
-        return await asyncio.wait_for(asyncio.get_running_loop().sock_recv(client, 100), PATIENCE_S) == b""
+        return await asyncio.wait_for(asyncio.get_running_loop().sock_recv(client, 100), MAX_WAIT_S) == b""
     except ConnectionResetError:
         return True
 
@@ -313,7 +313,7 @@ async def test_proxy_header_and_client_hello_can_share_a_segment(secure_port: Se
     loop = asyncio.get_running_loop()
     with secure_port.connect(PROXY, V1 + outgoing.read()) as client:
         while True:
-            incoming.write(await asyncio.wait_for(loop.sock_recv(client, 65536), PATIENCE_S))
+            incoming.write(await asyncio.wait_for(loop.sock_recv(client, 65536), MAX_WAIT_S))
             try:
                 session.do_handshake()
                 break
@@ -339,7 +339,7 @@ async def test_disallowed_client_behind_proxy_is_closed_before_tls_handshake(sec
 async def test_proxy_local_command_skips_client_ip_check(secure_port: Server) -> None:
     session, incoming, outgoing = begin_tls()
     with secure_port.connect(PROXY, LOCAL + outgoing.read()) as client:
-        incoming.write(await asyncio.wait_for(asyncio.get_running_loop().sock_recv(client, 65536), PATIENCE_S))
+        incoming.write(await asyncio.wait_for(asyncio.get_running_loop().sock_recv(client, 65536), MAX_WAIT_S))
         session.do_handshake()
     assert secure_port.asked == []
 

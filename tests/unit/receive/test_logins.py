@@ -43,7 +43,7 @@ class BackEnds:
         return make_fake_keys(user, secret=b"")
 
 
-class World:
+class Harness:
     """The login handler and its fakes."""
 
     def __init__(
@@ -75,54 +75,54 @@ def logged(lines: Lines) -> list[dict[str, Any]]:
 )
 async def test_backend_verdict_determines_reply_and_log_event(verdict: AuthVerdict, answer: object, event: str) -> None:
     """The user is logged only on success, and the password never."""
-    world = World(verdict)
-    assert await world.say(LOGIN) == answer
-    assert world.back_ends.asked == [("ada", "hunter2", "198.51.100.7")]
+    harness = Harness(verdict)
+    assert await harness.say(LOGIN) == answer
+    assert harness.back_ends.asked == [("ada", "hunter2", "198.51.100.7")]
     line = {"event": event, "session_id": "s-1", "peer_ip": "198.51.100.7", "mechanism": "PLAIN"}
-    assert logged(world.lines) == [line | ({"user": "ada"} if verdict is AuthVerdict.ACCEPTED else {})]
+    assert logged(harness.lines) == [line | ({"user": "ada"} if verdict is AuthVerdict.ACCEPTED else {})]
 
 
 async def test_backend_outage_does_not_count_as_failed_login() -> None:
-    world = World(AuthVerdict.UNAVAILABLE)
-    assert [await world.say(LOGIN) for _ in range(5)] == [codes.AUTH_TEMPORARY_FAILURE] * 5
-    assert world.counts.counts == {}
+    harness = Harness(AuthVerdict.UNAVAILABLE)
+    assert [await harness.say(LOGIN) for _ in range(5)] == [codes.AUTH_TEMPORARY_FAILURE] * 5
+    assert harness.counts.counts == {}
 
 
 async def test_too_many_failures_lock_out_and_block_client() -> None:
-    world = World()
+    harness = Harness()
     guesses = (LOGIN, PasswordLogin("PLAIN", "ada", "hunter3"))
-    assert [await world.say(guess) for guess in guesses] == [codes.LOGIN_FAILED, codes.TOO_MANY_LOGINS]
-    assert world.state.added == [("198.51.100.7", "2 failed logins")]
-    world.back_ends.verdict = AuthVerdict.ACCEPTED
-    asked = len(world.back_ends.asked)
-    assert await world.say(LOGIN) == codes.TOO_MANY_LOGINS
-    assert await world.say(WANTED) == codes.TOO_MANY_LOGINS
-    assert len(world.back_ends.asked) == asked
+    assert [await harness.say(guess) for guess in guesses] == [codes.LOGIN_FAILED, codes.TOO_MANY_LOGINS]
+    assert harness.state.added == [("198.51.100.7", "2 failed logins")]
+    harness.back_ends.verdict = AuthVerdict.ACCEPTED
+    asked = len(harness.back_ends.asked)
+    assert await harness.say(LOGIN) == codes.TOO_MANY_LOGINS
+    assert await harness.say(WANTED) == codes.TOO_MANY_LOGINS
+    assert len(harness.back_ends.asked) == asked
 
 
 async def test_lockout_applies_without_block_when_protection_is_off() -> None:
-    world = World(smtp_protection="false")
-    assert [await world.say(LOGIN) for _ in range(2)] == [codes.LOGIN_FAILED, codes.TOO_MANY_LOGINS]
-    assert world.state.added == []
+    harness = Harness(smtp_protection="false")
+    assert [await harness.say(LOGIN) for _ in range(2)] == [codes.LOGIN_FAILED, codes.TOO_MANY_LOGINS]
+    assert harness.state.added == []
 
 
 async def test_scram_results_are_counted_like_password_logins() -> None:
-    world = World()
-    assert await world.say(WANTED) == make_fake_keys("ada", secret=b"")
-    assert await world.say(ScramFinished("SCRAM-SHA-256", "ada", ok=True)) == codes.AUTH_SUCCEEDED
-    assert await world.say(ScramFinished("SCRAM-SHA-256", "ada", ok=False)) == codes.LOGIN_FAILED
-    assert await world.say(ScramFinished("SCRAM-SHA-256", "ada", ok=False)) == codes.TOO_MANY_LOGINS
-    assert [line.get("user") for line in logged(world.lines)] == ["ada", None, None]
+    harness = Harness()
+    assert await harness.say(WANTED) == make_fake_keys("ada", secret=b"")
+    assert await harness.say(ScramFinished("SCRAM-SHA-256", "ada", ok=True)) == codes.AUTH_SUCCEEDED
+    assert await harness.say(ScramFinished("SCRAM-SHA-256", "ada", ok=False)) == codes.LOGIN_FAILED
+    assert await harness.say(ScramFinished("SCRAM-SHA-256", "ada", ok=False)) == codes.TOO_MANY_LOGINS
+    assert [line.get("user") for line in logged(harness.lines)] == ["ada", None, None]
 
 
 async def test_failure_is_counted_before_delayed_reply() -> None:
     """Disconnecting early does not avoid the count."""
-    world = World(failure_delay_s=600.0)
-    asking = asyncio.create_task(world.say(LOGIN))
+    harness = Harness(failure_delay_s=600.0)
+    asking = asyncio.create_task(harness.say(LOGIN))
     for _ in range(5):
         await asyncio.sleep(0)
     assert not asking.done()
-    assert world.counts.counts[b"login " + client_key("198.51.100.7")] == 1
+    assert harness.counts.counts[b"login " + client_key("198.51.100.7")] == 1
     asking.cancel()
     with pytest.raises(asyncio.CancelledError):
         await asking

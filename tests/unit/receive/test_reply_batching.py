@@ -8,21 +8,21 @@ import pytest
 
 from mtaq.receive.service import REPLY_BATCHING_THRESHOLD
 from mtaq.smtp import codes
-from tests.unit.receive.harness import Scene
+from tests.unit.receive.harness import Harness
 
 pytestmark = pytest.mark.compiled
 
 
-async def with_a_waiting_reply() -> Scene:
+async def with_a_waiting_reply() -> Harness:
     """Return a scene with a batched reply. A fixture would let the loop flush it before the test starts."""
-    scene = Scene().open()
+    harness = Harness().open()
     for _ in range(REPLY_BATCHING_THRESHOLD):
-        scene.connect()
+        harness.connect()
     await asyncio.sleep(0)
-    scene.client.received = b""
-    scene.connection.data_received(b"NOOP\r\n")
-    assert scene.client.received == b""
-    return scene
+    harness.client.received = b""
+    harness.connection.data_received(b"NOOP\r\n")
+    assert harness.client.received == b""
+    return harness
 
 
 async def test_batched_replies_are_sent_once_and_in_order() -> None:

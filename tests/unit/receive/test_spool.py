@@ -22,7 +22,7 @@ from mtaq.receive.spool import SpoolWatcher
 from mtaq.receive.spool_directory import FileStillChanging, SpoolDirectory, SpooledMessage
 from mtaq.smtp import codes
 from mtaq.telemetry.events import EventLog
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import MAX_WAIT_S, until
 
 pytestmark = pytest.mark.compiled
 
@@ -95,7 +95,7 @@ class SpoolHarness:
         try:
             yield spool
         finally:
-            await spool.stop(PATIENCE_S)
+            await spool.stop(MAX_WAIT_S)
 
     def names(self, *parts: str) -> set[str]:
         """Return the names in the directory or a subdirectory, except hidden ones."""
@@ -271,10 +271,10 @@ async def test_second_watcher_takes_over_when_first_stops(harness: SpoolHarness)
     second.start()
     harness.write("two.eml")
     await until(lambda: len(harness.taken) == 2)
-    await first.stop(PATIENCE_S)
+    await first.stop(MAX_WAIT_S)
     harness.write("three.eml")
     await until(lambda: len(harness.taken) == 3)
-    await second.stop(PATIENCE_S)
+    await second.stop(MAX_WAIT_S)
 
 
 async def test_new_file_with_same_name_as_one_in_progress_is_not_lost(harness: SpoolHarness) -> None:
@@ -360,7 +360,7 @@ async def test_unreadable_file_is_moved_to_fail_directory(
         again = [sys.executable, "-m", "pytest", "-q", "-p", "no:xdist", request.node.nodeid]
         await asyncio.to_thread(
             subprocess.run, ["setpriv", "--bounding-set", "-dac_override,-dac_read_search", *again],
-            check=True, timeout=PATIENCE_S, cwd=request.config.rootpath, stdout=subprocess.DEVNULL,
+            check=True, timeout=MAX_WAIT_S, cwd=request.config.rootpath, stdout=subprocess.DEVNULL,
             env=os.environ | {"UNPRIVILEGED": "1"},
         )  # fmt: skip
         return
@@ -404,7 +404,7 @@ async def test_shutdown_waits_for_file_in_progress(harness: SpoolHarness) -> Non
     spool = harness.spool()
     spool.start()
     await started.wait()
-    stopping = asyncio.create_task(spool.stop(PATIENCE_S))
+    stopping = asyncio.create_task(spool.stop(MAX_WAIT_S))
     await asyncio.sleep(0)
     assert not stopping.done()
     gate.set()

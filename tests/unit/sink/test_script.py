@@ -27,7 +27,7 @@ HERE = SinkAddress("127.0.0.2", 25)
 KINDS_OF_TEXTS = {"greylist", "rate", "unknown", "quota", "reputation", "spam", "auth", "connections"}
 
 
-def scene(**changes: object) -> FaultContext:
+def harness(**changes: object) -> FaultContext:
     usual: dict[str, object] = {"address": HERE, "client_ip": "127.0.0.9", "message": 1, "sender": "ada@example.org"}
     return FaultContext(**(usual | {"recipients": ["bob@example.com"]} | changes))  # type: ignore[arg-type]  # of its fields
 
@@ -105,18 +105,18 @@ def test_all_script_errors_are_reported_with_line_numbers() -> None:
 @pytest.mark.parametrize(
     ("condition", "holds", "does_not"),
     [
-        ("at=127.0.0.2", scene(), scene(address=SinkAddress("127.0.0.3", 25))),
-        ("at=127.0.0.1-3:25", scene(), scene(address=SinkAddress("127.0.0.2", 26))),
-        ("client=127.0.0.8/31", scene(), scene(client_ip="127.0.0.10")),
-        ("connection=2-", scene(connection=3), scene(connection=1)),
-        ("message=2", scene(message=2), scene(message=3)),
-        ("message=2-3", scene(message=3), scene(message=4)),
-        ("helo=*.test", scene(helo="MX.test"), scene(helo="mx.example")),
-        ("tls=yes", scene(secure=True), scene()),
-        ("from=example.org", scene(), scene(sender="ada@sub.example.org")),
-        ("from=<>", scene(sender=""), scene()),
-        ("to=BOB@*", scene(), scene(recipients=["rob@example.com"])),
-        ("to=*.com", scene(recipients=["a@x.org", "b@y.com"]), scene(recipients=["a@x.org"])),
+        ("at=127.0.0.2", harness(), harness(address=SinkAddress("127.0.0.3", 25))),
+        ("at=127.0.0.1-3:25", harness(), harness(address=SinkAddress("127.0.0.2", 26))),
+        ("client=127.0.0.8/31", harness(), harness(client_ip="127.0.0.10")),
+        ("connection=2-", harness(connection=3), harness(connection=1)),
+        ("message=2", harness(message=2), harness(message=3)),
+        ("message=2-3", harness(message=3), harness(message=4)),
+        ("helo=*.test", harness(helo="MX.test"), harness(helo="mx.example")),
+        ("tls=yes", harness(secure=True), harness()),
+        ("from=example.org", harness(), harness(sender="ada@sub.example.org")),
+        ("from=<>", harness(sender=""), harness()),
+        ("to=BOB@*", harness(), harness(recipients=["rob@example.com"])),
+        ("to=*.com", harness(recipients=["a@x.org", "b@y.com"]), harness(recipients=["a@x.org"])),
     ],
 )
 def test_rule_applies_only_if_all_conditions_match(condition: str, holds: FaultContext, does_not: FaultContext) -> None:
@@ -127,14 +127,14 @@ def test_rule_applies_only_if_all_conditions_match(condition: str, holds: FaultC
 
 def test_to_condition_matches_current_recipient_at_rcpt_and_any_later() -> None:
     faults = FaultInjector(parse_script("rcpt to=bad@x: drop\nmessage to=bad@x: drop", "").rules)
-    both = scene(recipients=["bad@x", "good@x"])
+    both = harness(recipients=["bad@x", "good@x"])
     assert faults.next_fault("rcpt", both) is None
     assert faults.next_fault("message", both) is not None
 
 
 def test_next_rule_applies_when_percentage_rule_does_not_fire() -> None:
     faults = FaultInjector(parse_script("rcpt 50%: 450 half\nrcpt: 550 rest", "").rules)
-    given = [fault.reply for _ in range(4) if (fault := faults.next_fault("rcpt", scene())) and fault.reply]
+    given = [fault.reply for _ in range(4) if (fault := faults.next_fault("rcpt", harness())) and fault.reply]
     assert [each.code for each in given] == [550, 450, 550, 450]
 
 
@@ -143,7 +143,7 @@ def test_percentage_rules_are_reproducible_by_seed() -> None:
 
     def occasions(seed: int) -> list[bool]:
         faults = FaultInjector([rule], seed=seed)
-        return [faults.next_fault("rcpt", scene()) is not None for _ in range(1000)]
+        return [faults.next_fault("rcpt", harness()) is not None for _ in range(1000)]
 
     assert occasions(1) == occasions(1) != occasions(2)
     assert 250 < sum(occasions(1)) < 350

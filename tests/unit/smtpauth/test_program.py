@@ -12,7 +12,7 @@ import pytest
 from mtaq.model.login import AuthVerdict
 from mtaq.smtpauth.authenticator import Authenticator
 from mtaq.smtpauth.program import ProgramBackend
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 
 ACCEPTED, REFUSED = AuthVerdict.ACCEPTED, AuthVerdict.REFUSED
 
@@ -51,7 +51,7 @@ async def test_concurrent_programs_do_not_inherit_each_others_stdin(tmp_path):
         f"mkdir {tmp_path}/$MTAQ_USER; until [ -d {tmp_path}/a ] && [ -d {tmp_path}/b ]; do sleep 0.01; done; "
         f"ls /proc/self/fd > {tmp_path}/$MTAQ_USER/fds",
     )
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(MAX_WAIT_S):
         await asyncio.gather(*(backend.check(user, "secret", IP) for user in "ab"))
     for user in "ab":
         assert (tmp_path / user / "fds").read_text().split() == ["0", "1", "2", "3"]  # 3 belongs to ls
@@ -66,7 +66,7 @@ async def test_program_cancelled_during_startup_is_killed(tmp_path):
         with pytest.raises(asyncio.CancelledError):
             await asking
     await asyncio.get_running_loop().shutdown_default_executor()  # wait for pending process starts
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(MAX_WAIT_S):
         while is_running(str(tmp_path)):
             await asyncio.sleep(0.01)
 
@@ -107,7 +107,7 @@ async def test_program_need_not_read_stdin(tmp_path):
 async def test_cancelled_program_is_killed_with_its_children(tmp_path):
     backend = program(tmp_path, f"sleep 600 & echo $! > {tmp_path}/new; mv {tmp_path}/new {tmp_path}/child; wait")
     asking = asyncio.create_task(backend.check("ada", "secret", IP))
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(MAX_WAIT_S):
         while not (tmp_path / "child").exists():
             await asyncio.sleep(0.01)
         asking.cancel()

@@ -29,14 +29,14 @@ class Scripted:
     name: str = "scripted"
     max_bytes: int = 1000
     max_concurrency: int = 0
-    most_at_once: int = 0
+    peak_concurrency: int = 0
     seen: list[bytes] = field(default_factory=list)
 
     async def scan(self, content: bytes, origin: Origin, *, timeout_s: float) -> SpamResult:
         """Record the content and give the scripted answer."""
         self.seen.append(content)
         self.max_concurrency += 1
-        self.most_at_once = max(self.most_at_once, self.max_concurrency)
+        self.peak_concurrency = max(self.peak_concurrency, self.max_concurrency)
         try:
             await asyncio.sleep(0)
             if self.says is None:

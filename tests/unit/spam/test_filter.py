@@ -64,4 +64,4 @@ async def test_concurrent_scans_are_limited(size: int, limit: int) -> None:
     content = b"x" * size
     results = await asyncio.gather(*(spam_filter.scan(content, ORIGIN) for _ in range(3 * module.MAX_CONCURRENT_SCANS)))
     assert set(results) == {HAM}
-    assert engine.most_at_once == limit
+    assert engine.peak_concurrency == limit

@@ -27,7 +27,7 @@ class Quiet:
         """Discard the record."""
 
 
-class Scene:
+class Harness:
     """A process that writes history with a controllable clock."""
 
     def __init__(self, directory, limits=LIMITS):
@@ -48,75 +48,75 @@ class Scene:
 
 
 @pytest.fixture
-def scene(tmp_path):
-    return Scene(tmp_path)
+def harness(tmp_path):
+    return Harness(tmp_path)
 
 
-def test_message_events_are_found_by_id_or_address(scene):
-    scene.write(DELIVERY_FAILED, TRANSCRIPT, message_id="r.1", forward_path="Ann@example.com", outcome="failed")
-    scene.write(MESSAGE_REFUSED, forward_path="ann@example.com")
-    scene.write(BROKER_LOST, reason="r.1")
-    (found,) = scene.find("r.1")
+def test_message_events_are_found_by_id_or_address(harness):
+    harness.write(DELIVERY_FAILED, TRANSCRIPT, message_id="r.1", forward_path="Ann@example.com", outcome="failed")
+    harness.write(MESSAGE_REFUSED, forward_path="ann@example.com")
+    harness.write(BROKER_LOST, reason="r.1")
+    (found,) = harness.find("r.1")
     assert found["dialogue"] == [[0, "<", "250 ok"]]
     assert found["traceparent"] == "00-aa-bb-00"
-    assert len(scene.find("ANN@example.com")) == 2
+    assert len(harness.find("ANN@example.com")) == 2
 
 
-def test_transcripts_expire_before_delivery_records(scene):
-    scene.write(DELIVERY_DELIVERED, TRANSCRIPT, message_id="r.1", outcome="delivered")
-    assert len(scene.find("r.1")) == 2
-    scene.now += timedelta(hours=13)
-    scene.history.write()
-    (left,) = scene.find("r.1")
+def test_transcripts_expire_before_delivery_records(harness):
+    harness.write(DELIVERY_DELIVERED, TRANSCRIPT, message_id="r.1", outcome="delivered")
+    assert len(harness.find("r.1")) == 2
+    harness.now += timedelta(hours=13)
+    harness.history.write()
+    (left,) = harness.find("r.1")
     assert left["event"] == "delivery.delivered"
-    scene.now += timedelta(days=32)
-    scene.history.write()
-    assert list_history_files(scene.directory) == []
+    harness.now += timedelta(days=32)
+    harness.history.write()
+    assert list_history_files(harness.directory) == []
 
 
 def test_rejections_do_not_evict_mail_history(tmp_path):
-    scene = Scene(tmp_path, LIMITS._replace(size_bytes=MB))
-    scene.write(DELIVERY_FAILED, message_id="r.1", outcome="failed")
+    harness = Harness(tmp_path, LIMITS._replace(size_bytes=MB))
+    harness.write(DELIVERY_FAILED, message_id="r.1", outcome="failed")
     for number in range(60):
-        scene.now += timedelta(seconds=1)
-        scene.write(MESSAGE_REFUSED, forward_path=f"x{number}@example.com", reason="x" * 7000)
-    assert sum(path.stat().st_size for path in list_history_files(scene.directory)) < MB / 4
-    assert scene.find("r.1")
-    assert not scene.find("x0@example.com")
-    assert scene.find("x59@example.com")
+        harness.now += timedelta(seconds=1)
+        harness.write(MESSAGE_REFUSED, forward_path=f"x{number}@example.com", reason="x" * 7000)
+    assert sum(path.stat().st_size for path in list_history_files(harness.directory)) < MB / 4
+    assert harness.find("r.1")
+    assert not harness.find("x0@example.com")
+    assert harness.find("x59@example.com")
 
 
 def test_write_error_is_ignored_and_history_recovers(tmp_path):
-    scene = Scene(tmp_path)
-    scene.directory.write_text("in the way")
-    scene.write(DELIVERY_FAILED, message_id="r.1", outcome="failed")
-    scene.directory.unlink()
-    scene.write(DELIVERY_FAILED, message_id="r.2", outcome="failed")
-    assert not scene.find("r.1")
-    assert scene.find("r.2")
+    harness = Harness(tmp_path)
+    harness.directory.write_text("in the way")
+    harness.write(DELIVERY_FAILED, message_id="r.1", outcome="failed")
+    harness.directory.unlink()
+    harness.write(DELIVERY_FAILED, message_id="r.2", outcome="failed")
+    assert not harness.find("r.1")
+    assert harness.find("r.2")
 
 
-def test_follower_reads_each_complete_new_event_once(scene):
-    scene.write(DELIVERY_FAILED, message_id="r.1", outcome="failed")
-    follower = HistoryFollower(scene.directory)
-    scene.write(DELIVERY_FAILED, message_id="r.2", outcome="failed")
-    scene.write(MESSAGE_REFUSED, reason="new file")
-    with list_history_files(scene.directory, ["mail"])[0].open("ab") as file:
+def test_follower_reads_each_complete_new_event_once(harness):
+    harness.write(DELIVERY_FAILED, message_id="r.1", outcome="failed")
+    follower = HistoryFollower(harness.directory)
+    harness.write(DELIVERY_FAILED, message_id="r.2", outcome="failed")
+    harness.write(MESSAGE_REFUSED, reason="new file")
+    with list_history_files(harness.directory, ["mail"])[0].open("ab") as file:
         file.write(b'{"at":"2026')
     assert [found["event"] for found in follower.read()] == ["delivery.failed", "message.refused"]
     assert follower.read() == []
 
 
-def test_search_is_limited_to_time_range(scene):
+def test_search_is_limited_to_time_range(harness):
     for number in range(4000):
-        scene.now += timedelta(seconds=1)
+        harness.now += timedelta(seconds=1)
         id = "r.same" if number in (10, 2000, 3990) else f"r.{number:04}"
-        scene.events.write(DELIVERY_FAILED, message_id=id, outcome="failed", reply_text="x" * 300)
-        scene.history.write()
+        harness.events.write(DELIVERY_FAILED, message_id=id, outcome="failed", reply_text="x" * 300)
+        harness.history.write()
     for number, id in ((0, "r.0000"), (10, "r.same"), (1234, "r.1234"), (2000, "r.same"), (3999, "r.3999")):
         at = NOW + timedelta(seconds=number + 1)
-        found = HistorySearch(scene.directory, time_range=(at, at)).find([id])
+        found = HistorySearch(harness.directory, time_range=(at, at)).find([id])
         assert at.isoformat()[:19] in [event["at"][:19] for event in found]
-    assert len(scene.find("r.same")) == 3
+    assert len(harness.find("r.same")) == 3
     at = NOW + timedelta(seconds=3991)
-    assert len(HistorySearch(scene.directory, time_range=(at, at)).find(["r.same"])) == 1
+    assert len(HistorySearch(harness.directory, time_range=(at, at)).find(["r.same"])) == 1

@@ -27,7 +27,7 @@ from tests.unit.receive.fakes import event_log
 SITE = "mx.test"
 
 
-class Scene:
+class Harness:
     """A console that receives frames from one worker."""
 
     def __init__(self, directory: Path) -> None:
@@ -61,90 +61,92 @@ class Scene:
 
 
 @pytest.fixture
-def scene(tmp_path: Path) -> Scene:
+def harness(tmp_path: Path) -> Harness:
     """A healthy relay."""
-    return Scene(tmp_path)
+    return Harness(tmp_path)
 
 
-async def test_pause_of_all_mail_becomes_dashboard_headline(scene: Scene) -> None:
+async def test_pause_of_all_mail_becomes_dashboard_headline(harness: Harness) -> None:
     """It has a Resume button and a badge. Before the first assessment, the headline is neutral."""
-    assert (await scene.console.dashboard()).headline.tone == "plain"
-    await scene.console._health.refresh()
-    assert (await scene.console.dashboard()).headline.tone == "gone"
+    assert (await harness.console.dashboard()).headline.tone == "plain"
+    await harness.console._health.refresh()
+    assert (await harness.console.dashboard()).headline.tone == "gone"
     pause = Pause(scope=Scope(), created_at=datetime.now(UTC))
-    scene.state.rules = {"pauses": [pause]}
-    scene.console._health.reassess(time.time())
-    dashboard = await scene.console.dashboard()
+    harness.state.rules = {"pauses": [pause]}
+    harness.console._health.reassess(time.time())
+    dashboard = await harness.console.dashboard()
     [alert] = dashboard.concerns
     assert alert.title in dashboard.headline.text
     assert alert.button is not None
     assert (alert.button.method, alert.button.path) == ("DELETE", f"/pauses/{pause.id}")
-    assert "pauses" in (await scene.console.frame()).badges
+    assert "pauses" in (await harness.console.frame()).badges
 
 
-def test_tag_pause_is_not_described_as_pausing_all_mail(scene: Scene) -> None:
-    scene.report(["delivery.delivered", SITE, "", "", 10], at=scene.now)
-    scene.add_history("deferred", 41)
+def test_tag_pause_is_not_described_as_pausing_all_mail(harness: Harness) -> None:
+    harness.report(["delivery.delivered", SITE, "", "", 10], at=harness.now)
+    harness.add_history("deferred", 41)
     pause = Pause(scope=Scope(), tag="spring", created_at=datetime.now(UTC))
-    [preview] = scene.console.describe_affected_mail("pauses", pause)
+    [preview] = harness.console.describe_affected_mail("pauses", pause)
     assert "spring" in preview.text
     assert "41" not in preview.text
-    scene.state.traffic.timeline.add_rule_changes({"pauses": [pause]}, scene.now)
-    assert ["spring" in mark.text for mark in scene.state.traffic.timeline.marks(0, 60, 5)] == [True]
+    harness.state.traffic.timeline.add_rule_changes({"pauses": [pause]}, harness.now)
+    assert ["spring" in mark.text for mark in harness.state.traffic.timeline.marks(0, 60, 5)] == [True]
 
 
-async def test_mail_paused_before_routing_is_listed_under_its_site(scene: Scene) -> None:
+async def test_mail_paused_before_routing_is_listed_under_its_site(harness: Harness) -> None:
     """Its domain does not become a second site."""
-    scene.add_history("deferred", 2, mx_host=SITE)
-    scene.add_history("parked", 3, site="example.com", reason="pause")
-    scene.report(["delivery.parked", "example.com", "", "pause", 3], at=scene.now)
-    assert [(row.site, row.waiting) for row in (await scene.console.sites()).sites] == [(SITE, 5)]
+    harness.add_history("deferred", 2, mx_host=SITE)
+    harness.add_history("parked", 3, site="example.com", reason="pause")
+    harness.report(["delivery.parked", "example.com", "", "pause", 3], at=harness.now)
+    assert [(row.site, row.waiting) for row in (await harness.console.sites()).sites] == [(SITE, 5)]
 
 
-async def test_queues_page_names_unread_results_and_hides_stale_depths(scene: Scene) -> None:
+async def test_queues_page_names_unread_results_and_hides_stale_depths(harness: Harness) -> None:
     """Depths from before an outage are not presented as current."""
-    scene.state.queues.depths = {"outbox": QueueDepth(0, 1, {3: 7}), "results": QueueDepth(1882, 0)}
-    assert "1,882" in (await scene.console.queues()).headline.text
-    assert (await scene.console.dashboard()).waiting == 7
-    scene.state.queues.unavailable_since = scene.now
-    assert (await scene.console.queues()).queues == []
-    assert (await scene.console.dashboard()).waiting is None
+    harness.state.queues.depths = {"outbox": QueueDepth(0, 1, {3: 7}), "results": QueueDepth(1882, 0)}
+    assert "1,882" in (await harness.console.queues()).headline.text
+    assert (await harness.console.dashboard()).waiting == 7
+    harness.state.queues.unavailable_since = harness.now
+    assert (await harness.console.queues()).queues == []
+    assert (await harness.console.dashboard()).waiting is None
 
 
-def test_deferral_rate_above_ten_percent_is_reported(scene: Scene) -> None:
-    scene.report(["delivery.deferred", SITE, "", "", 31], ["delivery.delivered", SITE, "", "", 69], at=scene.now - 60)
-    assert scene.trends() == []  # nothing is waiting any more
-    scene.add_history("deferred", 31)
-    assert scene.trends() == [f"deferred {SITE}"]
-    scene.report(["delivery.delivered", SITE, "", "", 400], at=scene.now - 60)
-    assert scene.trends() == []
+def test_deferral_rate_above_ten_percent_is_reported(harness: Harness) -> None:
+    harness.report(
+        ["delivery.deferred", SITE, "", "", 31], ["delivery.delivered", SITE, "", "", 69], at=harness.now - 60
+    )
+    assert harness.trends() == []  # nothing is waiting any more
+    harness.add_history("deferred", 31)
+    assert harness.trends() == [f"deferred {SITE}"]
+    harness.report(["delivery.delivered", SITE, "", "", 400], at=harness.now - 60)
+    assert harness.trends() == []
 
 
-def test_rejections_are_compared_with_the_last_week(scene: Scene) -> None:
+def test_rejections_are_compared_with_the_last_week(harness: Harness) -> None:
     """A site that always rejects this much is not reported."""
-    scene.report(["delivery.failed", SITE, "", "", 8], ["delivery.delivered", SITE, "", "", 92], at=scene.now - 60)
-    scene.add_history("delivered", 970, days_ago=2)
-    scene.add_history("failed", 30, days_ago=2)
-    assert scene.trends() == [f"failed {SITE}"]
-    scene.add_history("failed", 30, days_ago=3)
-    assert scene.trends() == []
+    harness.report(["delivery.failed", SITE, "", "", 8], ["delivery.delivered", SITE, "", "", 92], at=harness.now - 60)
+    harness.add_history("delivered", 970, days_ago=2)
+    harness.add_history("failed", 30, days_ago=2)
+    assert harness.trends() == [f"failed {SITE}"]
+    harness.add_history("failed", 30, days_ago=3)
+    assert harness.trends() == []
 
 
-def test_connection_usage_warns_at_95_percent(scene: Scene) -> None:
-    relay = SlotProcess(scene.directory / SLOTS_FILE, 100)
+def test_connection_usage_warns_at_95_percent(harness: Harness) -> None:
+    relay = SlotProcess(harness.directory / SLOTS_FILE, 100)
     try:
         assert relay.do("take", 94) == 94
-        assert scene.trends() == []
+        assert harness.trends() == []
         assert relay.do("take", 1) == 1
-        assert scene.trends() == ["smtp-connections"]
+        assert harness.trends() == ["smtp-connections"]
     finally:
         relay.kill()
-    assert scene.trends() == []
+    assert harness.trends() == []
 
 
-def test_disk_growth_is_extrapolated_only_from_a_long_trend(scene: Scene) -> None:
+def test_disk_growth_is_extrapolated_only_from_a_long_trend(harness: Harness) -> None:
     assert estimate_seconds_until_full(deque([(0, 100), (3600, 100)])) is None
     assert estimate_seconds_until_full(deque([(0, 100), (60, 50)])) is None
-    scene.state.resources.disk_full_s = estimate_seconds_until_full(deque([(0, 100), (3600, 50)]))
-    assert scene.state.resources.disk_full_s == 3600
-    assert scene.trends() == ["disk"]
+    harness.state.resources.disk_full_s = estimate_seconds_until_full(deque([(0, 100), (3600, 50)]))
+    assert harness.state.resources.disk_full_s == 3600
+    assert harness.trends() == ["disk"]

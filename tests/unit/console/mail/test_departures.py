@@ -7,7 +7,7 @@ from mtaq.console.mail import departures
 from mtaq.model.queue_message import INBOX_TYPE, QueueDepth, QueueMessage
 from mtaq.telemetry.event_types import MESSAGE_ACCEPTED
 from tests.support.queues import Inbox
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import MAX_WAIT_S
 from tests.unit.console.mail.test_cancel import relay  # noqa: F401
 
 # ruff: noqa: F811 - the imported fixture is used as an argument
@@ -15,7 +15,7 @@ from tests.unit.console.mail.test_cancel import relay  # noqa: F401
 
 async def read_statuses(relay):
     await departures.DepartureWatcher(relay.state, relay.queries).check(time.time())
-    assert await relay.history.catch_up(PATIENCE_S)
+    assert await relay.history.catch_up(MAX_WAIT_S)
     return {row.id: row.status for row in (await relay.queries.search("")).rows}
 
 
@@ -23,7 +23,7 @@ async def test_unacknowledged_message_is_not_marked_consumed_but_later_ones_are(
     for id in ("held", "stored"):
         await relay.record(MESSAGE_ACCEPTED, id, "ann@example.com", queue="inbox", peer_ip="192.0.2.1")
         message = QueueMessage(body=b"{}", type=INBOX_TYPE, correlation_id=f"{id}.1")
-        await relay.broker.publish("inbox", message, timeout_s=PATIENCE_S)
+        await relay.broker.publish("inbox", message, timeout_s=MAX_WAIT_S)
     relay.broker.consume("inbox", prefetch=2, on_message=(script := Inbox()))
     (await script.wait(2))[1].ack()
     assert await read_statuses(relay) == {"held.1": "awaiting_script", "stored.1": "consumed"}

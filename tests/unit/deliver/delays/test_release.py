@@ -17,8 +17,8 @@ from mtaq.state.rules.pause import Pause
 from mtaq.state.rules.throttle import Limits, Throttle, compute_limits
 from mtaq.state.scopes import DeliveryPath, Scope
 from mtaq.telemetry.events import EventLog
-from tests.support.counters import new_meters
-from tests.support.delivery import START, Clock, Lines, live_control, options, set_entries
+from tests.support.counters import new_counters
+from tests.support.delivery import START, Clock, Lines, live_rules, options, set_rules
 from tests.unit.deliver.delays.test_requeue import Waits
 
 pytestmark = pytest.mark.compiled
@@ -39,13 +39,13 @@ def throttle(amount: float, **changes: Any) -> Any:
     return Throttle(scope=OUT, limits=Limits(messages_per_minute=amount), **about(**changes))
 
 
-class World:
+class Harness:
     """Delivery rules and the watcher of their changes."""
 
     def __init__(self) -> None:
         self.clock = Clock()
-        self.control = live_control(self.clock)
-        self.meters = new_meters(lambda: 0.0)
+        self.control = live_rules(self.clock)
+        self.meters = new_counters(lambda: 0.0)
         events = EventLog(Lines(), node="test", clock=self.clock)
         orders = DeliveryRules(self.control, events=events, rng=random.Random(1), on_flood=lambda: None)
         self.freed = ReleasePolicy(
@@ -53,7 +53,7 @@ class World:
         )
 
     def set(self, kind: str, *entries: Any) -> bool:
-        set_entries(self.control, kind, *entries)
+        set_rules(self.control, kind, *entries)
         return self.freed.poll_changes()
 
     def comes(self, reason: str, **headers: str) -> bool:
@@ -67,69 +67,72 @@ class World:
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def harness() -> Harness:
+    return Harness()
 
 
-def test_shortening_or_removing_a_pause_releases_mail(world: World) -> None:
+def test_shortening_or_removing_a_pause_releases_mail(harness: Harness) -> None:
     late, later = (START + timedelta(hours=hours) for hours in (1, 2))
-    assert not world.set("pauses", pause(expires_at=late))
-    assert not world.set("pauses", pause(expires_at=later))
-    assert not world.comes("pause")
-    assert world.set("pauses", pause(expires_at=late))
-    assert world.set("pauses")
-    assert world.comes("pause")
-    assert not world.set("pauses")
+    assert not harness.set("pauses", pause(expires_at=late))
+    assert not harness.set("pauses", pause(expires_at=later))
+    assert not harness.comes("pause")
+    assert harness.set("pauses", pause(expires_at=late))
+    assert harness.set("pauses")
+    assert harness.comes("pause")
+    assert not harness.set("pauses")
 
 
-def test_raising_or_removing_a_limit_releases_mail(world: World) -> None:
-    world.set("throttles", throttle(10))
-    line = world.line()
-    assert not world.comes("throttle", **{"parked-line": line})
-    assert not world.set("throttles", throttle(5))
-    assert world.set("throttles", throttle(50))
-    assert world.comes("throttle", **{"parked-line": line})
-    assert not world.comes("throttle", **{"parked-line": world.line()})
-    assert world.set("throttles")
-    assert world.comes("throttle", **{"parked-line": line})
+def test_raising_or_removing_a_limit_releases_mail(harness: Harness) -> None:
+    harness.set("throttles", throttle(10))
+    line = harness.line()
+    assert not harness.comes("throttle", **{"parked-line": line})
+    assert not harness.set("throttles", throttle(5))
+    assert harness.set("throttles", throttle(50))
+    assert harness.comes("throttle", **{"parked-line": line})
+    assert not harness.comes("throttle", **{"parked-line": harness.line()})
+    assert harness.set("throttles")
+    assert harness.comes("throttle", **{"parked-line": line})
 
 
-def test_expiry_of_a_limit_releases_mail(world: World) -> None:
+def test_expiry_of_a_limit_releases_mail(harness: Harness) -> None:
     end = START + timedelta(hours=1)
-    world.set("throttles", throttle(10, expires_at=end, automatic=True))
-    line = world.line()
-    assert world.freed.next_expiry() == end
-    world.clock.forward(3601)
-    assert world.freed.poll_changes()
-    assert world.comes("throttle", **{"parked-line": line})
-    assert world.freed.next_expiry() is None
+    harness.set("throttles", throttle(10, expires_at=end, automatic=True))
+    line = harness.line()
+    assert harness.freed.next_expiry() == end
+    harness.clock.forward(3601)
+    assert harness.freed.poll_changes()
+    assert harness.comes("throttle", **{"parked-line": line})
+    assert harness.freed.next_expiry() is None
 
 
-def test_adding_automatic_limit_releases_nothing(world: World) -> None:
-    assert not world.set("throttles", throttle(10, automatic=True))
-    assert world.set("throttles", throttle(10, automatic=True), throttle(7))
+def test_adding_automatic_limit_releases_nothing(harness: Harness) -> None:
+    assert not harness.set("throttles", throttle(10, automatic=True))
+    assert harness.set("throttles", throttle(10, automatic=True), throttle(7))
 
 
 @pytest.mark.parametrize("reason", ["full", "retry", "nonsense"])
-def test_mail_parked_for_other_reasons_is_not_released(world: World, reason: str) -> None:
-    assert not world.comes(reason)
+def test_mail_parked_for_other_reasons_is_not_released(harness: Harness, reason: str) -> None:
+    assert not harness.comes(reason)
 
 
 @pytest.mark.parametrize("body", [b"", b"[]", b'{"recipient": 5}', b'{"recipient": "nobody", "mime": ""}'])
-def test_malformed_message_is_not_released(world: World, body: bytes) -> None:
-    assert world.freed.select(Waits(body, {"parked-reason": "pause"})) is None
+def test_malformed_message_is_not_released(harness: Harness, body: bytes) -> None:
+    assert harness.freed.select(Waits(body, {"parked-reason": "pause"})) is None
 
 
-def test_mail_on_a_paused_route_stays_parked(world: World) -> None:
+def test_mail_on_a_paused_route_stays_parked(harness: Harness) -> None:
     """The sweep cannot select the route again, so parking saves it."""
-    world.set("pauses", Pause(scope=Scope(), route="ses", **about()))
+    harness.set("pauses", Pause(scope=Scope(), route="ses", **about()))
     rules = DeliveryRules(
-        world.control, events=EventLog(Lines(), node="test", clock=world.clock), rng=random.Random(1), on_flood=print
+        harness.control,
+        events=EventLog(Lines(), node="test", clock=harness.clock),
+        rng=random.Random(1),
+        on_flood=print,
     )
     message = decode_outbox(b'{"recipient": "bob@example.com", "mime": "x"}')
     postponed = rules.check_pause(DeliveryPath("example.com", "mx.example.net", route="ses"), "", message, START)
     assert postponed is not None
     headers = {name: str(value) for name, value in build_parking_headers(postponed, START, START, None).items()}
-    assert not world.comes("pause", **headers)
-    world.set("pauses")
-    assert world.comes("pause", **headers)
+    assert not harness.comes("pause", **headers)
+    harness.set("pauses")
+    assert harness.comes("pause", **headers)

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.compiled
 FIRST, SECOND = Target("mx1", "192.0.2.1", 25), Target("mx2", "192.0.2.2", 25)
 
 
-class Scene:
+class Harness:
     """The tracker, with a fake clock and a record of its reports."""
 
     def __init__(self) -> None:
@@ -34,42 +34,42 @@ class Scene:
 
 
 @pytest.fixture
-def scene() -> Scene:
-    return Scene()
+def harness() -> Harness:
+    return Harness()
 
 
-def test_address_goes_offline_after_consecutive_failures_and_is_retried_later(scene):
-    scene.fail(FAILURE_THRESHOLD)
-    assert scene.online() == [SECOND]
-    assert scene.told == [(None, "mx1", "refused")]
-    scene.now += OFFLINE_S
-    assert scene.online() == [FIRST, SECOND]
-    scene.fail(1)
-    assert scene.online() == [SECOND]
-    assert len(scene.told) == 2
+def test_address_goes_offline_after_consecutive_failures_and_is_retried_later(harness):
+    harness.fail(FAILURE_THRESHOLD)
+    assert harness.online() == [SECOND]
+    assert harness.told == [(None, "mx1", "refused")]
+    harness.now += OFFLINE_S
+    assert harness.online() == [FIRST, SECOND]
+    harness.fail(1)
+    assert harness.online() == [SECOND]
+    assert len(harness.told) == 2
 
 
-def test_burst_of_failures_does_not_take_address_offline(scene):
-    scene.fail(100, apart_s=0.01)
-    assert scene.online() == [FIRST, SECOND]
+def test_burst_of_failures_does_not_take_address_offline(harness):
+    harness.fail(100, apart_s=0.01)
+    assert harness.online() == [FIRST, SECOND]
 
 
-def test_success_resets_failure_count(scene):
-    scene.fail(FAILURE_THRESHOLD - 1)
-    scene.addresses.record_success(None, FIRST)
-    scene.fail(FAILURE_THRESHOLD, apart_s=MIN_FAILURE_SPAN_S / 2)
-    assert scene.online() == [FIRST, SECOND]
+def test_success_resets_failure_count(harness):
+    harness.fail(FAILURE_THRESHOLD - 1)
+    harness.addresses.record_success(None, FIRST)
+    harness.fail(FAILURE_THRESHOLD, apart_s=MIN_FAILURE_SPAN_S / 2)
+    assert harness.online() == [FIRST, SECOND]
 
 
-def test_offline_state_is_per_source_ip(scene):
-    scene.fail(FAILURE_THRESHOLD, source="127.0.0.2")
-    assert scene.online("127.0.0.2") == [SECOND]
-    assert scene.online("127.0.0.3") == [FIRST, SECOND]
+def test_offline_state_is_per_source_ip(harness):
+    harness.fail(FAILURE_THRESHOLD, source="127.0.0.2")
+    assert harness.online("127.0.0.2") == [SECOND]
+    assert harness.online("127.0.0.3") == [FIRST, SECOND]
 
 
-def test_oldest_tracked_address_is_evicted_at_limit(scene, monkeypatch):
+def test_oldest_tracked_address_is_evicted_at_limit(harness, monkeypatch):
     monkeypatch.setattr(offline, "MAX_TRACKED_ADDRESSES", 10)
-    scene.fail(FAILURE_THRESHOLD)
+    harness.fail(FAILURE_THRESHOLD)
     for number in range(10):
-        scene.addresses.record_failure(None, Target("mx", f"198.51.100.{number}", 25), "refused")
-    assert scene.online() == [FIRST, SECOND]
+        harness.addresses.record_failure(None, Target("mx", f"198.51.100.{number}", 25), "refused")
+    assert harness.online() == [FIRST, SECOND]

@@ -13,7 +13,7 @@ from mtaq.deliver.delays.parking import REASON_HEADER, SEEN_HEADER
 from mtaq.deliver.delays.requeue import REQUEUE_HEADER
 from mtaq.deliver.idempotency import OWNER_HEADER
 from mtaq.model.queue_message import REDELIVERED_HEADER, QueueMessage
-from tests.support.delivery import Stored, World, options, outbox_json
+from tests.support.delivery import DeliveryHarness, Stored, options, outbox_json
 from tests.support.fake_mx import FakeMx, Script
 
 pytestmark = pytest.mark.compiled
@@ -57,23 +57,24 @@ class AcceptingKeys:
 
 
 @contextlib.asynccontextmanager
-async def hosts(mx: FakeMx, *views: View, **changes: Any) -> AsyncIterator[list[World]]:
+async def hosts(mx: FakeMx, *views: View, **changes: Any) -> AsyncIterator[list[DeliveryHarness]]:
     async with mx, contextlib.AsyncExitStack() as stack:
         settings = options(smtp_sink_address="127.0.0.1", smtp_sink_port=mx.port, **changes)
         yield [
-            await stack.enter_async_context(World(options=settings, hosts=view, keys=AcceptingKeys())) for view in views
+            await stack.enter_async_context(DeliveryHarness(options=settings, hosts=view, keys=AcceptingKeys()))
+            for view in views
         ]
 
 
-def take_rerouted(world: World) -> tuple[int, QueueMessage] | None:
-    for queue, stored in world.queues.stored.items():
+def take_rerouted(harness: DeliveryHarness) -> tuple[int, QueueMessage] | None:
+    for queue, stored in harness.queues.stored.items():
         if ".host." in queue and stored:
             assert stored[0].delay_s == 0
             return int(queue.split(".")[2]), stored.pop().queue_message
     return None
 
 
-async def follow(worlds: list[World], message: dict[str, Any], **properties: Any) -> list[int]:
+async def follow(worlds: list[DeliveryHarness], message: dict[str, Any], **properties: Any) -> list[int]:
     """Deliver *message* on host 1 and wherever it is rerouted to; return the hosts in order."""
     path = [1]
     assert await worlds[0].deliver(message, **properties) == "ack"
@@ -85,8 +86,8 @@ async def follow(worlds: list[World], message: dict[str, Any], **properties: Any
     return path
 
 
-def parked(world: World) -> Stored:
-    [stored] = world.queues.stored["outbox"]
+def parked(harness: DeliveryHarness) -> Stored:
+    [stored] = harness.queues.stored["outbox"]
     assert stored.delay_s > 0
     assert not stored.json.get("results")
     return stored
@@ -103,12 +104,12 @@ async def test_rerouted_copy_is_confirmed_before_ack_and_keeps_identity_and_stat
     }  # fmt: skip
     message = outbox_json(ips=[B], idempotency_key="once")
     del message["message-id"]
-    async with hosts(FakeMx(), View(1, {B: {2}})) as [world]:
-        consumed = world.queues.hand_out(message, publish_id="original", headers=waiting)
+    async with hosts(FakeMx(), View(1, {B: {2}})) as [harness]:
+        consumed = harness.queues.dispatch(message, publish_id="original", headers=waiting)
         consumed.priority = 7
         await consumed.outcome()
-    assert world.history == ["publish outbox.host.2.urgent", "ack"]
-    copy = world.queues.stored["outbox.host.2.urgent"][0].queue_message
+    assert harness.history == ["publish outbox.host.2.urgent", "ack"]
+    copy = harness.queues.stored["outbox.host.2.urgent"][0].queue_message
     assert (copy.body, copy.publish_id, copy.priority) == (consumed.body, "original", 7)
     assert copy.headers.items() >= (waiting | {REDELIVERED_HEADER: True}).items()
 
@@ -158,17 +159,17 @@ async def test_hosts_with_conflicting_ip_ownership_do_not_loop() -> None:
 @pytest.mark.parametrize("message", [mapped(UNBINDABLE), outbox_json(ips=[UNBINDABLE])], ids=["mapped", "ips"])
 async def test_mail_is_parked_while_known_source_ip_is_unavailable(message: dict[str, Any], owners: set[int]) -> None:
     mx, view = FakeMx(), View(1, {UNBINDABLE: owners})
-    async with hosts(mx, view) as [world]:
-        await world.deliver(message)
-    assert (parked(world).queue_message.headers[REASON_HEADER], mx.mail) == ("source-ip", [])
+    async with hosts(mx, view) as [harness]:
+        await harness.deliver(message)
+    assert (parked(harness).queue_message.headers[REASON_HEADER], mx.mail) == ("source-ip", [])
     assert view.awaited == {UNBINDABLE}
 
 
 @pytest.mark.parametrize(("is_current", "queue"), [(True, "failure"), (False, "retry")])
 async def test_an_unknown_ip_bounces_mail_only_if_the_database_is_reachable(is_current: bool, queue: str) -> None:
-    async with hosts(FakeMx(), View(1, {}, is_current)) as [world]:
-        await world.deliver(outbox_json(ips=[UNBINDABLE]))
-    assert world.result(queue)["state"] == "bind"
+    async with hosts(FakeMx(), View(1, {}, is_current)) as [harness]:
+        await harness.deliver(outbox_json(ips=[UNBINDABLE]))
+    assert harness.result(queue)["state"] == "bind"
 
 
 async def test_an_unusable_mapped_ip_falls_back_to_a_default_ip_on_another_host() -> None:
@@ -179,7 +180,7 @@ async def test_an_unusable_mapped_ip_falls_back_to_a_default_ip_on_another_host(
 
 
 async def test_mail_returns_to_the_outbox_if_the_host_queue_is_gone() -> None:
-    async with hosts(FakeMx(), View(1, {B: {2}})) as [world]:
-        world.queues.missing.add("outbox.host.2")
-        await world.deliver(outbox_json(ips=[B]))
-    assert world.history == ["publish outbox", "ack"]
+    async with hosts(FakeMx(), View(1, {B: {2}})) as [harness]:
+        harness.queues.missing.add("outbox.host.2")
+        await harness.deliver(outbox_json(ips=[B]))
+    assert harness.history == ["publish outbox", "ack"]

@@ -11,7 +11,7 @@ from mtaq.deliver.routing.router import MAX_HOSTS, MAX_TARGETS, Router
 from mtaq.model.dns import MxHost
 from mtaq.model.errors import NoSuchDomain, ResolverTimeout
 from mtaq.state.rules.dns_override import DnsOverride, OverrideHost
-from tests.support.delivery import START, FakeResolver, live_control, options, set_entries, surroundings
+from tests.support.delivery import START, FakeResolver, live_rules, network_context, options, set_rules
 
 pytestmark = pytest.mark.compiled
 
@@ -20,11 +20,11 @@ OWN = "198.51.100.1"
 
 def router(resolver: FakeResolver, seed: int = 1, *, control=None, **changes) -> Router:
     # Documentation addresses stand in for public ones.
-    around = surroundings(is_own=lambda ip: ip == OWN, is_private=lambda ip: ip.startswith(("10.", "127.", "fd")))
+    around = network_context(is_own=lambda ip: ip == OWN, is_private=lambda ip: ip.startswith(("10.", "127.", "fd")))
     return Router(
         options(**{"delivery_allow_private": False, **changes}),
         resolver=resolver,
-        rules=control or live_control(lambda: START),
+        rules=control or live_rules(lambda: START),
         network=around,
         rng=random.Random(seed),
     )
@@ -179,9 +179,9 @@ async def test_number_of_mx_hosts_and_addresses_is_capped():
 
 
 async def test_dns_override_replaces_mx_lookup():
-    control, resolver = live_control(lambda: START), FakeResolver()
+    control, resolver = live_rules(lambda: START), FakeResolver()
     hosts = (OverrideHost("relay.test", 2525), OverrideHost("10.0.0.7"))
-    set_entries(control, "dns_overrides", DnsOverride(created_at=START, domain="*.example.com", hosts=hosts))
+    set_rules(control, "dns_overrides", DnsOverride(created_at=START, domain="*.example.com", hosts=hosts))
     resolver.ips["relay.test"] = ["192.0.2.3"]
     found = router(resolver, control=control)
     targets = await found.resolve_targets(await found.route("sub.example.com"))

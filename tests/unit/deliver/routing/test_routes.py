@@ -24,7 +24,7 @@ from mtaq.state.rules.flood import find_flood_pattern
 from mtaq.state.rules.route import RouteRule, default_route, match_route
 from mtaq.state.rules.throttle import Limits, Throttle
 from mtaq.state.scopes import DeliveryPath, Scope
-from tests.support.cli import run_verb
+from tests.support.cli import run_cli
 from tests.support.rules import about, control
 
 pytestmark = pytest.mark.compiled
@@ -178,16 +178,16 @@ def test_commands_never_show_secrets(tmp_path: Path) -> None:
     add = ["add", "shop", "--provider", "gmail", "[a.example]:465", *login, "--oauth2-client-secret-file", "-"]
     for command in ([*add, "--tag=t"], ["list"], ["show", "shop"], ["test", "--domain=x.test", "--tag=t"]):
         for output in ([], ["--json"]):
-            done = run_verb("route", *command, *output, *settings, given=b"hunter2-secret\n")
+            done = run_cli("route", *command, *output, *settings, given=b"hunter2-secret\n")
             assert done.returncode == 0, done.stderr
             assert "shop" in done.stdout
             assert "hunter2" not in done.stdout
     for arguments in (["default", "--direct"], ["a"], ["a", "b", "--direct"], ["a", "b", "--password-file=hunter2"]):
-        done = run_verb("route", "add", *arguments, *settings)
+        done = run_cli("route", "add", *arguments, *settings)
         assert (done.returncode, "hunter2" in done.stderr) == (64, False)
-    assert "ses" in [preset["name"] for preset in json.loads(run_verb("route", "providers", "--json").stdout)]
-    assert "TSS04" in run_verb("route", "providers").stdout
-    limits = run_verb("throttle", "test", "--domain=gmail.com", "--site=mx.google.com", "--why", *settings)
+    assert "ses" in [preset["name"] for preset in json.loads(run_cli("route", "providers", "--json").stdout)]
+    assert "TSS04" in run_cli("route", "providers").stdout
+    limits = run_cli("throttle", "test", "--domain=gmail.com", "--site=mx.google.com", "--why", *settings)
     assert "preset-google" in limits.stdout
     database = Database(f"sqlite://{tmp_path}/mtaq.db")
     database.open()

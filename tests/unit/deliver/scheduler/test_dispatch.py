@@ -21,7 +21,7 @@ from mtaq.model.dns import MxHost
 from mtaq.smtp.client_commands import PeerExtensions, Transaction
 from mtaq.state.rules.throttle import EffectiveLimits, Limit
 from mtaq.state.rules.warm_up import DailyCap
-from tests.support.counters import new_meters
+from tests.support.counters import new_counters
 from tests.support.delivery import START, FakeSlots, options
 from tests.support.waiting import until
 
@@ -79,7 +79,7 @@ class FakeOpener:
         self.busy = asyncio.Semaphore(0)
         self.asked: list[str | None] = []
         self.opened: list[FakeConnection] = []
-        self.open_now = self.most_open = 0
+        self.open_now = self.peak_connections = 0
         self.failures: list[Exception | None] = []
         self.endings: Callable[[FakeConnection], AttemptResult | Exception] = lambda connection: ACCEPTED
 
@@ -94,7 +94,7 @@ class FakeOpener:
         connection = FakeConnection(self, self.endings)
         self.opened.append(connection)
         self.open_now += 1
-        self.most_open = max(self.most_open, self.open_now)
+        self.peak_connections = max(self.peak_connections, self.open_now)
         return connection
 
 
@@ -107,7 +107,7 @@ class Bench:
 
     def __init__(self, slots: int = 1 << 30, processes: int = 1, prefetch: int = 1000, **changes) -> None:
         self.crowded = False
-        self.meters = new_meters(processes=processes)
+        self.meters = new_counters(processes=processes)
         self.opener = FakeOpener()
         self.slots = FakeSlots(slots)
         self.told: list[None] = []
@@ -204,7 +204,7 @@ async def test_connections_ramp_up_to_the_limit(bench):
     assert b.opener.open_now == 7
     b.opener.gate.set()
     await asyncio.gather(*jobs)
-    assert b.opener.most_open == 7
+    assert b.opener.peak_connections == 7
 
 
 async def test_new_site_gets_two_connections_plus_two_per_reply(bench):
@@ -217,7 +217,7 @@ async def test_new_site_gets_two_connections_plus_two_per_reply(bench):
     assert b.opener.open_now == 2
     b.opener.gate.set()
     assert set(await asyncio.gather(*jobs)) == {DEAD}
-    assert b.opener.most_open == 2
+    assert b.opener.peak_connections == 2
     ending = ACCEPTED
     assert await b.put() is ACCEPTED
     assert await b.put() is ACCEPTED
@@ -227,7 +227,7 @@ async def test_new_site_gets_two_connections_plus_two_per_reply(bench):
     assert b.opener.open_now == 4
     b.opener.gate.set()
     assert set(await asyncio.gather(*jobs)) == {ACCEPTED}
-    assert b.opener.most_open == 20
+    assert b.opener.peak_connections == 20
 
 
 async def test_unresponsive_site_gets_no_new_connections_under_memory_pressure(bench, clock):
@@ -241,7 +241,7 @@ async def test_unresponsive_site_gets_no_new_connections_under_memory_pressure(b
     assert b.opener.open_now == 1
     b.opener.gate.set()
     assert set(await asyncio.gather(*jobs)) == {ACCEPTED}
-    assert b.opener.most_open > 1
+    assert b.opener.peak_connections > 1
 
 
 async def test_connections_ramp_up_after_memory_pressure_ends(bench, clock, monkeypatch):
@@ -300,7 +300,7 @@ async def test_site_connection_limit_is_shared_fairly_between_source_ips(bench):
     assert b.opener.asked[2] == "192.0.2.2"
     assert not all(job.done() for job in first)
     await asyncio.gather(*first, *second)
-    assert b.opener.most_open == 2
+    assert b.opener.peak_connections == 2
 
 
 A, B = MxHost(10, "a.example"), MxHost(20, "b.example")
@@ -438,7 +438,7 @@ async def test_mail_waits_while_no_connection_slot_is_free(bench, fast_slot_poll
     await asyncio.wait(jobs, return_when=asyncio.FIRST_COMPLETED)
     assert [job.done() for job in jobs] == [True, False, False, False, False]
     assert await asyncio.gather(*jobs) == [ACCEPTED] * 5
-    assert b.opener.most_open == 1
+    assert b.opener.peak_connections == 1
     assert [connection.message_count for connection in b.opener.opened] == [1] * 5
 
 
@@ -636,7 +636,7 @@ async def test_throttled_domain_does_not_delay_others_on_same_site(bench):
     slow = [b.put("slow", limits=limited(messages_per_minute=1)) for _ in range(5)]
     fast = [b.put(f"fast{n}") for n in range(50)]
     assert set(await asyncio.gather(*fast)) == {ACCEPTED}
-    assert b.opener.most_open <= 2
+    assert b.opener.peak_connections <= 2
     await asyncio.gather(*slow, return_exceptions=True)
 
 

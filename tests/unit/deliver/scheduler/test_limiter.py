@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from mtaq.deliver.scheduler.limiter import MINUTE_S, PathLimiter
 from mtaq.state.rules.throttle import NO_LIMITS, EffectiveLimits, Limit
 from mtaq.state.rules.warm_up import DailyCap
-from tests.support.counters import new_meters
+from tests.support.counters import new_counters
 
 pytestmark = pytest.mark.compiled
 
@@ -28,7 +28,7 @@ class Clock:
 
 def limiter(clock: Clock, *, daily: DailyCap | None = None, **amounts: float) -> PathLimiter:
     limits = EffectiveLimits(**{name: Limit(amount, name.encode()) for name, amount in amounts.items()})
-    return PathLimiter(limits, daily, new_meters(clock))
+    return PathLimiter(limits, daily, new_counters(clock))
 
 
 def departures(waits: list[float], sizes: list[int], **amounts: float) -> list[tuple[float, int]]:
@@ -77,7 +77,7 @@ def test_burst_allowance_is_available_after_idle_period():
 
 def test_absent_or_zero_limits_mean_unlimited():
     clock = Clock()
-    assert PathLimiter(NO_LIMITS, None, new_meters(clock)).is_unlimited
+    assert PathLimiter(NO_LIMITS, None, new_counters(clock)).is_unlimited
     unlimited = limiter(clock, messages_per_minute=0, bytes_per_minute=0, connections_per_minute=0)
     assert unlimited.is_unlimited
     assert unlimited.reservation_key == b""

@@ -20,7 +20,7 @@ from mtaq.deliver.scheduler.ready import ConnectionGroup, Job, ReadyQueue
 from mtaq.deliver.tls.policy import TlsRequirement
 from mtaq.smtp.client_commands import Transaction
 from mtaq.state.rules.throttle import NO_LIMITS
-from tests.support.counters import new_meters
+from tests.support.counters import new_counters
 from tests.support.delivery import START, FakeSlots
 
 pytestmark = pytest.mark.compiled
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.compiled
 def ready_queue() -> ReadyQueue:
     """Return a queue without limits, created at time 0."""
     route, tls = Route("mx", (), 25), TlsRequirement(security="optional")
-    limiter = PathLimiter(NO_LIMITS, None, new_meters(lambda: 0.0))
+    limiter = PathLimiter(NO_LIMITS, None, new_counters(lambda: 0.0))
     group = ConnectionGroup(b"mx", ConnectionLimiter(limiter.counters, FakeSlots()))
     return ReadyQueue(group, (None, tls, route, NO_LIMITS, None), route, None, tls, limiter, ConnectionPool(0.0))
 
