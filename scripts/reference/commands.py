@@ -27,8 +27,7 @@ Commands that read the configuration accept these options, before or after the c
 
 `mtaq completion bash` prints a shell completion script; `zsh` and `fish` are supported too.
 
-Exit statuses follow sysexits.h: 0 success, 64 usage error, 69 service unavailable, 75 temporary failure,
-78 configuration error.
+[Exit statuses](../guide/operations.md#exit-statuses) follow sysexits.h.
 """
 
 
