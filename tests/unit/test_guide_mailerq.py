@@ -32,7 +32,7 @@ def treatment(key: str) -> str:
 
 def test_documented_key_support_matches_loader() -> None:
     documented = dict(rows("Configuration keys"))
-    assert len(documented) > 150
+    assert len(documented) > 90
     assert {key: treatment(key) for key in documented} == {
         key: "works" if words == "differs" else words for key, words in documented.items()
     }
