@@ -91,13 +91,15 @@ def source_matches(module: Path, pattern: re.Pattern[str]) -> bool:
 
 
 def pytest_itemcollected(item: pytest.Function) -> None:
-    """Add the markers that follow from a test's fixtures and imports."""
+    """Add the markers that follow from a test's directory, fixtures and imports."""
     path = item.nodeid.removeprefix("tests/")
     needs = set(item.fixturenames)
     if hasattr(item, "callspec") and path.startswith(("integration/", "faults/")):
         needs |= {value for value in item.callspec.params.values() if isinstance(value, str)}
     for name in needs & FIXTURE_MARKERS.keys():
         item.add_marker(FIXTURE_MARKERS[name])
+    if path.startswith("integration/"):
+        item.add_marker("slow")
     if source_matches(item.path, USES_AMQP):
         item.add_marker("both_brokers")
     limit_duration(item)

@@ -19,6 +19,18 @@ def test_passes(server): warnings.warn("take care")
 def test_skips(): pytest.skip()
 """
 
+#: The first test ends only after the second, which would never run if both had the same worker.
+WAITING_FOR_ITS_FILE = """
+import pathlib, pytest, time
+@pytest.mark.starts_first
+def test_waits():
+    deadline = time.monotonic() + 90
+    while not pathlib.Path("done").exists():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+def test_ends_the_wait(): pathlib.Path("done").touch()
+"""
+
 
 def run_pytest(directory: Path, failing: str) -> subprocess.CompletedProcess[str]:
     (directory / "test_a.py").write_text(PASSING)
@@ -40,3 +52,8 @@ def test_a_crashed_worker_fails_the_run(tmp_path: Path) -> None:
     result = run_pytest(tmp_path, "import os\ndef test_crashes(): os.kill(os.getpid(), 9)")
     assert result.returncode == 1
     assert "test_crashes" in result.stdout
+
+
+def test_starts_first_marker_runs_a_test_in_parallel_with_its_file(tmp_path: Path) -> None:
+    result = run_pytest(tmp_path, WAITING_FOR_ITS_FILE)
+    assert "3 passed, 1 skipped" in result.stdout

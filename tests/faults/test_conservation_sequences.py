@@ -337,6 +337,7 @@ class Sequence:
         pytest.param("cluster", marks=[pytest.mark.rabbitmq, pytest.mark.peers]),
     ],
 )
+@pytest.mark.starts_first
 def test_reports_match_the_receiving_server(backend, batch, tmp_path, request):
     address = (
         f"embedded://{tmp_path / 'queue'}" if backend == "embedded" else request.getfixturevalue("rabbitmq").address

@@ -2,6 +2,7 @@
 
 With pytest-xdist, every worker would spend about ten seconds collecting the whole suite again.
 One worker runs a whole file, so module fixtures start once. Session fixtures start once per worker.
+A test marked ``starts_first`` is taken out of its file, so that its waiting overlaps with the rest of the run.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_runtestloop(session: pytest.Session) -> bool | None:
     """Run the tests in workers; return ``None`` to leave them to pytest."""
     option = session.config.option
-    files = [list(items) for _, items in itertools.groupby(session.items, key=lambda item: item.path)]
+    files = _group_tests(session.items)
     count = min(option.workers, len(files))
     uses_xdist = getattr(option, "numprocesses", None) is not None or hasattr(session.config, "workerinput")
     if count < 2 or session.testsfailed or option.collectonly or option.usepdb or uses_xdist:
@@ -60,6 +61,13 @@ def pytest_runtestloop(session: pytest.Session) -> bool | None:
             connection.close()
             os.waitpid(pid, 0)
     return True
+
+
+def _group_tests(items: Sequence[pytest.Item]) -> list[list[pytest.Item]]:
+    """Return the tests of each file in running order. A test marked ``starts_first`` counts as a file of its own."""
+    first = [[item] for item in items if item.get_closest_marker("starts_first")]
+    others = (item for item in items if not item.get_closest_marker("starts_first"))
+    return first + [list(file) for _, file in itertools.groupby(others, key=lambda item: item.path)]
 
 
 def _claim_files(files: Sequence[list[pytest.Item]], pending: int) -> Iterator[list[pytest.Item]]:

@@ -31,6 +31,7 @@ async def read_warnings(address, management_port):
     return [(line["queue"], line["reason"]) for line in lines.records if line["event"] == "queue.few_members"]
 
 
+@pytest.mark.starts_first
 async def test_under_replicated_queues_are_logged_until_they_have_grown():
     with running_cluster(1) as cluster:
         first, port = cluster.nodes[0], free_port()

@@ -164,6 +164,7 @@ def managed() -> Iterator[tuple[RabbitNode, str]]:
 
 @pytest.mark.rabbitmq
 @pytest.mark.slow
+@pytest.mark.starts_first
 def test_policies_that_endanger_mail(tmp_path: Path, managed: tuple[RabbitNode, str], dns: DnsServer) -> None:
     """What each does is said, with the command that ends it; harmless ones are not, and what is not known is."""
     node, management = managed

@@ -383,6 +383,7 @@ asyncio.run(main())
 @pytest.mark.parametrize(
     "broker", ["embedded", *(pytest.param(name, marks=pytest.mark.rabbitmq) for name in ("rabbitmq", "management"))]
 )
+@pytest.mark.starts_first
 def test_script_hung_slow_and_crashing(request: pytest.FixtureRequest, tmp_path: Path, broker: str) -> None:
     """The incidents share one test, because a script is reported only after a minute."""
     with contextlib.ExitStack() as stack:

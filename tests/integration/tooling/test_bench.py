@@ -87,7 +87,9 @@ def left_behind(directory: Path) -> list[str]:
     return [path.name for path in directory.iterdir() if path.name not in ("output", "results")]
 
 
-@pytest.mark.parametrize("what", ["intake", "relay", pytest.param("checks", marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "what", ["relay", *(pytest.param(name, marks=pytest.mark.long) for name in ("intake", "checks"))]
+)
 def test_every_server_is_measured_and_every_message_counted(directory: Path, what: str) -> None:
     """One load on each server for each kind of connection, all of it in the JSON, and nothing is left running."""
     process = bench(directory, what, "--quick", "--size", "10")
