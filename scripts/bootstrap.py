@@ -59,6 +59,8 @@ TEST_PACKAGES = {
     "microsocks": ["microsocks"],
     "prometheus": ["promtool"],
     "man-db": ["man"],
+    "zsh": ["zsh"],
+    "fish": ["fish"],
     "gcc": ["gcc"],
     "python3-dev": [f"{sysconfig.get_path('include')}/Python.h"],
 }

@@ -16,12 +16,8 @@ from tests.conformance.vectors import departs, home, params
 from tests.support.dns_server import DnsServer
 from tests.support.zones import run_with_zones, split_zones
 
-SUITES = ("dkim/chasquid", "dkim/dkim_verifier", "dkim/dkimpy", "dkim/mail-auth", "dkim/maildkim")
-CASES = [
-    pytest.param(suite, *one.values, id=f"{suite}/{one.id}", marks=one.marks)
-    for suite in SUITES
-    for one in params(suite)
-]
+SUITES = ("dkim/chasquid", "dkim/dkim_verifier", "dkim/dkimpy", "dkim/mail-auth")
+CASES = [pytest.param(suite, *one.values, id=f"{suite}/{one.id}") for suite in SUITES for one in params(suite)]
 #: After the suites were collected, and before their valid signatures expire.
 NOW = datetime(2026, 12, 1, tzinfo=UTC)
 

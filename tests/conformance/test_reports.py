@@ -67,14 +67,6 @@ def test_each_report_type_is_recognized_and_lookalikes_are_not(case: Json) -> No
             assert found["feedback-type"] == value
 
 
-@pytest.mark.parametrize("case", params("reports/aggregate"))
-def test_dmarc_aggregate_report_parses_in_every_container_format(case: Json) -> None:
-    found = read(message("reports/aggregate", case), "a@b.example")
-    assert_conforms("reports/aggregate", case, found.get("type"), "dmarc")
-    assert found["feedback"]["report_metadata"]["date_range"].keys() == {"begin", "end"}
-    assert [record["row"]["count"] for record in found["feedback"]["record"]] == [1]
-
-
 def zipped(raw: bytes) -> bytes:
     held = io.BytesIO()
     with zipfile.ZipFile(held, "w", zipfile.ZIP_DEFLATED) as archive:
@@ -99,7 +91,7 @@ def mails(suite: str, case: Json) -> list[bytes]:
 
 
 @pytest.mark.parametrize("case", params("reports/parsedmarc"))
-def test_parsedmarc_sample_reports_are_recognized(case: Json) -> None:
+def test_parsedmarc_sample_reports_are_recognized_in_every_container_format(case: Json) -> None:
     wanted = TYPES.get(case["type"], case["type"])
     found = [read(mail, "a@b.example") for mail in mails("reports/parsedmarc", case)]
     assert_conforms("reports/parsedmarc", case, {one.get("type") for one in found}, {wanted})

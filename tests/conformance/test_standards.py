@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.conformance.standards import main
-from tests.conformance.vectors import SUITES, case_ids, cases, departures, is_here
+from tests.conformance.vectors import SUITES, case_ids, departures
 
 
 def test_standards_page_is_up_to_date() -> None:
@@ -26,9 +26,7 @@ def test_each_listed_departure_names_an_existing_case_and_a_reason() -> None:
 
 
 @pytest.mark.parametrize("suite", SUITES)
-def test_case_ids_are_unique_and_match_external_suites(suite: str) -> None:
+def test_case_ids_are_unique(suite: str) -> None:
     ids = case_ids(suite)
     assert "None" not in ids
     assert len(set(ids)) == len(ids)
-    if is_here(suite):
-        assert [str(case["id"]) for case in cases(suite)] == ids

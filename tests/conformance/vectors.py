@@ -4,8 +4,7 @@ To add a suite:
 
 1. Put its JSON file, as published, in a directory here, and its messages in a directory of the same name beside it.
    List the directory in ``DIRECTORIES``, and add the licence to ``LICENSES/`` and to ``LICENSES/README.md``.
-   Don't copy a suite whose licence is not permissive. Instead, add a file with its ``suite``, ``source``, ``licence``,
-   ``elsewhere`` (its path below ``$CONFORMANCE_VECTORS``) and ``ids`` (of its cases; see ``identified``).
+   Don't copy a suite whose licence is not permissive.
 2. Write ``test_<directory>.py`` with ``@pytest.mark.parametrize("case", params("<directory>/<name>"))``. List any case
    that cannot pass in ``departures.json``. The test asserts ``is_met is not departs(suite, case["id"])``, so it also
    fails when a listed case starts to pass.
@@ -19,7 +18,6 @@ the ID ``<scenario description>/<name>`` and a ``scenario`` key. A case without 
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -28,9 +26,6 @@ from typing import Any, NamedTuple
 import pytest
 
 HERE = Path(__file__).parent
-#: The location of suites that we may not redistribute. They are skipped if the variable is unset.
-ELSEWHERE = Path(os.environ.get("CONFORMANCE_VECTORS", "/nonexistent"))
-ABSENT = "its licence forbids a copy; CONFORMANCE_VECTORS can name a directory that has it"
 
 DIRECTORIES = (
     "address", "arc", "authres", "crypt", "dane", "dkim", "dmarc", "mime", "mta-sts", "proxy", "reports", "smtp", "spf",
@@ -68,30 +63,20 @@ def departs(suite: str, case_id: object) -> bool:
 
 @cache
 def about(suite: str) -> dict[str, Any]:
-    """Return the contents of a suite's JSON file in this repository."""
+    """Return the contents of a suite's JSON file."""
     loaded: dict[str, Any] = json.loads(SUITES[suite].read_text("utf-8"))
     return loaded
 
 
 def home(suite: str) -> Path:
     """Return the base directory of a suite's message files."""
-    return (ELSEWHERE / about(suite)["elsewhere"]).parent if "elsewhere" in about(suite) else SUITES[suite].parent
-
-
-def is_here(suite: str) -> bool:
-    """Return whether the suite is available; those that we may not redistribute can be missing."""
-    return "elsewhere" not in about(suite) or (ELSEWHERE / about(suite)["elsewhere"]).exists()
+    return SUITES[suite].parent
 
 
 @cache
 def cases(suite: str) -> list[dict[str, Any]]:
-    """Return the cases of a suite, each with its ``id``, or none if the suite is unavailable."""
-    if not is_here(suite):
-        return []
-    loaded = about(suite)
-    if "elsewhere" in loaded:
-        loaded = json.loads((ELSEWHERE / loaded["elsewhere"]).read_text("utf-8"))
-    return list(identified(loaded))
+    """Return the cases of a suite, each with its ``id``."""
+    return list(identified(about(suite)))
 
 
 def identified(loaded: dict[str, Any]) -> Iterator[dict[str, Any]]:
@@ -106,15 +91,19 @@ def identified(loaded: dict[str, Any]) -> Iterator[dict[str, Any]]:
             yield {**case, "id": f"{kind}/{case.get('id', number)}", "kind": kind}
 
 
+def mime_samples() -> list[tuple[dict[str, Any], bytes]]:
+    """Return every case of the MIME suites with its message."""
+    suites = [suite for suite in SUITES if suite.startswith("mime/")]
+    samples = [(case, (home(suite) / case["file"]).read_bytes()) for suite in suites for case in cases(suite)]
+    assert samples
+    return samples
+
+
 def case_ids(suite: str) -> list[str]:
-    """Return the IDs of a suite's cases, even if the suite is unavailable."""
-    ids = about(suite).get("ids") or [case["id"] for case in cases(suite)]
-    return [str(case_id) for case_id in ids]
+    """Return the IDs of a suite's cases."""
+    return [str(case["id"]) for case in cases(suite)]
 
 
 def params(suite: str) -> list[Any]:
-    """Return a suite's cases for ``pytest.mark.parametrize``, marked as skipped if it is unavailable."""
-    if is_here(suite):
-        return [pytest.param(case, id=str(case["id"])) for case in cases(suite)]
-    absent = pytest.mark.skip(reason=ABSENT)
-    return [pytest.param({"id": case_id}, id=case_id, marks=absent) for case_id in case_ids(suite)]
+    """Return a suite's cases for ``pytest.mark.parametrize``."""
+    return [pytest.param(case, id=str(case["id"])) for case in cases(suite)]

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from tests.conformance.test_dmarc import zones as dmarc_zones
-from tests.conformance.vectors import ABSENT, cases, departs, home, is_here
+from tests.conformance.vectors import cases, departs, home
 from tests.support.checking_relay import CheckingRelay, Client, CommandRejected, inbox, running_checks
 from tests.support.dkim_signer import ed25519_key, record, signed
 from tests.support.queues import unique_name
@@ -143,11 +143,9 @@ def test_spf(wire: Exchange) -> None:
 # DKIM and ARC.
 
 
-@pytest.mark.parametrize("suite", ["chasquid", "dkim_verifier", "dkimpy", "mail-auth", "maildkim"])
+@pytest.mark.parametrize("suite", ["chasquid", "dkim_verifier", "dkimpy", "mail-auth"])
 def test_dkim(wire: Exchange, suite: str) -> None:
     """Every signed message of the suites comes out as its suite takes for right."""
-    if not is_here(f"dkim/{suite}"):
-        pytest.skip(ABSENT)
 
     def is_met(case: dict[str, Any]) -> bool:
         content = (home(f"dkim/{suite}") / case["file"]).read_bytes()

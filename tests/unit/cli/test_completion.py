@@ -38,7 +38,9 @@ SHELLS = {
 }
 
 
-@pytest.mark.parametrize("shell", SHELLS)
+@pytest.mark.parametrize(
+    "shell", ["bash", *(pytest.param(name, marks=pytest.mark.peers(name)) for name in ("zsh", "fish"))]
+)
 @pytest.mark.parametrize(
     ("line", "some", "none"),
     [
