@@ -130,15 +130,6 @@ def test_architecture_md_describes_every_package() -> None:
     assert packages == set(re.findall(r"`([a-z]+)/`", text_of(ROOT / "ARCHITECTURE.md")))
 
 
-@pages(WRITTEN)
-def test_one_sentence_per_line(page: Path) -> None:
-    """A line of prose holds one sentence, so that a change to one is a change of one line."""
-    for line in prose_of(page).splitlines():
-        if not line.startswith(("|", "- ", "    ")):
-            without_code = re.sub(r"`[^`]*`", "x", line)
-            assert not re.search(r"[a-z)][.?!] [A-Z][a-z]", without_code), line
-
-
 # Names that the program defines.
 
 

@@ -495,11 +495,15 @@ async def test_a_hint_nobody_hears(broker: Broker) -> None:
     await publish_all(broker, await unique_queue(broker), ["all is as before"])
 
 
-async def test_listening_ends_with_the_broker(connect: Connect) -> None:
-    """Closing ends the listening as well."""
+async def test_closing_the_broker_ends_its_subscriptions(connect: Connect) -> None:
+    """A subscription that was left running would try to resubscribe for ever."""
+    tasks_before = asyncio.all_tasks()
     broker = await connect()
     broker.subscribe(unique_name("exchange"), lambda _: None)
     await broker.close()
+    if stopping_tasks := asyncio.all_tasks() - tasks_before:
+        await asyncio.wait(stopping_tasks, timeout=MAX_WAIT_S)
+    assert asyncio.all_tasks() <= tasks_before
 
 
 async def test_parked_again_and_again(broker: Broker) -> None:

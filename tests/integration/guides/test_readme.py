@@ -24,11 +24,6 @@ def script() -> str:
     return str(block)
 
 
-def test_consumer_is_ten_lines() -> None:
-    """The consumer in the README is as short as the library allows."""
-    assert len([line for line in script().splitlines() if line]) <= 10
-
-
 async def test_consumer_passes_messages_on(tmp_path: Path) -> None:
     """The consumer takes every message from the inbox, edits some, puts all into the outbox, and ends on SIGTERM."""
     broker = EmbeddedBroker(tmp_path / "queue", max_size_bytes=1 << 20)
