@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 from reference.schema import CATEGORIES
 
@@ -13,6 +11,7 @@ from mtaq.model.outcome import ResultCode, State
 from mtaq.model.reply import Reply
 from mtaq.reports.categories import categorize_reply
 from mtaq.sink.script import PROVIDER_REPLIES
+from tests.support.cost import assert_linear_time
 
 pytestmark = pytest.mark.compiled
 
@@ -175,11 +174,8 @@ def test_finds_source_ip_of_last_greylisted_attempt() -> None:
 
 
 @pytest.mark.parametrize("word", ["sender ", "blocked ", "client host ", "try a", "tls ", "message too "])
-def test_very_long_reply_is_categorized_quickly(word: str) -> None:
-    began = time.process_time()
-    for _ in range(10):
-        categorize_reply(450, None, word * 100_000)
-    assert time.process_time() - began < 5
+def test_long_reply_is_categorized_in_linear_time(word: str) -> None:
+    assert_linear_time(lambda text: categorize_reply(450, None, text), lambda count: word * count, 10_000)
 
 
 @pytest.mark.parametrize(

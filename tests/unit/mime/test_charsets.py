@@ -11,6 +11,7 @@ from mtaq.mime.describe import parse_full
 from mtaq.mime.extract import extracted
 from mtaq.mime.transfer import decode_body
 from mtaq.mime.words import decode_words
+from tests.support.cost import assert_linear_time
 
 MEANT = [
     ("iso-8859-1", "it’s 5 €", "cp1252"),
@@ -76,7 +77,7 @@ def test_decodes_vendor_extensions_and_unlabelled_text(label: str | None, data: 
     assert decode(data, label) == text
 
 
-def test_a_charset_declared_elsewhere_applies_to_unlabelled_text() -> None:
+def test_charset_declared_elsewhere_applies_to_unlabelled_text() -> None:
     content = (
         "Subject: привет\nContent-Type: multipart/mixed; boundary=b\n\n"
         "--b\nContent-Type: text/plain; charset=koi8-r\n\nда\n--b\n\nнет\n"
@@ -93,4 +94,6 @@ def test_charset_of_unlabelled_raw_header_is_guessed(text: str, codec: str) -> N
 
 
 def test_base64_padded_on_every_line_is_decoded_in_linear_time() -> None:
-    assert decode_body((b"QUFB" * 20 + b"QQ==\n") * 100_000, "base64") == b"A" * 6_100_000
+    line = b"QUFB" * 20 + b"QQ==\n"
+    assert decode_body(line * 1000, "base64") == b"A" * 61_000
+    assert_linear_time(lambda body: decode_body(body, "base64"), lambda count: line * count, 20_000)

@@ -18,6 +18,8 @@ from jsonschema import Draft202012Validator
 from mtaq.mime.describe import MAX_TEXT_LENGTH, parse_full
 from mtaq.mime.entity import MAX_DEPTH, MAX_PARTS
 from mtaq.mime.extract import extract_shared_fields, extracted
+from tests.conformance.vectors import mime_samples
+from tests.support.cost import assert_linear_time
 
 MESSAGE = """From: ada@example.org
 Content-Type: multipart/mixed; boundary="outer"
@@ -153,12 +155,13 @@ def test_parts_nested_too_deeply_are_omitted_and_flagged(levels: int) -> None:
     assert parse_full(content + b"\r\ntext") == {"attachments": [], "truncated": True}
 
 
-@pytest.mark.parametrize(
-    "value",
-    [b";" * 200_000, b"; a" * 100_000, b'; a="' * 50_000, b"; a*0=b" * 50_000, b'; a="\\' * 50_000, b"; a =" * 50_000],
-)
-def test_huge_parameter_list_is_handled(value: bytes) -> None:
-    parse_full(b"Content-Type: text/plain" + value + b"\r\nContent-Disposition: inline" + value + b"\r\n\r\nx")
+@pytest.mark.parametrize("piece", [b";", b"; a", b'; a="', b"; a*0=b", b'; a="\\', b"; a ="])
+def test_long_parameter_list_is_parsed_in_linear_time(piece: bytes) -> None:
+    def make_message(size: int) -> bytes:
+        value = piece * (size // len(piece))
+        return b"Content-Type: text/plain%b\r\nContent-Disposition: inline%b\r\n\r\nx" % (value, value)
+
+    assert_linear_time(parse_full, make_message, 100_000)
 
 
 @given(st.binary(max_size=400))
@@ -173,21 +176,12 @@ def test_arbitrary_text_in_any_charset_is_json_serializable(body: bytes, charset
     orjson.dumps(parse_full(head + base64.b64encode(body)))
 
 
-VECTORS = Path(__file__).parents[3].parent / "shared" / "vectors" / "mime"
-
-
-@pytest.mark.skipif(not VECTORS.is_dir(), reason="the shared vectors are not here; their licences differ")
-def test_third_party_test_messages_are_described() -> None:
-    seen = compared = 0
-    for suite in sorted(VECTORS.glob("*.json")):
-        for case in json.loads(suite.read_text())["cases"]:
-            content = (VECTORS / case["file"]).read_bytes()
-            found = parse_full(content)
-            orjson.dumps(found)
-            seen += 1
-            if "defects" not in case and "flags" not in case:
-                names = [part.get_filename() for part in email.message_from_bytes(content).walk()]
-                compared += bool([name for name in names if name])
-                assert len(found["attachments"]) >= len({name for name in names if name}), case["file"]
-    assert seen > 100
+def test_named_attachments_of_third_party_messages_are_found() -> None:
+    """The reference is Python's ``email`` package, so only well-formed messages are compared."""
+    compared = 0
+    for case, content in mime_samples():
+        if "defects" not in case and "flags" not in case:
+            names = {name for part in email.message_from_bytes(content).walk() if (name := part.get_filename())}
+            assert len(parse_full(content)["attachments"]) >= len(names), case["id"]
+            compared += bool(names)
     assert compared > 10

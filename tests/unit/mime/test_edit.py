@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from mtaq.mime.edit import MAX_LINE_BYTES, edit_headers
 from mtaq.mime.headers import header_end, iter_fields
 from mtaq.model.errors import BadMessage
+from tests.support.cost import assert_linear_time
 
 CONTENT = b"A: 1\r\nB:  2  \r\n\tfolded\r\nnot a field\r\nA: 3\r\nC : \xe4\r\n\r\nbody\x00\n.\r\nA: 4\r\n"
 
@@ -155,5 +156,8 @@ def test_no_op_edit_leaves_content_unchanged(content: bytes) -> None:
 @pytest.mark.parametrize("piece", ["ä", "a", "a ä ", '"', "<", '\\"', " ", "=?"])
 @pytest.mark.parametrize("name", ["Subject", "From"])
 def test_long_values_are_edited_in_linear_time(name: str, piece: str) -> None:
-    with contextlib.suppress(BadMessage):
-        edit_headers(b"\r\n", {"append": {name: piece * (500_000 // len(piece))}})
+    def append(value: str) -> None:
+        with contextlib.suppress(BadMessage):
+            edit_headers(b"\r\n", {"append": {name: value}})
+
+    assert_linear_time(append, lambda size: piece * (size // len(piece)), 100_000)

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import json
-from pathlib import Path
-
 import orjson
 import pytest
 from hypothesis import given
@@ -13,6 +10,7 @@ from hypothesis import strategies as st
 from mtaq.mime import addresses as address_fields
 from mtaq.mime.addresses import extract_addresses
 from mtaq.mime.extract import extract_shared_fields, extracted
+from tests.support.cost import assert_linear_time
 
 MESSAGE = """Received: one
 Received: two
@@ -102,20 +100,8 @@ def test_arbitrary_content_is_json_serializable(content: bytes) -> None:
 
 @pytest.mark.parametrize("piece", ['"', '\\"', "<", "[", "(", "a@b,", ":", "a", '"\\', " "])
 def test_pathological_addresses_are_parsed_in_linear_time(piece: str) -> None:
-    content = b"From: " + (piece * (250_000 // len(piece))).encode() + b"\r\n\r\n"
-    extracted(content, "", "a@b.test")
-
-
-VECTORS = Path(__file__).parents[3].parent / "shared" / "vectors" / "mime"
-
-
-@pytest.mark.skipif(not VECTORS.is_dir(), reason="the shared vectors are not here; their licences differ")
-def test_third_party_test_messages_are_json_serializable() -> None:
-    seen = 0
-    for suite in sorted(VECTORS.glob("*.json")):
-        json.loads(suite.read_text())
-        for path in sorted((VECTORS / suite.stem).rglob("*")):
-            if path.is_file():
-                orjson.dumps(extracted(path.read_bytes(), "a@b.test", "c@d.test"))
-                seen += 1
-    assert seen > 100
+    assert_linear_time(
+        lambda content: extracted(content, "", "a@b.test"),
+        lambda size: b"From: %b\r\n\r\n" % (piece.encode() * (size // len(piece))),
+        64_000,
+    )

@@ -15,6 +15,7 @@ from mtaq.mime.headers import (
     iter_fields,
     unfold,
 )
+from tests.support.cost import assert_linear_time
 
 
 @pytest.mark.parametrize(
@@ -65,8 +66,7 @@ def test_arbitrary_bytes_yield_unfolded_headers(content: bytes) -> None:
 
 @pytest.mark.parametrize("piece", [b"a", b" ", b"a ", b"\n", b"\n ", b"a:", b"\r\n\t", b"\r", b"received ", b"\x00"])
 def test_pathological_headers_are_parsed_in_linear_time(piece: bytes) -> None:
-    content = piece * (1_000_000 // len(piece))
-    list(iter_fields(content))
+    assert_linear_time(lambda content: list(iter_fields(content)), lambda size: piece * (size // len(piece)), 250_000)
 
 
 LINES = (

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from mtaq.mime.headers import header_end
 from mtaq.mime.mq_fields import has_mq_fields, parse_mq_field, split_mq_fields, strip_mq_fields
+from tests.support.cost import assert_linear_time
 
 LINES = st.sampled_from(
     [
@@ -114,21 +115,20 @@ def test_arbitrary_content_does_not_raise(content: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    "content",
+    ("start", "piece", "end"),
     [
-        b"A: b\r\n" * 10_000 + b"\r\nbody",
-        b"X-MQ-Tag: b\r\n" * 10_000 + b"\r\nbody",
-        b"A: " + b"x" * 1_000_000 + b"\r\n\r\n",
-        b"X-MQ-A: " + b"x" * 1_000_000 + b"\r\n\r\n",
-        b"X-MQ-A: " + b"x\r\n " * 300_000 + b"\r\n\r\n",
-        b"X-MQ-" * 200_000,
-        b"x-mq-\r\n" * 100_000,
-        b"\n " * 500_000,
+        pytest.param(b"", b"A: b\r\n", b"\r\nbody", id="many fields"),
+        pytest.param(b"", b"X-MQ-Tag: b\r\n", b"\r\nbody", id="many x-mq fields"),
+        pytest.param(b"A: ", b"x", b"\r\n\r\n", id="long field"),
+        pytest.param(b"X-MQ-A: ", b"x", b"\r\n\r\n", id="long x-mq field"),
+        pytest.param(b"X-MQ-A: ", b"x\r\n ", b"\r\n\r\n", id="folded x-mq field"),
+        pytest.param(b"", b"X-MQ-", b"", id="long name"),
+        pytest.param(b"", b"x-mq-\r\n", b"", id="names without values"),
+        pytest.param(b"", b"\n ", b"", id="only continuation lines"),
     ],
-    ids=["10,000 fields", "10,000 of ours", "1 MB field", "1 MB of ours", "1 MB folded", "one name", "names", "folds"],
 )
-def test_huge_header_section_is_stripped_in_linear_time(content: bytes) -> None:
-    strip_mq_fields(content)
+def test_huge_header_section_is_stripped_in_linear_time(start: bytes, piece: bytes, end: bytes) -> None:
+    assert_linear_time(strip_mq_fields, lambda size: start + piece * (size // len(piece)) + end, 250_000)
 
 
 def test_mq_headers_beyond_requested_limit_are_left_in_place() -> None:

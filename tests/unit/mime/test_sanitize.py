@@ -6,7 +6,6 @@ import base64
 import email
 import quopri
 import re
-from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
@@ -14,6 +13,7 @@ from hypothesis import strategies as st
 
 from mtaq.mime import sanitize
 from mtaq.mime.sanitize import Level, sanitize_html
+from tests.conformance.vectors import mime_samples
 from tests.support.mail_readers import READERS
 
 EVIL = b"<script>alert(1)</script><p onclick=x>hello</p>"
@@ -300,7 +300,7 @@ def test_sanitized_html_cannot_introduce_mime_delimiters() -> None:
     assert b"--b\r\nContent-Type: text/plain" in body_of(clean)
 
 
-def test_html_part_without_body_is_handled() -> None:
+def test_html_part_without_body_is_sanitized_without_error() -> None:
     content = b"Content-Type: multipart/mixed; boundary=b\r\n\r\n--b\r\nContent-Type: text/html\r\n--b--\r\n"
     assert_harmless(content)
     assert_harmless(b"Content-Type: text/html")
@@ -377,18 +377,9 @@ def test_arbitrary_content_does_not_raise(content: bytes) -> None:
     sanitize_html(content)
 
 
-VECTORS = Path(__file__).parents[3].parent / "shared" / "vectors" / "mime"
-
-
-@pytest.mark.skipif(not VECTORS.is_dir(), reason="the shared vectors are not here; their licences differ")
-def test_third_party_test_messages_are_sanitized() -> None:
-    seen = 0
-    for path in sorted(VECTORS.rglob("*.eml")):
-        content = path.read_bytes()
+def test_third_party_messages_are_sanitized() -> None:
+    for case, content in mime_samples():
         clean = assert_harmless(content)
-        again = sanitize_html(clean)
-        assert html_seen(again)["library"] == html_seen(clean)["library"], path
-        seen += 1
+        assert html_seen(sanitize_html(clean))["library"] == html_seen(clean)["library"], case["id"]
         if not re.search(rb"html|multipart|message/", content, re.IGNORECASE):
-            assert clean is content, path
-    assert seen > 100
+            assert clean is content, case["id"]

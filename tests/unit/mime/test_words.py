@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mtaq.mime.words import decode_header_bytes, decode_words, encode_words
+from tests.support.cost import assert_linear_time
 
 
 @pytest.mark.parametrize(
@@ -69,4 +70,4 @@ def test_raw_header_bytes_are_utf8_with_latin1_fallback() -> None:
 
 @pytest.mark.parametrize("piece", ["=?", "=?a?q?", "=?utf-8?Q?a?= ", "?= ", "=?utf-8?B?"])
 def test_pathological_text_is_decoded_in_linear_time(piece: str) -> None:
-    decode_words(piece * (250_000 // len(piece)))
+    assert_linear_time(decode_words, lambda size: piece * (size // len(piece)), 100_000)

@@ -18,6 +18,7 @@ from mtaq.model.outbox import decode_outbox
 from mtaq.templating.compose import compose_mime
 from mtaq.templating.render import render_message
 from mtaq.templating.texts import TextRenderer
+from tests.support.cost import assert_linear_time
 
 MIME: dict[str, Any] = {"from": "Shop <shop@example.com>", "subject": "Hello", "text": "Hi"}
 NASTY = 'Smith, "Ann" <x@evil.example>,\r\nBcc: y@evil.example\r\n\r\n--x'
@@ -157,9 +158,11 @@ def test_multiple_addresses_in_one_variable_are_rejected(value):
 
 @pytest.mark.parametrize("piece", ['"\\"', "<", "a ", "a@example.com <", '"a\\', "(", "=?a?q?b?= "])
 def test_pathological_address_is_rejected_in_linear_time(piece):
-    """A quadratic parser would time out."""
-    with pytest.raises(BadMessage):
-        composed(MIME | {"to": piece * 200_000})
+    def compose(address):
+        with pytest.raises(BadMessage):
+            composed(MIME | {"to": address})
+
+    assert_linear_time(compose, lambda size: piece * (size // len(piece)), 100_000)
 
 
 def test_placeholders_are_left_alone_without_data():
@@ -262,7 +265,7 @@ def test_attachments_keep_their_filename_and_parameters():
     ],
     ids=["property", "attachment", "budget", "deep data", "css", "parts", "levels"],
 )
-def test_a_message_that_cannot_be_rendered_completely_is_rejected(changes):
+def test_message_that_cannot_be_rendered_completely_is_rejected(changes):
     message = decode_outbox(orjson.dumps({"envelope": "a@example.com", "recipient": "b@example.org", **changes}))
     with pytest.raises(BadMessage):
         render_message(message, now=datetime(2026, 5, 1, tzinfo=UTC))

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 
 import pytest
 
 from mtaq.model.errors import BadMessage
 from mtaq.templating.modifiers import to_html
 from mtaq.templating.template import compile_template
+from tests.support.cost import assert_linear_time
 
 ORDERS = [{"name": "tea", "price": 2}, {"name": "pot", "price": "19.99"}]
 
@@ -238,9 +240,13 @@ def test_percent_encoded_tags_in_links_are_rendered():
     ["{*", "{{ ", "{x $", "{$x|a:'", '{if "', "{literal}", "{ $x", "{* {$x}", "{$x as ", "{<b> ", "{<", "%7B$"],
 )
 def test_pathological_template_is_parsed_in_linear_time(source):
-    """A quadratic parser would time out."""
-    with contextlib.suppress(BadMessage):
-        render(source * 300_000)
+    numbers = itertools.count()
+
+    def render_uncached(text):
+        with contextlib.suppress(BadMessage):
+            render(f"{next(numbers)} {text}")
+
+    assert_linear_time(render_uncached, lambda size: source * (size // len(source)), 100_000)
 
 
 def test_regex_replace_does_not_backtrack_catastrophically():

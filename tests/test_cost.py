@@ -1,0 +1,14 @@
+"""The check for linear CPU time can fail."""
+
+import pytest
+
+from tests.support.cost import assert_linear_time
+
+
+def test_linear_function_passes() -> None:
+    assert_linear_time(sum, range, 1_000_000)
+
+
+def test_quadratic_function_fails() -> None:
+    with pytest.raises(AssertionError):
+        assert_linear_time(lambda numbers: [sum(numbers) for _ in numbers], range, 4000)
