@@ -18,12 +18,15 @@ from mtaq.mime.headers import header_end
 #: Excluding the CRLF.
 MAX_LINE_BYTES = 998
 
-_LONG_LINE = re.compile(rb"[^\r\n]{%d,}" % (MAX_LINE_BYTES + 1))
+#: The lookbehind keeps a line that is just short enough from being scanned again from each of its bytes.
+_LONG_LINE = re.compile(rb"(?<![^\r\n])[^\r\n]{%d,}" % (MAX_LINE_BYTES + 1))
+_GAP_BETWEEN_WORDS = re.compile(rb"(?<=[^ \t])[ \t]++[^ \t]")
 #: RFC 2046 §5.1.1 allows a boundary of 70 characters, but longer ones work in most clients.
 _BOUNDARY_PARAMETER = re.compile(
     rb'(?<=[; \t])boundary[0-9*]{0,4}[ \t]{0,9}=[ \t]{0,9}(?:"([^"\r\n]{1,2000}+)"|([^\s;"]{1,2000}))', re.IGNORECASE
 )
 _MAX_PARAMETER_BYTES = 2048
+_is_only_name = re.compile(rb"[^ \t:]++[ \t]*+:[ \t]*+").fullmatch
 _has_signature = re.compile(rb"^dkim-signature[ \t]*+:", re.MULTILINE | re.IGNORECASE).search
 _has_mime_version = re.compile(rb"^mime-version[ \t]*+:", re.MULTILINE | re.IGNORECASE).search
 _has_protected_part = re.compile(rb"multipart/(?:signed|encrypted)", re.IGNORECASE).search
@@ -55,37 +58,67 @@ def _shorten_body_line(line: bytes, boundaries: set[bytes]) -> bytes:
 
 
 def _fold_line(line: bytes, *, force: bool) -> bytes:
-    """Fold a header line. An overlong word is split only if *force* is true."""
+    """Fold a header line. An overlong word is split if *force* is true, and otherwise stays on an overlong line."""
     pieces: list[bytes] = []
-    while len(line) > MAX_LINE_BYTES:
-        position = _find_last_whitespace(line, MAX_LINE_BYTES)
-        while (parameter := _find_boundary_at(line, 0, position)) is not None:
-            position = _find_last_whitespace(line, parameter.start())
-        # Some clients end a header at a whitespace-only line, or treat a name alone on a line as having no value.
-        if position < 0 or not line[:position].strip() or line.endswith(b":", 0, position):
-            return b"\r\n".join((*pieces, _split_line(line) if force else line))
-        pieces.append(line[:position])
-        line = line[position:]
-    return b"\r\n".join((*pieces, line))
+    start, indent = 0, b""
+    while (limit := start + MAX_LINE_BYTES - len(indent)) < len(line):
+        fold = _find_fold_before(line, start, limit)
+        if fold is None and not force and (fold := _find_fold_after(line, limit)) is None:
+            break
+        end = _find_split(line, start, limit) if fold is None else fold
+        if end == len(line):
+            break
+        pieces.append(indent + line[start:end])
+        start, indent = end, b" " if fold is None else b""
+    return b"\r\n".join((*pieces, indent + line[start:]))
 
 
-def _find_last_whitespace(line: bytes, max_position: int) -> int:
-    return max(line.rfind(b" ", 1, max_position + 1), line.rfind(b"\t", 1, max_position + 1))
+def _find_fold_before(line: bytes, start: int, limit: int) -> int | None:
+    """Return the last position after *start* and up to *limit* where the line can be folded, if any."""
+    position = _find_last_whitespace(line, start, limit)
+    while position > 0 and (parameter := _find_boundary_at(line, start, position)) is not None:
+        position = _find_last_whitespace(line, start, parameter.start())
+    # Some clients end a header at a whitespace-only line, or treat a name alone on a line as having no value.
+    if position < 0 or not line[start:position].strip() or (start == 0 and _is_only_name(line, 0, position)):
+        return None
+    return position
+
+
+def _find_fold_after(line: bytes, position: int) -> int | None:
+    """Return the first position from *position* on where the line can be folded, if any."""
+    while (gap := _GAP_BETWEEN_WORDS.search(line, position)) is not None:
+        parameter = _find_boundary_at(line, max(gap.start() - _MAX_PARAMETER_BYTES, 0), gap.start())
+        if parameter is None:
+            return gap.start()
+        position = parameter.end()
+    return None
+
+
+def _find_last_whitespace(line: bytes, start: int, limit: int) -> int:
+    return max(line.rfind(b" ", start + 1, limit + 1), line.rfind(b"\t", start + 1, limit + 1))
 
 
 def _split_line(line: bytes) -> bytes:
     pieces: list[bytes] = []
     start = 0
     while start < len(line):
-        end = start + MAX_LINE_BYTES - bool(pieces)
-        if (parameter := _find_boundary_at(line, start, end)) is not None:
-            end = parameter.start() if line[start : parameter.start()].strip() else parameter.end()
+        end = _find_split(line, start, start + MAX_LINE_BYTES - bool(pieces))
         pieces.append(line[start:end])
         start = end
     return b"\r\n ".join(pieces)
 
 
+def _find_split(line: bytes, start: int, limit: int) -> int:
+    """Return *limit*, or the edge of the boundary parameter that a line break there would split."""
+    parameter = _find_boundary_at(line, start, limit)
+    if parameter is None:
+        return limit
+    return parameter.start() if line[start : parameter.start()].strip() else parameter.end()
+
+
 def _find_boundary_at(line: bytes, start: int, position: int) -> re.Match[bytes] | None:
     """Return the boundary parameter after *start* that a line break at *position* would split, if any."""
+    if b"boundary" not in line[start : position + len(b"boundary")].lower():  # much faster than the pattern
+        return None
     parameters = _BOUNDARY_PARAMETER.finditer(line, start, position + _MAX_PARAMETER_BYTES)
     return next((parameter for parameter in parameters if parameter.start() < position < parameter.end()), None)

@@ -8,6 +8,7 @@ import email.policy
 import pytest
 
 from mtaq.mime.fold import MAX_LINE_BYTES, shorten_long_lines
+from tests.support.cost import assert_linear_time
 
 HTML = b"<p>hi</p>" * 300
 MULTIPART = (
@@ -85,3 +86,45 @@ def test_overlong_boundary_is_left_intact() -> None:
     boundary = b"b" * 1200
     content = multipart(b'Content-Type: multipart/mixed; boundary="%b"' % boundary, boundary)
     assert leaf_texts(shorten_long_lines(content)) == ["hello"]
+
+
+WORDS = b" word" * 600
+
+
+def test_words_after_an_overlong_word_are_folded_not_split() -> None:
+    content = shorten_long_lines(b"Subject: a " + b"x" * 1500 + WORDS + b"\r\n\r\n")
+    assert longest(content) <= MAX_LINE_BYTES
+    assert content.split() == [b"Subject:", b"a", b"x" * 997, b"x" * 503, *WORDS.split()]
+
+
+@pytest.mark.parametrize("start", [b"Subject: ", b"Subject: a "])
+def test_signed_header_keeps_an_overlong_word_and_is_folded_after_it(start: bytes) -> None:
+    original = b"DKIM-Signature: v=1\r\n" + start + b"x" * 1500 + WORDS + b"\r\n\r\n"
+    content = shorten_long_lines(original)
+    assert content.replace(b"\r\n ", b" ") == original
+    [overlong] = [line for line in content.split(b"\r\n") if len(line) > MAX_LINE_BYTES]
+    assert overlong.endswith(b"x" * 1500)
+
+
+def test_signed_header_is_not_folded_inside_a_boundary_after_an_overlong_word() -> None:
+    content_type = b'DKIM-Signature: v=1\r\nContent-Type: multipart/mixed; x=%b;boundary="a b"; y=z' % (b"x" * 1500)
+    assert b';boundary="a b";\r\n y=z' in shorten_long_lines(multipart(content_type, b"a b"))
+
+
+@pytest.mark.parametrize("word", [b"a", b"re:"])
+def test_folding_changes_no_word(word: bytes) -> None:
+    original = b"Subject:" + b" %b" % word * 2000 + b"\r\n\r\n"
+    content = shorten_long_lines(original)
+    assert longest(content) <= MAX_LINE_BYTES
+    assert content.replace(b"\r\n ", b" ") == original
+
+
+@pytest.mark.parametrize(
+    ("first_field", "piece"),
+    [(b"", b"word "), (b"", b"x" * 1500 + b" "), (b"DKIM-Signature: v=1\r\n", b"x" * 1500 + b" ")],
+    ids=["short words", "overlong words", "overlong words in signed mail"],
+)
+def test_long_header_is_folded_in_linear_time(first_field: bytes, piece: bytes) -> None:
+    assert_linear_time(
+        shorten_long_lines, lambda size: first_field + b"Subject: " + piece * (size // len(piece)), 6_000_000
+    )
