@@ -230,7 +230,7 @@ async def test_dialog_passes_after_starttls(path: Path, authority: tuple[Path, s
 
 @pytest.mark.extended
 @pytest.mark.parametrize("path", TLS_DIALOGS, ids=lambda path: path.stem)
-async def test_dialog_inside_tls_from_first_byte_passes(
+async def test_dialog_passes_with_implicit_tls(
     path: Path, authority: tuple[Path, ssl.SSLContext], tmp_path: Path
 ) -> None:
     dialog = read_dialog(path)

@@ -69,7 +69,7 @@ def test_new_headers_override_and_delay_resets_timestamp_and_expiration() -> Non
     assert b"60000" not in delayed
 
 
-def test_own_and_broker_properties_are_not_stored_as_extras() -> None:
+def test_amqp_properties_set_by_mtaq_or_broker_are_not_preserved_as_foreign() -> None:
     queue_message = QueueMessage(body=b"", type="t", priority=9, headers={"a": "b", "n": 5, "x-delivery-count": 1})
     header = content_header(
         queue_message, 0, message_id="i", timestamp=1, persistent=True, encoding="gzip", amqp_priority=0
@@ -78,7 +78,7 @@ def test_own_and_broker_properties_are_not_stored_as_extras() -> None:
 
 
 @given(raw=st.binary(max_size=60), at=st.integers(14, 200), cut=st.integers(14, 250))
-def test_corrupt_header_raises_only_value_error_on_write(raw: bytes, at: int, cut: int) -> None:
+def test_corrupt_saved_amqp_properties_raise_only_value_error(raw: bytes, at: int, cut: int) -> None:
     came = foreign(VALUES)
     broken = (came[:at] + raw + came[at + len(raw) :])[:cut]
     extract_extra_properties(read_properties(came)._replace(payload=broken))

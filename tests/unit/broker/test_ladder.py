@@ -49,7 +49,7 @@ def test_queue_ttls_along_route_add_up_to_delay(delay_s: int) -> None:
 
 
 @given(st.integers(min_value=1, max_value=MAX_DELAY_UNITS))
-def test_urgent_route_adds_at_most_one_second(delay_s: int) -> None:
+def test_delay_queues_add_at_most_one_second_for_urgent_mail(delay_s: int) -> None:
     exchange, key = delay_route("outbox", delay_s, urgent=True)
     ladder = {rung.name: rung for rung in build_rungs("outbox")}
     waited_s, at = 0, exchange
@@ -94,12 +94,12 @@ def test_delay_unit_can_be_less_than_a_second(unit_s: float) -> None:
 
 
 @given(delay_s=st.integers(1, MAX_DELAY_UNITS), rung=st.integers(0, RUNGS - 1))
-def test_schedule_is_derived_from_routing_key(delay_s: int, rung: int) -> None:
+def test_delay_schedule_is_derived_from_routing_key(delay_s: int, rung: int) -> None:
     _, key = delay_route("outbox", delay_s)
     leaves = delay_schedule(rung, key, 1000.0)
     assert leaves == (1000.0 + delay_s // 2**rung * 2**rung, 1000.0 + delay_s)
 
 
 @pytest.mark.parametrize("key", ["", "outbox", "1.0", ".".join("2" * RUNGS), "1" * (RUNGS + 1)])
-def test_unrecognized_routing_key_has_no_schedule(key: str) -> None:
+def test_unrecognized_routing_key_has_no_delay_schedule(key: str) -> None:
     assert delay_schedule(3, key, 0.0) is None

@@ -52,7 +52,7 @@ def test_consecutive_acks_are_sent_as_one_frame() -> None:
     assert ledger.drain() == []
 
 
-def test_acks_after_an_open_delivery_are_sent_individually() -> None:
+def test_acks_behind_an_unacknowledged_delivery_are_sent_individually() -> None:
     ledger = AckLedger()
     for tag in (1, 2, 4, 5):
         ledger.settle(tag, requeue=False)

@@ -72,7 +72,7 @@ def test_lost_connection_is_logged_once_without_traceback(logger: logging.Logger
     assert logged == ["connection lost: Server connection reset"]
 
 
-def test_close_by_broker_is_logged_once(logger: logging.Logger, logged: list[str]) -> None:
+def test_connection_closed_by_broker_is_logged_once(logger: logging.Logger, logged: list[str]) -> None:
     logger.error('Unexpected connection close from remote "%s", %s', "amqp://b", "CONNECTION_FORCED")
     logger.warning(
         "Cancelling cause reader exited abnormally", exc_info=(ConnectionClosed, ConnectionClosed(320, "x"), None)

@@ -102,14 +102,14 @@ def test_named_exchange_binds_each_queue_by_name() -> None:
         ),
     ],
 )
-def test_mismatch_message_names_queue_values_and_fix(reply_text: str, expected_text: str) -> None:
+def test_queue_argument_mismatch_error_names_queue_values_and_fix(reply_text: str, expected_text: str) -> None:
     text = describe_mismatch("queue 'q'", reply_text)
     assert text.startswith("queue 'q'")
     assert expected_text in text
     assert "drain" in text
 
 
-def test_unsupported_argument_message_does_not_suggest_draining() -> None:
+def test_unsupported_queue_argument_error_does_not_suggest_draining_the_queue() -> None:
     refusal = "PRECONDITION_FAILED - invalid arg 'x-max-priority' for queue 'q' in vhost '/' of queue type x"
     text = describe_mismatch("queue 'q'", refusal)
     assert "invalid arg 'x-max-priority'" in text

@@ -127,7 +127,7 @@ async def test_non_amqp_data_is_passed_to_library(noise: bytes, cut: int) -> Non
     assert wired.library.data == expected
 
 
-async def test_library_gets_heartbeats_while_frames_bypass_it(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_amqp_library_gets_heartbeats_while_fast_path_handles_all_frames(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise it would close a busy connection as idle."""
     wired = Wired()
     wired.wire.set_handler(CHANNEL, lambda kind, payload: True)

@@ -39,18 +39,18 @@ def test_copy_records_its_parent_and_arrival_time():
     assert copy.arrived_at == original.arrived_at
 
 
-def test_publishing_the_same_mail_twice_makes_two_copies():
+def test_publishing_the_same_mail_twice_gives_two_copy_ids():
     message = consume()
     assert publish(message).id != publish(message).id
 
 
-def test_skipping_a_publish_does_not_change_the_other_copies():
+def test_skipping_a_publish_does_not_change_ids_of_other_copies():
     first_try = consume()
     notification, original = publish(first_try, mime=NOTICE), publish(first_try)
     assert publish(consume(), tags=["second try"]) == original != notification
 
 
-def test_messages_that_share_an_amqp_id_have_different_copies():
+def test_messages_that_share_an_amqp_id_get_different_copy_ids():
     bodies = [orjson.dumps(MAIL | {"recipient": f"member{number}@example.com"}) for number in range(2)]
     for amqp_id in (RECEIVED.publish_id, "order-1"):
         assert len({publish(consume(amqp_id, body)).key for body in bodies}) == 2

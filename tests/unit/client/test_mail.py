@@ -47,7 +47,7 @@ def check_literal_headers(content):
 
 
 @pytest.mark.parametrize("is_parsed", [False, True])
-def test_send_leaves_long_headers_literal(is_parsed):
+def test_send_does_not_encode_long_ascii_headers(is_parsed):
     mail = EmailMessage()
     if is_parsed:
         source = "".join(f"{name}: {value}\n" for name, value in LONG_HEADERS.items()).replace("> <", ">\n <")
@@ -62,7 +62,7 @@ def test_send_leaves_long_headers_literal(is_parsed):
     assert email.message_from_string(sent["mime"], policy=email.policy.default)["Subject"] == mail["Subject"]
 
 
-def test_editing_a_message_leaves_long_headers_literal():
+def test_editing_a_message_does_not_encode_long_ascii_headers():
     source = f"To: b@example.net\nReferences: {LONG_HEADERS['References']}\n\nhello".replace("> <", ">\n <")
     message = make_message(source.encode())
     mail = message.email()

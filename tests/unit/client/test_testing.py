@@ -48,7 +48,7 @@ async def test_run_script_supports_async_function_that_sends_copies() -> None:
     assert [message.recipient for message in outbox] == ["bob@example.net", "archive@example.net"]
 
 
-def test_errors_are_raised_or_dead_lettered() -> None:
+def test_script_errors_are_raised_or_dead_letter_the_message() -> None:
     def route(queues: sync.Queues) -> None:
         for message in queues.consume("inbox"):
             with message:

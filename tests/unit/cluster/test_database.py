@@ -36,7 +36,7 @@ async def until(condition):
             await asyncio.sleep(0.02)
 
 
-async def test_a_failed_statement_rolls_back_and_is_not_an_outage(database):
+async def test_failed_statement_rolls_back_without_marking_database_unavailable(database):
     async def insert_twice():
         async with database.transaction() as connection:
             for _ in range(2):
@@ -48,7 +48,7 @@ async def test_a_failed_statement_rolls_back_and_is_not_an_outage(database):
     assert await database.query("SELECT * FROM mtaq_example") == []
 
 
-async def test_a_hung_statement_times_out_and_the_pool_recovers(database):
+async def test_hung_statement_times_out_and_the_pool_recovers(database):
     await database.query("INSERT INTO mtaq_example VALUES (%s)", [1])
     with pytest.raises(DatabaseUnavailable):
         await database.query("SELECT pg_sleep(3600)", timeout_s=0.1)
@@ -61,7 +61,7 @@ async def test_a_hung_statement_times_out_and_the_pool_recovers(database):
     assert await database.query("SELECT * FROM mtaq_example") == [(1,)]
 
 
-async def test_a_connection_that_was_closed_while_idle_is_replaced(database, postgresql):
+async def test_connection_that_was_closed_while_idle_is_replaced(database, postgresql):
     ((backend,),) = await database.query("SELECT pg_backend_pid()")
     administrator = SharedDatabase(postgresql.address("postgres"))
     await administrator.query("SELECT pg_terminate_backend(%s, 60000)", [backend], timeout_s=MAX_WAIT_S)
@@ -97,7 +97,7 @@ async def test_dropped_tables_are_created_again(database):
     assert await database.query("SELECT * FROM mtaq_example") == []
 
 
-async def test_a_peer_renews_the_lease_of_a_process_that_is_cut_off(database, monkeypatch):
+async def test_peer_renews_lease_of_process_that_lost_its_database_connection(database, monkeypatch):
     monkeypatch.setattr(leases, "RENEW_INTERVAL_S", 0.02)
     lease = Lease(database, instance="a", role="deliver", broker=None, exchange=None)
     await lease.start()
@@ -111,7 +111,7 @@ async def test_a_peer_renews_the_lease_of_a_process_that_is_cut_off(database, mo
     assert await database.query("SELECT id FROM mtaq_processes WHERE instance = 'a'") == []
 
 
-def test_the_instance_id_belongs_to_the_run_directory(tmp_path):
+def test_instance_id_is_tied_to_the_run_directory(tmp_path):
     (tmp_path / "other").mkdir()
     assert read_instance_id(tmp_path) == read_instance_id(tmp_path) != read_instance_id(tmp_path / "other")
 
@@ -144,7 +144,7 @@ async def test_statement_that_times_out_leaves_no_waiting_backend(address, admin
     await database.close()
 
 
-async def test_server_that_turns_read_only_is_an_outage(database):
+async def test_read_only_database_is_treated_as_unavailable(database):
     await database.query("SET default_transaction_read_only = on")
     with pytest.raises(DatabaseUnavailable, match="read-only"):
         await database.query("INSERT INTO mtaq_example VALUES (1)")

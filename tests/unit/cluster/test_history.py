@@ -110,7 +110,7 @@ async def test_incomplete_history_line_is_shared_only_once_complete(open_host):
     assert b.ids() == ["first", "second"]
 
 
-async def test_lines_from_an_outage_are_sent_afterwards(open_host):
+async def test_history_written_during_database_outage_is_uploaded_afterwards(open_host):
     cut_off, b = open_host("a", f"postgresql://mtaq@127.0.0.1:{free_port()}/mtaq"), open_host("b")
     for id in ("1", "2"):
         cut_off.write(id)
@@ -137,7 +137,7 @@ async def test_crash_before_progress_is_saved_causes_no_duplicate_lines(open_hos
     assert a.ids() == b.ids() == ["1", "2", "3"]
 
 
-async def test_a_restored_backup_and_an_empty_disk_catch_up(open_host, tmp_path):
+async def test_host_with_restored_backup_or_empty_disk_catches_up_on_history(open_host, tmp_path):
     a = open_host("a")
     a.write("1")
     await a.sync.flush()
@@ -152,7 +152,7 @@ async def test_a_restored_backup_and_an_empty_disk_catch_up(open_host, tmp_path)
     assert a.ids() == restored.ids() == ["1", "2", "3"]
 
 
-async def test_sharing_continues_after_the_tables_or_the_progress_are_lost(open_host):
+async def test_history_sharing_continues_after_tables_or_saved_progress_are_lost(open_host):
     a, b = open_host("a"), open_host("b")
     a.write("1")
     await sync_all(a, b)
@@ -198,7 +198,7 @@ async def test_expiring_old_history_lines_keeps_newer_ones(open_host, monkeypatc
     assert b.ids() == ["new"]
 
 
-async def test_a_file_name_from_the_database_cannot_leave_the_directory(open_host, tmp_path):
+async def test_file_name_from_the_database_cannot_leave_the_directory(open_host, tmp_path):
     a = open_host("a")
     line = b'{"message_id":"1"}\n'
     names = ("x/../escaped.jsonl", "x/mail.20260501T120000.../../escaped.jsonl", "escaped")
@@ -213,7 +213,7 @@ def start_sharing(host, **options):
     return thread
 
 
-async def test_watcher_role_is_handed_over_after_final_lines_are_shared(open_host, monkeypatch):
+async def test_another_process_takes_over_history_sharing_after_final_upload(open_host, monkeypatch):
     monkeypatch.setattr(sharing, "SETTLE_S", 1.0)
     monkeypatch.setattr(sharing, "SYNC_INTERVAL_S", 0.1)
     monkeypatch.setattr(sharing, "WATCH_RENEWAL_S", 0)
@@ -234,7 +234,7 @@ async def test_watcher_role_is_handed_over_after_final_lines_are_shared(open_hos
         second.close()
 
 
-async def test_a_host_without_history_copies_nothing_and_clears_an_abandoned_table(open_host, monkeypatch):
+async def test_host_with_history_disabled_copies_nothing_and_clears_abandoned_table(open_host, monkeypatch):
     a, off = open_host("a"), open_host("off", history_size="0")
     a.write("1")
     await a.sync.sync()

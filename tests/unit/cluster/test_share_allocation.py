@@ -21,7 +21,7 @@ def test_default_shares_of_instances_add_up_to_the_limit(instances, permits):
 
 
 @pytest.mark.parametrize(("amount", "burst", "permits"), [(60, 1, 60), (0.5, 1, 1), (2.5, 1, 3), (10, 50, 59)])
-def test_fractions_and_bursts_keep_the_average_rate(amount, burst, permits):
+def test_fractional_shares_and_bursts_preserve_average_rate(amount, burst, permits):
     limit = rate_limit(b"rate", amount, 61.0, burst)
     assert limit.permits == permits
     assert limit.permits / limit.window_s == pytest.approx(amount / 61.0)
@@ -39,7 +39,7 @@ def test_fractions_and_bursts_keep_the_average_rate(amount, burst, permits):
     ],
     ids=["one busy", "fair", "idle", "turns", "whole messages", "oversized message"],
 )
-def test_permits_are_allocated_by_need_and_home_share(permits, holders, expected):
+def test_permits_are_allocated_by_demand_and_default_share(permits, holders, expected):
     assert list(allocate(permits, dict(zip("abc", holders, strict=False))).values()) == expected
 
 

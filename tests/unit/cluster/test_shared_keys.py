@@ -29,7 +29,7 @@ async def hosts(links, tmp_path):
         await store.close()
 
 
-async def test_each_key_has_one_owner_among_concurrent_claims(hosts, tmp_path):
+async def test_concurrent_claims_of_an_idempotency_key_have_one_winner(hosts, tmp_path):
     claims = [
         (store, key, f"id:é\0 {number} {copy}")
         for number, store in enumerate(hosts)
@@ -43,7 +43,7 @@ async def test_each_key_has_one_owner_among_concurrent_claims(hosts, tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-async def test_expired_claims_are_replaced_and_deleted(hosts, links):
+async def test_expired_idempotency_keys_can_be_reclaimed_and_are_deleted(hosts, links):
     for key in KEYS[:2]:
         await hosts[0].claim(key, "a", ttl_s=0)
     assert await hosts[1].claim(KEYS[0], "b", ttl_s=1000) == "b"
@@ -53,7 +53,7 @@ async def test_expired_claims_are_replaced_and_deleted(hosts, links):
     assert await hosts[2].claim(KEYS[0], "c", ttl_s=1000) == "b"
 
 
-async def test_only_its_owner_releases_a_key(hosts):
+async def test_only_owner_can_release_an_idempotency_key(hosts):
     await hosts[0].claim(KEYS[0], "a", ttl_s=1000)
     await hosts[1].release(KEYS[0], "b")
     assert await hosts[2].claim(KEYS[0], "c", ttl_s=1000) == "a"
@@ -61,7 +61,7 @@ async def test_only_its_owner_releases_a_key(hosts):
     assert await hosts[2].claim(KEYS[0], "c", ttl_s=1000) == "c"
 
 
-async def test_all_hosts_honour_local_claims(hosts, links, tmp_path, monkeypatch):
+async def test_idempotency_keys_claimed_in_a_local_store_apply_on_all_hosts(hosts, links, tmp_path, monkeypatch):
     monkeypatch.setattr("mtaq.cluster.idempotency.UPLOAD_PAGE_SIZE", 3)
     monkeypatch.setattr("mtaq.cluster.idempotency.UPLOAD_RETRY_S", 0.02)
     local = IdempotencyKeys(tmp_path / "0")
@@ -78,7 +78,7 @@ async def test_all_hosts_honour_local_claims(hosts, links, tmp_path, monkeypatch
     assert [await hosts[1].claim(key, "new", ttl_s=9) for key in (*KEYS, b"expired")] == ["old"] * 10 + ["new"]
 
 
-async def test_mail_without_a_key_costs_no_query(hosts, links):
+async def test_mail_without_idempotency_key_causes_no_database_query(hosts, links):
     async with relay(keys=hosts[0]) as (harness, mx):
         await harness.deliver(outbox_json())
         assert (len(mx.mail), links[0].sent_bytes) == (1, 0)
@@ -96,7 +96,7 @@ async def redeliver_parked(harness):
 @pytest.mark.parametrize(
     "copies", [[("one", "m1"), ("two", "m2")], [(None, "m1"), (None, "m2")], [(None, ""), (None, "")]]
 )
-async def test_keyed_mail_is_parked_during_an_outage_and_then_sent_once(hosts, links, copies):
+async def test_mail_with_idempotency_key_waits_for_database_and_is_sent_once(hosts, links, copies):
     async with relay(keys=hosts[0]) as (harness, mx):
         links[0].cut()
         for message_id, publish_id in copies:
@@ -109,7 +109,7 @@ async def test_keyed_mail_is_parked_during_an_outage_and_then_sent_once(hosts, l
         assert (len(mx.mail), harness.result("failure")["result"]) == (2, "invalid")
 
 
-async def test_a_message_whose_claim_was_not_confirmed_is_not_its_own_duplicate(hosts, links):
+async def test_retry_after_unconfirmed_key_claim_is_not_treated_as_duplicate(hosts, links):
     await hosts[0].claim(KEYS[0], "connect", ttl_s=1000)
     async with relay(keys=hosts[0]) as (harness, mx):
         links[0].freeze()

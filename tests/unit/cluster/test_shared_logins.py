@@ -41,14 +41,14 @@ class Host:
         return await self._handler.respond(PasswordLogin("PLAIN", user, password), backends, self._context)
 
 
-async def test_five_failures_on_any_hosts_block_the_client(links):
+async def test_five_failed_logins_across_hosts_block_the_client(links):
     hosts = [Host(link) for link in links]
     assert [await hosts[number % 3].log_in("ada", f"guess {number}") for number in range(5)] == FIFTH_LOCKS_OUT
     assert [len(host.state.added) for host in hosts] == [0, 1, 0]
     assert [await host.log_in("grace", "right") for host in hosts] == [codes.TOO_MANY_LOGINS] * 3
 
 
-async def test_an_outdated_password_locks_out_only_its_user(links):
+async def test_outdated_password_locks_out_only_its_user(links):
     hosts = [Host(link) for link in itertools.islice(itertools.cycle(links), 5)]
     assert [await host.log_in("ada", "outdated") for host in hosts] == FIFTH_LOCKS_OUT
     assert await hosts[0].log_in("ada", "right") == codes.TOO_MANY_LOGINS
@@ -59,7 +59,7 @@ async def test_an_outdated_password_locks_out_only_its_user(links):
 
 
 @pytest.mark.parametrize("fault", ["cut", "freeze"])
-async def test_failures_are_limited_locally_during_an_outage(links, fault, monkeypatch):
+async def test_failed_logins_are_limited_per_host_during_database_outage(links, fault, monkeypatch):
     monkeypatch.setattr("mtaq.cluster.logins.TIMEOUT_S", 0.02)
     host = Host(links[0])
     getattr(links[0], fault)()

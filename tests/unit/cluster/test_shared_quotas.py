@@ -88,7 +88,7 @@ async def test_hosts_use_a_quota_fully_and_never_exceed_it(hosts):
         await hosts[0].charge(hourly, 1)
 
 
-async def test_charges_are_all_or_nothing_and_can_be_refunded(hosts):
+async def test_quota_charges_are_atomic_and_can_be_refunded(hosts):
     async with syncing(*hosts):
         charge = await hosts[0].charge(ADA, 20)
         with pytest.raises(QuotaExceeded):
@@ -109,7 +109,7 @@ async def test_old_usage_expires_from_quota_windows_and_is_deleted(hosts, links)
     await wait_for_no_rows(database, "SELECT FROM mtaq_quota_usage")
 
 
-async def test_local_counts_are_added_once(hosts, links, tmp_path):
+async def test_locally_counted_quota_usage_is_added_to_the_database_once(hosts, links, tmp_path):
     local = QuotaStore(tmp_path / "0")
     await local.charge(ADA, 12)
     await local.close()
@@ -137,7 +137,7 @@ async def test_hosts_share_half_of_remaining_quota_during_database_outage(hosts,
     assert await hosts[2].all_usage() == {ADA.account: (30, 30)}
 
 
-async def test_an_outage_just_after_a_burst_does_not_exceed_the_quota(hosts, links):
+async def test_outage_just_after_a_burst_does_not_exceed_the_quota(hosts, links):
     """The other hosts have not seen the burst, so they use the shares that they had before it."""
     await sync(*hosts)
     burst = asyncio.create_task(count_accepted(hosts[0]))
@@ -154,7 +154,7 @@ async def test_an_outage_just_after_a_burst_does_not_exceed_the_quota(hosts, lin
     assert (await hosts[0].all_usage())[ADA.account].day == sum(accepted)  # the charges that were waiting are refunded
 
 
-async def test_usage_that_is_uploaded_while_a_charge_waits_is_counted(hosts, links):
+async def test_pending_quota_charge_sees_usage_uploaded_in_the_meantime(hosts, links):
     await sync(*hosts)
     links[2].cut()
     assert await count_accepted(hosts[2]) == 5
@@ -193,7 +193,7 @@ async def test_quota_share_stays_reserved_for_unreachable_host(hosts, links):
         assert await count_accepted(hosts[0]) == 8
 
 
-async def test_a_host_that_keeps_reconnecting_gets_no_new_share(hosts, links):
+async def test_reconnecting_repeatedly_does_not_renew_a_hosts_quota_share(hosts, links):
     await sync(*hosts)
     accepted = []
     for _ in range(3):
@@ -204,7 +204,7 @@ async def test_a_host_that_keeps_reconnecting_gets_no_new_share(hosts, links):
     assert accepted == [5, 0, 0]
 
 
-async def test_a_new_host_has_no_share_until_the_others_have_reduced_theirs(hosts, links):
+async def test_new_host_gets_no_quota_share_until_others_have_reduced_theirs(hosts, links):
     await sync(*hosts[:2])
     await sync(hosts[2])
     links[2].cut()
@@ -212,7 +212,7 @@ async def test_a_new_host_has_no_share_until_the_others_have_reduced_theirs(host
         await hosts[2].charge(ADA, 1)
 
 
-async def test_a_restarted_process_replaces_the_dead_one(hosts, links, tmp_path):
+async def test_restarted_process_takes_over_quota_share_of_its_predecessor(hosts, links, tmp_path):
     await sync(*hosts[:2])
     hosts[0]._number_lock.unlock(0)  # as when it is killed
     await backdate(links[0], 501)
@@ -223,7 +223,7 @@ async def test_a_restarted_process_replaces_the_dead_one(hosts, links, tmp_path)
     await restarted.close()
 
 
-async def test_a_dead_host_loses_its_share_but_not_because_of_a_long_outage(hosts, links):
+async def test_quota_share_expires_for_dead_host_but_not_during_database_outage(hosts, links):
     await sync(*hosts[:2])
     await backdate(links[0], 601)
     await sync(hosts[0])
@@ -246,7 +246,7 @@ async def test_host_running_previous_release_gets_a_quota_share(hosts, links):
     assert await count_accepted(hosts[0]) == 15 // 2 // 2
 
 
-async def test_charge_does_not_hang_with_database_and_usage_is_uploaded_later(hosts, links, tmp_path, monkeypatch):
+async def test_quota_charge_survives_hung_database_and_is_uploaded_later(hosts, links, tmp_path, monkeypatch):
     monkeypatch.setattr("mtaq.cluster.quotas.TIMEOUT_S", 0.1)
     monkeypatch.setattr("mtaq.cluster.quotas.SYNC_INTERVAL_S", 0.02)
     store = SharedQuotaStore(tmp_path / "impatient", links[0].database, has_quotas=lambda: True)
@@ -277,7 +277,7 @@ def test_outage_allowance_is_a_share_of_remaining_quota(total, uploaded, minute,
 
 
 @pytest.mark.parametrize(("error_minutes", "usage"), [(720, (5, 5)), (21 * 1440, (0, 0))])
-async def test_usage_from_a_wrong_clock_does_not_stay_in_the_future(hosts, links, error_minutes, usage):
+async def test_future_dated_quota_usage_is_corrected_after_clock_error(hosts, links, error_minutes, usage):
     query = links[0].database.query
     await hosts[0].charge(ADA, 5)
     await query("UPDATE mtaq_quota_usage SET minute = minute + %s", [error_minutes])

@@ -36,7 +36,7 @@ async def begin(console, request_id=b"id", content=b"body", legacy_id=None):
         return error.status
 
 
-async def test_one_console_runs_a_request_and_all_replay_it(consoles):
+async def test_idempotent_request_runs_on_one_console_and_all_replay_its_response(consoles):
     results = await asyncio.gather(*(begin(console) for console in consoles))
     assert results.count(409) == 2
     await consoles[results.index(None)].finish(b"id", RESPONSE)
@@ -54,7 +54,7 @@ async def test_discarded_and_expired_requests_may_run_again(consoles, links):
     assert await begin(consoles[0]) == 409
 
 
-async def test_a_new_token_is_not_stored(consoles):
+async def test_secret_of_new_api_token_is_not_stored_with_the_response(consoles):
     with_token = StoredResponse(200, b'{"token": "secret"}')
     await begin(consoles[0])
     await consoles[0].finish(b"id", with_token)
@@ -62,7 +62,9 @@ async def test_a_new_token_is_not_stored(consoles):
     assert await begin(consoles[1]) == StoredResponse(200, b'{"token": null}')
 
 
-async def test_local_requests_are_honoured_and_later_deleted(consoles, links, tmp_path, monkeypatch):
+async def test_locally_stored_idempotent_requests_are_replayed_and_later_deleted(
+    consoles, links, tmp_path, monkeypatch
+):
     monkeypatch.setattr("mtaq.console.api.shared_idempotency_store.UPLOAD_PAGE_SIZE", 1)
     local = IdempotencyStore(tmp_path / "0.db", ttl_s=1000)
     for request_id in (b"done", b"legacy", b"interrupted"):
@@ -79,7 +81,7 @@ async def test_local_requests_are_honoured_and_later_deleted(consoles, links, tm
     await asyncio.wait([job])
 
 
-async def test_an_outage_rejects_new_requests_and_loses_no_outcome(consoles, links):
+async def test_database_outage_rejects_new_requests_and_loses_no_response(consoles, links):
     await begin(consoles[0], b"running")
     links[0].freeze()
     unconfirmed = asyncio.create_task(begin(consoles[0], b"unconfirmed"))

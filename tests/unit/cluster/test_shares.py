@@ -217,7 +217,7 @@ async def test_instances_take_turns_with_messages_larger_than_the_byte_limit(clu
     assert busiest_minute(both) == 1
 
 
-async def test_rates_hold_through_a_partition_and_an_outage(cluster):
+async def test_rate_limits_hold_during_network_partition_and_database_outage(cluster):
     everyone = a, b, c = await cluster.start()
     await cluster.run(10, backlog([a], per_minute(120)))  # b and c lend nearly all of their permits
     for cut_off in ([c], everyone):
@@ -231,7 +231,7 @@ async def test_rates_hold_through_a_partition_and_an_outage(cluster):
     assert busiest_minute(everyone) <= 120
 
 
-async def test_limits_first_seen_during_an_outage_are_shared(cluster):
+async def test_limit_first_used_during_database_outage_is_divided_between_instances(cluster):
     everyone = await cluster.start()
     cluster.cut_off(everyone)
     await cluster.run(130, backlog(everyone, per_minute(10)))
@@ -244,7 +244,7 @@ async def test_limits_first_seen_during_an_outage_are_shared(cluster):
 
 
 @pytest.mark.parametrize("connections", [1, 20])
-async def test_connections_are_lent_shared_and_returned(cluster, connections):
+async def test_connection_permits_are_lent_between_instances_and_returned(cluster, connections):
     everyone = a, _, _ = await cluster.start()
     await cluster.run(3, lambda: a.fill_connections(connections))
     assert len(a.held) == connections
@@ -267,7 +267,7 @@ async def test_connections_are_lent_shared_and_returned(cluster, connections):
     assert sum(instance.shares.allowed_connections(limit) for instance in everyone) == connections
 
 
-async def test_an_outage_during_a_handover_leaves_the_connection_usable(cluster):
+async def test_database_outage_during_handover_leaves_connection_permit_usable(cluster):
     a, b = await cluster.start("ab")
     await cluster.run(2, lambda: a.fill_connections(1))
     await cluster.run(3, lambda: b.try_connect(1))
@@ -282,7 +282,7 @@ async def test_an_outage_during_a_handover_leaves_the_connection_usable(cluster)
     assert (a.try_connect(1), b.held) == (0, [])
 
 
-async def test_connection_is_handed_over_even_if_holder_keeps_reconnecting(cluster):
+async def test_connection_permit_is_handed_over_even_if_holder_keeps_reconnecting(cluster):
     limit = connection_limit(SITE, 1)
     a, b = sorted(await cluster.start("ab"), key=lambda each: each.shares.allowed_connections(limit))
     await cluster.run(2, lambda: a.fill_connections(1))
@@ -303,7 +303,7 @@ async def test_single_messages_to_many_sites_need_no_database(cluster):
     assert await cluster.pools() == []
 
 
-async def test_a_new_instance_does_not_reuse_permits_that_are_in_use(cluster):
+async def test_new_instance_does_not_reuse_permits_that_are_in_use(cluster):
     [a] = await cluster.start("a")
     a.fill_connections(4)
     await cluster.run(60, backlog([a], per_minute(30)), round_s=1)
@@ -320,7 +320,7 @@ async def test_a_new_instance_does_not_reuse_permits_that_are_in_use(cluster):
     assert a.shares.table.partitions.bit_count() == b.shares.table.partitions.bit_count() == PARTITIONS // 2
 
 
-async def test_a_dead_instance_frees_its_connections_at_once_and_its_rates_after_a_minute(cluster):
+async def test_dead_instance_frees_connection_permits_at_once_and_rate_share_after_a_minute(cluster):
     a, b = await cluster.start("ab")
     await cluster.run(30, backlog([b], per_minute(60)), round_s=1)
     await cluster.run(2, lambda: b.fill_connections(4))
@@ -367,7 +367,7 @@ async def test_shares_never_exceed_the_limit_when_writes_fail(cluster):
     assert sent_since(cluster.instances, 0) == 20
 
 
-async def test_warm_ups_honour_counts_from_before_an_upgrade_and_from_an_outage(cluster):
+async def test_ip_warm_up_counts_mail_sent_before_upgrade_and_during_database_outage(cluster):
     everyone = a, b, c = await cluster.start()
     cap = DailyCap(30, b"today")
     for _ in range(8):
@@ -391,7 +391,7 @@ async def test_warm_ups_honour_counts_from_before_an_upgrade_and_from_an_outage(
     assert await cluster.pools() == []
 
 
-async def test_a_warm_up_waits_for_the_counts_of_idle_instances(cluster):
+async def test_ip_warm_up_waits_for_message_counts_of_idle_instances(cluster):
     a, b, _ = await cluster.start()
     cap = DailyCap(10, b"today")
     for _ in range(9):
@@ -400,7 +400,7 @@ async def test_a_warm_up_waits_for_the_counts_of_idle_instances(cluster):
     assert len(a.sent) == 1
 
 
-async def test_a_warm_up_count_survives_a_reboot_and_is_counted_once(cluster):
+async def test_ip_warm_up_count_survives_reboot_without_double_counting(cluster):
     a, b = await cluster.start("ab")
     cap = DailyCap(20, b"today")
     await cluster.run(3, backlog([a], daily=cap))
@@ -412,7 +412,7 @@ async def test_a_warm_up_count_survives_a_reboot_and_is_counted_once(cluster):
     assert sent_since([a, b, rebooted], 0) == 19  # the slice that a held is lost
 
 
-async def test_the_console_shows_the_usage_of_all_instances(cluster):
+async def test_console_shows_the_usage_of_all_instances(cluster):
     everyone = await cluster.start()
     rules = live_rules(lambda: datetime.now(UTC))
     set_rules(rules, "throttles", Throttle(scope=Scope(), limits=Limits(messages_per_minute=60), created_at=START))
@@ -443,7 +443,7 @@ def make_bench(instance, opener):
 
 
 @pytest.mark.peers("pgbouncer")
-async def test_dispatchers_pass_one_connection_around_behind_pgbouncer(cluster, monkeypatch):
+async def test_dispatchers_share_one_connection_permit_behind_pgbouncer(cluster, monkeypatch):
     monkeypatch.setattr(dispatch, "SWEEP_INTERVAL_S", 0.1)
     cluster.address = cluster.exits.enter_context(running_pgbouncer(cluster.address))
     everyone = await asyncio.gather(*(cluster.add(name, simulated=False) for name in "abc"))

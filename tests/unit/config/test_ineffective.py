@@ -52,19 +52,19 @@ def test_ignored_or_reduced_setting_causes_a_warning(setting: str, context: str,
     assert warned_keys(setting, *context.split(), fix) == []
 
 
-def test_reduced_size_warning_names_the_limit_and_the_remedies() -> None:
+def test_warning_about_reduced_message_size_names_limit_and_fixes() -> None:
     [warning] = loaded("smtp-maxsize=100MB").warnings
     assert all(text in warning for text in ("12570624", "storage-address", "rabbitmq-maxsize"))
 
 
-def test_mailerq_variable_is_named_with_its_equivalent_but_without_its_value() -> None:
+def test_mailerq_variable_warning_names_its_equivalent_and_omits_its_value() -> None:
     environ = {"MAILERQ_RABBITMQ_ADDRESS": "amqp://u:secret@host/", "MAILERQ_PORT": "tcp://10.0.0.1:25"}
     [warning] = load(path=os.devnull, environ=environ, overrides=[]).warnings
     assert "MTAQ_RABBITMQ_ADDRESS" in warning
     assert "secret" not in warning
 
 
-def test_mailerq_cluster_syntax_names_several_nodes() -> None:
+def test_mailerq_cluster_address_is_parsed_into_several_nodes() -> None:
     short, full = "amqp://u:p;q@one;two:5673;[::1]/v", "amqp://u:p;q@one/v,amqp://u:p;q@two:5673/v,amqp://u:p;q@[::1]/v"
     assert loaded(f"rabbitmq-address={short}").queues.rabbitmq_address == tuple(full.split(","))
     assert parse_addresses(short) == parse_addresses(full)

@@ -213,7 +213,7 @@ def test_kubernetes_service_variables_are_ignored(loaded, service):
     assert loaded("", links).raw_values == {}
 
 
-def test_empty_variables_that_cannot_be_values_are_ignored(loaded, tmp_path):
+def test_empty_environment_variable_is_ignored_if_key_needs_a_value(loaded, tmp_path):
     """The configuration file, or the variable's _FILE counterpart, applies instead."""
     (tmp_path / "name").write_text("relay.example.com")
     empty = ["MTAQ_SMTP_CONNECTIONS", "MTAQ_SMARTHOST_PORT", "MTAQ_SERVER_ID_FILE", "MTAQ_SMTP_HOSTNAME"]

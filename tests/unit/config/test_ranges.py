@@ -57,12 +57,12 @@ def test_non_loopback_excludes_only_loopback_addresses():
     "ranges_text",
     ["0.0.0.0/0", "::/0", "0.0.0.0/1", "0.0.0.0/2;64.0.0.0/2", "2000::/3", "2000::/4", "10.0.0.0/8;0.0.0.0/0"],
 )
-def test_half_of_the_address_space_counts_as_the_internet(ranges_text):
+def test_range_covering_half_of_all_addresses_counts_as_open_to_the_internet(ranges_text):
     assert parse_ranges(ranges_text).covers_internet
 
 
 @pytest.mark.parametrize("ranges_text", ["", "10.0.0.0/8;192.168.0.0/16", "0.0.0.0/2", "2001:db8::/32", "fc00::/7"])
-def test_private_or_small_network_does_not_count_as_the_internet(ranges_text):
+def test_private_or_small_range_does_not_count_as_open_to_the_internet(ranges_text):
     assert not parse_ranges(ranges_text).covers_internet
 
 

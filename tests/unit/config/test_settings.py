@@ -40,7 +40,7 @@ def test_equivalent_configurations_have_no_changed_keys():
     assert changed_keys(loaded(), loaded("smtp-timeout@25=300")) == ((), ())
 
 
-def test_changed_keys_are_split_into_live_and_restart():
+def test_changed_keys_are_classified_as_reloadable_or_needing_restart():
     new = loaded("smtp-range=10.0.0.0/8", "smtp-port=26", "smtp-timeout@26=5", "log-level=debug", "max-attempts=3")
     changed = changed_keys(loaded(), new)
     assert changed.live == ("smtp-range", "max-attempts", "log-level", "smtp-timeout@26")
@@ -51,7 +51,7 @@ def test_removed_port_override_is_a_change():
     assert changed_keys(loaded("smtp-timeout@25=5"), loaded()).live == ("smtp-timeout@25",)
 
 
-def test_reload_applies_live_keys_and_keeps_restart_keys():
+def test_reload_applies_reloadable_keys_and_keeps_those_that_need_restart():
     running = loaded("smtp-port=25,26", "smtp-timeout@26=5", "smtp-timeout=10", "data-directory=/srv/old")
     new = loaded("smtp-port=25,27", "smtp-timeout=20", "smtp-range=10.0.0.0/8", "data-directory=/srv/new")
     merged = merge_live(running, new)

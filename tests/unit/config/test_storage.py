@@ -1,3 +1,5 @@
+"""Parsing of ``storage-address``."""
+
 from __future__ import annotations
 
 import pytest

@@ -114,9 +114,7 @@ def test_former_urls_reach_the_same_rules(client: TestClient, url: str, name: st
     ("path", "name", "identity"),
     [("dns-overrides", "dns_overrides", "example.com"), ("sources", "pools", "bulk"), ("routes", "routes", "bulk")],
 )
-def test_rule_list_shows_name_of_rules_identified_by_name(
-    client: TestClient, path: str, name: str, identity: str
-) -> None:
+def test_rule_list_shows_names_of_named_rules(client: TestClient, path: str, name: str, identity: str) -> None:
     page = client.post(f"/{path}?kind={name}", data=TYPED[name][0] | {"do": "save"}).text
     assert f"data-row>{identity}</a>" in page
 
@@ -159,7 +157,7 @@ def test_undo_restores_a_replaced_suppression(client: TestClient) -> None:
     assert client.get("/api/v1/suppressions").json()["rows"] == []
 
 
-def test_an_expired_undo_is_reported(client: TestClient, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expired_undo_is_reported(client: TestClient, monkeypatch: pytest.MonkeyPatch) -> None:
     """The change stays in place, and the page says so."""
     url = undo_url(client.post("/pauses", data={"all": "on", "do": "save"}).text)
     monkeypatch.setattr(undo, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + undo.UNDO_TTL_S))

@@ -16,7 +16,7 @@ def pace(monkeypatch):
     return Pace()
 
 
-async def test_request_waits_for_paused_polls_but_a_probe_does_not_wake_them(pace):
+async def test_request_resumes_idle_polling_but_health_probe_does_not(pace):
     log = []
 
     async def poll():
@@ -34,7 +34,7 @@ async def test_request_waits_for_paused_polls_but_a_probe_does_not_wake_them(pac
     assert log == ["/live", "poll", "/queues"]
 
 
-async def test_polls_are_not_paused_during_a_stream(pace):
+async def test_polling_continues_while_a_live_stream_is_open(pace):
     polls = []
 
     async def stream(scope, receive, send):

@@ -111,7 +111,7 @@ def test_bounce_status_is_always_permanent(ending: AttemptResult, status: str) -
     assert outcome_of(message_with_dsn_queue(), ending)["notice"]["status"] == status
 
 
-def test_a_bounce_omits_the_reason_for_a_suppression() -> None:
+def test_bounce_omits_the_reason_for_a_suppression() -> None:
     result = AttemptResult(state="suppression", result="error", code=550, description="owes us money", final=True)
     message = message_with_dsn_queue()
     assert b"money" not in build_dsn(decode_outbox(orjson.dumps(message)), outcome_of(message, result)).body

@@ -91,7 +91,7 @@ async def test_arrival_time_survives_parking_and_retries():
 @pytest.mark.parametrize(
     ("automatic", "has_deadline", "is_sent"), [(False, False, True), (True, False, False), (False, True, False)]
 )
-async def test_only_an_operators_pause_outlasts_the_default_lifetime(automatic, has_deadline, is_sent):
+async def test_only_manual_pause_keeps_mail_beyond_default_lifetime(automatic, has_deadline, is_sent):
     async with relay(max_delivertime=DAY_S) as (harness, mx):
         pause(harness, automatic=automatic)
         deadline = {"maxdelivertime": format_time(START.replace(hour=23))} if has_deadline else {}
@@ -106,7 +106,7 @@ async def test_only_an_operators_pause_outlasts_the_default_lifetime(automatic, 
 
 
 @pytest.mark.parametrize(("wait_s", "is_sent"), [(DAY_S // 2, True), (2 * DAY_S, False)])
-async def test_resumed_mail_may_wait_one_more_lifetime_for_its_attempt(wait_s, is_sent):
+async def test_lifetime_is_extended_once_for_mail_resumed_after_pause(wait_s, is_sent):
     async with relay(max_delivertime=DAY_S) as (harness, mx):
         pause(harness)
         await harness.deliver(outbox_json())

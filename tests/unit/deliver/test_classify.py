@@ -77,7 +77,7 @@ def test_response_pattern_sets_retry_time_within_lifetime_and_attempt_limit():
     assert outcome_name(later, max_attempts=1) == "failed"
 
 
-def test_final_result_fails_message():
+def test_result_marked_as_final_fails_message_without_retry():
     assert outcome_name(AttemptResult(state="bind", result="error", description="", final=True)) == "failed"
 
 

@@ -56,7 +56,7 @@ async def test_instances_discover_each_other_and_remember_across_restarts(join, 
     assert not PeerInstances(tmp_path / "a", None).may_have_sent()
 
 
-async def test_peer_that_announced_shutdown_is_not_assumed_to_have_sent(join, tmp_path: Path) -> None:
+async def test_cleanly_stopped_peer_is_not_suspected_of_having_sent_a_redelivered_message(join, tmp_path: Path) -> None:
     one, other = (join(tmp_path / name) for name in "ab")
     await settle()
     await one.announce_shutdown()

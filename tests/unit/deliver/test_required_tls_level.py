@@ -75,7 +75,7 @@ def test_requiretls_needs_at_least_verified_tls(level, expected):
 
 
 @pytest.mark.parametrize("is_smarthost", [False, True])
-def test_a_named_route_does_not_lower_the_messages_level(is_smarthost: bool) -> None:
+def test_named_route_does_not_lower_tls_level_required_by_message(is_smarthost: bool) -> None:
     name = "news" if is_smarthost else ""
     route = Route("a.test", (), 25, is_smarthost=is_smarthost, security="opportunistic", name=name)
     message = decode_outbox(orjson.dumps(outbox_json(security="verified")))

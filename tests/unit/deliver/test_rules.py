@@ -21,7 +21,7 @@ pytestmark = pytest.mark.compiled
 BUSY = AttemptResult(state="mailfrom", result="error", code=421, description="too many", peer=PeerInfo(host="mx"))
 
 
-def test_repeated_flood_replies_trigger_only_one_recheck():
+def test_repeated_rate_limit_replies_recheck_waiting_mail_only_once():
     lines = Lines()
     took_effect: list[None] = []
     control = live_rules(lambda: START)

@@ -95,7 +95,7 @@ def test_one_stuck_message_is_a_warning_and_several_are_an_error(harness: Harnes
     assert "the reply" in problem.text
 
 
-def test_an_unreachable_smarthost_is_an_error_at_once(harness: Harness) -> None:
+def test_unreachable_smarthost_is_an_error_at_once(harness: Harness) -> None:
     """The advice is about the smarthost, not about port 25."""
     options = [f"--rabbitmq-address=embedded://{harness.directory}", "--smarthost=smarthost.test"]
     harness.seen.settings = load(path=None, environ={}, overrides=options)
@@ -112,7 +112,7 @@ def test_mistyped_domain_is_not_reported_as_outage(harness: Harness) -> None:
     assert harness.levels() == {}
 
 
-def test_one_failing_site_warns_until_an_attempt_gets_further(harness: Harness) -> None:
+def test_warning_for_failing_site_clears_when_attempt_reaches_later_smtp_stage(harness: Harness) -> None:
     harness.record("delivery.delivered", 2, domain="b.test")
     harness.defer("connect", 1, 20)
     assert harness.levels() == {"destination connect mx.a.test": "warning"}
@@ -221,7 +221,7 @@ def test_route_problem_is_reported_instead_of_the_deferrals_it_causes(harness: H
     assert harness.levels() == {"stuck auth": "error", "pauses": "warning"}
 
 
-def test_route_that_is_paused_for_one_sender_is_an_error(harness: Harness):
+def test_route_paused_for_one_sender_is_reported_as_error(harness: Harness):
     pause = Pause(scope=Scope(), route="ses", sender="ada@example.org", automatic=True, created_at=harness.at)
     harness.seen.rules = {"pauses": [pause]}
     assert harness.levels() == {"route ses for ada@example.org": "error"}

@@ -197,12 +197,12 @@ def test_reply_text_is_sanitized_to_one_ascii_line(text, line):
     assert len(wire) <= 512
 
 
-def test_a_vrfy_reply_needs_no_text() -> None:
+def test_vrfy_reply_text_is_optional() -> None:
     decision = parse_response(HookResponse("accept", {"code": 252}), "vrfy", {})
     assert (decision.action, decision.code, bool(decision.text)) == ("accept", 252, True)
 
 
 @pytest.mark.parametrize("response", [{"code": "250"}, {"code": 354}, {"code": 250, "status": "2.0.0\r\n250 x"}])
-def test_an_invalid_vrfy_reply_is_a_failure(response: dict[str, object]) -> None:
+def test_invalid_vrfy_reply_is_a_hook_failure(response: dict[str, object]) -> None:
     with pytest.raises(HookFailure):
         parse_response(HookResponse("accept", response), "vrfy", {})

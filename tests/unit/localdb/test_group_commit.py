@@ -175,7 +175,7 @@ async def test_close_flushes_pending_operations_and_rejects_new_ones(store: Memo
         engine.submit("late")
 
 
-async def test_store_is_notified_when_idle(engine: GroupCommit[str, str], store: MemoryStore) -> None:
+async def test_store_is_notified_when_no_commit_is_pending(engine: GroupCommit[str, str], store: MemoryStore) -> None:
     store.idled.clear()
     assert await asyncio.to_thread(store.idled.wait, 20)
 

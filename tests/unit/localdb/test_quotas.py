@@ -67,7 +67,7 @@ async def test_charges_and_refunds_survive_a_restart(tmp_path: Path) -> None:
     await store.close()
 
 
-async def test_an_unusable_directory_is_a_temporary_error(tmp_path: Path) -> None:
+async def test_unusable_directory_is_a_temporary_error(tmp_path: Path) -> None:
     """The store recovers without a restart."""
     (tmp_path / "quotas").touch()
     store = QuotaStore(tmp_path)
@@ -78,7 +78,7 @@ async def test_an_unusable_directory_is_a_temporary_error(tmp_path: Path) -> Non
     await store.close()
 
 
-async def test_processes_share_an_exact_count(tmp_path: Path) -> None:
+async def test_concurrent_processes_never_exceed_shared_quota(tmp_path: Path) -> None:
     """Three processes that try 180 charges at once get exactly the 100 that fit."""
     pipe = asyncio.subprocess.PIPE
     command = (sys.executable, "-c", CHARGE_REPEATEDLY, str(tmp_path))
@@ -91,7 +91,7 @@ async def test_processes_share_an_exact_count(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("error_s", [600, 12 * 3600, 21 * 86_400])
-async def test_corrected_clock_blocks_no_longer_than_the_period(tmp_path, error_s):
+async def test_clock_correction_blocks_sender_no_longer_than_quota_period(tmp_path, error_s):
     start = 1_000_000 * 60
     now = start + error_s
     store, daily = QuotaStore(tmp_path, clock=lambda: now), Quota("user ada", per_hour=0, per_day=3)

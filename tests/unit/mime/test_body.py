@@ -73,12 +73,12 @@ def test_html_becomes_readable_text(markup, text):
     ["<font>" * 3000, "<br>" * MAX_TAGS, "<p " + " ".join(f"a{n}" for n in range(600)) + ">"],
     ids=["depth", "tags", "attributes"],
 )
-def test_html_past_the_limits_keeps_all_words(prefix):
+def test_html_over_complexity_limits_is_converted_to_text_without_losing_words(prefix):
     markup = f"<title>T</title><!-- <p>no -->{prefix}12<div>3<b>4</b></div><td>5 &lt; 6</td><td>7"
     assert text_of_html(markup).split() == ["12", "34", "5", "<", "6", "7"]
 
 
-def test_nested_lists_do_not_multiply_the_size():
+def test_deeply_nested_html_lists_do_not_inflate_extracted_text():
     markup = "<ul>" * 200 + "a<br>" * 500
     assert len(text_of_html(markup)) < 5 * len(markup)
 
@@ -139,6 +139,6 @@ def test_text_that_resembles_a_quote_is_kept(text):
     assert remove_quotes(text) == text
 
 
-def test_reply_text_of_html_only_mail():
+def test_reply_text_is_extracted_from_html_only_mail():
     markup = f"<div>Yes.</div><div>{ATTRIBUTION.replace('<', '&lt;')}<br></div><blockquote>Old</blockquote>Thanks"
     assert Body(b"Content-Type: text/html\r\n\r\n" + markup.encode()).reply_text == "Yes.\nThanks"

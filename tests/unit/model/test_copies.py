@@ -1,3 +1,5 @@
+"""Copy IDs, which tell apart the copies that a script makes of one message."""
+
 import base64
 from datetime import UTC, datetime
 
@@ -32,7 +34,7 @@ def identify_mail(amqp_id=AMQP_ID, **changes):
         {"mime": None, "mime-header": MIME.removesuffix("Hello\r\n"), "key": KEY},
     ],
 )
-def test_same_mail_keeps_its_identity(changes):
+def test_republished_message_keeps_its_copy_id(changes):
     identity = identify_mail(**changes)
     assert (identity.id, identity.key, identity.arrived_at) == (COPY_ID, identify_mail().key, NOW)
 
@@ -51,7 +53,7 @@ def test_same_mail_keeps_its_identity(changes):
         {"mime": {"subject": "Invoice", "text": "Hello"}},
     ],
 )
-def test_different_mail_under_the_same_amqp_id_is_a_child(changes):
+def test_different_message_with_same_amqp_id_gets_derived_copy_id(changes):
     identity = identify_mail(**changes)
     assert identity.id != COPY_ID
     assert identity.key != identify_mail().key
@@ -80,7 +82,7 @@ def test_checksum_does_not_depend_on_the_encoding_of_the_content(content):
     assert compute_checksum(encoded) == compute_checksum({"mime": content})
 
 
-def test_foreign_amqp_id_identifies_only_the_exact_body():
+def test_amqp_id_set_by_another_program_identifies_only_identical_body():
     identity = identify_mail("order-1")
     assert identity == identify_mail("order-1")
     assert (identity.is_issued_by_mtaq, identity.arrived_at) == (False, None)
@@ -103,5 +105,5 @@ NAMES = ["mime", "mime-base64", "mime-header", "mime-header-base64", "key", "hea
 
 
 @given(st.dictionaries(st.sampled_from(NAMES), JSON))
-def test_malformed_properties_still_have_an_identity(properties):
+def test_message_with_malformed_properties_still_gets_a_copy_id(properties):
     assert identify(AMQP_ID, b"", properties).parent_id == COPY_ID

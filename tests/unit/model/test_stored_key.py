@@ -1,3 +1,5 @@
+"""Keys of objects in the message store."""
+
 from __future__ import annotations
 
 import pytest

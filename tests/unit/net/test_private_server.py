@@ -1,3 +1,5 @@
+"""Unix socket servers."""
+
 import os
 from pathlib import Path
 

@@ -129,7 +129,7 @@ async def test_authenticated_user_is_exempt_from_spf_and_dmarc_but_not_spam() ->
 
 
 @pytest.mark.parametrize("is_skipped", [b"false", b"true"])
-def test_a_soft_reject_defers_the_message(is_skipped: bytes) -> None:
+def test_soft_reject_defers_the_message(is_skipped: bytes) -> None:
     """It applies only where the spam check is enforced, and a permanent rejection takes precedence."""
     spam = parse_response(b'{"action": "soft reject", "score": 0, "required_score": 15, "is_skipped": %s}' % is_skipped)
     reply, _ = find_check_rejection(CheckReport({"spam": spam}), ALL, replace(ORIGIN, user="ada"))

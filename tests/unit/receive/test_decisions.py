@@ -83,7 +83,7 @@ async def test_pipeline_deferral_is_attributed_to_pipeline() -> None:
 
 
 @pytest.mark.parametrize("point", ["message", "pipeline"])
-async def test_drop_identifies_hook_and_hook_point(point: str) -> None:
+async def test_dropped_message_records_which_hook_dropped_it(point: str) -> None:
     dropping, passing = Code(replace(drop(), decided_by="exec:///x")), Code(accept())
     draft, session = harness(*((dropping, passing) if point == "message" else (passing, dropping)))
     with pytest.raises(MessageDropped) as caught:

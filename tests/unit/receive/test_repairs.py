@@ -51,7 +51,7 @@ async def repair(content: bytes, sender: Address | None = ADA) -> Message:
         (Address('"a b"', "example.org"), '"a b"@example.org'),
     ],
 )
-async def test_missing_from_names_the_envelope_sender(sender: Address | None, author: str) -> None:
+async def test_missing_from_header_is_added_from_envelope_sender(sender: Address | None, author: str) -> None:
     assert (await repair(b"Subject: x\r\n\r\nhi\r\n", sender)).get_all("From") == [author]
 
 

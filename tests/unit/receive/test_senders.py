@@ -41,7 +41,7 @@ async def submit(quotas: QuotaStore, error: Exception | None = None) -> int:
     return (await task).code
 
 
-async def test_retries_during_a_broker_outage_cost_no_quota(tmp_path: Path) -> None:
+async def test_retries_during_broker_outage_do_not_consume_quota(tmp_path: Path) -> None:
     """Only accepted mail is charged."""
     quotas = QuotaStore(tmp_path)
     assert [await submit(quotas, BrokerUnavailable("down")) for _ in range(3)] == [451] * 3
@@ -49,7 +49,7 @@ async def test_retries_during_a_broker_outage_cost_no_quota(tmp_path: Path) -> N
     await quotas.close()
 
 
-async def test_mail_that_cannot_be_counted_is_deferred(tmp_path: Path) -> None:
+async def test_mail_is_deferred_if_quota_usage_cannot_be_saved(tmp_path: Path) -> None:
     """A disk error does not lift the quota."""
     (tmp_path / "quotas").touch()
     quotas = QuotaStore(tmp_path)

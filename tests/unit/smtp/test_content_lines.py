@@ -1,3 +1,5 @@
+"""Decoding message content as it streams in."""
+
 from __future__ import annotations
 
 from collections.abc import Sequence

@@ -1,3 +1,5 @@
+"""Looking up blocked clients."""
+
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta

@@ -1,3 +1,5 @@
+"""Validation of the patterns, networks and notes in rules."""
+
 from __future__ import annotations
 
 import contextlib

@@ -1,3 +1,5 @@
+"""Matching recipients against local address rules."""
+
 from __future__ import annotations
 
 from datetime import UTC, datetime
@@ -152,6 +154,6 @@ def test_address_extension_matches_base_address(text: str, delimiters: str, expe
     assert (table.find(address(text), delimiters) is not None) is expected
 
 
-def test_known_domains_are_those_named_literally() -> None:
+def test_known_domains_are_the_literal_domains_in_patterns() -> None:
     assert local_addresses("a@a.test", "b*@b.test", "c@*", "postmaster").known_domains == {"a.test", "b.test"}
     assert local_addresses(r"(a|b)@C\.test$", r"a@.*\.test", kind="regex").known_domains == {"c.test"}

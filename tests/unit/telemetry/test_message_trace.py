@@ -114,14 +114,14 @@ def test_edited_export_is_not_attributed_to_the_script():
     assert "an edit of the export set recipient to bob@example.com" in trace.steps[1].text
 
 
-def test_script_does_not_create_injected_mail():
+def test_injected_mail_is_not_traced_as_created_by_script():
     envelope = {"message_id": f"{ID}.1", "forward_path": "ann@example.com"}
     injected = envelope | {"at": ACCEPTED["at"], "event": "message.injected", "queue": "inbox"}
     (trace,) = build_traces([injected, DEFERRED | {"copy_id": "copy"}])
     assert [step.title for step in trace.steps[:2]] == ["Injected", "Processed by your script"]
 
 
-def test_dead_letter_is_not_also_consumed():
+def test_dead_lettered_message_is_not_traced_as_consumed():
     envelope = {"at": DEFERRED["at"], "message_id": f"{ID}.1", "forward_path": "ann@example.com"}
     (trace,) = build_traces([ACCEPTED, envelope | {"event": "outbox.dead"}, envelope | {"event": "message.consumed"}])
     assert [step.title for step in trace.steps] == ["Received", "Dead"]

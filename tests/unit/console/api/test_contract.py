@@ -19,7 +19,7 @@ def test_unknown_query_parameter_is_rejected_without_effect(client: TestClient) 
     assert client.post("/api/v1/pauses?dry_run=true", json={"all": True}).status_code == 200
 
 
-def test_an_unpaired_surrogate_is_a_field_error(client: TestClient) -> None:
+def test_unpaired_surrogate_is_a_field_error(client: TestClient) -> None:
     """A complete pair is ordinary text."""
     for reason, status in (("\ud800", 422), ("😀", 200)):
         body = json.dumps({"all": True, "reason": reason})

@@ -114,7 +114,7 @@ async def test_each_of_a_thousand_recipients_gets_one_copy(start):
     assert len({copy["mime"] for copy in copies}) == 1
 
 
-async def test_duplicate_recipients_get_one_copy_and_a_key_covers_several_requests(start):
+async def test_duplicate_recipients_get_one_copy_and_idempotency_key_spans_requests(start):
     api = await start()
     for recipients in (["Ann <ann@example.com>", "ann@EXAMPLE.com"], ["bob@example.com"]):
         response = await api.inject(RAW | {"recipients": recipients}, **{"Idempotency-Key": "k"})
@@ -139,7 +139,7 @@ async def test_invalid_recipients_queue_nothing(start):
     assert await api.scan("outbox") == []
 
 
-async def test_recipients_stays_a_custom_property_beside_recipient(start):
+async def test_recipients_is_treated_as_custom_property_if_recipient_is_also_given(start):
     api = await start()
     await api.inject(RAW | {"recipient": "ann@example.com", "recipients": 250})
     assert [orjson.loads(each.body)["recipients"] for each in await api.scan("outbox")] == [250]

@@ -300,7 +300,7 @@ def test_large_bodies_are_rejected(console: Open, path: str, size_bytes: int) ->
     assert client.post("/api/v1/inject?dry_run=true", json=message).status_code == 202
 
 
-def test_every_outbox_property_was_considered_for_the_send_scope() -> None:
+def test_every_outbox_property_is_classified_as_allowed_or_privileged_for_send_scope() -> None:
     """A new property must be added here or be made privileged."""
     assert {row.name for row in OUTBOX} - set(PRIVILEGED_PROPERTIES) == {
         "recipient", "envelope", "pool", "tags", "nextattempt", "delayed", "maxdelivertime", "maxattempts", "retries",

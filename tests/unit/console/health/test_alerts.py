@@ -101,7 +101,7 @@ async def test_mail_paused_before_routing_is_listed_under_its_site(harness: Harn
     assert [(row.site, row.waiting) for row in (await harness.console.sites()).sites] == [(SITE, 5)]
 
 
-async def test_queues_page_names_unread_results_and_hides_stale_depths(harness: Harness) -> None:
+async def test_queues_page_reports_unconsumed_results_and_hides_stale_queue_depths(harness: Harness) -> None:
     """Depths from before an outage are not presented as current."""
     harness.state.queues.depths = {"outbox": QueueDepth(0, 1, {3: 7}), "results": QueueDepth(1882, 0)}
     assert "1,882" in (await harness.console.queues()).headline.text

@@ -130,7 +130,7 @@ async def test_mail_that_arrives_after_the_preview_is_not_cancelled(relay: Relay
     assert sorted(effect.ids) == sorted(preview.ids) == ["before", "delayed"]
 
 
-async def test_mail_in_no_queue_is_not_reported_as_cancelled(relay: Relay) -> None:
+async def test_message_missing_from_all_queues_is_not_reported_as_cancelled(relay: Relay) -> None:
     """A worker may be transmitting it."""
     await relay.record(MESSAGE_INJECTED, "order", "ann@example.com")
     await relay.record(MESSAGE_ACCEPTED, "a", "ann@example.com", queue="inbox", peer_ip="192.0.2.1")
@@ -160,7 +160,7 @@ async def test_message_consumed_during_scan_is_not_reported_as_cancelled(
     assert (await relay.cancel(query="to:ann", dry_run=False)).ids == ["marked"]
 
 
-async def test_a_history_search_selects_one_copy_without_a_message_id(relay: Relay) -> None:
+async def test_cancel_by_search_selects_only_the_matching_message_without_id(relay: Relay) -> None:
     for name, code in (("full", 452), ("busy", 451)):
         properties = {"envelope": "ada@shop.example", "recipient": "ann@example.com", "mime": name}
         amqp_id = format_amqp_id(name, compute_checksum(properties))
@@ -191,7 +191,7 @@ async def test_local_mail_cannot_be_cancelled(relay: Relay) -> None:
     assert {row.id: "cancel" in row.actions for row in rows} == {"a.1": True, "b.1": False}
 
 
-async def test_a_transaction_id_selects_all_its_recipients(relay: Relay) -> None:
+async def test_transaction_id_selects_all_its_recipients(relay: Relay) -> None:
     """An application's ID that only looks like one of a transaction is not selected."""
     await relay.receive("a", "ann@example.com bob@example.com")
     await relay.record(MESSAGE_INJECTED, "order.1", "ann@example.com")
@@ -209,7 +209,7 @@ async def test_already_cancelled_messages_are_not_counted_again(relay: Relay) ->
 
 
 @pytest.mark.parametrize(("dead_letters", "status"), [(1, "consumed"), (2, "unknown")])
-async def test_unread_dead_letters_make_the_status_unknown(
+async def test_status_is_unknown_if_dead_letter_queue_was_not_fully_scanned(
     relay: Relay, monkeypatch: pytest.MonkeyPatch, dead_letters: int, status: str
 ) -> None:
     """The script may have failed on the message."""
@@ -269,7 +269,7 @@ async def test_duplicate_of_delivered_mail_is_not_reported_as_cancelled(relay: R
 
 
 @pytest.mark.parametrize("amqp_type", [DSN_TYPE, OUTBOX_TYPE], ids=["first attempt", "retry"])
-async def test_cancelling_a_failed_message_leaves_its_bounce_alone(relay: Relay, amqp_type: str) -> None:
+async def test_cancelling_a_failed_message_does_not_cancel_its_bounce(relay: Relay, amqp_type: str) -> None:
     failed_id, bounce_id = new_message_id(relay.settings), new_message_id(relay.settings)
     properties = {"message-id": bounce_id, "envelope": "", "recipient": "ada@shop.example"}
     amqp_id = format_amqp_id(bounce_id, compute_checksum(properties), failed_id)
@@ -282,7 +282,9 @@ async def test_cancelling_a_failed_message_leaves_its_bounce_alone(relay: Relay,
 @pytest.mark.parametrize(
     ("query", "is_in_history"), [("-subject:invoice", False), ("-subject:invoice", True), ("-invoice", True)]
 )
-async def test_negated_term_spares_mail_whose_subject_is_unknown(relay: Relay, query: str, is_in_history: bool) -> None:
+async def test_negated_search_term_does_not_cancel_mail_with_unknown_subject(
+    relay: Relay, query: str, is_in_history: bool
+) -> None:
     contents: dict[str, dict[str, Any]] = {
         "sale": {"mime": {"subject": "Sale"}},
         "excluded": {"mime": {"subject": "Invoice"}},
@@ -319,7 +321,7 @@ def is_cancelled(relay: Relay, message: Any) -> bool:
     return find_cancellation(rules, Candidate(message)) is not None
 
 
-async def test_dead_letter_spared_by_a_cancellation_can_be_requeued(relay: Relay) -> None:
+async def test_dead_letter_that_predates_a_cancellation_can_be_requeued(relay: Relay) -> None:
     """Mail that was still waiting at the time stays cancelled, even if it is dead-lettered later."""
     await relay.publish("dead", "spared", "ann@example.com", arrived=1)
     await asyncio.sleep(0.002)  # times are in milliseconds

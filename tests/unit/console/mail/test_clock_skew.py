@@ -82,7 +82,7 @@ def test_index_trace_and_cancel_agree_on_the_status(index, steps, status, outcom
         assert len(pending) == (status in ("held", "deferred"))
 
 
-def test_a_result_that_a_killed_host_did_not_record_is_taken_from_the_redelivery(index):
+def test_result_missing_after_host_crash_is_taken_from_redelivery_event(index):
     events = make_events([ACCEPTED, attempt("deferred", 1), RECOVERED])
     for batches in itertools.permutations([event] for event in events):
         assert [row.status for row in index_anew(index, batches)] == ["delivered"]
@@ -93,19 +93,19 @@ def test_a_result_that_a_killed_host_did_not_record_is_taken_from_the_redelivery
     assert [row.status for row in index_anew(index, [still_deferred])] == ["deferred"]
 
 
-def test_results_of_a_reused_id_are_all_kept(index):
+def test_all_results_are_kept_when_a_message_id_is_reused(index):
     repeated = attempt("failed", 1) | {"reason": "repeated"}
     for batches in itertools.permutations([event] for event in make_events([attempt("delivered", 1), repeated])):
         assert sorted(row.status for row in index_anew(index, batches)) == ["delivered", "duplicate"]
 
 
-def test_an_id_that_is_injected_again_is_a_new_message(index):
+def test_id_that_is_injected_again_is_a_new_message(index):
     events = make_events([INJECTED, attempt("delivered", 1), INJECTED])
     assert [row.status for row in index_anew(index, [events])] == ["queued", "delivered"]
     assert len(fold_pending(order_events(events), START, "inbox", "outbox")) == 1
 
 
-def test_a_message_without_an_id_is_one_row_in_either_order(index):
+def test_message_without_id_gets_one_index_row_in_any_event_order(index):
     events = make_events([attempt("deferred", 1) | SHAPE, attempt("delivered", 2)], id="")
     for batches in itertools.permutations([event] for event in events):
         assert [row.status for row in index_anew(index, batches)] == ["delivered"]

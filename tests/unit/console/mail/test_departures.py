@@ -29,7 +29,7 @@ async def test_unacknowledged_message_is_not_marked_consumed_but_later_ones_are(
     assert await read_statuses(relay) == {"held.1": "awaiting_script", "stored.1": "consumed"}
 
 
-async def test_status_becomes_unknown_if_mtaq_cannot_tell(relay, monkeypatch):
+async def test_status_is_unknown_if_acknowledgement_by_script_cannot_be_determined(relay, monkeypatch):
     async def inspect(queue):
         return QueueDepth(ready=0, consumers=1)
 

@@ -79,7 +79,7 @@ def test_newest_event_determines_status_in_any_read_order(
     assert find(index).counts == {"all": 2, "delivered": 1, "waiting": 1, "failed": 0, "refused": 0}
 
 
-def test_rewritten_recipient_updates_row_and_copy_adds_one(index: MailIndex) -> None:
+def test_rewritten_recipient_updates_index_row_and_copy_gets_its_own_row(index: MailIndex) -> None:
     index.add([ACCEPTED])
     index.add([attempt("delivered", 1, forward_path="archive@example.org")])
     assert [row.recipient for row in find(index, f"id:{ID}").rows] == ["archive@example.org"]
@@ -239,7 +239,7 @@ def test_search_suggestions_do_not_reveal_other_domains(index: MailIndex) -> Non
     assert find(index, "to:bobb@example.net", domains=["example.com"]).hints == []
 
 
-def test_a_reused_id_does_not_overwrite_a_finished_message(index: MailIndex) -> None:
+def test_reused_id_does_not_overwrite_a_finished_message(index: MailIndex) -> None:
     """Both keep their own subject and outcome."""
     index.add([attempt("failed", 1, subject="old")])
     index.add([attempt("delivered", 60, subject="new")])
@@ -323,7 +323,7 @@ def note(name: str, seconds: float) -> dict[str, Any]:
         ([note("injected", 0), DEFERRED], "deferred"),
     ],
 )
-def test_the_status_does_not_depend_on_the_reading_order(
+def test_status_does_not_depend_on_order_of_history_files(
     index: MailIndex, events: list[dict[str, Any]], status: str
 ) -> None:
     """Commands and workers write different files."""
@@ -334,7 +334,7 @@ def test_the_status_does_not_depend_on_the_reading_order(
         assert [row.status for row in find(index, "to:ann@example.com").rows] == [status], order
 
 
-def test_a_quoted_local_part_is_one_recipient(index: MailIndex) -> None:
+def test_quoted_local_part_is_one_recipient(index: MailIndex) -> None:
     """Otherwise the next recipient gets the wrong ID, and a row that never finishes."""
     index.add([ACCEPTED | {"forward_path": '"two words"@example.com bob@example.net'}])
     rows = [(row.id[-1], row.recipient) for row in find(index).rows]
@@ -355,7 +355,7 @@ def test_history_files_are_merged_in_time_order(tmp_path: Path, monkeypatch: pyt
     assert (len(times), times) == (104, sorted(times))
 
 
-def test_the_headline_counts_the_messages_that_reached_one_recipient(index: MailIndex) -> None:
+def test_headline_counts_the_messages_that_reached_one_recipient(index: MailIndex) -> None:
     index.add([ACCEPTED, ACCEPTED | {"message_id": f"relay1.{1:026}"}])
     assert find(index, "to:ann@example.com").headline.text.startswith("None of 2 ")
     index.add([DELIVERED])
@@ -395,7 +395,7 @@ def summarize_copies(index, events, order):
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations(range(4))))
-def test_copies_to_one_recipient_are_kept_apart(index, order):
+def test_copies_to_the_same_recipient_get_separate_index_rows(index, order):
     events = [
         ACCEPTED,
         DEFERRED | {"copy_id": "copy.a.1"},
@@ -411,7 +411,7 @@ def test_copies_to_one_recipient_are_kept_apart(index, order):
 
 
 @pytest.mark.parametrize("copy_ids", [(None, "b", "b"), ("a", None, "b"), ("a", "a", None), (None, None, None)])
-def test_attempts_by_both_versions_form_one_copy(index, copy_ids):
+def test_attempts_logged_by_old_and_new_release_share_one_index_row(index, copy_ids):
     events = [DEFERRED, DEFERRED | attempt("deferred", 100, 2), DELIVERED | {"attempt": 3}]
     events = [
         event | {"outcome": event["event"].partition(".")[2], "state": "message"} | ({"copy_id": id} if id else {})
@@ -422,7 +422,7 @@ def test_attempts_by_both_versions_form_one_copy(index, copy_ids):
 
 @pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
 @pytest.mark.parametrize("bounced_at_s", [0.5, 3600])
-def test_late_bounce_outranks_the_delivery_in_any_order(index, order, bounced_at_s):
+def test_late_bounce_overrides_delivered_status_in_any_event_order(index, order, bounced_at_s):
     delivered = attempt("delivered", 1, copy_id="copy.a.1", outcome="delivered", state="message")
     bounce = attempt("", bounced_at_s, copy_id="copy.a.1", reply_code=550) | {"event": "feedback.bounce"}
     events = [ACCEPTED, delivered, bounce]

@@ -47,7 +47,7 @@ REFUSED = {
         *([ACCEPTED, DEFERRED, DEAD | {"event": f"message.{name}"}] for name in ("cancelled", "purged", "missing")),
     ],
 )
-def test_message_list_and_trace_give_same_customer_reply(tmp_path: Path, events: list[dict[str, Any]]) -> None:
+def test_message_list_and_trace_show_same_customer_facing_summary(tmp_path: Path, events: list[dict[str, Any]]) -> None:
     index = MailIndex(tmp_path / "console.db")
     with contextlib.closing(index):
         index.add(events)

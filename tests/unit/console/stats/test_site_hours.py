@@ -54,7 +54,7 @@ def test_reports_are_unchanged_after_old_hours_are_merged(index: MailIndex) -> N
     assert before["failures"].headline.text == "Three messages failed in the last 24 hours."
 
 
-def test_failures_with_one_code_get_a_row_per_reply(index: MailIndex) -> None:
+def test_failures_with_same_code_are_grouped_by_reply_text(index: MailIndex) -> None:
     """Replies that differ only in addresses and numbers share a row."""
     for hours_ago, number, text in ((1, 2, "blocked"), (2, 4, "no user a@b.test"), (3, 5, "no user c@d.test")):
         index.add(attempts("failed", hours_ago, number, reply_code=550, reply_text=text))

@@ -76,7 +76,7 @@ def test_expiry_in_year_9999_does_not_overflow(times, action):
     assert schedule_message(message, now=NOW, max_delivertime=DAY).action == action
 
 
-def test_lifetime_counts_from_first_pickup():
+def test_message_lifetime_starts_when_a_worker_first_consumes_it():
     assert turn().seen_at == NOW
     assert turn(seen=-30).seen_at == at(-30)
     assert turn().expires_at == NOW + DAY

@@ -124,7 +124,7 @@ async def test_host_that_owns_source_ip_makes_first_attempt_and_records_message(
     assert "ada@example.org" in repr([entry[-1] for entry in worlds[1].kept])
 
 
-async def test_an_ip_that_several_hosts_have_is_used_locally() -> None:
+async def test_source_ip_present_on_several_hosts_is_used_without_rerouting() -> None:
     mx = FakeMx()
     async with hosts(mx, View(1, {A: {1, 2}})) as worlds:
         assert await follow(worlds, mapped(A)) == [1]
@@ -166,13 +166,13 @@ async def test_mail_is_parked_while_known_source_ip_is_unavailable(message: dict
 
 
 @pytest.mark.parametrize(("is_current", "queue"), [(True, "failure"), (False, "retry")])
-async def test_an_unknown_ip_bounces_mail_only_if_the_database_is_reachable(is_current: bool, queue: str) -> None:
+async def test_unknown_ip_bounces_mail_only_if_the_database_is_reachable(is_current: bool, queue: str) -> None:
     async with hosts(FakeMx(), View(1, {}, is_current)) as [harness]:
         await harness.deliver(outbox_json(ips=[UNBINDABLE]))
     assert harness.result(queue)["state"] == "bind"
 
 
-async def test_an_unusable_mapped_ip_falls_back_to_a_default_ip_on_another_host() -> None:
+async def test_unusable_mapped_ip_falls_back_to_a_default_ip_on_another_host() -> None:
     mx, owners = FakeMx(), {"::1": {2}, A: {1}}
     async with hosts(mx, View(1, owners), View(2, owners), smtp_default_ips=(A,)) as worlds:
         assert await follow(worlds, mapped("::1")) == [1, 2, 1]

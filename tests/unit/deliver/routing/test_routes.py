@@ -113,7 +113,7 @@ CONDITIONS: dict[str, dict[str, Any]] = {
         ("a.example.org", "x@shop.example", [], "domain-and-sender"),
     ],
 )
-def test_the_most_specific_route_wins(domain: str, sender: str, tags: list[str], expected: str | None) -> None:
+def test_most_specific_route_wins(domain: str, sender: str, tags: list[str], expected: str | None) -> None:
     rules = control(*(RouteRule(name=name, direct=True, **fields, **about()) for name, fields in CONDITIONS.items()))
     route = match_route(rules, domain, sender, tags)
     assert (route and route.name) == expected
@@ -197,7 +197,7 @@ def test_commands_never_show_secrets(tmp_path: Path) -> None:
     assert "hunter2" not in repr((stored, audit_log, format_rule_row(RULE_TYPES["routes"], stored)))
 
 
-def test_console_takes_secrets_as_values() -> None:
+def test_console_accepts_route_secrets_as_literal_values() -> None:
     rule_type, form = RULE_TYPES["routes"], {"name": "a", "provider": "ses", "username": "a", "password": "/etc/passwd"}
     parsed = parse_arguments(get_rule_arguments(rule_type), form)
     assert build_rule(rule_type, parsed.values).password == "/etc/passwd"

@@ -207,7 +207,7 @@ async def test_connections_ramp_up_to_the_limit(bench):
     assert b.opener.peak_connections == 7
 
 
-async def test_new_site_gets_two_connections_plus_two_per_reply(bench):
+async def test_connections_to_new_site_start_at_two_and_grow_by_two_per_reply(bench):
     b = bench(delivery_connections_per_site=20)
     ending = DEAD
     b.opener.endings = lambda connection: ending
@@ -607,7 +607,7 @@ async def test_job_requeued_early_keeps_reservation_unless_limits_changed(bench)
     assert await b.put(limits=limited(messages_per_minute=6000), parked=parked, early_s=1234.0) is ACCEPTED
 
 
-async def test_job_due_after_its_expiry_waits_without_reservation(bench):
+async def test_job_that_would_expire_first_gets_no_rate_limit_reservation(bench):
     b = bench()
     limits = limited(messages_per_minute=1)
     jobs = [b.put(limits=limits, expires_in_s=100.0) for _ in range(5)]
