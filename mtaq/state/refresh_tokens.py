@@ -57,21 +57,23 @@ class RefreshTokenStore:
         self._clock = clock
 
     def try_lease(self, login: OAuth2Login) -> StoredToken | None:
-        """Lease the login's token, or return ``None`` if another process has the lease."""
+        """Lease the login's token, and return the new row, or ``None`` if another process has the lease."""
         now = self._clock()
         with self._transaction() as connection:
             stored = _lock_and_read(connection, login)
             if stored.leased_at is not None and abs(now - parse_time(stored.leased_at)) < LEASE:
                 return None
-            _write(connection, login, stored._replace(leased_at=format_time(now)), now)
-            return stored
+            leased = stored._replace(leased_at=format_time(now))
+            _write(connection, login, leased, now)
+            return leased
 
-    def release(self, login: OAuth2Login, new_token: str | None) -> None:
-        """End the lease, and save *new_token* if there is one."""
+    def release(self, login: OAuth2Login, leased_at: str | None, new_token: str | None) -> None:
+        """End the lease that began at *leased_at*, but no other, and save *new_token* if there is one."""
         now = self._clock()
         with self._transaction() as connection:
             stored = _lock_and_read(connection, login)
-            _write(connection, login, StoredToken(new_token or stored.token), now)
+            other_lease = None if stored.leased_at == leased_at else stored.leased_at
+            _write(connection, login, StoredToken(new_token or stored.token, other_lease), now)
             connection.execute(text(_DELETE_EXPIRED), {"kind": _KIND, "now": format_time(now)})
 
     @contextlib.contextmanager

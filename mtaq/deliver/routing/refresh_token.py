@@ -53,25 +53,28 @@ class RefreshToken:
         if self._store is None:
             yield
             return
+        leased_at = None
         with contextlib.suppress(StateUnavailable, TimeoutError):
-            await self._load(self._store)
+            leased_at = await self._load(self._store)
         try:
             yield
         finally:
-            await self._save(self._store)
+            await self._save(self._store, leased_at)
 
-    async def _load(self, store: RefreshTokenStore) -> None:
+    async def _load(self, store: RefreshTokenStore) -> str | None:
+        """Wait for the lease, load the token, and return the time that identifies the lease."""
         try_lease = partial(store.try_lease, self._login)
         while (stored := await run_in_thread(try_lease, timeout_s=DATABASE_TIMEOUT_S)) is None:  # noqa: ASYNC110
             await asyncio.sleep(LEASE_POLL_S)
         if stored.token not in (None, self._stored_value):  # replaced by another process
             self.value = self._stored_value = stored.token
             self.is_unsaved = False
+        return stored.leased_at
 
-    async def _save(self, store: RefreshTokenStore) -> None:
+    async def _save(self, store: RefreshTokenStore, leased_at: str | None) -> None:
         new_value = self.value if self.is_unsaved else None
         try:
-            await run_in_thread(partial(store.release, self._login, new_value), timeout_s=DATABASE_TIMEOUT_S)
+            await run_in_thread(partial(store.release, self._login, leased_at, new_value), timeout_s=DATABASE_TIMEOUT_S)
         except (StateUnavailable, TimeoutError) as error:
             if self.is_unsaved:
                 self._on_unsaved(str(error) or "the rule database did not respond")
