@@ -55,9 +55,8 @@ def format_export_line(
     if scanned_message.extra_properties:
         line["amqp"] = base64.b64encode(scanned_message.extra_properties).decode()
     if scanned_message.delay_s > 0:
-        line["due"] = format_time(
-            now + timedelta(seconds=scanned_message.delay_s + 1)
-        )  # whole seconds, and never early
+        # Whole seconds, and never early.
+        line["due"] = format_time(now + timedelta(seconds=scanned_message.delay_s + 1))
     try:
         line["body"] = scanned_message.body.decode()
     except UnicodeDecodeError:

@@ -64,9 +64,10 @@ def make_message(source: MessageSource, **properties: Any) -> Message:
 def _build_email_properties(source: str | os.PathLike[str] | bytes, overrides: Mapping[str, Any]) -> dict[str, Any]:
     raw_message = source if isinstance(source, bytes) else Path(source).read_bytes()
     raw_message = raw_message.removeprefix(b"\xef\xbb\xbf").lstrip(b"\r\n")
+    # Remove an mbox separator line.
     content = normalize_line_endings(
         raw_message.partition(b"\n")[2] if raw_message.startswith(b"From ") else raw_message
-    )  # mbox separator
+    )
     recipient = overrides.get("recipient") or next(iter(extract_recipients(content)), None)
     if recipient is None:
         raise ValueError("the email has no To, Cc or Bcc address; pass the 'recipient' argument")

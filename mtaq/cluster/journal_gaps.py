@@ -69,9 +69,8 @@ class JournalGaps:
         self._last_opened_gap = self._last_closed_gap = self._last_announced_gap = 0
         self._reported_gaps = (0, 0)
         self._may_need_restart_ack = False
-        self._unstored_peer_gaps: dict[
-            str, int | None
-        ] = {}  # the gap's number by writer, until stored; None deletes the writer
+        # Each writer's gap number, until it is stored; None deletes the writer.
+        self._unstored_peer_gaps: dict[str, int | None] = {}
         self._server_started_at: datetime | None = None
         self._reported_at = self._announced_at = -math.inf
         self._listening_since = math.inf

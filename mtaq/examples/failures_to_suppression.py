@@ -30,9 +30,8 @@ def suppress(gone: list[Message], expires: str, config: list[str]) -> None:
     table = io.StringIO()
     csv.writer(table).writerows([("pattern", "reason"), *rows])
     command = [sys.executable, "-m", "mtaq", "suppress", "import", *config, f"--expires={expires}", "-"]
-    process = subprocess.run(
-        command, input=table.getvalue().encode(), check=False, start_new_session=True
-    )  # without Ctrl-C
+    # In a new session, Ctrl-C does not interrupt the command.
+    process = subprocess.run(command, input=table.getvalue().encode(), check=False, start_new_session=True)
     if process.returncode == os.EX_DATAERR:
         raise ValueError("the suppression list rejected an address")
     if process.returncode:

@@ -129,9 +129,8 @@ class DmarcTree:
     def _fetch_records(self, names: Sequence[str]) -> DnsSteps[None]:
         missing_names = [name for name in dict.fromkeys(names) if name not in self._records]
         self._records.update(dict.fromkeys(missing_names))
-        queryable_names = [
-            name for name in missing_names if len(name) <= MAX_NAME_LENGTH - len("_dmarc.")
-        ]  # longer ones cannot exist
+        # Longer names cannot exist.
+        queryable_names = [name for name in missing_names if len(name) <= MAX_NAME_LENGTH - len("_dmarc.")]
         if queryable_names:
             answers = yield [DnsQuery(f"_dmarc.{name}", "TXT") for name in queryable_names]
             self._records.update(zip(queryable_names, map(_parse_answer, queryable_names, answers), strict=True))

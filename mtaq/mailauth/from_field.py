@@ -118,9 +118,8 @@ def _find_from_header(content: bytes) -> bytes | None:
 def _count_possible_from_headers(header_section: bytes) -> int:
     """Return how many From headers a lenient parser could find, including lines that are invalid under RFC 5322."""
     normalized_headers = header_section.replace(b"\r\n", b"\n").translate(_OTHER_LINE_ENDS, _IGNORED_CONTROLS).lower()
-    count = int(
-        header_section.startswith((b" ", b"\t"))
-    )  # a stray continuation line, which some parsers treat as a header
+    # A stray continuation line, which some parsers treat as a header.
+    count = int(header_section.startswith((b" ", b"\t")))
     scan_position = 0
     for match in _LENIENT_FROM_HEADER.finditer(normalized_headers):
         line_start = normalized_headers.rfind(b"\n", scan_position, match.start()) + 1

@@ -133,9 +133,8 @@ _parse_cached = lru_cache(maxsize=1024)(_parse)
 
 def _add_modifier(modifiers: dict[str, MacroString], name: str, value: str) -> None:
     if name not in ("redirect", "exp"):
-        _parse_macro_string(
-            value, is_explanation=False
-        )  # unknown modifiers are ignored but must be valid (RFC 7208 §6)
+        # Unknown modifiers are ignored but must be valid (RFC 7208 §6).
+        _parse_macro_string(value, is_explanation=False)
         return
     if name in modifiers:
         raise SpfSyntaxError(f"duplicate {name}= modifier")

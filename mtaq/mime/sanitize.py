@@ -243,9 +243,8 @@ class _Sanitizer:
         ambiguous_offsets += tuple(delimiters.ambiguous)
         for start, end in iter_part_spans(self._content, delimiters, entity.end):
             self._walk(start, end, depth + 1, ambiguous_offsets, in_digest=in_digest)
-        for start, end in iter_preamble_and_epilogue_spans(
-            self._content, delimiters, entity
-        ):  # preamble and epilogue, usually hidden
+        # The preamble and epilogue are usually hidden.
+        for start, end in iter_preamble_and_epilogue_spans(self._content, delimiters, entity):
             self._walk(start, end, depth + 1, ambiguous_offsets)
 
     def _walk_message(self, entity: Entity, depth: int, ambiguous_offsets: tuple[int, ...]) -> None:

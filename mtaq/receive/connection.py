@@ -196,9 +196,8 @@ class SmtpConnection(asyncio.Protocol):
             assert self._context is not None
             reply = self._service.envelopes.handle_rcpt(event, self.session.transaction, self._context)
         elif isinstance(event, Mail):
-            reply = self._service.envelopes.handle_mail(
-                event, self._get_session_context()
-            )  # context is fixed from here
+            # The session context is fixed from here on.
+            reply = self._service.envelopes.handle_mail(event, self._get_session_context())
         elif isinstance(event, Command):
             reply = call_command_hook(event, self._get_session_context())
         elif isinstance(event, StartTls):

@@ -81,9 +81,8 @@ class Worker:
     last_report: dict[str, Any] = field(default_factory=dict)
     restart_delay_s: float = MIN_RESTART_DELAY_S
     reported_at: float = 0.0  # monotonic, like the next field
-    starting_until: float = field(
-        default_factory=lambda: time.monotonic() + STARTUP_GRACE_S
-    )  # 0 once it has been ready
+    # 0 once the worker has been ready.
+    starting_until: float = field(default_factory=lambda: time.monotonic() + STARTUP_GRACE_S)
 
     def state(self, now: float) -> str:
         """Return ``starting``, ``running``, ``silent`` or ``stopped``."""
@@ -353,9 +352,8 @@ class Supervisor:
             metrics.forget_process(self._metrics_directory, process.pid)
             if self._stopping.is_set():
                 return
-            if (
-                status in FATAL_STATUSES and worker.handles_mail
-            ):  # the worker printed the error; a restart would not help
+            # The worker printed the error; a restart would not help.
+            if status in FATAL_STATUSES and worker.handles_mail:
                 self._stop_with_status(status)
                 return
             exited_early = loop.time() - started_at < MIN_UPTIME_S

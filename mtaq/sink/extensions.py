@@ -63,9 +63,8 @@ def check_disabled_extensions(line: bytes, disabled_extensions: frozenset[str]) 
 
 
 def _add_dependent_extensions(disabled_extensions: frozenset[str]) -> frozenset[str]:
-    return (
-        disabled_extensions | {"BINARYMIME"} if "CHUNKING" in disabled_extensions else disabled_extensions
-    )  # RFC 3030 §3: BINARYMIME requires BDAT
+    # RFC 3030 §3: BINARYMIME requires BDAT.
+    return disabled_extensions | {"BINARYMIME"} if "CHUNKING" in disabled_extensions else disabled_extensions
 
 
 def _split_parameters(line: bytes) -> list[bytes]:

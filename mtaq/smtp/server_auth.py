@@ -32,9 +32,8 @@ class AuthExchange:
         """Start the exchange with the AUTH command's optional initial response."""
         if not initial_response:
             return self._process_response(None)
-        return self._decode(
-            b"" if initial_response == b"=" else initial_response
-        )  # RFC 4954 §4: "=" is an empty response
+        # RFC 4954 §4: "=" is an empty response.
+        return self._decode(b"" if initial_response == b"=" else initial_response)
 
     def respond(self, line: bytes) -> AuthStep:
         """Process the client's next line."""

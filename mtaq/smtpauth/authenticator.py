@@ -119,9 +119,8 @@ class Authenticator:
 
     async def scram_keys(self, user: str) -> ScramKeys | None:
         """Return the SCRAM keys for the SASLprep-normalized *user*, or ``None`` if unknown."""
-        results = [
-            await backend.scram_keys(user) for backend in self._hardcoded_backends
-        ]  # query all, to equalize timing
+        # Query all backends, to equalize timing.
+        results = [await backend.scram_keys(user) for backend in self._hardcoded_backends]
         return next((keys for keys in results if keys is not None), None)
 
     async def close(self) -> None:

@@ -23,9 +23,8 @@ def start_in_thread(function: Callable[[], T]) -> asyncio.Future[T]:
     """
     loop, context = asyncio.get_running_loop(), contextvars.copy_context()
     future: asyncio.Future[T] = loop.create_future()
-    future.add_done_callback(
-        lambda done_future: done_future.cancelled() or done_future.exception()
-    )  # the future may never be awaited
+    # The future may never be awaited.
+    future.add_done_callback(lambda done_future: done_future.cancelled() or done_future.exception())
 
     def complete(set_outcome: Callable[[], None]) -> None:
         with contextlib.suppress(RuntimeError):  # the loop is already closed

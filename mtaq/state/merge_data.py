@@ -40,9 +40,8 @@ def merge_data_directory(source: Path, target: Path) -> list[str]:
     report_lines: list[str] = []
     if (source / _DATABASE_FILE_NAME).exists():
         with tempfile.TemporaryDirectory(dir=target) as temp_directory:
-            for path in source.glob(
-                f"{_DATABASE_FILE_NAME}*"
-            ):  # opening a database may recover or migrate it, so use a copy
+            # Opening a database may recover or migrate it, so use a copy.
+            for path in source.glob(f"{_DATABASE_FILE_NAME}*"):
                 shutil.copy(path, temp_directory)
             with (
                 closing(_open_database(Path(temp_directory))) as old_database,

@@ -90,9 +90,8 @@ class IncidentLog:
             name, subject, now if previous_incident is None else previous_incident.since, now, reason_fields
         )
         if len(self._open_incidents) > MAX_INCIDENTS:
-            del self._open_incidents[
-                next(key for key in self._open_incidents if key[1])
-            ]  # outages have no subject, and are kept
+            # Outages have no subject, and are kept.
+            del self._open_incidents[next(key for key in self._open_incidents if key[1])]
 
     def snapshot(self) -> list[Incident]:
         """Return the open incidents, oldest first."""

@@ -343,9 +343,8 @@ def _build_script_step(event: Record, inbound_record: Record | None, is_injected
     if inbound_record is not None:
         # A fast script can finish before the acceptance is logged, and its host's clock may differ.
         at = max(min(at, event_time(event)), event_time(inbound_record))
-        has_header_changes = any(
-            change.name.startswith("header ") for change in changed
-        )  # header changes also alter the content size
+        # Header changes also alter the content size.
+        has_header_changes = any(change.name.startswith("header ") for change in changed)
         parts = [
             _describe_change(change) for change in changed if not (has_header_changes and change.name == "content")
         ]

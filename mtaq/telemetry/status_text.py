@@ -150,9 +150,8 @@ def build_customer_reply(status: MessageStatus) -> str:
 
     The console, the API and ``mtaq trace`` all use this text.
     """
-    generic_description = (
-        "A message" if status.outcome == "refused" else "The message"
-    )  # rejected messages are not stored
+    # Rejected messages are not stored.
+    generic_description = "A message" if status.outcome == "refused" else "The message"
     subject = shorten_subject(status.subject)
     description = f"“{subject}”" if subject else generic_description
     description += format_recipient(status.recipient.lower())

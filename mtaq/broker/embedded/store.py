@@ -282,10 +282,10 @@ class QueueStore:
         return None
 
     def _declare(self, connection: sqlite3.Connection, queues: Sequence[QueueSpec]) -> bool:
-        created_flags = [tables.declare(connection, spec) for spec in queues]
+        was_created = [tables.declare(connection, spec) for spec in queues]
         self._queues = {}
         self._request_poll()
-        return any(created_flags)
+        return any(was_created)
 
     def _verify_queues(self, connection: sqlite3.Connection, queues: Sequence[QueueSpec]) -> bool | Exception:
         for spec in queues:

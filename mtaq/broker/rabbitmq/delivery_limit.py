@@ -75,9 +75,8 @@ class DeliveryLimitGuard:
             async with asyncio.timeout(_LOOKUP_TIMEOUT_S):
                 queues = await self._api.list_queues([queue])
             for queue_info in queues:
-                if (
-                    queue_info.get("name") == queue and "effective_policy_definition" in queue_info
-                ):  # absent on a new queue
+                # A new queue has no policy definition yet.
+                if queue_info.get("name") == queue and "effective_policy_definition" in queue_info:
                     limit = effective_delivery_limit(queue_info)
                     if limit == 0:
                         raise BrokerUnavailable(f"{queue} has a delivery limit of 0, so reading it would delete mail")

@@ -128,9 +128,8 @@ def urgent_binding(outbox: str) -> BindingPlan:
 
 
 def _plan_queue(spec: QueueSpec, options: BrokerOptions) -> QueuePlan:
-    is_quorum = options.type == "quorum" or bool(
-        spec.ttl_s
-    )  # a classic queue can lose the messages that it dead-letters
+    # A classic queue can lose the messages that it dead-letters.
+    is_quorum = options.type == "quorum" or bool(spec.ttl_s)
     arguments: dict[str, str | int] = {"x-queue-type": "quorum" if is_quorum else "classic"}
     if spec.ttl_s:
         arguments["x-message-ttl"] = spec.ttl_s * 1000

@@ -72,7 +72,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
         "-r",
         metavar="ADDRESS",
         dest="sender",
-        help=("envelope sender; <> for the null sender; default: user@host"),
+        help="envelope sender; <> for the null sender; default: user@host",
     )
     add_argument("-F", metavar="NAME", dest="full_name", help="the sender's full name, used if there is no From header")
     add_argument(
@@ -100,7 +100,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
         "-q",
         metavar="WHAT",
         dest="flush",
-        help=("retry deferred mail now: -q for all, -qIID for a message, -qRDOMAIN for a domain"),
+        help="retry deferred mail now: -q for all, -qIID for a message, -qRDOMAIN for a domain",
     )
     add_argument("--as-sendmail", action="store_true",
         help="behave as if invoked as sendmail; see docs/guide/submitting-mail.md")  # fmt: skip

@@ -183,9 +183,8 @@ class Submission:
             outcome.replies.append(last_reply.reply)
             if first_over_limit_index:
                 self._batch_size = min(self._batch_size, max(2 * first_over_limit_index, MIN_REDUCED_BATCH))
-        elif first_over_limit_index and (
-            last_reply is None or last_reply.state != "message"
-        ):  # some servers then reject the whole transaction
+        elif first_over_limit_index and (last_reply is None or last_reply.state != "message"):
+            # Some servers then reject the whole transaction.
             self._batch_size = first_over_limit_index
         elif last_reply is not None and is_too_many_recipients(last_reply.reply) and len(batch) > 1:
             self._batch_size = len(batch) // 2

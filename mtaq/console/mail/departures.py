@@ -96,9 +96,8 @@ class DepartureWatcher:
         has_dead_letter_count_changed = total_depth(depths[dead_letter_queue]) != self._dead_letter_count
         if has_dead_letter_count_changed or self._needs_rescan:
             await self._record_rejected_by_script()
-            self._needs_rescan = (
-                has_dead_letter_count_changed and history.sharing is not None
-            )  # their history may not have arrived yet
+            # Other hosts' history may not have arrived yet.
+            self._needs_rescan = has_dead_letter_count_changed and history.sharing is not None
             self._dead_letter_count = total_depth(depths[dead_letter_queue])
         outbox_depth = depths[outbox]
         is_outbox_drained = outbox_depth is not None and not outbox_depth.ready

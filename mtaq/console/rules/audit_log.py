@@ -53,7 +53,7 @@ class AuditLog:
             await self._with_database(lambda database: database.audit_operation(effect.command))
         except (StateUnavailable, TimeoutError):
             warning = Chip(
-                text=("This action was not recorded in the audit log because the database is unavailable."),
+                text="This action was not recorded in the audit log because the database is unavailable.",
                 tone="later",
             )
             return effect.model_copy(update={"sentences": [*effect.sentences, warning]})

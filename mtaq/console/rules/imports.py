@@ -171,9 +171,8 @@ class _ImportStats:
                 self._backup_stream.detach()  # flushes, and leaves the file open
 
     def _count_batch(self, batch: Sequence[Suppression]) -> None:
-        existing_entries = self._store.find_unchanged(
-            batch, utc_now(), self._version
-        )  # excludes rows added by this import
+        # This excludes the rows that this import added.
+        existing_entries = self._store.find_unchanged(batch, utc_now(), self._version)
         if self._writer is not None:
             self._writer.writerows(export_row(entry).values() for entry in existing_entries)
         self.total += len(batch)

@@ -65,9 +65,10 @@ GROUP BY domain, kind ORDER BY failed DESC, passed DESC, domain LIMIT ?6
 def _query_totals(index: MailIndex, now: datetime, *kinds: str) -> list[sqlite3.Row]:
     day_start = now.timestamp() - _DAY_S
     oldest_report_at = index.query("SELECT min(at) AS at FROM report_counts")[0]["at"] or day_start
+    # None yields NULL (unknown), not 0.
     baseline_days = (
         None if oldest_report_at >= day_start else min(max((day_start - oldest_report_at) / _DAY_S, 1.0), 7.0)
-    )  # None yields NULL (unknown), not 0
+    )
     return index.query(
         _SUM_COUNTS_SQL, (day_start - 7 * _DAY_S, day_start, baseline_days, kinds[0], kinds[-1], MAX_REPORT_ROWS)
     )

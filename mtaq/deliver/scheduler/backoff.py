@@ -58,9 +58,8 @@ def classify_overload(result: AttemptResult, sender: str = "") -> Overload | Non
     status_suffix = (result.status or "").partition(".")[2]
     if status_suffix == "5.3" or _UNRELATED_LIMIT_PATTERN.search(result.description):
         return None
-    if (result.code, status_suffix) == (432, "3.2") or _CONCURRENCY_REPLY_PATTERN.search(
-        result.description
-    ):  # 432: Microsoft 365
+    # Microsoft 365 replies with 432.
+    if (result.code, status_suffix) == (432, "3.2") or _CONCURRENCY_REPLY_PATTERN.search(result.description):
         return "concurrency"
     if result.status == "5.4.5" or blames_sender(result, sender):  # 5.4.5: Gmail's daily limit
         return None

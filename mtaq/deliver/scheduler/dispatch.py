@@ -513,9 +513,8 @@ class Dispatcher:
     def _schedule_dispatch(self, group: ConnectionGroup, wait_s: float) -> float:
         """Schedule another dispatch of the group's queues after a delay; return the event loop time it is due."""
         dispatch_at = self._loop.time() + max(wait_s, MIN_HOLD_S)
-        self._loop.call_at(
-            dispatch_at + MIN_HOLD_S, self._dispatch_group, group
-        )  # uvloop timers can fire slightly early
+        # uvloop timers can fire slightly early.
+        self._loop.call_at(dispatch_at + MIN_HOLD_S, self._dispatch_group, group)
         return dispatch_at
 
     def _dispatch_group(self, group: ConnectionGroup) -> None:
@@ -581,9 +580,8 @@ class Dispatcher:
             else MIN_CAPACITY
         )
         for group in list(self._groups.values()):
-            has_jobs = any(
-                bool(group_queue.jobs) for group_queue in group.queues.values()
-            )  # without any, a time slice is no use
+            # A time slice is of no use without jobs.
+            has_jobs = any(bool(group_queue.jobs) for group_queue in group.queues.values())
             if group.limiter.should_yield(group, now - TIME_SLICE_S if has_jobs else -math.inf, now, self.options):
                 _close_one_idle(group.queues.values())
             for queue in group.queues.values():

@@ -57,9 +57,8 @@ def check_stuck_mail(observation: Observation) -> Iterator[Problem]:
             if first_tried_at.get(_get_message_key(recent_attempt), 0.0) >= last_success_at
         ]
         if cause == "reply" and len(new_attempts) < MIN_MESSAGES:
-            new_attempts = [
-                recent_attempt for recent_attempt in new_attempts if recent_attempt.number > 1
-            ]  # one deferral is usually greylisting
+            # One deferral is usually greylisting.
+            new_attempts = [recent_attempt for recent_attempt in new_attempts if recent_attempt.number > 1]
         is_outage = (
             len(new_attempts) >= MIN_MESSAGES or cause == "auth" or _is_smarthost(observation, stuck_attempts[0].site)
         )
