@@ -148,7 +148,7 @@ class _Sanitizer:
     def __init__(self, content: bytes, cleaner: nh3.Cleaner, *, depth: int, part_count: list[int]) -> None:
         self._original_content = content
         self._content = bytearray(content)
-        self._get_html_cleaner = cleaner
+        self._cleaner = cleaner
         self._depth = depth
         self._part_count = part_count
         self._edits: list[tuple[int, int, bytes]] = []
@@ -253,9 +253,7 @@ class _Sanitizer:
             self._walk(entity.body_start, entity.end, depth + 1, ambiguous_offsets)
         elif encoding in ("base64", "quoted-printable"):
             inner_content = decode_body(bytes(self._content[entity.body_start : entity.end]), encoding)
-            inner_content = _Sanitizer(
-                inner_content, self._get_html_cleaner, depth=depth + 1, part_count=self._part_count
-            ).run()
+            inner_content = _Sanitizer(inner_content, self._cleaner, depth=depth + 1, part_count=self._part_count).run()
             self._replace_with_base64(entity, inner_content)
         else:
             self._relabel_as_text(entity, ambiguous_offsets)
@@ -270,7 +268,7 @@ class _Sanitizer:
         is_unambiguous_html = len(content_types) == 1 and len(_CHARSET_WORD.findall(content_types[0])) == 1
         is_unambiguous_html = is_unambiguous_html and entity.media_type == "text/html"
         keeps_content_type = is_unambiguous_html and codec is not None and _is_ascii_compatible(codec) is not None
-        text = _clean_or_escape(decode(data, charset or None), self._get_html_cleaner.clean)
+        text = _clean_or_escape(decode(data, charset or None), self._cleaner.clean)
         if data.endswith(b"\n") and not text.endswith("\n"):
             text += "\n"
         sanitized_body = text.encode(codec if keeps_content_type and codec else "utf-8", "xmlcharrefreplace")
