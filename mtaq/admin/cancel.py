@@ -44,9 +44,8 @@ from mtaq.model.queue_message import (
 )
 from mtaq.model.times import to_unix_ms, utc_now
 from mtaq.state.audit_log import Author
-from mtaq.state.blocking import run_in_thread
 from mtaq.state.cancellations import ANY_RECIPIENT, Cancellation, Receipt, Target, read_receipts, save_cancellation
-from mtaq.state.database import Database, StateUnavailable
+from mtaq.state.database import Database, StateUnavailable, run_with_database
 from mtaq.telemetry.event_types import MESSAGE_CANCELLED, MESSAGE_PURGED, Event
 from mtaq.telemetry.history import WRITE_INTERVAL_S
 from mtaq.telemetry.message_trace import get_transaction_id
@@ -406,13 +405,8 @@ class _Canceller:
         await asyncio.to_thread(record_events, self._settings, event, records, at=at)
 
     async def _use_database(self, operation: Callable[[Database], T]) -> T:
-        def run() -> T:
-            database = Database(self._settings.database_address, author=self._author)
-            database.open()
-            with contextlib.closing(database):
-                return operation(database)
-
-        return await run_in_thread(run, timeout_s=DATABASE_TIMEOUT_S)
+        address = self._settings.database_address
+        return await run_with_database(address, operation, author=self._author, timeout_s=DATABASE_TIMEOUT_S)
 
 
 def _build_target(receipt: Receipt) -> Target:

@@ -28,7 +28,6 @@ from mtaq.config import Settings
 from mtaq.model.errors import BrokerError, ConfigError, describe_error
 from mtaq.model.times import format_time
 from mtaq.runtime import exits
-from mtaq.state.blocking import run_in_thread
 
 if TYPE_CHECKING:
     from mtaq.state.audit_log import Author
@@ -176,15 +175,9 @@ async def _run_in_database(
     settings: Settings, operation: Callable[[Database], T], *, timeout_s: float, notify: bool = False,
     author: Author | None = None,
 ) -> T:  # fmt: skip
-    from mtaq.state.database import Database
+    from mtaq.state.database import run_with_database
 
-    def run_blocking() -> T:
-        database = Database(settings.database_address, author=author)
-        database.open()
-        with contextlib.closing(database):
-            return operation(database)
-
-    result = await run_in_thread(run_blocking, timeout_s=timeout_s)
+    result = await run_with_database(settings.database_address, operation, author=author, timeout_s=timeout_s)
     if notify and settings.state.cluster_exchange is not None:
         await _notify_processes(settings, settings.state.cluster_exchange)
     return result

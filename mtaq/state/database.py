@@ -13,10 +13,10 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from sqlalchemy import Connection, Engine, func, insert, inspect, select, text, update
 from sqlalchemy.exc import ProgrammingError, SQLAlchemyError
@@ -25,10 +25,13 @@ from mtaq.model.errors import ConfigError, MtaqError
 from mtaq.model.times import utc_now
 from mtaq.state import audit_log, store, tables
 from mtaq.state.audit_log import AuditRecord, Author, RuleChange
+from mtaq.state.blocking import run_in_thread
 from mtaq.state.engine import create_sqlite_file, format_database_error, is_transient, open_engine, sqlite_path
 from mtaq.state.rule import Rule, get_rule_type
 from mtaq.state.rules import RULE_TYPES
 from mtaq.state.tables import MIGRATIONS, Migration
+
+T = TypeVar("T")
 
 _MIGRATION_TIMEOUT_S = 60
 _MIGRATION_LOCK = 0x6D746171  # "mtaq" in ASCII; any otherwise unused lock ID would do
@@ -285,3 +288,27 @@ def _read_schema_version(connection: Connection) -> int:
         return 0
     version: int = connection.execute(select(tables.format_table.c.format)).scalar_one()
     return version
+
+
+@contextlib.contextmanager
+def open_database(address: str, *, author: Author | None = None) -> Iterator[Database]:
+    """Open the database for the duration of the block. The audit log attributes its changes to *author*."""
+    with contextlib.closing(Database(address, author=author)) as database:
+        database.open()
+        yield database
+
+
+async def run_with_database(
+    address: str, operation: Callable[[Database], T], *, author: Author | None, timeout_s: float
+) -> T:
+    """Run *operation* in a thread, on a connection of its own.
+
+    Raises:
+        TimeoutError: The operation timed out. It keeps running, and its result is discarded.
+    """
+
+    def run() -> T:
+        with open_database(address, author=author) as database:
+            return operation(database)
+
+    return await run_in_thread(run, timeout_s=timeout_s)

@@ -11,7 +11,6 @@ import os
 import shutil
 import tempfile
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 from urllib.parse import quote
 
@@ -19,7 +18,7 @@ from sqlalchemy import insert, inspect, select, text
 
 from mtaq.model.times import utc_now
 from mtaq.state import tables
-from mtaq.state.database import Database
+from mtaq.state.database import Database, open_database
 from mtaq.state.rules import RULE_TYPES
 from mtaq.state.suppression_store import SuppressionStore
 
@@ -44,8 +43,8 @@ def merge_data_directory(source: Path, target: Path) -> list[str]:
             for path in source.glob(f"{_DATABASE_FILE_NAME}*"):
                 shutil.copy(path, temp_directory)
             with (
-                closing(_open_database(Path(temp_directory))) as old_database,
-                closing(_open_database(target)) as new_database,
+                open_database(_make_address(Path(temp_directory))) as old_database,
+                open_database(_make_address(target)) as new_database,
             ):
                 report_lines += _merge_rules(old_database, new_database)
                 report_lines.append(f"imported suppressions: {_merge_suppressions(old_database, new_database)}")
@@ -54,10 +53,8 @@ def merge_data_directory(source: Path, target: Path) -> list[str]:
     return report_lines
 
 
-def _open_database(directory: Path) -> Database:
-    database = Database(f"sqlite://{quote(str(directory.absolute() / _DATABASE_FILE_NAME))}")
-    database.open()
-    return database
+def _make_address(directory: Path) -> str:
+    return f"sqlite://{quote(str(directory.absolute() / _DATABASE_FILE_NAME))}"
 
 
 def _merge_rules(old_database: Database, new_database: Database) -> Iterator[str]:

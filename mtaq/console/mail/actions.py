@@ -26,7 +26,7 @@ from mtaq.console.schemas import Chip, Effect, MessageRow
 from mtaq.console.snapshot import ConsoleState
 from mtaq.model.times import utc_now
 from mtaq.state.blocking import run_in_thread
-from mtaq.state.database import Database
+from mtaq.state.database import open_database
 from mtaq.state.rule import build_from_arguments, declared_arguments
 from mtaq.state.suppression_store import SuppressionStore
 from mtaq.state.suppressions import Suppression
@@ -161,9 +161,7 @@ class MailActions:
         reason, expires_at = entries[0].reason, entries[0].expires_at
 
         def apply_change() -> SuppressionChange:
-            database = Database(self._state.settings.database_address, author=get_current_author())
-            database.open()
-            with contextlib.closing(database):
+            with open_database(self._state.settings.database_address, author=get_current_author()) as database:
                 store = SuppressionStore(database)
                 replaced = [
                     existing_entry for entry in entries if (existing_entry := store.find(entry, now)) is not None
@@ -204,9 +202,8 @@ class MailActions:
         """Remove the added suppressions and restore those that they replaced."""
 
         def apply_change() -> None:
-            database, now = Database(self._state.settings.database_address, author=get_current_author()), utc_now()
-            database.open()
-            with contextlib.closing(database):
+            now = utc_now()
+            with open_database(self._state.settings.database_address, author=get_current_author()) as database:
                 SuppressionStore(database).remove(change.added, now=now)
                 SuppressionStore(database).put(change.replaced, now=now)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable
 from datetime import UTC
 from typing import TypeVar
@@ -12,8 +11,7 @@ from mtaq.console.formatting import pluralize
 from mtaq.console.rules.nouns import get_rule_noun
 from mtaq.console.schemas import ChangeList, ChangeRow, Chip, Effect, Headline
 from mtaq.state.audit_log import AuditRecord
-from mtaq.state.blocking import run_in_thread
-from mtaq.state.database import Database, StateUnavailable
+from mtaq.state.database import Database, StateUnavailable, run_with_database
 
 T = TypeVar("T")
 E = TypeVar("E", bound=Effect)
@@ -60,13 +58,7 @@ class AuditLog:
         return effect
 
     async def _with_database(self, operation: Callable[[Database], T]) -> T:
-        def run_query() -> T:
-            database = Database(self._address, author=get_current_author())
-            database.open()
-            with contextlib.closing(database):
-                return operation(database)
-
-        return await run_in_thread(run_query, timeout_s=QUERY_TIMEOUT_S)
+        return await run_with_database(self._address, operation, author=get_current_author(), timeout_s=QUERY_TIMEOUT_S)
 
 
 def _format_row(change: AuditRecord) -> ChangeRow:

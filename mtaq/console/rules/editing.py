@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple, TypeVar
@@ -13,8 +12,7 @@ from mtaq.console.rules.nouns import get_rule_noun
 from mtaq.console.schemas import EntryField, EntryList, EntryRow, Headline
 from mtaq.model.masking import mask_properties
 from mtaq.model.times import utc_now
-from mtaq.state.blocking import run_in_thread
-from mtaq.state.database import Database, Versions
+from mtaq.state.database import Database, Versions, run_with_database
 from mtaq.state.rows import to_json
 from mtaq.state.rule import Argument, Row, Rule, RuleType, declared_arguments, restore_secrets
 from mtaq.state.rule_set import build_live_rules
@@ -134,13 +132,7 @@ class RuleService:
         ]
 
     async def _with_database(self, operation: Callable[[Database], T]) -> T:
-        def run_query() -> T:
-            database = Database(self._address, author=get_current_author())
-            database.open()
-            with contextlib.closing(database):
-                return operation(database)
-
-        return await run_in_thread(run_query, timeout_s=QUERY_TIMEOUT_S)
+        return await run_with_database(self._address, operation, author=get_current_author(), timeout_s=QUERY_TIMEOUT_S)
 
 
 def _format_headline(rule_type: RuleType, count: int) -> str:

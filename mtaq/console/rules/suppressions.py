@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Iterator, Sequence
@@ -16,7 +15,7 @@ from mtaq.console.problems import FieldError
 from mtaq.console.schemas import Headline, SuppressionList, SuppressionRow
 from mtaq.model.times import utc_now
 from mtaq.state.blocking import run_in_thread
-from mtaq.state.database import Database
+from mtaq.state.database import open_database
 from mtaq.state.rule import format_sender
 from mtaq.state.suppression_store import SuppressionStore
 from mtaq.state.suppressions import Suppression
@@ -93,25 +92,17 @@ class SuppressionService:
 
     def export_csv(self) -> Iterator[str]:
         """Yield all suppressions as CSV chunks in the import format, with spreadsheet formulas escaped."""
-        with _open_database(self._address) as database:
+        with open_database(self._address, author=get_current_author()) as database:
             yield from export_suppressions(SuppressionStore(database).all(utc_now()))
 
     async def with_store(self, operation: Callable[[SuppressionStore], T], *, timeout_s: float = QUERY_TIMEOUT_S) -> T:
         """Run *operation* on the suppression store in a thread."""
 
         def run_query() -> T:
-            with _open_database(self._address) as database:
+            with open_database(self._address, author=get_current_author()) as database:
                 return operation(SuppressionStore(database))
 
         return await run_in_thread(run_query, timeout_s=timeout_s)
-
-
-@contextlib.contextmanager
-def _open_database(address: str) -> Iterator[Database]:
-    database = Database(address, author=get_current_author())
-    database.open()
-    with contextlib.closing(database):
-        yield database
 
 
 def _format_headline(search_address: str, match_count: int, total: int) -> str:

@@ -26,7 +26,7 @@ from mtaq.localdb.disk_space import DiskSpace, measure_disk_space
 from mtaq.model.errors import MtaqError
 from mtaq.model.queue_message import QueueDepth
 from mtaq.state.blocking import run_in_thread
-from mtaq.state.database import Database
+from mtaq.state.database import open_database
 from mtaq.state.engine import sqlite_path
 from mtaq.state.rule import Rule
 from mtaq.store.content import open_message_store
@@ -173,8 +173,7 @@ def _read_rules(settings: Settings) -> dict[str, list[Any]]:
     path = sqlite_path(settings.database_address)
     if path is not None and not path.exists():  # opening would create it
         return {}
-    with contextlib.closing(Database(settings.database_address)) as database:
-        database.open()
+    with open_database(settings.database_address) as database:
         rules, now = database.read(RULE_TYPES)[1], datetime.now(UTC)
     return {name: [rule for rule in rules_of_type if not rule.is_expired(now)] for name, rules_of_type in rules.items()}
 
