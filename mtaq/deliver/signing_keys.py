@@ -10,6 +10,7 @@ import asyncio
 import hashlib
 from collections import OrderedDict
 
+from mtaq.limits.lru import lru_put
 from mtaq.mailauth.dkim_sign_key import SigningKey, UnusableKey, load_key
 
 MAX_CACHED_KEYS = 512
@@ -32,10 +33,8 @@ class SigningKeyCache:
         digest = hashlib.sha256(pem.encode("utf-8", "replace")).digest()
         task = self._cache.get(digest)
         if task is None or (task.done() and (task.cancelled() or task.exception() is not None)):
-            task = self._cache[digest] = asyncio.ensure_future(self._parse(pem))
-        self._cache.move_to_end(digest)
-        if len(self._cache) > MAX_CACHED_KEYS:
-            self._cache.popitem(last=False)
+            task = asyncio.ensure_future(self._parse(pem))
+        lru_put(self._cache, digest, task, max_size=MAX_CACHED_KEYS)
         key = await asyncio.shield(task)
         if isinstance(key, UnusableKey):
             raise UnusableKey(str(key))

@@ -1,1 +1,1 @@
-"""Retry backoff and rate limiting algorithms. The current time is always an argument."""
+"""Retry backoff, rate limiting and eviction algorithms. The current time is always an argument."""

@@ -9,6 +9,8 @@ import hmac
 import secrets
 from collections import OrderedDict
 
+from mtaq.limits.lru import lru_put
+
 
 class LoginCache:
     """A size-limited cache of successful logins."""
@@ -38,7 +40,4 @@ class LoginCache:
 
     def add(self, key: bytes, *, now_s: float) -> None:
         """Cache a successful login, evicting the oldest if the cache is full."""
-        self._expiry_by_key[key] = now_s + self._ttl_s
-        self._expiry_by_key.move_to_end(key)
-        while len(self._expiry_by_key) > self._max_entries:
-            self._expiry_by_key.popitem(last=False)
+        lru_put(self._expiry_by_key, key, now_s + self._ttl_s, max_size=self._max_entries)

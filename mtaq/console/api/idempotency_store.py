@@ -18,6 +18,7 @@ from typing import NamedTuple, Protocol
 
 from mtaq.cluster.api_requests import EarlierRequest, LocalRequest
 from mtaq.console.problems import FieldError
+from mtaq.limits.lru import lru_put
 from mtaq.localdb.group_commit import DiskError
 from mtaq.localdb.local_store import LocalStore, StoreSpec
 
@@ -71,9 +72,7 @@ class SecretResponses:
         if not isinstance(payload, dict) or not payload.get("token"):
             return response
         redacted_body = json.dumps(payload | {"token": None}).encode()
-        self._bodies[request_id] = redacted_body, response.body
-        while len(self._bodies) > MAX_SECRET_RESPONSES:
-            self._bodies.popitem(last=False)
+        lru_put(self._bodies, request_id, (redacted_body, response.body), max_size=MAX_SECRET_RESPONSES)
         return response._replace(body=redacted_body)
 
     def restore(self, request_id: bytes, response: StoredResponse) -> StoredResponse:

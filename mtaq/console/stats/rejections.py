@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from dataclasses import dataclass
 
+from mtaq.limits.lru import lru_put
+
 #: The number of (client, reason) pairs tracked, and how long each is kept after its last rejection.
 MAX_TRACKED_KEYS = 2000
 RETENTION_S = 3600
@@ -32,14 +34,12 @@ class RejectionTracker:
 
     def add(self, at: int, client: str, reason: str, count: int) -> None:
         """Record *count* rejections. *client* is empty if there were too many clients to track."""
-        entry = self._rejections.pop((client, reason), None)
+        entry = self._rejections.get((client, reason))
         if entry is None or at - entry.last_at > RETENTION_S:
             entry = ClientRejections(client, reason, 0, at)
         entry.count += count
         entry.last_at = at
-        self._rejections[client, reason] = entry
-        while len(self._rejections) > MAX_TRACKED_KEYS:
-            self._rejections.popitem(last=False)
+        lru_put(self._rejections, (client, reason), entry, max_size=MAX_TRACKED_KEYS)
 
     def recent(self, now: int) -> list[ClientRejections]:
         """Return recent rejections, most frequent first."""

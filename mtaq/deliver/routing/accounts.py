@@ -24,6 +24,7 @@ from mtaq.deliver.routing.credentials import SmarthostCredentials
 from mtaq.deliver.routing.oauth2 import TokenError, TokenSource
 from mtaq.deliver.routing.rejections import RejectionStreaks
 from mtaq.deliver.routing.router import Route, Router, Target, build_smarthost_route
+from mtaq.limits.lru import lru_put
 from mtaq.model.message import OutboxMessage
 from mtaq.net.counters import uptime_s
 from mtaq.smtp.client_commands import Transaction
@@ -152,12 +153,9 @@ class SmarthostAccounts:
 
     def _get_state(self, route: Route, target: Target) -> _LoginState:
         key = (target.host, target.port, route.credentials)
-        if key not in self._login_states:
-            self._login_states[key] = _LoginState(route.name)
-            if len(self._login_states) > MAX_LOGINS:
-                self._login_states.popitem(last=False)
-        self._login_states.move_to_end(key)
-        return self._login_states[key]
+        state = self._login_states.get(key) or _LoginState(route.name)
+        lru_put(self._login_states, key, state, max_size=MAX_LOGINS)
+        return state
 
     def _raise_recent_rejection(self, route: Route, state: _LoginState) -> None:
         if state.rejection is not None and state.rejected_at is not None:

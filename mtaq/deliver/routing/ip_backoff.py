@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from mtaq.deliver.attempt_result import AttemptResult
 from mtaq.deliver.routing.router import Route
+from mtaq.limits.lru import lru_put
 from mtaq.net.socks import SocksProxy
 
 #: Maximum backoff. It is shortened to the first retry interval, so that a retry really connects.
@@ -56,10 +57,8 @@ class SourceIpBackoff:
             description=result.description,
             peer=None if peer is None else peer._replace(sessions=(), transcript=()),  # each handshake is reported once
         )
-        self._backoffs[source, route] = _Backoff(rejection, now, now + timedelta(seconds=min(backoff_s, MAX_BACKOFF_S)))
-        self._backoffs.move_to_end((source, route))
-        if len(self._backoffs) > MAX_BACKOFFS:
-            self._backoffs.popitem(last=False)
+        backoff = _Backoff(rejection, now, now + timedelta(seconds=min(backoff_s, MAX_BACKOFF_S)))
+        lru_put(self._backoffs, (source, route), backoff, max_size=MAX_BACKOFFS)
         return True
 
     def cached_proxy_failure(self, proxy: SocksProxy, now: datetime) -> AttemptResult | None:

@@ -16,6 +16,7 @@ from mtaq.deliver.tls.mta_sts import StsPolicy, parse_policy, parse_policy_id
 from mtaq.deliver.tls.mta_sts_fetch import PolicyFetcher, PolicyUnavailable
 from mtaq.deliver.tls.mta_sts_store import CachedPolicy, PolicyStore
 from mtaq.deliver.tls.session import ResultType
+from mtaq.limits.lru import lru_put
 from mtaq.model.dns import DnsLookup, DnsQuery
 from mtaq.telemetry.event_types import MTA_STS_UNAVAILABLE
 from mtaq.telemetry.events import EventLog
@@ -117,10 +118,7 @@ class StsPolicyCache:
         return cached_policy
 
     def _cache_policy(self, domain: str, cached_policy: CachedPolicy | None) -> None:
-        self._cache[domain] = (cached_policy, self._clock())
-        self._cache.move_to_end(domain)
-        if len(self._cache) > MAX_DOMAINS:
-            self._cache.popitem(last=False)
+        lru_put(self._cache, domain, (cached_policy, self._clock()), max_size=MAX_DOMAINS)
 
     async def _refresh(self, domain: str, record_id: str) -> CachedPolicy | None:
         """Return the policy for the TXT record's ID, falling back to the cached policy if the fetch fails."""
@@ -164,10 +162,7 @@ class StsPolicyCache:
 
     def _record_failure(self, domain: str, record_id: str, result_type: ResultType, reason: str) -> CachedPolicy | None:
         FETCHES.labels(result_type).inc()
-        self._failures[domain] = (record_id, self._clock() + RETRY_AFTER)
-        self._failures.move_to_end(domain)
-        if len(self._failures) > MAX_DOMAINS:
-            self._failures.popitem(last=False)
+        lru_put(self._failures, domain, (record_id, self._clock() + RETRY_AFTER), max_size=MAX_DOMAINS)
         self._events.write(MTA_STS_UNAVAILABLE, domain=domain, reason=f"{result_type}: {reason}")
         self._on_failure(domain, result_type, reason)
         cached_policy, _ = self._cache.get(domain, (None, None))
