@@ -221,10 +221,11 @@ def _check_embedded(address: str, parts: SplitResult) -> None:
 
 def mask_urls(text: str) -> str:
     """Mask the passwords in a list of URLs. Items that are not URLs are masked entirely."""
-    return ",".join(_mask_url(item) for item in split_list(text, ","))
+    return ",".join(mask_url(item) for item in split_list(text, ","))
 
 
-def _mask_url(text: str) -> str:
+def mask_url(text: str) -> str:
+    """Mask the password in a URL, or all of *text* if it is not a URL."""
     scheme, slashes, rest = text.partition("://")
     credentials, at_sign, location = rest.rpartition("@")
     if not slashes:

@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
+from mtaq.config.addresses import mask_url
 from mtaq.config.option import option
 from mtaq.config.values import optional, parse_whole_seconds, queue_name
 
@@ -35,14 +36,7 @@ def validate_database_address(text: str) -> str:
 
 def mask_database(text: str) -> str:
     """Mask passwords in a database URL, including its query string."""
-    scheme, slashes, after_scheme = text.partition("://")
-    if not slashes:
-        return text and "***"
-    credentials, at_sign, location = after_scheme.rpartition("@")
-    user, colon, _ = credentials.partition(":")
-    return _PASSWORD_PARAMETER.sub(
-        "password=***", f"{scheme}://{user}{colon}{'***' if colon else ''}{at_sign}{location}"
-    )
+    return text and _PASSWORD_PARAMETER.sub("password=***", mask_url(text))
 
 
 # Formatting is off to keep each option compact. option() returns a dataclass field.

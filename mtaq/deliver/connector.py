@@ -30,10 +30,11 @@ from mtaq.deliver.connection import OutboundConnection, UntrustedCertificate
 from mtaq.deliver.routing.accounts import SmarthostAccounts, is_login_rejected
 from mtaq.deliver.routing.credentials import SmarthostCredentials
 from mtaq.deliver.routing.offline import OfflineAddresses
-from mtaq.deliver.routing.router import NetworkContext, Route, Router, Target, is_ip
+from mtaq.deliver.routing.router import NetworkContext, Route, Router, Target
 from mtaq.deliver.tls.policy import TlsCheck, TlsPlan, TlsPolicies, TlsPolicyViolation, TlsRequirement
 from mtaq.deliver.tls.session import TlsProblem, TlsSession, classify_handshake_error, count_session
 from mtaq.model.errors import OutOfFiles, SourceUnusable, is_out_of_files
+from mtaq.model.ip import is_ip
 from mtaq.net.connect import TcpStream, connect, connect_to_socket
 from mtaq.net.socks import ProxyUnavailable, connect_through_proxy
 from mtaq.smtp.client_commands import NO_REQUIRETLS

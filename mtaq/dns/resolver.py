@@ -7,7 +7,6 @@ raised, the latter for any inconclusive result.
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import os
 import re
 import time
@@ -27,7 +26,7 @@ from mtaq.dns.query import UpstreamResolvers
 from mtaq.dns.search import SearchList, read_search_list
 from mtaq.model.dns import DnsAnswer, DnsLookup, DnsQuery, DnsStatus, MxHost, Resolved
 from mtaq.model.errors import NoSuchDomain, ResolverTimeout
-from mtaq.model.ip import parse_unmapped_ip
+from mtaq.model.ip import is_ip, parse_unmapped_ip
 
 _HOST_NAME = re.compile(r"(?=.{1,253}$)[a-z0-9_]([a-z0-9_-]*[a-z0-9_])?(\.[a-z0-9_]([a-z0-9_-]*[a-z0-9_])?)*", re.ASCII)
 
@@ -68,16 +67,8 @@ def read_system_nameservers(path: Path = Path("/etc/resolv.conf")) -> tuple[tupl
         lines = [line.split() for line in path.read_text(errors="replace").splitlines()]
     except OSError:
         lines = []
-    servers = [fields[1] for fields in lines if len(fields) > 1 and fields[0] == "nameserver" and _is_ip(fields[1])]
+    servers = [fields[1] for fields in lines if len(fields) > 1 and fields[0] == "nameserver" and is_ip(fields[1])]
     return tuple((server, 53) for server in servers) or (("127.0.0.1", 53),)
-
-
-def _is_ip(text: str) -> bool:
-    try:
-        ipaddress.ip_address(text)
-    except ValueError:
-        return False
-    return True
 
 
 class Resolver:

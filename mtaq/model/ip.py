@@ -14,3 +14,12 @@ def parse_unmapped_ip(ip: str | IPv4Address | IPv6Address) -> IPv4Address | IPv6
     address = ip_address(ip)
     mapped_ipv4 = address.ipv4_mapped if isinstance(address, IPv6Address) else None
     return mapped_ipv4 or address
+
+
+def is_ip(text: str) -> bool:
+    """Return whether *text* is an IP address."""
+    try:
+        ip_address(text)
+    except ValueError:
+        return False
+    return True

@@ -13,11 +13,11 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
-from ipaddress import ip_address
 from typing import Any, NamedTuple
 
 import idna
 
+from mtaq.model.ip import is_ip
 from mtaq.telemetry.event_types import EVENTS
 
 FILTERS: dict[str, str] = {
@@ -223,11 +223,9 @@ def _normalize_address(address: str) -> str:
 def _infer_kind(value: str) -> str:
     if "@" in value:
         return "address"
-    try:
-        ip_address(value)
-    except ValueError:
-        return "id" if _ID.fullmatch(value) else "text"
-    return "ip"
+    if is_ip(value):
+        return "ip"
+    return "id" if _ID.fullmatch(value) else "text"
 
 
 def _parse_time(kind: str, value: str, now: datetime, token: str) -> datetime:

@@ -258,7 +258,7 @@ def depth(connection: sqlite3.Connection, name: str, now: float) -> QueueDepth |
     ready_count = _fetch_int(
         connection.execute("SELECT count(*) FROM messages WHERE queue = ? AND owner IS NULL AND due_at IS NULL", row)
     )
-    consumer_count = _fetch_int(connection.execute("SELECT count(*) FROM consumers WHERE queue = ?", (name,)))
+    consumer_count = count_consumers(connection, name)
     return QueueDepth(ready_count, consumer_count, dict(connection.execute(_COUNT_DELAYED, (now, *row)).fetchall()))
 
 

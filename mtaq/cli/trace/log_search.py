@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from mtaq.telemetry.message_trace import get_transaction_id
+
 #: Search limits. The total counts uncompressed bytes across all files.
 MAX_BYTES = 4 * 1024**3
 MAX_LINE_BYTES = 1024 * 1024
@@ -54,7 +56,7 @@ def search(
 
     Without a predicate, the strings are message or transaction IDs, and a line must belong to one of them.
     """
-    needles = [_to_transaction_id(text).lower().encode() for text in search_strings]
+    needles = [get_transaction_id(text).lower().encode() for text in search_strings]
     lines: list[Line] = []
     problems: list[str] = []
     remaining_bytes = MAX_BYTES
@@ -84,14 +86,8 @@ def belongs_to(record: dict[str, Any], ids: Sequence[str]) -> bool:
     if not isinstance(message_id, str) or not message_id:
         return False
     return any(
-        message_id == id or message_id.startswith(f"{id}.") or _to_transaction_id(id) == message_id for id in ids
+        message_id == id or message_id.startswith(f"{id}.") or get_transaction_id(id) == message_id for id in ids
     )
-
-
-def _to_transaction_id(id: str) -> str:
-    """Convert a message ID to its transaction ID by removing the recipient number suffix, if any."""
-    prefix, _, recipient_number = id.rpartition(".")
-    return prefix if prefix and recipient_number.isdecimal() else id
 
 
 def _parse_record(raw_line: bytes) -> dict[str, Any] | None:

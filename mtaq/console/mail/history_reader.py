@@ -15,15 +15,13 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-import orjson
-
 from mtaq.cluster.history import HistorySharing
 from mtaq.console.mail.chunks import read_oldest_chunks
 from mtaq.console.mail.digest import MailDigest, build_digest
 from mtaq.console.mail.index import MailIndex
 from mtaq.console.mail.indexing import to_unix_time
 from mtaq.console.stats.replies import ReplyStats
-from mtaq.telemetry.history_files import list_history_files
+from mtaq.telemetry.history_files import list_history_files, parse_line
 
 READ_INTERVAL_S = 1.0
 _CATCH_UP_POLL_S = 0.01
@@ -148,7 +146,7 @@ class HistoryReader:
             record
             for chunk in chunks.values()
             for line in chunk.splitlines()
-            if (record := _parse_record(line)) is not None
+            if (record := parse_line(line)) is not None and "at" in record
         ]
         if chunks:
             end_positions = {name: positions.get(name, 0) + len(chunk) for name, chunk in chunks.items()}
@@ -171,11 +169,3 @@ class HistoryReader:
 
 
 _ATTEMPT_EVENTS = frozenset({"delivery.delivered", "delivery.deferred", "delivery.failed"})
-
-
-def _parse_record(line: bytes) -> Mapping[str, Any] | None:
-    try:
-        record = orjson.loads(line)
-    except orjson.JSONDecodeError:  # truncated by a full disk
-        return None
-    return record if isinstance(record, dict) and "at" in record else None

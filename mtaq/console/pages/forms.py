@@ -15,9 +15,10 @@ from typing import Any, NamedTuple
 from mtaq.config.providers import load_smarthost_providers
 from mtaq.console.pages.form_layouts import FORM_LAYOUTS, TEST_LABELS, FieldLabel, FormLayout
 from mtaq.console.schemas import EntryRow
+from mtaq.model.ip import is_ip
 from mtaq.model.masking import MASK, mask_properties
 from mtaq.state.rule import Argument, Rule, RuleTestCommand, RuleType, declared_arguments, secret_fields
-from mtaq.state.values import parse_ip, parse_property
+from mtaq.state.values import parse_property
 
 _SCOPE_FIELDS = {"from": ("source", "pool"), "to": ("domain", "site")}
 """The form fields that set one of two arguments, such as ``from`` for either a source IP or a pool."""
@@ -138,7 +139,7 @@ def parse_rule_form(rule_type: RuleType, form: Mapping[str, str]) -> ParsedForm:
     inputs = {name: text if name in secrets else text.strip() for name, text in form.items() if text.strip()}
     field_by_argument = {name: field for field, names in _SCOPE_FIELDS.items() if field in inputs for name in names}
     if source := inputs.pop("from", ""):
-        inputs["source" if _is_ip(source) else "pool"] = source
+        inputs["source" if is_ip(source) else "pool"] = source
     if destination := inputs.pop("to", ""):
         inputs["site" if form.get("to_what") == "site" else "domain"] = destination
     if _FINAL_CAP_FIELD in inputs:
@@ -184,13 +185,6 @@ def _parse_argument(parsed: ParsedForm, name: str, argument: Argument, text: str
         parsed.values[name], parsed.texts[name] = options["type"](text), text
     else:  # on the command line, the null sender is an empty string
         parsed.values[name] = parsed.texts[name] = "" if text == "<>" else text
-
-
-def _is_ip(text: str) -> bool:
-    try:
-        return bool(parse_ip(text))
-    except ValueError:
-        return False
 
 
 def format_command(rule_type: RuleType, texts: Mapping[str, str | list[str]]) -> str:

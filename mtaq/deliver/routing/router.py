@@ -7,7 +7,6 @@ operator configured the host.
 
 from __future__ import annotations
 
-import ipaddress
 import random
 import ssl
 from collections.abc import Callable, Sequence
@@ -423,15 +422,6 @@ def _build_message_route(smarthost: Smarthost) -> Route:
         credentials=credentials,
         security=security,
     )
-
-
-def is_ip(text: str) -> bool:
-    """Return whether *text* is an IP address."""
-    try:
-        ipaddress.ip_address(text)
-    except ValueError:
-        return False
-    return True
 
 
 def _make_dns_error_result(code: int, status: str, description: str) -> AttemptResult:

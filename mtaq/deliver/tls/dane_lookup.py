@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from mtaq.deliver.routing.router import is_ip
 from mtaq.deliver.tls.dane import Tlsa
 from mtaq.model.dns import DnsAnswer, DnsLookup, DnsQuery, DnsStatus, RecordType
+from mtaq.model.ip import is_ip
 
 #: Maximum CNAME chain length, the same as the resolver's.
 MAX_CNAME_CHAIN = 8

@@ -21,7 +21,7 @@ from typing import Final, Literal
 
 from mtaq.config import Security, TlsPolicyName
 from mtaq.deliver.attempt_result import AttemptResult, HostFailure, PeerInfo
-from mtaq.deliver.routing.router import Route, Target, is_ip
+from mtaq.deliver.routing.router import Route, Target
 from mtaq.deliver.tls import dane
 from mtaq.deliver.tls.certificate import peer_certificate_chain
 from mtaq.deliver.tls.dane import Tlsa
@@ -32,6 +32,7 @@ from mtaq.deliver.tls.session import NO_POLICY, AppliedPolicy, TlsProblem, TlsSe
 from mtaq.dns.resolver import Resolver
 from mtaq.mime.headers import header_end, iter_fields
 from mtaq.model.errors import NoSuchDomain, OutOfFiles, ResolverTimeout
+from mtaq.model.ip import is_ip
 from mtaq.smtp.client_commands import Transaction
 from mtaq.smtp.grammar import to_a_label_domain
 from mtaq.state.rules.tls import TlsRuleSecurity
