@@ -43,7 +43,6 @@ class MailDigest:
         last_at: The latest scheduled attempt for each cause.
         due: Message counts by cause and minutes until due.
         latencies_s: The sorted latencies of recent deliveries.
-        kept_since: The time of the oldest indexed message, or ``None`` if there is none.
     """
 
     at: float = 0.0
@@ -52,7 +51,6 @@ class MailDigest:
     last_at: dict[str, float] = field(default_factory=dict)
     due: dict[str, dict[int, int]] = field(default_factory=dict)
     latencies_s: list[float] = field(default_factory=list)
-    kept_since: float | None = None
 
     def latency_s(self, quantile: float) -> float | None:
         """Return the delivery latency at *quantile* (0 to 1), or ``None`` without samples."""
@@ -114,6 +112,4 @@ def build_digest(index: MailIndex, now: float) -> MailDigest:
         (first_row_number, DELIVERED, _MAX_LATENCY_SAMPLES),
     )
     digest.latencies_s = sorted(row[0] for row in rows)
-    oldest_rows = index.query("SELECT at FROM messages ORDER BY number LIMIT 1")
-    digest.kept_since = oldest_rows[0][0] if oldest_rows else None
     return digest

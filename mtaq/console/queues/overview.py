@@ -41,7 +41,7 @@ def build_queue_list(state: ConsoleState, dead_letter_groups: list[DeadGroup], n
     for name, depth in state.queues.depths.items() if state.queues.unavailable_since is None else ():
         rows.append(_build_queue_row(state, name, depth, now))
         if name == queue_options.rabbitmq_outbox:
-            rows.append(_build_delayed_row(state, depth, now))
+            rows.append(_build_delayed_row(state, now))
     role_order = ("inbox", "outbox", "waiting", "results", "other", "dead")
     rows.sort(key=lambda row: role_order.index(row.role))
     return QueueList(
@@ -97,7 +97,7 @@ def _describe_role(state: ConsoleState, name: str) -> tuple[QueueRole, str]:
     return "other", "Consumed by your application"
 
 
-def _build_delayed_row(state: ConsoleState, depth: QueueDepth | None, now: int) -> QueueAnswer:
+def _build_delayed_row(state: ConsoleState, now: int) -> QueueAnswer:
     """Combine the outbox's delay queues into one row."""
     oldest_at = min((site.oldest_at for site in state.history.digest.sites.values() if site.total), default=None)
     count = count_delayed_messages(state)

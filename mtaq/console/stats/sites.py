@@ -160,7 +160,7 @@ def build_site_details(
         "first_try": row.first_try,
     }
     return SiteAnswer(
-        headline=_build_headline(state, row, backlog, figures, limits, now, is_paused=bool(pauses)),
+        headline=_build_headline(row, backlog, figures, limits, now, is_paused=bool(pauses)),
         row=row,
         rates=build_rates(counts, state, now, ("delivered", "deferred", "failed", "held"), span, site),
         hour=figures,
@@ -172,7 +172,6 @@ def build_site_details(
 
 
 def _build_headline(
-    state: ConsoleState,
     row: SiteRow,
     backlog: SiteBacklog | None,
     last_hour_counts: dict[str, float | None],
