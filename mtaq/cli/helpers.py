@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.run import become_user, create_directories, try_create_directories
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
+from mtaq.cli.terminal import exit_with_error
 from mtaq.config import Settings
 from mtaq.model.errors import BrokerError, ConfigError, describe_error
 from mtaq.model.times import format_time
@@ -153,22 +154,17 @@ def _run_or_exit(
         return asyncio.run(_run_in_database(settings, operation, notify=notify, timeout_s=timeout_s, author=author))
     except ConfigError as error:
         is_permission_error = isinstance(error.__cause__, PermissionError)
-        _fail(error, exits.NO_PERMISSION if is_permission_error else exits.CONFIG)
+        exit_with_error(error, exits.NO_PERMISSION if is_permission_error else exits.CONFIG)
     except StateUnavailable as error:
-        _fail(error, exits.UNAVAILABLE)
+        exit_with_error(error, exits.UNAVAILABLE)
     except TooManyRules as error:
-        _fail(error, exits.CANNOT_CREATE)
+        exit_with_error(error, exits.CANNOT_CREATE)
     except TimeoutError:
-        _fail(f"the database did not respond within {timeout_s:g} s", exits.UNAVAILABLE)
+        exit_with_error(f"the database did not respond within {timeout_s:g} s", exits.UNAVAILABLE)
     except BrokenPipeError:  # handled by main()
         raise
     except OSError as error:
-        _fail(exits.format_os_error(error), exits.status_for_os_error(error))
-
-
-def _fail(problem: object, status: int) -> NoReturn:
-    print(f"mtaq: {problem}", file=sys.stderr)
-    sys.exit(status)
+        exit_with_error(exits.format_os_error(error), exits.status_for_os_error(error))
 
 
 async def _run_in_database(

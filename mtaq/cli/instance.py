@@ -17,6 +17,7 @@ from typing import Any
 from mtaq.cli.commands import COMMANDS
 from mtaq.cli.parser import Subparsers
 from mtaq.cli.settings import add_settings_arguments, load_or_exit
+from mtaq.cli.terminal import exit_with_error
 from mtaq.config import Settings
 from mtaq.model.queue_message import WAITING_FOR_DATABASE
 from mtaq.net.control_socket import TIMEOUT_S, send_control_request
@@ -41,8 +42,7 @@ def find_supervisors_or_exit(run_directory: Path) -> list[RunningSupervisor]:
     try:
         return find_supervisors(run_directory)
     except PermissionError as error:
-        print(f"mtaq: {exits.format_os_error(error)}", file=sys.stderr)
-        sys.exit(exits.NO_PERMISSION)
+        exit_with_error(exits.format_os_error(error), exits.NO_PERMISSION)
 
 
 def _send_command(supervisor: RunningSupervisor, command: str) -> dict[str, Any]:

@@ -18,6 +18,7 @@ from mtaq.cli.parser import Subparsers
 from mtaq.cli.queue.command import list_queues
 from mtaq.cli.queue.helpers import run_with_broker
 from mtaq.cli.settings import load_or_exit
+from mtaq.cli.terminal import exit_with_error
 from mtaq.config import Settings
 from mtaq.deliver.delays.requeue import QueuedMail
 from mtaq.model.queue_message import ScannedMessage
@@ -74,8 +75,7 @@ def _query_instance(args: argparse.Namespace, topic: str) -> tuple[list[dict[str
         try:
             reply = asyncio.run(send_control_request(supervisor.socket, show=topic))
         except PermissionError as error:
-            print(f"mtaq: {exits.format_os_error(error)}", file=sys.stderr)
-            sys.exit(exits.NO_PERMISSION)
+            exit_with_error(exits.format_os_error(error), exits.NO_PERMISSION)
         except OSError as error:
             problems.append(str(error))
             continue
@@ -85,8 +85,7 @@ def _query_instance(args: argparse.Namespace, topic: str) -> tuple[list[dict[str
     for problem in problems:
         print(f"mtaq: {problem}", file=sys.stderr)
     if not any_replied:
-        print(f"mtaq: no instance is running in {directory}", file=sys.stderr)
-        sys.exit(exits.UNAVAILABLE)
+        exit_with_error(f"no instance is running in {directory}", exits.UNAVAILABLE)
     return rows, exits.TEMPORARY if problems else exits.OK
 
 

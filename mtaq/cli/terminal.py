@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from typing import NoReturn
 
 from mtaq.runtime import exits
 
@@ -18,3 +19,9 @@ def sanitize_text(text: str) -> str:
     return "".join(
         char if char.isprintable() else " " if char.isspace() else "\N{REPLACEMENT CHARACTER}" for char in text
     )
+
+
+def exit_with_error(problem: object, status: int) -> NoReturn:
+    """Print ``mtaq: PROBLEM`` to standard error and exit with *status*."""
+    print(f"mtaq: {problem}", file=sys.stderr)
+    sys.exit(status)

@@ -16,6 +16,7 @@ from mtaq.cli.helpers import audit_operation, get_current_author
 from mtaq.cli.run import become_user, create_directories, try_create_directories
 from mtaq.cli.settings import load_or_exit
 from mtaq.cli.shared_history import SharedHistory
+from mtaq.cli.terminal import exit_with_error
 from mtaq.config import Settings
 from mtaq.model.errors import BrokerError, BrokerUnavailable, ConfigError, UnconfirmedPublish
 from mtaq.runtime import exits
@@ -47,16 +48,13 @@ def run_with_broker(
             )
         return result
     except ConfigError as error:
-        print(f"mtaq: {error}", file=sys.stderr)
-        sys.exit(exits.CONFIG)
+        exit_with_error(error, exits.CONFIG)
     except BrokerError as error:
-        print(f"mtaq: {error}", file=sys.stderr)
-        sys.exit(exits.UNAVAILABLE if isinstance(error, BrokerUnavailable) else exits.CANNOT_CREATE)
+        exit_with_error(error, exits.UNAVAILABLE if isinstance(error, BrokerUnavailable) else exits.CANNOT_CREATE)
     except BrokenPipeError:  # handled by main()
         raise
     except OSError as error:
-        print(f"mtaq: {exits.format_os_error(error)}", file=sys.stderr)
-        sys.exit(exits.status_for_os_error(error))
+        exit_with_error(exits.format_os_error(error), exits.status_for_os_error(error))
     finally:
         if has_recorded_events():
             with SharedHistory(settings) as history:
