@@ -282,10 +282,10 @@ class QueueStore:
         return None
 
     def _declare(self, connection: sqlite3.Connection, queues: Sequence[QueueSpec]) -> bool:
-        was_created = [tables.declare(connection, spec) for spec in queues]
+        created = [spec for spec in queues if tables.declare(connection, spec)]
         self._queues = {}
         self._request_poll()
-        return any(was_created)
+        return bool(created)
 
     def _verify_queues(self, connection: sqlite3.Connection, queues: Sequence[QueueSpec]) -> bool | Exception:
         for spec in queues:

@@ -77,12 +77,10 @@ _LIST_DELAYED, _LIST_READY_BY_ID = (
     for condition in _DELAYED_AND_READY_CONDITIONS
 )
 _MOVE_DELAYED, _MOVE_READY = (
-    # Constants only.
     f"UPDATE messages SET queue = ?, due_at = NULL, priority = ?, queued_at = ? WHERE id = ? AND {condition}"  # noqa: S608 - constants only
     for condition in _DELAYED_AND_READY_CONDITIONS
 )
 _REMOVE_DELAYED, _REMOVE_READY = (
-    # Constants only.
     f"DELETE FROM messages WHERE id IN (SELECT value FROM json_each(?)) AND {condition} RETURNING id"  # noqa: S608 - constants only
     for condition in _DELAYED_AND_READY_CONDITIONS
 )
