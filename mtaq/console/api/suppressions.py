@@ -105,8 +105,7 @@ def _parse_suppressions(values: dict[str, Any], arguments: dict[str, Argument]) 
     entries = []
     for pattern in dict.fromkeys([patterns] if isinstance(patterns, str) else patterns):
         parsed_form = parse_arguments(arguments, texts | {"pattern": pattern}, "pattern")
-        if parsed_form.errors:
-            raise FieldError(*next(iter(parsed_form.errors.items())))
+        parsed_form.raise_first_error()
         entries.append(build_from_arguments(Suppression, parsed_form.values, created_at=utc_now()))
     if not entries:
         raise FieldError("pattern", "Expected at least one pattern.")

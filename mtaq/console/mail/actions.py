@@ -145,8 +145,7 @@ class MailActions:
             StateUnavailable: The database is unreachable.
         """
         parsed_form = parse_arguments(_SUPPRESSION_ARGUMENTS, {name: text for name, text in texts.items() if text})
-        if parsed_form.errors:
-            raise FieldError(*next(iter(parsed_form.errors.items())))
+        parsed_form.raise_first_error()
         addresses = {}
         for row in await self._select_rows(selection):
             with contextlib.suppress(ValueError):

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from mtaq.config.providers import load_smarthost_providers
 from mtaq.console.pages.form_layouts import FORM_LAYOUTS, TEST_LABELS, FieldLabel, FormLayout
+from mtaq.console.problems import FieldError
 from mtaq.console.schemas import EntryRow
 from mtaq.model.ip import is_ip
 from mtaq.model.masking import MASK, mask_properties
@@ -131,6 +132,11 @@ class ParsedForm(NamedTuple):
     values: dict[str, Any]
     texts: dict[str, str | list[str]]
     errors: dict[str, str]
+
+    def raise_first_error(self) -> None:
+        """Raise a ``FieldError`` for the first invalid field, if there is one."""
+        for field, message in self.errors.items():
+            raise FieldError(field, message)
 
 
 def parse_rule_form(rule_type: RuleType, form: Mapping[str, str]) -> ParsedForm:

@@ -10,7 +10,6 @@ from fastapi.responses import Response
 from mtaq.console.pages.forms import parse_rule_form
 from mtaq.console.pages.undo import change_rules_with_undo
 from mtaq.console.pages.view import link
-from mtaq.console.problems import FieldError
 from mtaq.console.rules.editing import build_rule
 from mtaq.console.schemas import Headline
 from mtaq.state.rules import RULE_TYPES
@@ -46,8 +45,7 @@ async def block(request: Request, client: Annotated[str, Form()]) -> Response:
     """Block a client for one day."""
     rule_type = RULE_TYPES["blocks"]
     parsed = parse_rule_form(rule_type, {"network": client, "expires_at": "1d", "reason": "from the console"})
-    if parsed.errors:
-        raise FieldError(*next(iter(parsed.errors.items())))
+    parsed.raise_first_error()
     rule = build_rule(rule_type, parsed.values)
     return await change_rules_with_undo(
         request, rule_type.name, f"{client} is blocked for one day.", link(request, "clients"), [rule]

@@ -156,8 +156,7 @@ def build_import(file: IO[bytes], texts: Mapping[str, str]) -> SuppressionImport
             parsed.errors["encoding"] = f"{encoding} is not a text encoding."
     except LookupError:
         parsed.errors["encoding"] = f"Unknown encoding {encoding}. Enter a name such as cp1252 or iso-8859-2."
-    if parsed.errors:
-        raise FieldError(*next(iter(parsed.errors.items())))
+    parsed.raise_first_error()
     flags = {arguments[name].flags[0]: str(text) for name, text in parsed.texts.items()}
     return SuppressionImport(file, parsed.values, encoding, flags | ({"--encoding": encoding} if encoding else {}))
 

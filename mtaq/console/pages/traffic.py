@@ -13,7 +13,6 @@ from mtaq.console.pages import charts
 from mtaq.console.pages.forms import parse_rule_form
 from mtaq.console.pages.undo import change_rules_with_undo, redirect_with_flash
 from mtaq.console.pages.view import link, render_page
-from mtaq.console.problems import FieldError
 from mtaq.console.rules.editing import build_rule
 from mtaq.console.schemas import Effect, EntryRow
 from mtaq.console.stats.rates import Span
@@ -163,8 +162,7 @@ async def pause_site(
     form = {"from": source, "to": site.removeprefix("@"), "to_what": "domain" if site.startswith("@") else "site"}
     rule_type = RULE_TYPES["pauses"]
     parsed = parse_rule_form(rule_type, form | {"expires_at": length, "reason": reason})
-    if parsed.errors:
-        raise FieldError(*next(iter(parsed.errors.items())))
+    parsed.raise_first_error()
     text, return_url = "Paused delivery to this site.", link(request, "site", site=site)
     return await change_rules_with_undo(
         request, rule_type.name, text, return_url, [build_rule(rule_type, parsed.values)]
