@@ -48,10 +48,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
 def _show_connections(args: argparse.Namespace) -> int:
     rows, status = _query_instance(args, "connections")
     rows = sorted(rows, key=lambda row: (row["direction"], str(row["site"]), -row["seconds"]))
-    if args.json:
-        print(json.dumps(rows, indent=2))
-    else:
-        _print_tables([{name: _format_cell(value) for name, value in row.items()} for row in rows], "no connections")
+    _print_tables(rows, as_json=args.json, empty_text="no connections")
     return status
 
 
@@ -59,10 +56,7 @@ def _show_sites(args: argparse.Namespace) -> int:
     rows, status = _query_instance(args, "sites")
     parked_counts = run_with_broker(args, _count_parked) if args.parked else {}
     merged_rows = _merge_site_rows(rows, parked_counts)
-    if args.json:
-        print(json.dumps(merged_rows, indent=2))
-    else:
-        _print_tables([{name: _format_cell(value) for name, value in row.items()} for row in merged_rows], "no sites")
+    _print_tables(merged_rows, as_json=args.json, empty_text="no sites")
     return status
 
 
@@ -142,11 +136,14 @@ def _merge_site_rows(rows: Sequence[dict[str, Any]], parked_counts: Mapping[str,
     ]
 
 
-def _print_tables(rows: Sequence[Mapping[str, str]], empty_text: str) -> None:
-    """Print a separate table for each distinct set of columns."""
+def _print_tables(rows: Sequence[Mapping[str, object]], *, as_json: bool, empty_text: str) -> None:
+    """Print rows as JSON, or as a separate table for each distinct set of columns."""
+    if as_json:
+        print(json.dumps(rows, indent=2))
+        return
     tables: dict[tuple[str, ...], list[Mapping[str, str]]] = {}
     for row in rows:
-        tables.setdefault(tuple(row), []).append(row)
+        tables.setdefault(tuple(row), []).append({name: _format_cell(value) for name, value in row.items()})
     if not tables:
         print(empty_text)
     for index, table in enumerate(tables.values()):

@@ -26,6 +26,7 @@ from typing import NamedTuple
 import orjson
 
 from mtaq.cluster.history_table import Part
+from mtaq.localdb.sqlite_file import sync_directory
 from mtaq.telemetry.history import FILE_MODE, FILES_PER_SHARE, SHARES, HistoryLimits, Share, file_start_time, retention
 from mtaq.telemetry.history_files import COPY_MARK, read_timestamp
 
@@ -130,11 +131,7 @@ class HistoryDirectory:
         temp_path.replace(self.path / _STATE_FILE)
         self._saved_state = data
         if state.pending:
-            descriptor = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
-            try:
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
+            sync_directory(self.path)
 
     def plan_batches(self, state: SharingState) -> bool:
         """Plan one upload batch per file category (``SHARES``), oldest lines first; return whether lines remain."""

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Literal, TypeVar, get_args
+from typing import Literal, get_args
 from urllib.parse import urlsplit
 
-from mtaq.config.values import choice, split_list
+from mtaq.config.values import Keyword, choice, split_list
 
 Check = Literal["spf", "dkim", "dmarc", "arc", "iprev", "spam"]
 """The available checks, in the order of ``checks[]``."""
@@ -23,8 +23,6 @@ Repair = Literal["line-ends", "long-lines", "blank-line", "from", "to", "date", 
 REPAIRS: tuple[Repair, ...] = get_args(Repair)
 
 CHECKS: tuple[Check, ...] = get_args(Check)
-
-Keyword = TypeVar("Keyword", bound=str)
 
 
 def _make_subset_parser(*choices: Keyword) -> Callable[[str], tuple[Keyword, ...]]:

@@ -193,8 +193,13 @@ def make_private_directory(path: Path) -> None:
     except FileExistsError:
         return
     path.chmod(0o700)
-    parent_fd = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+    sync_directory(path.parent)
+
+
+def sync_directory(path: Path) -> None:
+    """Make the entries of a directory durable."""
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(parent_fd)  # make the new directory entry durable
+        os.fsync(fd)
     finally:
-        os.close(parent_fd)
+        os.close(fd)
