@@ -54,6 +54,3 @@ class SlidingWindow(NamedTuple):
                 return elapsed_buckets
             total -= self.counts[BUCKET_COUNT - 1 - elapsed_buckets]
         return BUCKET_COUNT
-
-
-EMPTY_WINDOW = SlidingWindow(0, (0,) * BUCKET_COUNT)

@@ -1,4 +1,4 @@
-"""Classify IP addresses as local to this host, loopback or private.
+"""Classify IP addresses as local to this host, internal or private.
 
 Local addresses are read from Linux's ``/proc/net``. Without it, an address is local if it can be bound.
 """
@@ -45,11 +45,6 @@ def is_local_ip(ip: str, networks: Sequence[Network] | None = None) -> bool:
     if networks is None:
         networks = local_networks()
     return any(address in network for network in networks) if networks else can_bind(str(address))
-
-
-def is_loopback(ip: str) -> bool:
-    """Return whether *ip* is in 127.0.0.0/8 or is ::1."""
-    return _parse_and_unwrap(ip).is_loopback
 
 
 def is_internal(ip: str) -> bool:

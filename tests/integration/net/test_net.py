@@ -20,7 +20,7 @@ import trustme
 import uvloop
 
 from mtaq.model.errors import ConfigError
-from mtaq.net.addresses import can_bind, is_local_ip, is_loopback, is_private, list_host_ips, local_networks
+from mtaq.net.addresses import can_bind, is_local_ip, is_private, list_host_ips, local_networks
 from mtaq.net.connect import READ_LIMIT, SourceUnusable, TcpStream, connect
 from mtaq.net.listeners import Listener, listen
 from mtaq.net.monitor import MonitorResponse, MonitorServer
@@ -539,13 +539,6 @@ def test_this_hosts_addresses() -> None:
 def test_private_addresses(ip: str, private: bool) -> None:
     """Private is what the Internet does not route, also when it hides in an IPv6 address."""
     assert is_private(ip) is private
-
-
-def test_loopback() -> None:
-    """Loopback is 127.0.0.0/8 and ::1, mapped ones included."""
-    assert is_loopback("127.8.8.8")
-    assert is_loopback("::ffff:127.0.0.1")
-    assert not is_loopback("10.0.0.1")
 
 
 HOLDER = """

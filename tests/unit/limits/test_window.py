@@ -5,7 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mtaq.limits.window import BUCKET_COUNT, EMPTY_WINDOW, MAX_COUNT, SlidingWindow
+from mtaq.limits.window import BUCKET_COUNT, MAX_COUNT, SlidingWindow
+
+EMPTY_WINDOW = SlidingWindow(0, (0,) * BUCKET_COUNT)
 
 
 @given(st.lists(st.integers(0, 15), max_size=150), st.integers(1, 20))
