@@ -128,3 +128,7 @@ def test_long_header_is_folded_in_linear_time(first_field: bytes, piece: bytes) 
     assert_linear_time(
         shorten_long_lines, lambda size: first_field + b"Subject: " + piece * (size // len(piece)), 6_000_000
     )
+
+
+def test_cost_grows_linearly_with_line_length_up_to_the_limit() -> None:
+    assert_linear_time(shorten_long_lines, lambda length: b"\r\n" + (b"x" * length + b"\r\n") * 1000, MAX_LINE_BYTES)

@@ -123,8 +123,9 @@ def test_every_destination_gets_every_line(tmp_path):
     assert lines(tmp_path / "a") == lines(tmp_path / "b") == [1]
 
 
-def test_empty_destination_list_discards_lines():
+def test_empty_destination_list_discards_lines(capfd):
     open_sink([]).write(INFO, {"n": 1})
+    assert capfd.readouterr() == ("", "")
 
 
 def test_logs_to_stdout_and_stderr(capfd):

@@ -84,7 +84,11 @@ async def test_cancelled_job_is_dropped_when_batch_is_put_back():
 
 def test_cpu_monitor_distinguishes_busy_from_sleeping_thread():
     monitor = CpuMonitor()
-    while monitor.utilization() < 0.7:
-        sum(range(1_000_000))
-    while monitor.utilization() > 0.3:
-        time.sleep(0.1)
+
+    def utilization_during(action):
+        action()
+        return monitor.utilization()
+
+    # A single sample can be off on a busy machine.
+    assert any(utilization_during(lambda: sum(range(1_000_000))) > 0.7 for _ in range(300))
+    assert any(utilization_during(lambda: time.sleep(0.1)) < 0.3 for _ in range(300))
