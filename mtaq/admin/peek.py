@@ -5,17 +5,21 @@ Messages are untrusted, so malformed input must not raise. Callers escape the te
 
 from __future__ import annotations
 
+import contextlib
 import email
 import email.policy
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from mtaq.config.storage import StorageOptions
 from mtaq.deliver.delays.requeue import DelayReason, QueuedMail
 from mtaq.mime.markup import text_of_html
 from mtaq.model.codec import CONTENT_PROPERTIES, HEADER_PROPERTIES, get_inline_content, is_stored
-from mtaq.model.errors import BadMessage
+from mtaq.model.errors import BadMessage, ContentLost, StoreUnavailable
 from mtaq.model.masking import mask_invalid_json
 from mtaq.model.queue_message import ScannedMessage
+from mtaq.model.stored_key import parse_key
+from mtaq.store.content import open_message_store
 
 #: How much of the content is parsed to find the subject and body text.
 _MAX_PARSED_BYTES = 256 * 1024
@@ -49,11 +53,29 @@ class MessagePreview(NamedTuple):
     text: str
 
 
-def preview_message(scanned_message: ScannedMessage) -> MessagePreview:
-    """Summarise a queued message."""
+async def read_stored_bodies(messages: Sequence[ScannedMessage], options: StorageOptions) -> list[bytes]:
+    """Return the start of each message's stored body; empty if its content is inline or cannot be read."""
+    bodies = [b""] * len(messages)
+    if (store := open_message_store(options)) is None:
+        return bodies
+    try:
+        with contextlib.suppress(StoreUnavailable):  # don't wait for one timeout per message
+            for index, message in enumerate(messages):
+                if is_stored(properties := QueuedMail(message).properties):
+                    with contextlib.suppress(ValueError, BadMessage, ContentLost):
+                        key = parse_key(str(properties["key"]))
+                        key = key if get_inline_content(properties) else key._replace(header_bytes=0)
+                        bodies[index] = (await anext(store.stream(key), b""))[:_MAX_PARSED_BYTES]
+    finally:
+        await store.close()
+    return bodies
+
+
+def preview_message(scanned_message: ScannedMessage, stored_body: bytes = b"") -> MessagePreview:
+    """Summarise a queued message. *stored_body* comes from ``read_stored_bodies``."""
     mail = QueuedMail(scanned_message)
     subject, author, text = (
-        _parse_content(mail.properties)
+        _parse_content(mail.properties, stored_body)
         if mail.properties
         else ("", "", mask_invalid_json(scanned_message.body.decode(errors="replace")))
     )
@@ -106,14 +128,14 @@ def _format_duration(seconds: float) -> str:
     return f"{seconds:.0f} seconds"
 
 
-def _parse_content(properties: Mapping[str, Any]) -> tuple[str, str, str]:
+def _parse_content(properties: Mapping[str, Any], stored_body: bytes) -> tuple[str, str, str]:
     """Return the subject, the From header and the body text."""
     mime = properties.get("mime")
     if isinstance(mime, dict):
         text = mime.get("text") or text_of_html(str(mime.get("html") or mime.get("content") or ""))
         return str(mime.get("subject", "")), str(mime.get("from", "")), str(text)
     try:
-        content = get_inline_content(properties)[:_MAX_PARSED_BYTES]
+        content = (get_inline_content(properties) + stored_body)[:_MAX_PARSED_BYTES]
     except BadMessage:
         extracted = properties.get("extracted")  # results usually omit the content
         headers = extracted if isinstance(extracted, dict) else {}

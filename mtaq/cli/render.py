@@ -69,8 +69,8 @@ async def _load_full_content(message: OutboxMessage, settings: Settings) -> byte
     events = EventLog(open_sink(["stderr"]), node=settings.process.server_id, clock=utc_now, level="error")
     try:
         loaded_message = await ContentLoader(store, settings.storage, events=events, clock=utc_now).load(message, "")
-        blocks = [] if loaded_message.stored is None else [block async for block in loaded_message.stored.stream()]
-        return b"".join([loaded_message.content, *blocks])
+        content, stored_body = loaded_message.content, loaded_message.stored
+        return content if stored_body is None else await stored_body.read(content)
     finally:
         if store is not None:
             await store.close()

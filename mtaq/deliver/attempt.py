@@ -41,6 +41,7 @@ from mtaq.deliver.routing.sender import is_sender_fixed, replace_sender
 from mtaq.deliver.rules import DeliveryRules
 from mtaq.deliver.scheduler.dispatch import Dispatcher, RulesChanged, ShuttingDown
 from mtaq.deliver.signing import SigningPlanner
+from mtaq.deliver.stored_body import BodyLoader, StoredPreparation
 from mtaq.deliver.tls.policy import TlsPolicies, TlsRequirement
 from mtaq.feedback.outgoing import OutgoingFeedback
 from mtaq.mime.fold import shorten_long_lines
@@ -153,6 +154,7 @@ class AttemptRunner:
         self._dispatcher = dispatcher
         self._delivery_rules = delivery_rules
         self._signing_planner = signing_planner
+        self._body_loader = BodyLoader()
         self._events = events
         self._clock = clock
         self._rng = rng
@@ -252,12 +254,16 @@ class AttemptRunner:
                 transaction = replace_sender(transaction, rule.replace_sender)
             if route.is_lmtp and transaction.requiretls:  # final delivery: no further hop has to honor it
                 transaction = replace(transaction, requiretls=False)
-            if transaction.body != "binarymime" and has_long_line(transaction.content):
+            if transaction.stored is None and transaction.body != "binarymime" and has_long_line(transaction.content):
                 transaction = await self._fold_long_lines(transaction, message)
             if (feedback := self._feedback) is not None:
                 keeps_sender = is_sender_fixed(route, rule)
                 transaction = await feedback.prepare(context.claimed.message, transaction, keeps_sender=keeps_sender)
             transaction = await self._signing_planner.plan(message, transaction, route.provider)
+            if transaction.stored is not None:
+                fold = partial(self._fold_long_lines, message=message)
+                preparation = StoredPreparation(self._body_loader, fold, transaction.prepare_for_peer)
+                transaction = replace(transaction, prepare_for_peer=preparation)
             level = tls_level(rules, DeliveryPath(domain, site)) if rules.tables else None
             find_tls_requirement = partial(
                 self._tls.build_requirement, transaction, route, required_tls_level(message, route, self.options, level)

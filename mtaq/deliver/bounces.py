@@ -173,6 +173,13 @@ def _explain_failure(dsn_type: DsnType, outcome: Outcome, result: AttemptResult,
     return result.description
 
 
+def max_returned_bytes(message: OutboxMessage, outcome: Outcome) -> int:
+    """Return the size of the largest message that the DSN in *outcome* returns whole; 0 if it returns only headers."""
+    dsn_fields = outcome["notice"]
+    is_full = dsn_fields["kind"] == "failure" and dsn_fields["ret"] == "FULL" and not message.requiretls
+    return MAX_RETURN_BYTES if is_full else 0
+
+
 def build_dsn(message: OutboxMessage, outcome: Outcome, *, with_content: bool = True) -> DsnMessage:
     """Build the DSN recorded in *outcome*.
 
@@ -213,7 +220,7 @@ def _build_original(message: OutboxMessage, dsn_fields: Mapping[str, Any]) -> Or
     return OriginalMessage(
         envelope=message.envelope,
         content=message.content,
-        # Return only headers for REQUIRETLS (RFC 8689 §5) and for stored content, which is too large.
+        # Return only headers for REQUIRETLS (RFC 8689 §5) and for a stored body that is too large or unreadable.
         ret="HDRS" if message.requiretls or message.key is not None else dsn_fields["ret"],
         envelope_id=message.dsn.envid,
         arrived_at=_parse_optional_time(message.properties.get("received")),

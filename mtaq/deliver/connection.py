@@ -243,11 +243,18 @@ class OutboundConnection:
         session, recipient_count = self._session, len(transaction.forward_paths)
         if transaction.prepare_for_peer is not None:
             try:
-                transaction = await transaction.prepare_for_peer(transaction, session.extensions)
+                prepared = await transaction.prepare_for_peer(transaction, session.extensions)
             except HostFailure as failure:
                 return [failure.result] * recipient_count
             except StoreError as store_error:
                 return [result_from_store_error(store_error)] * recipient_count
+            on_finished = prepared.on_finished
+            try:
+                return await self.deliver(prepared, deadline)
+            finally:
+                if on_finished is not None:
+                    session.forget_content()
+                    on_finished()
         if self.message_count:
             self._transcript = [(self._now(), NOTE, ReusedConnection(self.message_count + 1, self._setup_transcript))]
         else:

@@ -28,7 +28,7 @@ from mtaq.templating.render import list_attachment_keys, render_message_async
 
 #: A message fails after this many attempts with missing or corrupt content.
 MAX_LOST_ATTEMPTS = 3
-#: Maximum bytes of templates and attachments loaded into memory per message.
+#: Maximum bytes loaded into memory per message: its template and attachments, or a body that has to be converted.
 MAX_LOADED_BYTES = 50_000_000
 
 
@@ -88,6 +88,18 @@ class ContentLoader:
         except StoreError as error:
             self._events.write(STORE_LOST, message_id=message.message_id, reason=str(error))
             raise Postponed(self._options.storage_reschedule, "storage") from error
+
+    async def load_for_dsn(self, message: OutboxMessage, fallback_id: str, max_bytes: int) -> OutboxMessage:
+        """Return the message with its headers in memory, and with its body too if the total is within *max_bytes*.
+
+        A DSN never waits for the store: content that cannot be read is left out.
+        """
+        with contextlib.suppress(BadMessage, HostFailure, Postponed, StoreError):
+            if message.stored is None and needs_store(message) and (message.key is not None or not message.content):
+                message = await self.load(message, fallback_id)  # it ended without an attempt, or before a crash
+            if message.stored is not None and message.size_bytes <= max_bytes:
+                return replace(message, content=await message.stored.read(message.content), key=None, stored=None)
+        return message
 
     def _check_once(self, store: MessageStore, key: StoredKey) -> asyncio.Future[None]:
         """Check that the content exists, sharing one read among the recipients that are waiting for it."""

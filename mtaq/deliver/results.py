@@ -25,10 +25,11 @@ from typing import Any, Final, TypeVar
 import orjson
 
 from mtaq.broker.port import Broker
-from mtaq.deliver.bounces import DsnMessage, build_dsn, is_undeliverable_bounce
+from mtaq.deliver.bounces import DsnMessage, build_dsn, is_undeliverable_bounce, max_returned_bytes
 from mtaq.deliver.cancellation import build_arrival_headers
 from mtaq.deliver.claimed import ClaimedMessage, ensure_id, format_next_amqp_id
 from mtaq.deliver.classify import id_seed
+from mtaq.deliver.contents import ContentLoader
 from mtaq.deliver.delays.parking import REASON_HEADER, Headers, copy_parking_headers, site_headers
 from mtaq.deliver.idempotency import copy_owner_headers
 from mtaq.deliver.names import DeliveryNames
@@ -82,6 +83,7 @@ class ResultPublisher:
         names: DeliveryNames,
         *,
         broker: Broker,
+        content_loader: ContentLoader,
         declare: Callable[[str], Awaitable[None]] | None,
         events: EventLog,
         clock: Callable[[], datetime],
@@ -89,6 +91,7 @@ class ResultPublisher:
     ) -> None:
         self._names = names
         self._broker = broker
+        self._content_loader = content_loader
         self._declare_queue = declare
         self._events = events
         self._clock = clock
@@ -227,8 +230,12 @@ class ResultPublisher:
 
     async def _publish_dsn(self, claimed_message: ClaimedMessage, outcome: Outcome) -> str | None:
         """Publish the DSN; return the reason if it could be neither published nor dead-lettered."""
+        message, fallback_id = claimed_message.message, claimed_message.default_message_id
         try:
-            dsn, queue = build_dsn(claimed_message.message, outcome), outcome["notice"]["queue"]
+            message = await self._content_loader.load_for_dsn(
+                message, fallback_id, max_returned_bytes(message, outcome)
+            )
+            dsn, queue = build_dsn(message, outcome), outcome["notice"]["queue"]
         except Exception as error:  # would recur on redelivery and must not block the result
             self._events.bug(error, message_id=claimed_message.message.message_id)
             return None
@@ -241,7 +248,7 @@ class ResultPublisher:
             headers={**_get_trace_headers(claimed_message.delivery), REDELIVERED_HEADER: True},
         )
         rejection = await self._publish(queue, queue_message)
-        build_short_dsn = partial(build_dsn, claimed_message.message, outcome, with_content=False)
+        build_short_dsn = partial(build_dsn, message, outcome, with_content=False)
         if rejection is None:
             return None
         return await self._recover_from_rejection(

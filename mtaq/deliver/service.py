@@ -203,6 +203,7 @@ class DeliveryService:
         self._publisher = ResultPublisher(
             names,
             broker=resources.broker,
+            content_loader=resources.content_loader,
             declare=resources.declare,
             events=events,
             clock=resources.clock,

@@ -106,7 +106,7 @@ class _SigningPlan:
 
     def _needs_conversion(self, transaction: Transaction, peer: PeerExtensions) -> bool:
         if transaction.stored is not None:
-            return False  # conversion would load the whole body into memory
+            return False  # the body needs no conversion or is too large for it; see ``mtaq.deliver.stored_body``
         if transaction.body == "binarymime":
             return not (peer.chunking and peer.binarymime)
         return self.convert_8bit and not peer.eightbitmime and not transaction.content.isascii()
@@ -202,7 +202,8 @@ class SigningPlanner:
         if preset is not None and preset.allows_one_signature:
             will_sign = bool(stored_keys) or any("dkim" in request.protocols for request in message.dkim)
             transaction = _remove_signatures(transaction, keep=0 if will_sign else 1)
-        if not (message.dkim or stored_keys or transaction.body == "binarymime" or not transaction.content.isascii()):
+        is_7bit = transaction.body != "binarymime" and transaction.stored is None and transaction.content.isascii()
+        if is_7bit and not (message.dkim or stored_keys):
             return transaction
         signers = [await self._build_signer_from_request(request) for request in message.dkim]
         seal_request = await self._plan_seal(message, transaction, signers)
@@ -396,7 +397,7 @@ def _remove_signatures(transaction: Transaction, *, keep: int) -> Transaction:
 
 
 def _estimate_extra_bytes(plan: _SigningPlan, transaction: Transaction) -> int:
-    encoding_overhead = len(transaction.content) * 2 // 5 if transaction.body == "binarymime" else 0
+    encoding_overhead = transaction.size_bytes * 2 // 5 if transaction.body == "binarymime" else 0
     seal_bytes = 0 if plan.seal_request is None else 2 * SIGNATURE_BYTES + len(plan.seal_request.results)
     return encoding_overhead + seal_bytes + SIGNATURE_BYTES * len(plan.signers)
 

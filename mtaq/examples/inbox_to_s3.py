@@ -19,11 +19,13 @@ try:
 except ImportError:
     sys.exit("this script needs obstore: pip install obstore")
 
+CONTENT_PROPERTIES = ("mime", "mime-base64", "key", "mime-header", "mime-header-base64")
+
 
 async def keep(message: Message, store: S3Store) -> None:
     """Upload the ``.eml`` and ``.json`` objects of a message, under a date prefix."""
     name = f"{str(message.get('received') or 'undated')[:10].replace('/', '-')}/{file_name(message)}"
-    metadata = {key: value for key, value in message.items() if key not in ("mime", "mime-base64", "key")}
+    metadata = {key: value for key, value in message.items() if key not in CONTENT_PROPERTIES}
     await store.put_async(f"{name}.eml", message.content)
     await store.put_async(f"{name}.json", orjson.dumps(metadata))
 

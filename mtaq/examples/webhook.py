@@ -36,7 +36,8 @@ def read_key(file: str | Path) -> bytes:
 def as_posted(message: Message) -> dict[str, Any]:
     """Return the JSON to post for *message*, including any content that is kept in the message store."""
     payload = dict(message)
-    if "key" in payload and not payload.keys() & {"mime", "mime-base64", "results"}:
+    wants_content = "results" not in payload or (payload.get("keepmime") and message.store is not None)
+    if wants_content and "key" in payload and not payload.keys() & {"mime", "mime-base64"}:
         content = message.content
         for name in ("key", "mime-header", "mime-header-base64"):
             payload.pop(name, None)

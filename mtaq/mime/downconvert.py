@@ -28,7 +28,8 @@ _MAX_LINE_BYTES = 998
 
 _LINE_END = re.compile(rb"\r?\n")
 _find_invalid_byte = re.compile(rb"\r(?!\n)|(?<!\r)\n|\0").search
-_find_long_line = re.compile(rb"[^\r\n]{%d}" % (_MAX_LINE_BYTES + 1)).search
+#: Anchored at the start of a line, because trying every position takes time quadratic in the line length.
+_find_long_line = re.compile(rb"(?<![^\r\n])[^\r\n]{%d}" % (_MAX_LINE_BYTES + 1)).search
 #: Composite types, which cannot be encoded themselves (RFC 2046 §5.1, §5.2.1).
 _MESSAGE_TYPES = ("message/rfc822", "message/global")
 #: Signed or encrypted types, which must not be modified.

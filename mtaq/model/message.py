@@ -105,12 +105,23 @@ class StoredBody(NamedTuple):
             complete read is always intact.
         stream: The async equivalent of ``blocks``.
         key: Identifies the body: equal keys mean equal bytes. ``None`` if unknown.
+        stream_unverified: A faster ``stream``, if there is one, which skips the checksum and any normalization.
+        is_ascii: Whether the body is known to have no 8-bit bytes.
     """
 
     size_bytes: int
     blocks: Callable[[], Iterator[bytes]]
     stream: Callable[[], AsyncIterator[bytes]]
     key: StoredKey | None = None
+    stream_unverified: Callable[[], AsyncIterator[bytes]] | None = None
+    is_ascii: bool = False
+
+    async def read(self, header: bytes) -> bytes:
+        """Return *header* followed by the whole body. Raises ``StoreError`` if the body cannot be read."""
+        blocks = [header]
+        async for block in self.stream():
+            blocks.append(block)
+        return b"".join(blocks)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

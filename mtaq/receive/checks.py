@@ -237,9 +237,7 @@ class _MessageChecks:
         if "iprev" in self._tasks:  # filters penalize a client whose name they are not given
             await asyncio.wait([self._tasks["iprev"]], timeout=CLIENT_NAME_TIMEOUT_S)
         origin = replace(self._origin, client_name=self.client_name)
-        if self._stored_body is None:
-            return await self._spam_filter.scan(self._content, origin)
-        return await self._spam_filter.scan_stored(self._content, self._stored_body, origin)
+        return await self._spam_filter.scan(self._content, origin, self._stored_body)
 
     async def _check_dmarc(self) -> CheckResult:
         author_domains = find_author_domains(self._content)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from mtaq.mime.headers import body_start
+from mtaq.mime.headers import MAX_HEADER_BYTES, body_start, header_end
 from mtaq.model.errors import StoreError, StoreFull
 from mtaq.model.reply import Reply
 from mtaq.model.stored_key import StoredKey
@@ -34,7 +34,7 @@ class StreamedMessage:
         self._writer = writer
         self._decoder = decoder
         self._max_size_bytes = max_size_bytes
-        self._header: bytes | None = None
+        self._header = b""
 
     async def write_chunk(self, data: bytes) -> Reply | None:
         """Write a chunk of raw content; return a rejection if the content is invalid.
@@ -46,8 +46,9 @@ class StreamedMessage:
         return self._decoder.rejection
 
     async def _write(self, data: bytes) -> None:
-        if self._header is None:
-            self._header = data[: body_start(data)]
+        if len(self._header) < MAX_HEADER_BYTES and header_end(self._header) == len(self._header):
+            start = self._header + data  # with a low threshold, the headers span several chunks
+            self._header = start[: body_start(start)]
         if data:
             await self._writer.write(data)
 
@@ -62,9 +63,8 @@ class StreamedMessage:
         if rejection is not None:
             return rejection
         self.transaction.repaired += self._decoder.repaired
-        header = self._header or b""
         key = await self._writer.finish()
-        return StoredContent(header, key._replace(header_bytes=len(header)))
+        return StoredContent(self._header, key._replace(header_bytes=len(self._header)))
 
     async def abort(self) -> None:
         """Discard the partially written content."""

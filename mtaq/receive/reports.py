@@ -29,6 +29,8 @@ from mtaq.telemetry.metrics import counter
 
 #: Maximum reports parsed concurrently per process.
 MAX_CONCURRENT_PARSES = 2
+#: Only the first block of a larger stored body is parsed.
+MAX_LOADED_BYTES = 10 << 20
 
 #: The smallest useful ``report`` property.
 MIN_REPORT_BYTES = 64
@@ -76,12 +78,15 @@ class ReportReader:
         """
         feedback, addresses = self._feedback, [recipient.address for recipient in recipients]
         feedback_addresses = [] if feedback is None else list(filter(feedback.is_feedback_address, addresses))
-        if not feedback_addresses and (not recipients or not may_be_report(message.content, message.envelope)):
+        if not feedback_addresses and not (
+            recipients and may_be_report(message.content, message.envelope, has_body=message.stored is None)
+        ):
             return ReadResult()
         content, report = message.content, None
         try:
             async with self._parser_slots:
-                content += await _read_first_block(message.stored)
+                if message.stored is not None:
+                    content = await _append_body(content, message.stored)
                 only_recipient = addresses[0] if len(addresses) == 1 else None
                 report = await asyncio.to_thread(
                     parse_report, content, envelope=message.envelope, recipient=only_recipient
@@ -131,13 +136,8 @@ class ReportReader:
         )
 
 
-async def _read_first_block(stored_body: StoredBody | None) -> bytes:
-    """Return the first block of a stored body.
-
-    One block is enough, because the report part comes before any returned message.
-    """
-    if stored_body is None:
-        return b""
-    async for block in stored_body.stream():
-        return block
-    return b""
+async def _append_body(header: bytes, body: StoredBody) -> bytes:
+    """Return the whole message or, if it is very large, its start: the report part precedes any returned message."""
+    if body.size_bytes > MAX_LOADED_BYTES:
+        return header + await anext(body.stream(), b"")
+    return await body.read(header)

@@ -36,7 +36,7 @@ _MAX_VALUE_CHARS = 2_000
 
 _is_message_id = re.compile(r"<[!-;=?-~]{1,250}>").fullmatch
 _LINE_END = re.compile(rb"\r?\n")
-_INVALID_LINE = re.compile(rb"\r(?!\n)|\0|[^\r\n]{999}")
+_INVALID_LINE = re.compile(rb"\r(?!\n)|\0|(?<![^\r\n])[^\r\n]{999}")  # the lookbehind keeps the search linear
 #: Characters other than QCHAR, which must be escaped in a utf-8 address (RFC 6533 §3).
 _NON_QCHAR = re.compile(r"[^!-*,-<>-\[\]-~]")
 

@@ -49,8 +49,11 @@ _WHITESPACE_AND_BOM = b" \t\r\n\xef\xbb\xbf"
 _XML_PREFIXES = (b"<", b"\xff\xfe<\0", b"\xfe\xff\0<", b"<\0", b"\0<")
 
 
-def may_be_report(content: bytes, envelope: str) -> bool:
-    """Return whether a message might be a report, using only quick checks. *envelope* is the envelope sender."""
+def may_be_report(content: bytes, envelope: str, *, has_body: bool = True) -> bool:
+    """Return whether a message might be a report, using only quick checks. *envelope* is the envelope sender.
+
+    Unless *has_body* is true, *content* holds only the headers.
+    """
     header = lowercase_header(content)
     if may_be_bounce(header, envelope) or may_be_microsoft_complaint(header):
         return True
@@ -58,7 +61,7 @@ def may_be_report(content: bytes, envelope: str) -> bool:
         return False
     root = parse_entity(content, 0, len(content))
     media_type = root.media_type
-    if media_type == "multipart/report":
+    if media_type == "multipart/report" or not has_body:
         return True
     if not media_type.startswith("multipart/"):
         return _may_be_report_attachment(ReportPart(content, root, media_type))

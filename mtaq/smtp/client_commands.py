@@ -50,6 +50,7 @@ class Transaction:
         prepare_for_peer: Converts and signs the message for a specific server; ``None`` if it is ready to send.
         extra_bytes: The estimated number of octets that preparation adds.
         on_content: Called before the first octet of content is sent. If it returns an awaitable, sending waits for it.
+        on_finished: Set by preparation, and called when the transaction has ended in any way.
         ret: The sender's RET parameter, if any.
         envid: The sender's decoded ENVID parameter, if any.
         dsn: NOTIFY and ORCPT per recipient; may be shorter than *forward_paths*.
@@ -72,6 +73,7 @@ class Transaction:
     )
     extra_bytes: int = 0
     on_content: OnContent | None = field(default=None, repr=False, compare=False)
+    on_finished: Callable[[], None] | None = field(default=None, repr=False, compare=False)
     ret: str | None = None
     envid: str | None = None
     dsn: tuple[RecipientDsn, ...] = ()
@@ -228,9 +230,7 @@ def _build_mail_command(transaction: Transaction, peer: PeerExtensions, utf8: bo
         parts.append(b" SIZE=%d" % (len(transaction.content) + transaction.stored_bytes))
     if transaction.body == "binarymime":
         parts.append(b" BODY=BINARYMIME")
-    elif peer.eightbitmime and (
-        transaction.body == "8bitmime" or transaction.stored or not transaction.content.isascii()
-    ):
+    elif peer.eightbitmime and (transaction.body == "8bitmime" or not _is_ascii(transaction)):
         parts.append(b" BODY=8BITMIME")
     if utf8:
         parts.append(b" SMTPUTF8")
@@ -242,6 +242,10 @@ def _build_mail_command(transaction: Transaction, peer: PeerExtensions, utf8: bo
         parts.append(b" ENVID=%b" % encode_xtext(transaction.envid))
     parts.append(b"\r\n")
     return b"".join(parts)
+
+
+def _is_ascii(transaction: Transaction) -> bool:
+    return (transaction.stored is None or transaction.stored.is_ascii) and transaction.content.isascii()
 
 
 def _list_paths(transaction: Transaction) -> tuple[Address, ...]:

@@ -231,7 +231,8 @@ class ClientSession:
             self.content_bytes_sent += len(block)
             if self._content_offset == len(self._content):
                 self._content = b""
-                if self._has_more_content:
+                # BDAT has no terminator, so the server may reply as soon as it has the last octet.
+                if self._has_more_content and not (self._use_bdat and self.content_bytes_sent == self.content_bytes):
                     self.needs_content = True
                 else:
                     self.sending_content = False
@@ -255,6 +256,10 @@ class ClientSession:
             self._content = b"" if self._dot_stuffer is None else self._dot_stuffer.finish()
         else:
             self._content = block if self._dot_stuffer is None else self._dot_stuffer.feed(block)
+
+    def forget_content(self) -> None:
+        """Drop the finished transaction, so that an idle connection does not keep its content in memory."""
+        self._transaction = None
 
     # Handling replies
 

@@ -58,26 +58,22 @@ class SpamFilter:
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_SCANS)
         self._large_slots = asyncio.Semaphore(MAX_CONCURRENT_LARGE_SCANS)
 
-    async def scan_stored(self, header: bytes, body: StoredBody, origin: Origin) -> SpamResult:
-        """Like ``scan``, for a *body* in the message store. It is loaded only if it is small enough to scan."""
-        name, max_bytes = self._engine.name, self._engine.max_bytes
-        if len(header) + body.size_bytes > max_bytes:
-            return SpamResult("none", name, reason=f"larger than {max_bytes} bytes")
-        try:
-            content = b"".join([header, *[block async for block in body.stream()]])
-        except StoreError as error:
-            return SpamResult("temperror", name, reason=str(error))
-        return await self.scan(content, origin)
+    async def scan(self, content: bytes, origin: Origin, stored_body: StoredBody | None = None) -> SpamResult:
+        """Scan a message for spam. A filter failure gives the result ``temperror`` instead of raising.
 
-    async def scan(self, content: bytes, origin: Origin) -> SpamResult:
-        """Scan a message for spam. A filter failure gives the result ``temperror`` instead of raising."""
-        name = self._engine.name
-        if len(content) > self._engine.max_bytes:
+        A *stored_body* follows *content*. It is loaded only once the scan has a slot, which bounds memory use.
+        """
+        name, size_bytes = self._engine.name, len(content) + (0 if stored_body is None else stored_body.size_bytes)
+        if size_bytes > self._engine.max_bytes:
             return SpamResult("none", name, reason=f"larger than {self._engine.max_bytes} bytes")
-        slots = self._large_slots if len(content) > LARGE_BYTES else self._slots
+        slots = self._large_slots if size_bytes > LARGE_BYTES else self._slots
         try:
             async with asyncio.timeout(self._timeout_s) as timeout, slots:
+                if stored_body is not None:
+                    content = await stored_body.read(content)
                 return await self._engine.scan(content, origin, timeout_s=self._timeout_s)
+        except StoreError as store_error:
+            return SpamResult("temperror", name, reason=str(store_error))
         except OSError as error:
             is_timeout = isinstance(error, TimeoutError) and (timeout.expired() or not str(error))
             reason = "timed out" if is_timeout else str(error)

@@ -135,7 +135,8 @@ class MessageStore:
     def body(self, key: StoredKey) -> StoredBody:
         """Return a handle for streaming a stored message body. The key must include the object's size."""
         assert key.size_bytes is not None
-        return StoredBody(key.body_bytes, partial(self.iter_blocks, key), partial(self.stream, key), key)
+        unverified = partial(self.stream, key._replace(sha256=""))
+        return StoredBody(key.body_bytes, partial(self.iter_blocks, key), partial(self.stream, key), key, unverified)
 
     def iter_blocks(self, key: StoredKey) -> Iterator[bytes]:
         """Yield the stored content in chunks, skipping its first ``key.header_bytes`` bytes. Uses blocking I/O.
@@ -149,7 +150,8 @@ class MessageStore:
             data = self._read(key.name, position, min(self.backend.block_bytes, size_bytes - position))
             if not data:
                 break
-            hasher.update(data)
+            if key.sha256:
+                hasher.update(data)
             if pending_block:
                 yield pending_block
             pending_block = data[max(key.header_bytes - position, 0) :]

@@ -35,4 +35,4 @@ def normalize_body_line_endings(body: StoredBody, header: bytes) -> StoredBody:
             if normalized_block := normalizer.feed(block):
                 yield normalized_block
 
-    return StoredBody(body.size_bytes, iter_blocks, stream, body.key)
+    return StoredBody(body.size_bytes, iter_blocks, stream, body.key, body.stream_unverified)

@@ -8,7 +8,7 @@ import sys
 from typing import Any
 
 from mtaq.admin.inject import Injection, inject_message, prepare_injection
-from mtaq.admin.peek import preview_message, redact_properties
+from mtaq.admin.peek import preview_message, read_stored_bodies, redact_properties
 from mtaq.broker.port import Broker
 from mtaq.cli.commands import COMMANDS
 from mtaq.cli.helpers import add_command, make_argument_type, print_rows
@@ -96,26 +96,22 @@ def _peek(args: argparse.Namespace) -> int:
     human_readable = sys.stdout.isatty() and not args.json
 
     async def operation(settings: Settings, broker: Broker) -> list[str]:
-        output: list[str] = []
-
-        def visit(message: ScannedMessage) -> None:
-            if human_readable:
-                output.append(format_message(message, full=args.content) + "\n")
-            else:
-                data = _message_to_json(message, full=args.content)
-                output.append(json.dumps(data, indent=None if args.json else 2, ensure_ascii=False))
-
-        await broker.scan(args.queue, visit, delayed=args.delayed, limit=args.limit)
-        return output
+        messages: list[ScannedMessage] = []
+        await broker.scan(args.queue, messages.append, delayed=args.delayed, limit=args.limit)
+        if not human_readable:
+            documents = (_message_to_json(message, full=args.content) for message in messages)
+            return [json.dumps(data, indent=None if args.json else 2, ensure_ascii=False) for data in documents]
+        bodies = await read_stored_bodies(messages, settings.storage)
+        return [format_message(*pair, full=args.content) + "\n" for pair in zip(messages, bodies, strict=True)]
 
     for output in run_with_broker(args, operation):
         print(output)
     return exits.OK
 
 
-def format_message(message: ScannedMessage, *, full: bool) -> str:
+def format_message(message: ScannedMessage, stored_body: bytes = b"", *, full: bool) -> str:
     """Format a queued message for the terminal. The body is truncated unless *full* is true."""
-    preview = preview_message(message)
+    preview = preview_message(message, stored_body)
     lines = [sanitize_text(preview.subject) or "(no subject)"]
     lines += [f"  {name:9} {sanitize_text(value)}" for name, value in preview.facts.items()]
     body_lines = [f"  | {sanitize_text(line)}" for line in preview.text.splitlines() if line.strip()]

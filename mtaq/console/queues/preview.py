@@ -12,7 +12,7 @@ from typing import Any
 
 import orjson
 
-from mtaq.admin.peek import preview_message, redact_properties
+from mtaq.admin.peek import preview_message, read_stored_bodies, redact_properties
 from mtaq.console.formatting import pluralize, spell_count
 from mtaq.console.queues.actions import require_broker
 from mtaq.console.schemas import Headline, QueuedMessage, QueueMessages
@@ -43,14 +43,12 @@ async def read_queue(
     require_broker(state)
     if name not in state.queues.names:
         return None
-    messages: list[QueuedMessage] = []
-
-    def collect(scanned_message: ScannedMessage) -> None:
-        messages.append(_build_preview(scanned_message, include_content=include_content))
-
+    scanned: list[ScannedMessage] = []
     async with asyncio.timeout(BROKER_TIMEOUT_S):
         depth = (await state.queues.broker.depths([name]))[name]
-        await state.queues.broker.scan(name, collect, delayed=delayed, limit=limit)
+        await state.queues.broker.scan(name, scanned.append, delayed=delayed, limit=limit)
+    bodies = await read_stored_bodies(scanned, state.settings.storage) if include_content else [b""] * len(scanned)
+    messages = [_build_preview(*pair, include_content=include_content) for pair in zip(scanned, bodies, strict=True)]
     delayed_flag = " --delayed" if delayed else ""
     return QueueMessages(
         queue=name, headline=_build_headline(name, len(messages), depth, delayed=delayed), messages=messages,
@@ -69,8 +67,8 @@ def _build_headline(name: str, shown_count: int, depth: QueueDepth | None, *, de
     return Headline(text=text, more="Viewing messages does not remove them.")
 
 
-def _build_preview(scanned_message: ScannedMessage, *, include_content: bool) -> QueuedMessage:
-    mail, preview = QueuedMail(scanned_message), preview_message(scanned_message)
+def _build_preview(scanned_message: ScannedMessage, stored_body: bytes, *, include_content: bool) -> QueuedMessage:
+    mail, preview = QueuedMail(scanned_message), preview_message(scanned_message, stored_body)
     properties = _truncate_strings(redact_properties(mail.properties)) if include_content else None
     is_truncated = include_content and (
         len(preview.text) > MAX_BODY_CHARS or len(orjson.dumps(properties)) > MAX_JSON_BYTES

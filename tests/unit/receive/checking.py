@@ -68,7 +68,7 @@ class Filter:
     says: SpamResult | None = HAM
     seen: list[bytes] = field(default_factory=list)
 
-    async def scan(self, content: bytes, origin: Origin) -> SpamResult:
+    async def scan(self, content: bytes, origin: Origin, stored_body: object = None) -> SpamResult:
         """Record the content and return the result."""
         self.seen.append(content)
         if self.says is None:
