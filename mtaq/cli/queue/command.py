@@ -42,7 +42,7 @@ def add_parser(subparsers: Subparsers[argparse.ArgumentParser]) -> None:
         metavar="N",
         type=make_argument_type(parse_limit),
         default=10,
-        help=("number of messages; default: 10"),
+        help="number of messages; default: 10",
     )
     peek_parser.add_argument(
         "--delayed", action="store_true", help="show delayed messages instead, longest delay first"
@@ -68,25 +68,28 @@ def list_queues(args: argparse.Namespace) -> int:
 
 async def _fetch_depths(settings: Settings, broker: Broker) -> list[dict[str, Any]]:
     """Return a row for each configured queue."""
-    from mtaq.broker.setup import required_queues
+    from mtaq.broker.setup import inspect_script_queues, required_queues
 
-    depths = await broker.depths([spec.name for spec in required_queues(settings)])
+    depths = dict(await broker.depths([spec.name for spec in required_queues(settings)]))
+    depths |= await inspect_script_queues(settings, broker)
     return [{"queue": name, **_build_depth_row(depth)} for name, depth in sorted(depths.items())]
 
 
 def _build_depth_row(depth: QueueDepth | None) -> dict[str, Any]:
     if depth is None:
-        return {"ready": None, "waiting": None, "consumers": None, "rungs": {}}
+        return {"ready": None, "waiting": None, "consumers": None, "unacked": None, "rungs": {}}
     return {
         "ready": depth.ready,
         "waiting": sum(depth.delayed.values()),
         "consumers": depth.consumers,
+        "unacked": depth.unacked,
         "rungs": {str(delay_level): count for delay_level, count in depth.delayed.items()},
     }
 
 
 def _format_depth_row(row: dict[str, Any]) -> dict[str, str]:
-    cells = {name: "missing" if value is None else str(value) for name, value in row.items() if name != "rungs"}
+    unknown = "missing" if row["ready"] is None else "-"
+    cells = {name: unknown if value is None else str(value) for name, value in row.items() if name != "rungs"}
     # Mail at level n waits up to 2^n seconds there, and less than that at all lower levels together.
     due = (f"{count} within {humanize_duration(2 ** (int(level) + 1))}" for level, count in row["rungs"].items())
     return cells | {"due": ", ".join(due)}

@@ -8,6 +8,7 @@ from subprocess import CompletedProcess
 
 import pytest
 
+from mtaq.client.sync import connect
 from mtaq.runtime import exits
 from tests.support.cli import run_cli
 
@@ -47,3 +48,16 @@ def test_suppression_export_escapes_formulas(tmp_path: Path) -> None:
     assert mtaq(tmp_path, "suppress", "import", "-", stdin=exported).returncode == exits.OK
     [row] = json.loads(mtaq(tmp_path, "suppress", "list", "--json").stdout)
     assert (row["pattern"], row["reason"]) == ("+ann@example.com", "=1+1")
+
+
+def test_show_queues_counts_unacknowledged_inbox_mail(tmp_path: Path) -> None:
+    mtaq(tmp_path, "inject", "-", stdin=json.dumps(MESSAGE))
+    mtaq(tmp_path, "queue", "move", "outbox", "inbox")
+    with connect(f"embedded://{tmp_path}/queue") as queues:
+        next(iter(queues.consume("inbox")))
+        rows = {row["queue"]: row for row in json.loads(mtaq(tmp_path, "show", "queues", "--json").stdout)}
+        table = mtaq(tmp_path, "show", "queues").stdout
+    assert (rows["inbox"]["ready"], rows["inbox"]["unacked"]) == (0, 1)
+    assert rows["outbox"]["unacked"] is None
+    assert "UNACKED" in table
+    assert "missing" not in table
