@@ -1,4 +1,4 @@
-"""RabbitMQ closes a channel under load: that one ends, the connection and everybody else on it go on."""
+"""When RabbitMQ closes a channel under load, the connection and its other channels keep working."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ from tests.support.rabbitmq import RabbitNode
 
 pytestmark = pytest.mark.rabbitmq
 
-#: An ack of a delivery that never was has the broker close the channel, as a message held for too long has.
+#: Acknowledging an unknown tag makes the broker close the channel, just as a consumer timeout does.
 _UNKNOWN_TAG = 10**12
-_TIMES = 25
+_ROUNDS = 25
 _LONG_S = 120.0
 
 
@@ -40,13 +40,13 @@ async def broker(rabbitmq: RabbitNode) -> AsyncIterator[RabbitMQBroker]:
 
 
 def close_channel_of(message: QueueDelivery) -> None:
-    """Bring the broker to close the channel by which *message* came."""
+    """Make the broker close the channel that delivered *message*."""
     assert isinstance(message, RabbitMQMessage)
     message._acks.settle(_UNKNOWN_TAG, requeue=False)
 
 
 class Load:
-    """Publishes numbered bodies, and settles what comes a moment later, so that acks are always under way."""
+    """Publishes numbered messages and acknowledges them after a moment, so that acks are always in flight."""
 
     def __init__(self, broker: RabbitMQBroker, queue: str) -> None:
         self.published: set[bytes] = set()
@@ -57,7 +57,6 @@ class Load:
         self._numbers = itertools.count()
 
     def on_message(self, message: QueueDelivery) -> None:
-        """Take one."""
         self.last = message
         self.consumed.add(message.body)
         asyncio.get_running_loop().call_later(0.001 * (len(self.consumed) % 7), message.ack)
@@ -70,15 +69,15 @@ class Load:
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Publish meanwhile."""
+        """Publish continuously inside the block."""
         tasks = [asyncio.create_task(self._publish()) for _ in range(100)]
         try:
             yield
         finally:
             for task in tasks:
                 task.cancel()
-            ends = await asyncio.gather(*tasks, return_exceptions=True)
-        assert {type(end) for end in ends} == {asyncio.CancelledError}
+            outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+        assert {type(outcome) for outcome in outcomes} == {asyncio.CancelledError}
 
     async def message(self) -> QueueDelivery:
         """Wait for a message whose channel is open."""
@@ -87,15 +86,14 @@ class Load:
                 await asyncio.sleep(0.005)
         return self.last
 
-    async def all_came(self) -> None:
-        """Wait until everything that was published is consumed, and the queue empty."""
+    async def wait_until_consumed(self) -> None:
+        """Wait until every published message has been consumed."""
         async with asyncio.timeout(_LONG_S):
             while self.published - self.consumed:
                 await asyncio.sleep(0.05)
 
 
-async def test_consuming(broker: RabbitMQBroker) -> None:
-    """Closed again and again under load, a consumer goes on by itself; what its neighbour holds stays its own."""
+async def test_consumer_recovers_from_repeated_channel_closure_without_affecting_others(broker: RabbitMQBroker) -> None:
     queue, other = await unique_queue(broker), await unique_queue(broker)
     neighbour, load = Inbox(), Load(broker, queue)
     broker.consume(other, prefetch=10, on_message=neighbour)
@@ -103,21 +101,22 @@ async def test_consuming(broker: RabbitMQBroker) -> None:
     (held,) = await neighbour.wait(1)
     broker.consume(queue, prefetch=1000, on_message=load.on_message)
     async with load.running():
-        for _ in range(_TIMES):
+        for _ in range(_ROUNDS):
             close_channel_of(await load.message())
             async with asyncio.timeout(MAX_WAIT_S):
                 while load.last is not None and not load.last.is_stale:
                     await asyncio.sleep(0.005)
         await load.message()
-    await load.all_came()
+    await load.wait_until_consumed()
     assert not held.is_stale
     held.ack()
     await publish_all(broker, other, ["next"])
     assert [message.body for message in await neighbour.wait(2)] == [b"held", b"next"]
 
 
-async def test_sweeping(broker: RabbitMQBroker, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A sweep whose channel is closed ends, and no consumer beside it; another sweep finds what is left."""
+async def test_queue_scan_fails_on_channel_closure_and_next_scan_moves_the_rest(
+    broker: RabbitMQBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
     queue, other, moved_to = await unique_queue(broker), await unique_queue(broker), await unique_queue(broker)
     neighbour = Inbox()
     broker.consume(other, prefetch=10, on_message=neighbour)
@@ -127,12 +126,12 @@ async def test_sweeping(broker: RabbitMQBroker, monkeypatch: pytest.MonkeyPatch)
     await asyncio.gather(*(broker.publish(queue, queue_message(body), timeout_s=MAX_WAIT_S) for body in bodies))
     acks = itertools.count()
 
-    def spoilt(channel: int, delivery_tag: int, *, multiple: bool) -> bytes:
+    def corrupt_ack_frame(channel: int, delivery_tag: int, *, multiple: bool) -> bytes:
         return ack_frame(channel, _UNKNOWN_TAG if next(acks) == 3 else delivery_tag, multiple=multiple)
 
     monkeypatch.setattr(scan, "MAX_PREFETCH", scan.MIN_PREFETCH)  # many acks
-    monkeypatch.setattr(holding, "ack_frame", spoilt)
-    for _ in range(_TIMES):
+    monkeypatch.setattr(holding, "ack_frame", corrupt_ack_frame)
+    for _ in range(_ROUNDS):
         acks = itertools.count()
         with pytest.raises(BrokerUnavailable):
             await broker.scan(queue, lambda waiting: queue_message(waiting.body), destination=moved_to)
@@ -147,13 +146,14 @@ async def test_sweeping(broker: RabbitMQBroker, monkeypatch: pytest.MonkeyPatch)
     assert not held.is_stale
 
 
-async def test_consumer_scripts(broker: RabbitMQBroker, rabbitmq: RabbitNode) -> None:
-    """Of two loops on one connection only the one whose channel is closed gets its messages again, and goes on."""
+async def test_channel_closure_redelivers_only_to_the_affected_script_loop(
+    broker: RabbitMQBroker, rabbitmq: RabbitNode
+) -> None:
     queue, other = await unique_queue(broker), await unique_queue(broker)
     for name in (queue, other):
         await publish_all(broker, name, [orjson.dumps({"number": number}) for number in range(50)])
 
-    async def settle_late(queues: Queues, name: str, seen: list[Message]) -> None:
+    async def ack_late(queues: Queues, name: str, seen: list[Message]) -> None:
         async for message in queues.consume(name, prefetch=10):
             seen.append(message)
             async with message:
@@ -164,16 +164,15 @@ async def test_consumer_scripts(broker: RabbitMQBroker, rabbitmq: RabbitNode) ->
                 return
 
     closed: list[Message] = []
-    open_all_along: list[Message] = []
+    unaffected: list[Message] = []
     async with connect_client(rabbitmq.address) as queues, asyncio.timeout(_LONG_S):
-        await asyncio.gather(settle_late(queues, queue, closed), settle_late(queues, other, open_all_along))
+        await asyncio.gather(ack_late(queues, queue, closed), ack_late(queues, other, unaffected))
     assert any(message.redelivered for message in closed)
-    assert [message["number"] for message in open_all_along] == list(range(50))
-    assert not any(message.redelivered for message in open_all_along)
+    assert [message["number"] for message in unaffected] == list(range(50))
+    assert not any(message.redelivered for message in unaffected)
 
 
-async def test_publishing(rabbitmq: RabbitNode) -> None:
-    """Publishes that have the broker close their channels end nothing else on their connection."""
+async def test_closed_publish_channel_loses_no_messages_and_keeps_connection_open(rabbitmq: RabbitNode) -> None:
     exchange = unique_name("exchange")
     options = BrokerOptions(addresses=parse_addresses(rabbitmq.address), type="classic", exchange=exchange)
     async with contextlib.AsyncExitStack() as stack:
@@ -183,8 +182,8 @@ async def test_publishing(rabbitmq: RabbitNode) -> None:
         operator = await stack.enter_async_context(aiormq.connect(rabbitmq.address))
         channel = await operator.channel()
         queue = await unique_queue(broker)
-        notices: list[bytes] = []
-        broker.subscribe(unique_name("notices"), notices.append)
+        broadcasts: list[bytes] = []
+        broker.subscribe(unique_name("notices"), broadcasts.append)
         stored: set[bytes] = set()
 
         async def publish(body: bytes) -> None:
@@ -193,12 +192,12 @@ async def test_publishing(rabbitmq: RabbitNode) -> None:
                     await broker.publish(queue, queue_message(body), timeout_s=MAX_WAIT_S)
                     stored.add(body)
 
-        for burst in range(_TIMES):
+        for burst in range(_ROUNDS):
             publishes = [asyncio.create_task(publish(b"%d.%d" % (burst, number))) for number in range(100)]
             await channel.exchange_delete(exchange)
             await broker.declare([QueueSpec(name=queue)])
             await asyncio.gather(*publishes)
-        assert notices == [b""]  # listening would begin anew with the connection
+        assert broadcasts == [b""]  # a reconnect would have restarted the subscription
         inbox = Inbox(ack=True)
         broker.consume(queue, prefetch=1000, on_message=inbox)
         async with asyncio.timeout(_LONG_S):

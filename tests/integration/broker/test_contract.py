@@ -1,4 +1,4 @@
-"""What the queues promise: one suite for every adapter of the broker port."""
+"""The contract of the broker interface, run against both RabbitMQ and the embedded queue."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def address(request: pytest.FixtureRequest, tmp_path: Path) -> BrokerAddress:
 
 @pytest.fixture
 async def connect(address: BrokerAddress) -> AsyncIterator[Connect]:
-    """Opens brokers on the same queues, as several processes would, and closes them at the end."""
+    """Open several connections to the same queues, as separate processes would, and close them afterwards."""
     async with contextlib.AsyncExitStack() as stack:
 
         async def connect(**options: object) -> Broker:
@@ -45,8 +45,7 @@ async def broker(connect: Connect) -> Broker:
     return await connect()
 
 
-async def test_round_trip(broker: Broker) -> None:
-    """Body and every property come out as they went in, not redelivered."""
+async def test_consumer_receives_published_body_and_properties_unchanged(broker: Broker) -> None:
     queue = await unique_queue(broker)
     sent = QueueMessage(
         body='{"recipient":"ü@example.test"}'.encode(),
@@ -58,25 +57,28 @@ async def test_round_trip(broker: Broker) -> None:
     await broker.publish(queue, sent, timeout_s=MAX_WAIT_S)
     inbox = Inbox()
     broker.consume(queue, prefetch=10, on_message=inbox)
-    (got,) = await inbox.wait(1)
-    assert (got.queue, got.body, got.type, got.correlation_id) == (queue, sent.body, sent.type, sent.correlation_id)
-    assert dict(got.headers) == dict(sent.headers)
-    assert got.priority == sent.priority
-    assert got.redelivered is False
+    (delivery,) = await inbox.wait(1)
+    assert (delivery.queue, delivery.body, delivery.type, delivery.correlation_id) == (
+        queue,
+        sent.body,
+        sent.type,
+        sent.correlation_id,
+    )
+    assert dict(delivery.headers) == dict(sent.headers)
+    assert delivery.priority == sent.priority
+    assert delivery.redelivered is False
 
 
-async def test_bare_round_trip(broker: Broker) -> None:
-    """What a parcel does not have comes out empty."""
+async def test_unset_message_properties_arrive_as_empty_defaults(broker: Broker) -> None:
     queue = await unique_queue(broker)
     await broker.publish(queue, queue_message(), timeout_s=MAX_WAIT_S)
     inbox = Inbox()
     broker.consume(queue, prefetch=1, on_message=inbox)
-    (got,) = await inbox.wait(1)
-    assert (got.correlation_id, got.priority, dict(got.headers)) == ("", 0, {})
+    (delivery,) = await inbox.wait(1)
+    assert (delivery.correlation_id, delivery.priority, dict(delivery.headers)) == ("", 0, {})
 
 
-async def test_message_ids(broker: Broker) -> None:
-    """Each publish has a UUID of its own unless the parcel brings one."""
+async def test_publish_generates_unique_message_id_unless_one_is_given(broker: Broker) -> None:
     queue = await unique_queue(broker)
     same = queue_message()
     for sent in (same, same, queue_message(publish_id="named-by-the-publisher")):
@@ -89,8 +91,8 @@ async def test_message_ids(broker: Broker) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, 131_065, 131_072, 3_000_001])
-async def test_body_sizes(broker: Broker, size: int) -> None:
-    """Bodies of any size and any bytes come through, frame boundaries included."""
+async def test_binary_body_of_any_size_survives_round_trip(broker: Broker, size: int) -> None:
+    """The sizes include the AMQP frame boundaries."""
     queue = await unique_queue(broker)
     body = bytes(range(256)) * (size // 256 + 1)
     await broker.publish(queue, queue_message(body[:size]), timeout_s=MAX_WAIT_S)
@@ -100,8 +102,7 @@ async def test_body_sizes(broker: Broker, size: int) -> None:
     assert inbox.bodies == [body[:size]]
 
 
-async def test_order(broker: Broker) -> None:
-    """Messages of one publisher come out in the order they went in."""
+async def test_messages_from_one_publisher_are_consumed_in_order(broker: Broker) -> None:
     queue = await unique_queue(broker)
     bodies = [b"%d" % number for number in range(50)]
     await publish_all(broker, queue, bodies)
@@ -111,8 +112,7 @@ async def test_order(broker: Broker) -> None:
     assert inbox.bodies == bodies
 
 
-async def test_acked_is_gone(connect: Connect) -> None:
-    """What was acknowledged before close is never handed out again."""
+async def test_acknowledged_messages_are_not_redelivered_after_close(connect: Connect) -> None:
     first, second = await connect(), await connect()
     queue = await unique_queue(first)
     await publish_all(first, queue, ["a", "b", "c"])
@@ -127,8 +127,7 @@ async def test_acked_is_gone(connect: Connect) -> None:
     assert after.bodies == [b"last"]
 
 
-async def test_close_returns_unsettled(connect: Connect) -> None:
-    """What was handed out and not settled goes back at close, and comes again as redelivered."""
+async def test_closing_connection_redelivers_unacknowledged_messages(connect: Connect) -> None:
     first, second = await connect(), await connect()
     queue = await unique_queue(first)
     await publish_all(first, queue, ["acked", "open", "open too"])
@@ -143,8 +142,7 @@ async def test_close_returns_unsettled(connect: Connect) -> None:
     assert all(message.redelivered for message in after.messages)
 
 
-async def test_gaps_in_acks(connect: Connect) -> None:
-    """Acknowledging every second message settles those and no other, in whatever order it is done."""
+async def test_out_of_order_acks_leave_other_messages_unacknowledged(connect: Connect) -> None:
     first, second = await connect(), await connect()
     queue = await unique_queue(first)
     await publish_all(first, queue, [b"%d" % number for number in range(20)])
@@ -161,8 +159,7 @@ async def test_gaps_in_acks(connect: Connect) -> None:
     assert sorted(after.bodies) == sorted(b"%d" % number for number in range(0, 20, 2))
 
 
-async def test_requeue(broker: Broker) -> None:
-    """A requeued message comes again, redelivered; those around it may be acknowledged at the same moment."""
+async def test_requeued_message_is_redelivered_while_neighbours_are_acknowledged(broker: Broker) -> None:
     queue = await unique_queue(broker)
     await publish_all(broker, queue, ["a", "b", "c"])
     inbox = Inbox()
@@ -171,12 +168,11 @@ async def test_requeue(broker: Broker) -> None:
     a.ack()
     b.requeue()
     c.ack()
-    again = (await inbox.wait(4))[3]
-    assert (again.body, again.redelivered) == (b"b", True)
+    redelivery = (await inbox.wait(4))[3]
+    assert (redelivery.body, redelivery.redelivered) == (b"b", True)
 
 
-async def test_settling_after_close(connect: Connect) -> None:
-    """Settling after close does nothing and does not fail."""
+async def test_ack_and_requeue_after_close_are_ignored(connect: Connect) -> None:
     first, second = await connect(), await connect()
     queue = await unique_queue(first)
     await publish_all(first, queue, ["a", "b"])
@@ -192,8 +188,7 @@ async def test_settling_after_close(connect: Connect) -> None:
     assert sorted(after.bodies) == [b"a", b"b"]
 
 
-async def test_prefetch(broker: Broker) -> None:
-    """A consumer never holds more than its prefetch; settling one makes room for one."""
+async def test_consumer_never_holds_more_messages_than_its_prefetch(broker: Broker) -> None:
     queue = await unique_queue(broker)
     held = Inbox()
     broker.consume(queue, prefetch=2, on_message=held)
@@ -209,8 +204,7 @@ async def test_prefetch(broker: Broker) -> None:
     assert (held.bodies, other.bodies) == ([b"a", b"b"], [b"c", b"d", b"e"])
 
 
-async def test_stop(broker: Broker) -> None:
-    """A stopped consumer takes nothing more, and what it holds may still be settled."""
+async def test_stopped_consumer_receives_nothing_new_but_can_requeue_held_message(broker: Broker) -> None:
     queue = await unique_queue(broker)
     await publish_all(broker, queue, ["a"])
     stopped = Inbox()
@@ -226,45 +220,42 @@ async def test_stop(broker: Broker) -> None:
     assert (stopped.bodies, other.bodies) == ([b"a"], [b"b", b"c", b"a"])
 
 
-async def test_stop_in_the_middle(broker: Broker) -> None:
-    """From the moment it is stopped a consumer is handed nothing, though much is on its way: all that goes back."""
+async def test_stopping_consumer_requeues_messages_in_flight(broker: Broker) -> None:
     queue = await unique_queue(broker)
     bodies = [b"%d" % number + b" " * 50_000 for number in range(100)]
     await publish_all(broker, queue, bodies)
-    taken, late, stopping = Inbox(ack=True), Inbox(ack=True), asyncio.Event()
+    consumed, late, stopping = Inbox(ack=True), Inbox(ack=True), asyncio.Event()
 
     def on_message(message: QueueDelivery) -> None:
-        (late if stopping.is_set() else taken)(message)
+        (late if stopping.is_set() else consumed)(message)
 
     consumer = broker.consume(queue, prefetch=100, on_message=on_message)
-    await taken.wait(1)
+    await consumed.wait(1)
     stop = asyncio.create_task(consumer.stop())
     await asyncio.sleep(0)
     stopping.set()
     await stop
     other = Inbox(ack=True)
     broker.consume(queue, prefetch=100, on_message=other)
-    await other.wait(100 - len(taken.messages))
-    assert sorted(taken.bodies + other.bodies) == sorted(bodies)
+    await other.wait(100 - len(consumed.messages))
+    assert sorted(consumed.bodies + other.bodies) == sorted(bodies)
     assert late.messages == []
 
 
-async def test_stop_at_once(broker: Broker) -> None:
-    """A consumer may be stopped before it got anything, and twice."""
+async def test_consumer_can_be_stopped_twice_before_receiving_anything(broker: Broker) -> None:
     queue = await unique_queue(broker)
-    nothing = Inbox()
-    consumer = broker.consume(queue, prefetch=10, on_message=nothing)
+    stopped_inbox = Inbox()
+    consumer = broker.consume(queue, prefetch=10, on_message=stopped_inbox)
     await consumer.stop()
     await consumer.stop()
     await publish_all(broker, queue, ["a"])
     other = Inbox()
     broker.consume(queue, prefetch=10, on_message=other)
     await other.wait(1)
-    assert nothing.bodies == []
+    assert stopped_inbox.bodies == []
 
 
-async def test_handed_to_one(connect: Connect) -> None:
-    """Several consumers share a queue: each message goes to one of them."""
+async def test_competing_consumers_receive_each_message_exactly_once(connect: Connect) -> None:
     first, second = await connect(), await connect()
     queue = await unique_queue(first)
     inbox = Inbox(ack=True)
@@ -276,9 +267,8 @@ async def test_handed_to_one(connect: Connect) -> None:
     assert sorted(inbox.bodies) == sorted(bodies)
 
 
-async def test_priorities(connect: Connect) -> None:
-    """Higher priority comes first, equal priorities in the order they went in."""
-    # Classic, because RabbitMQ before 4.3 refuses x-max-priority on quorum queues.
+async def test_messages_are_consumed_by_priority_then_in_publish_order(connect: Connect) -> None:
+    # A classic queue, because RabbitMQ before 4.3 rejects x-max-priority on quorum queues.
     broker = await connect(max_priority=9, type="classic")
     queue = await unique_queue(broker)
     for body, priority in (("low 1", 0), ("low 2", 0), ("high 1", 9), ("middle", 5), ("high 2", 9)):
@@ -289,8 +279,7 @@ async def test_priorities(connect: Connect) -> None:
     assert inbox.bodies == [b"high 1", b"high 2", b"middle", b"low 1", b"low 2"]
 
 
-async def test_not_confirmed_in_time(broker: Broker) -> None:
-    """No confirmation within the time is BrokerUnavailable, never success; others are not disturbed."""
+async def test_confirm_timeout_raises_broker_unavailable_for_that_publish_only(broker: Broker) -> None:
     queue = await unique_queue(broker)
     results = await asyncio.gather(
         *(broker.publish(queue, queue_message(), timeout_s=t) for t in (1e-9, MAX_WAIT_S, 1e-9)), return_exceptions=True
@@ -299,18 +288,16 @@ async def test_not_confirmed_in_time(broker: Broker) -> None:
     assert results[1] is None
 
 
-async def test_unknown_queue(broker: Broker) -> None:
-    """Publishing to a queue that does not exist fails, and the next publish works."""
+async def test_publish_to_missing_queue_fails_and_next_publish_succeeds(broker: Broker) -> None:
     queue = await unique_queue(broker)
     with pytest.raises(UnconfirmedPublish):
         await broker.publish(unique_name("nowhere"), queue_message(), timeout_s=MAX_WAIT_S)
     await broker.publish(queue, queue_message(), timeout_s=MAX_WAIT_S)
 
 
-async def test_unknown_queue_among_others(broker: Broker) -> None:
-    """Of many publishes under way exactly those to unknown queues fail, even when they share a message id."""
-    queue, nowhere = await unique_queue(broker), unique_name("nowhere")
-    targets = [queue, nowhere] * 20
+async def test_only_publishes_to_missing_queue_fail_when_message_ids_are_shared(broker: Broker) -> None:
+    queue, missing_queue = await unique_queue(broker), unique_name("nowhere")
+    targets = [queue, missing_queue] * 20
     sent = [queue_message(b"%d" % number, publish_id=f"shared-{number // 4}") for number in range(40)]
     publishes = [broker.publish(t, p, timeout_s=MAX_WAIT_S) for t, p in zip(targets, sent, strict=True)]
     results = await asyncio.gather(*publishes, return_exceptions=True)
@@ -321,15 +308,13 @@ async def test_unknown_queue_among_others(broker: Broker) -> None:
     assert sorted(inbox.bodies) == sorted(b"%d" % number for number in range(0, 40, 2))
 
 
-async def test_delay_without_ladder(broker: Broker) -> None:
-    """A delay on a queue without a ladder fails instead of coming out at once."""
+async def test_delayed_publish_fails_for_queue_without_delay_queues(broker: Broker) -> None:
     queue = await unique_queue(broker)
     with pytest.raises(UnconfirmedPublish):
         await broker.publish(queue, queue_message(), timeout_s=MAX_WAIT_S, delay_s=1)
 
 
-async def test_too_large(connect: Connect) -> None:
-    """A body beyond the broker's limit is refused; one byte less is stored."""
+async def test_body_over_broker_size_limit_is_rejected(connect: Connect) -> None:
     broker = await connect(max_size_bytes=1000)
     queue = await unique_queue(broker)
     with pytest.raises(TooLarge):
@@ -338,23 +323,23 @@ async def test_too_large(connect: Connect) -> None:
 
 
 @pytest.mark.parametrize(
-    "odd",
+    "invalid_properties",
     [{"correlation_id": "\udc80"}, {"headers": {"reason": "\udc80"}}],
 )
-async def test_properties_that_cannot_be_written(broker: Broker, odd: dict[str, object]) -> None:
-    """They fail that publish alone, as a refusal."""
+async def test_unencodable_property_fails_only_that_publish(
+    broker: Broker, invalid_properties: dict[str, object]
+) -> None:
     queue = await unique_queue(broker)
     results = await asyncio.gather(
         broker.publish(queue, queue_message("a"), timeout_s=MAX_WAIT_S),
-        broker.publish(queue, queue_message(**odd), timeout_s=MAX_WAIT_S),
+        broker.publish(queue, queue_message(**invalid_properties), timeout_s=MAX_WAIT_S),
         broker.publish(queue, queue_message("b"), timeout_s=MAX_WAIT_S),
         return_exceptions=True,
     )
     assert [type(result) for result in results] == [type(None), UnconfirmedPublish, type(None)]
 
 
-async def test_not_connected(address: BrokerAddress) -> None:
-    """Publishing before start and after close is BrokerUnavailable; the state tells."""
+async def test_publish_before_start_or_after_close_raises_broker_unavailable(address: BrokerAddress) -> None:
     broker = open_broker(BrokerOptions(addresses=address))
     assert broker.state is BrokerState.DOWN
     with pytest.raises(BrokerUnavailable):
@@ -370,8 +355,7 @@ async def test_not_connected(address: BrokerAddress) -> None:
     await broker.close()
 
 
-async def test_declare_again(connect: Connect) -> None:
-    """Declaring says whether anything was created, and may be repeated by anybody."""
+async def test_declare_is_idempotent_and_reports_whether_it_created_a_queue(connect: Connect) -> None:
     first, second = await connect(), await connect()
     name, dead = unique_name(), unique_name("dead")
     specs = [QueueSpec(name=name, ladder=True, dead_letter_to=dead), QueueSpec(name=dead)]
@@ -381,8 +365,7 @@ async def test_declare_again(connect: Connect) -> None:
     assert await second.declare([*specs, QueueSpec(name=unique_name())]) is True
 
 
-async def test_concurrent_publishes(broker: Broker) -> None:
-    """Hundreds of publishes at once are all stored, each once."""
+async def test_concurrent_publishes_are_each_stored_once(broker: Broker) -> None:
     queue = await unique_queue(broker)
     bodies = [b"%d" % number for number in range(500)]
     await asyncio.gather(*(broker.publish(queue, queue_message(body), timeout_s=MAX_WAIT_S) for body in bodies))
@@ -392,23 +375,22 @@ async def test_concurrent_publishes(broker: Broker) -> None:
     assert sorted(inbox.bodies) == sorted(bodies)
 
 
-async def test_publish_then_ack(connect: Connect) -> None:
-    """A chain of two queues, each message published on before it is acknowledged, loses and doubles nothing."""
+async def test_forwarding_between_queues_neither_loses_nor_duplicates_messages(connect: Connect) -> None:
     broker, other = await connect(), await connect()
     first, last = await unique_queue(broker), await unique_queue(broker)
     inbox = Inbox(ack=True)
     other.consume(last, prefetch=50, on_message=inbox)
-    taken: asyncio.Queue[object] = asyncio.Queue()
-    broker.consume(first, prefetch=20, on_message=taken.put_nowait)
+    consumed: asyncio.Queue[object] = asyncio.Queue()
+    broker.consume(first, prefetch=20, on_message=consumed.put_nowait)
 
-    async def pass_on() -> None:
+    async def forward() -> None:
         while True:
-            message = await taken.get()
+            message = await consumed.get()
             await broker.publish(last, queue_message(message.body), timeout_s=MAX_WAIT_S)  # type: ignore[attr-defined]
             message.ack()  # type: ignore[attr-defined]
 
     async with asyncio.TaskGroup() as group:
-        workers = [group.create_task(pass_on()) for _ in range(5)]
+        workers = [group.create_task(forward()) for _ in range(5)]
         bodies = [b"%d" % number for number in range(200)]
         await asyncio.gather(*(broker.publish(first, queue_message(body), timeout_s=MAX_WAIT_S) for body in bodies))
         await inbox.wait(200)
@@ -417,8 +399,7 @@ async def test_publish_then_ack(connect: Connect) -> None:
     assert sorted(inbox.bodies) == sorted(bodies)
 
 
-async def test_cancelled_publish(broker: Broker) -> None:
-    """A caller that goes away in the middle of a publish disturbs no other publish."""
+async def test_cancelling_a_publish_does_not_affect_concurrent_publishes(broker: Broker) -> None:
     queue = await unique_queue(broker)
     tasks = [asyncio.create_task(broker.publish(queue, queue_message(), timeout_s=MAX_WAIT_S)) for _ in range(100)]
     await asyncio.sleep(0)
@@ -429,16 +410,15 @@ async def test_cancelled_publish(broker: Broker) -> None:
     await broker.publish(queue, queue_message(), timeout_s=MAX_WAIT_S)
 
 
-async def test_delays(broker: Broker) -> None:
-    """Mixed delays come out in the order they are due: never more than 0.1 s early nor 2 s late."""
+async def test_delayed_messages_arrive_on_time_and_in_due_order(broker: Broker) -> None:
     queue = await unique_queue(broker, ladder=True)
     loop = asyncio.get_running_loop()
-    came: dict[bytes, float] = {}
+    arrived_at: dict[bytes, float] = {}
     inbox = Inbox(ack=True)
 
     def on_message(message: object) -> None:
         inbox(message)  # type: ignore[arg-type]
-        came[inbox.bodies[-1]] = loop.time()
+        arrived_at[inbox.bodies[-1]] = loop.time()
 
     broker.consume(queue, prefetch=100, on_message=on_message)
     due: dict[bytes, float] = {}
@@ -448,14 +428,15 @@ async def test_delays(broker: Broker) -> None:
         await broker.publish(queue, queue_message(body), timeout_s=MAX_WAIT_S, delay_s=delay_s)
     await inbox.wait(len(due))
     for body, due_at in due.items():
-        assert -0.1 <= came[body] - due_at <= 2.0
-    whole = [body for body in due if body not in (b"3", b"8")]  # fractions may be rounded up to whole seconds
-    assert sorted(whole, key=came.__getitem__) == sorted(whole, key=due.__getitem__)
+        assert -0.1 <= arrived_at[body] - due_at <= 2.0
+    whole_second_delays = [
+        body for body in due if body not in (b"3", b"8")
+    ]  # fractions may be rounded up to whole seconds
+    assert sorted(whole_second_delays, key=arrived_at.__getitem__) == sorted(whole_second_delays, key=due.__getitem__)
     assert not any(message.redelivered for message in inbox.messages)
 
 
-async def test_long_delays_do_not_block(broker: Broker) -> None:
-    """A message that waits for a year stands in nobody's way and does not come out."""
+async def test_long_delay_does_not_block_message_with_short_delay(broker: Broker) -> None:
     queue = await unique_queue(broker, ladder=True)
     for delay_s in (365 * 86400, 86400, 3600, 60):
         await broker.publish(queue, queue_message(b"late"), timeout_s=MAX_WAIT_S, delay_s=delay_s)
@@ -466,8 +447,7 @@ async def test_long_delays_do_not_block(broker: Broker) -> None:
     assert inbox.bodies == [b"soon"]
 
 
-async def test_delayed_survives_close(connect: Connect) -> None:
-    """A delayed message comes out although the process that parked it is gone; its properties are intact."""
+async def test_delayed_message_arrives_intact_after_publisher_disconnects(connect: Connect) -> None:
     first, second = await connect(), await connect()
     queue = await unique_queue(first, ladder=True)
     sent = queue_message(b"parked", correlation_id="abc", headers={"traceparent": "x"})
@@ -475,8 +455,8 @@ async def test_delayed_survives_close(connect: Connect) -> None:
     await first.close()
     inbox = Inbox()
     second.consume(queue, prefetch=1, on_message=inbox)
-    (got,) = await inbox.wait(1)
-    assert (got.queue, got.body, got.correlation_id, dict(got.headers)) == (
+    (delivery,) = await inbox.wait(1)
+    assert (delivery.queue, delivery.body, delivery.correlation_id, dict(delivery.headers)) == (
         queue,
         b"parked",
         "abc",
@@ -484,14 +464,13 @@ async def test_delayed_survives_close(connect: Connect) -> None:
     )
 
 
-async def test_a_hint_nobody_hears(broker: Broker) -> None:
-    """Telling an exchange to which nobody listens is no failure, and whoever stops listening may do so at any time."""
+async def test_broadcast_without_subscribers_succeeds_and_is_discarded(broker: Broker) -> None:
     exchange = unique_name("exchange")
     await broker.broadcast(exchange, b"anybody?", timeout_s=MAX_WAIT_S)
-    heard: list[bytes] = []
-    await broker.subscribe(exchange, heard.append).stop()
+    received: list[bytes] = []
+    await broker.subscribe(exchange, received.append).stop()
     await broker.broadcast(exchange, b"anybody?", timeout_s=MAX_WAIT_S)
-    assert b"anybody?" not in heard
+    assert b"anybody?" not in received
     await publish_all(broker, await unique_queue(broker), ["all is as before"])
 
 
@@ -506,8 +485,7 @@ async def test_closing_the_broker_ends_its_subscriptions(connect: Connect) -> No
     assert asyncio.all_tasks() <= tasks_before
 
 
-async def test_parked_again_and_again(broker: Broker) -> None:
-    """A message that is parked anew each time it comes out makes every trip."""
+async def test_message_can_be_delayed_repeatedly(broker: Broker) -> None:
     queue = await unique_queue(broker, ladder=True)
     inbox = Inbox()
     broker.consume(queue, prefetch=1, on_message=inbox)

@@ -1,4 +1,4 @@
-"""Reading a RabbitMQ queue does not delete from it, whatever set its delivery limit."""
+"""Scanning a RabbitMQ queue never loses messages to the queue's delivery limit."""
 
 from __future__ import annotations
 
@@ -52,16 +52,18 @@ async def read(broker: Broker, queue: str, limit: int | None = None) -> list[byt
 
 
 @pytest.mark.parametrize(("limit", "size", "scans"), [(None, 10, 25), (5, 1200, 8)])
-async def test_full_scans(rabbitmq: RabbitNode, broker: Broker, limit: int | None, size: int, scans: int) -> None:
-    """Every scan sees every message exactly once."""
+async def test_repeated_full_scans_lose_no_messages_to_rabbitmq_delivery_limit(
+    rabbitmq: RabbitNode, broker: Broker, limit: int | None, size: int, scans: int
+) -> None:
     bodies = [b"%04d" % n for n in range(size)]
     queue = await foreign_queue(rabbitmq, limit, bodies)
     for _ in range(scans):
         assert await read(broker, queue) == bodies
 
 
-async def test_partial_scans(rabbitmq: RabbitNode, broker: Broker) -> None:
-    """Messages beyond the end of a peek survive too."""
+async def test_repeated_partial_scans_lose_no_messages_to_rabbitmq_delivery_limit(
+    rabbitmq: RabbitNode, broker: Broker
+) -> None:
     bodies = [b"%04d" % n for n in range(40)]
     queue = await foreign_queue(rabbitmq, 5, bodies)
     for limit in [40] * 5 + [1, 10, 25] * 6:
@@ -69,8 +71,9 @@ async def test_partial_scans(rabbitmq: RabbitNode, broker: Broker) -> None:
     assert await read(broker, queue) == bodies
 
 
-async def test_rejected_moves(rabbitmq: RabbitNode, broker: Broker) -> None:
-    """A message that its destination keeps rejecting stays in the queue."""
+async def test_repeatedly_rejected_move_keeps_message_despite_rabbitmq_delivery_limit(
+    rabbitmq: RabbitNode, broker: Broker
+) -> None:
     queue = await foreign_queue(rabbitmq, 5, [b"a"])
     for _ in range(8):
         assert (
@@ -79,8 +82,10 @@ async def test_rejected_moves(rabbitmq: RabbitNode, broker: Broker) -> None:
     assert await read(broker, queue) == [b"a"]
 
 
-async def test_previews_stop_when_renewal_fails(rabbitmq: RabbitNode, broker: Broker) -> None:
-    """This message is too large to republish. It can still be exported."""
+async def test_peeking_stops_before_delivery_limit_if_message_is_too_large_to_republish(
+    rabbitmq: RabbitNode, broker: Broker
+) -> None:
+    """Republishing is what resets RabbitMQ's delivery count. A full scan can still export the message."""
     queue = await foreign_queue(rabbitmq, 20, [bytes(2000)])
     for _ in range(DEFAULT_RENEWAL_COUNT + 1):
         await read(broker, queue, 1)
@@ -90,8 +95,9 @@ async def test_previews_stop_when_renewal_fails(rabbitmq: RabbitNode, broker: Br
 
 
 @pytest.mark.parametrize("command", ["peek", "export"])
-async def test_commands(rabbitmq: RabbitNode, broker: Broker, tmp_path: Path, command: str) -> None:
-    """The protection needs no state from earlier runs."""
+async def test_repeated_queue_peek_and_export_lose_no_messages_to_delivery_limit(
+    rabbitmq: RabbitNode, broker: Broker, tmp_path: Path, command: str
+) -> None:
     body = b'{"recipient": "ann@example.com"}'
     queue = await foreign_queue(rabbitmq, 5, [body])
     options = (f"--rabbitmq-address={rabbitmq.address}", f"--data-directory={tmp_path}", f"--run-directory={tmp_path}")
@@ -101,8 +107,10 @@ async def test_commands(rabbitmq: RabbitNode, broker: Broker, tmp_path: Path, co
     assert await read(broker, queue) == [body]
 
 
-async def test_delay_queues(rabbitmq: RabbitNode, broker: Broker) -> None:
-    """A delayed message that exceeds a policy's limit reaches the outbox early instead of being lost."""
+async def test_delayed_message_over_policy_delivery_limit_reaches_outbox_early(
+    rabbitmq: RabbitNode, broker: Broker
+) -> None:
+    """It must not be lost."""
     queue = await unique_queue(broker, ladder=True)
     await asyncio.to_thread(rabbitmq.ctl, "set_policy", queue, rf"^{queue}\.delay\.12$", '{"delivery-limit": 2}')
     try:

@@ -1,4 +1,4 @@
-"""What the embedded queue adds to the contract of brokers: files, several processes, clocks, a disk that fails."""
+"""Behaviour specific to the embedded queue: files, multiple processes, clocks and disk failures."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ QUEUES = [QueueSpec(name="inbox"), QueueSpec(name="outbox", ladder=True)]
 
 
 @asynccontextmanager
-async def opened(path: Path, **options: object) -> AsyncIterator[EmbeddedBroker]:
+async def open_embedded(path: Path, **options: object) -> AsyncIterator[EmbeddedBroker]:
     broker = EmbeddedBroker(path, **{"max_size_bytes": 8 << 20, **options})  # type: ignore[arg-type]  # any option
     await broker.start()
     await broker.declare(QUEUES)
@@ -40,8 +40,8 @@ async def put(broker: EmbeddedBroker, queue: str, *bodies: str, priority: int = 
         await broker.publish(queue, queue_message, timeout_s=MAX_WAIT_S, delay_s=delay_s)
 
 
-class Taker:
-    """Collects what a queue hands out."""
+class Collector:
+    """Collects the messages that a queue delivers."""
 
     def __init__(self, broker: EmbeddedBroker, queue: str, prefetch: int = 100, *, ack: bool = False) -> None:
         self.messages: list[QueueDelivery] = []
@@ -67,17 +67,16 @@ class Taker:
         return self.messages
 
 
-async def all_taken(*takers: Taker, count: int) -> None:
-    while (got := sum(len(taker.messages) for taker in takers)) < count:
-        waits = [asyncio.ensure_future(taker.wait(len(taker.messages) + 1)) for taker in takers]
+async def wait_for_total(*collectors: Collector, count: int) -> None:
+    while (total := sum(len(collector.messages) for collector in collectors)) < count:
+        waits = [asyncio.ensure_future(collector.wait(len(collector.messages) + 1)) for collector in collectors]
         await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
         for wait in waits:
             wait.cancel()
-        assert sum(len(taker.messages) for taker in takers) > got
+        assert sum(len(collector.messages) for collector in collectors) > total
 
 
-async def test_a_message_comes_out_as_it_went_in(tmp_path: Path) -> None:
-    """Body and every property survive a restart."""
+async def test_embedded_queue_preserves_body_and_properties_across_restart(tmp_path: Path) -> None:
     queue_message = QueueMessage(
         body=b'{"a":1}',
         type="mtaq.inbox.v1",
@@ -86,10 +85,10 @@ async def test_a_message_comes_out_as_it_went_in(tmp_path: Path) -> None:
         priority=3,
         headers={"traceparent": "00-1", "tries": 2, "redelivered": True},
     )
-    async with opened(tmp_path / "q") as broker:
+    async with open_embedded(tmp_path / "q") as broker:
         await broker.publish("inbox", queue_message, timeout_s=MAX_WAIT_S)
-    async with opened(tmp_path / "q") as broker:
-        (message,) = await Taker(broker, "inbox").wait(1)
+    async with open_embedded(tmp_path / "q") as broker:
+        (message,) = await Collector(broker, "inbox").wait(1)
         assert (message.queue, message.body, message.type) == ("inbox", queue_message.body, queue_message.type)
         assert (message.correlation_id, message.publish_id, message.priority) == ("srv.1", "fixed", 3)
         assert message.headers == queue_message.headers
@@ -97,31 +96,28 @@ async def test_a_message_comes_out_as_it_went_in(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, 4096, (1 << 20) - 1, 1 << 20, (3 << 20) + 17])
-async def test_a_body_of_any_size_comes_back_unchanged(tmp_path: Path, size: int) -> None:
-    """Bodies are stored byte for byte, the streamed large ones too."""
+async def test_embedded_queue_stores_body_of_any_size_unchanged(tmp_path: Path, size: int) -> None:
     body = os.urandom(size)
-    async with opened(tmp_path / "q") as broker:
+    async with open_embedded(tmp_path / "q") as broker:
         await broker.publish("inbox", QueueMessage(body=body, type="test"), timeout_s=MAX_WAIT_S)
-        (message,) = await Taker(broker, "inbox").wait(1)
+        (message,) = await Collector(broker, "inbox").wait(1)
         assert message.body == body
 
 
-async def test_a_refused_publish_does_not_touch_its_neighbours(tmp_path: Path) -> None:
-    """Of publishes in one batch, only the one for a missing queue fails."""
-    async with opened(tmp_path / "q") as broker:
+async def test_publish_to_missing_queue_does_not_fail_rest_of_batch(tmp_path: Path) -> None:
+    async with open_embedded(tmp_path / "q") as broker:
         results = await asyncio.gather(
             put(broker, "inbox", "one"), put(broker, "nowhere", "two"), put(broker, "inbox", "three"),
             return_exceptions=True,
         )  # fmt: skip
         assert [type(result) for result in results] == [type(None), UnconfirmedPublish, type(None)]
-        taker = Taker(broker, "inbox")
-        await taker.wait(2)
-        assert taker.bodies == ["one", "three"]
+        collector = Collector(broker, "inbox")
+        await collector.wait(2)
+        assert collector.bodies == ["one", "three"]
 
 
-async def test_what_cannot_be_stored_is_unconfirmed(tmp_path: Path) -> None:
-    """Too large, a delay for a queue without delays, and text that is no Unicode are refused at once."""
-    async with opened(tmp_path / "q", max_size_bytes=10) as broker:
+async def test_embedded_queue_rejects_oversized_body_unsupported_delay_and_invalid_unicode(tmp_path: Path) -> None:
+    async with open_embedded(tmp_path / "q", max_size_bytes=10) as broker:
         for queue_message, delay_s in (
             (QueueMessage(body=b"x" * 11, type="test"), 0),
             (QueueMessage(body=b"x", type="test"), 1),
@@ -131,143 +127,133 @@ async def test_what_cannot_be_stored_is_unconfirmed(tmp_path: Path) -> None:
                 await broker.publish("inbox", queue_message, timeout_s=MAX_WAIT_S, delay_s=delay_s)
 
 
-async def test_an_absurd_priority_is_the_highest_one(tmp_path: Path) -> None:
-    """A number that no column holds neither fails nor breaks its batch."""
-    async with opened(tmp_path / "q", max_priority=5) as broker:
+async def test_out_of_range_priority_is_clamped_to_maximum(tmp_path: Path) -> None:
+    async with open_embedded(tmp_path / "q", max_priority=5) as broker:
         await put(broker, "inbox", "x", priority=10**30)
-        (message,) = await Taker(broker, "inbox").wait(1)
+        (message,) = await Collector(broker, "inbox").wait(1)
         assert message.priority == 5
 
 
-async def test_no_more_than_prefetch_are_out_and_an_ack_brings_the_next(tmp_path: Path) -> None:
-    """The third message comes only after one of two was settled."""
-    async with opened(tmp_path / "q") as broker:
+async def test_embedded_consumer_at_prefetch_limit_gets_next_message_after_ack(tmp_path: Path) -> None:
+    async with open_embedded(tmp_path / "q") as broker:
         await put(broker, "inbox", "1", "2", "3")
-        taker = Taker(broker, "inbox", prefetch=2)
-        await taker.wait(2)
+        collector = Collector(broker, "inbox", prefetch=2)
+        await collector.wait(2)
         await put(broker, "outbox", "a later batch")
-        assert taker.bodies == ["1", "2"]
-        taker.messages[0].ack()
-        await taker.wait(3)
-        assert taker.bodies == ["1", "2", "3"]
+        assert collector.bodies == ["1", "2"]
+        collector.messages[0].ack()
+        await collector.wait(3)
+        assert collector.bodies == ["1", "2", "3"]
 
 
-async def test_a_requeued_message_comes_again_redelivered(tmp_path: Path) -> None:
-    """Settling twice changes nothing."""
-    async with opened(tmp_path / "q") as broker:
+async def test_ack_after_requeue_is_ignored_and_message_is_redelivered(tmp_path: Path) -> None:
+    async with open_embedded(tmp_path / "q") as broker:
         await put(broker, "inbox", "1")
-        taker = Taker(broker, "inbox")
-        (first,) = await taker.wait(1)
+        collector = Collector(broker, "inbox")
+        (first,) = await collector.wait(1)
         first.requeue()
         first.ack()
-        _, second = await taker.wait(2)
+        _, second = await collector.wait(2)
         assert second.redelivered
 
 
-async def test_after_stop_nothing_is_handed_out_and_the_rest_can_be_settled(tmp_path: Path) -> None:
-    """What was out when the consumer stopped is still its own."""
-    async with opened(tmp_path / "q") as broker:
+async def test_stopped_embedded_consumer_gets_nothing_new_but_can_still_ack(tmp_path: Path) -> None:
+    async with open_embedded(tmp_path / "q") as broker:
         await put(broker, "inbox", "1", "2")
-        taker = Taker(broker, "inbox", prefetch=1)
-        (message,) = await taker.wait(1)
-        await taker.consumer.stop()
+        collector = Collector(broker, "inbox", prefetch=1)
+        (message,) = await collector.wait(1)
+        await collector.consumer.stop()
         message.ack()
-        other = Taker(broker, "inbox")
+        other = Collector(broker, "inbox")
         await other.wait(1)
-        assert (taker.bodies, other.bodies) == (["1"], ["2"])
+        assert (collector.bodies, other.bodies) == (["1"], ["2"])
 
 
-async def test_close_gives_back_what_is_not_settled(tmp_path: Path) -> None:
-    """Acked is gone, unsettled comes again, redelivered."""
-    async with opened(tmp_path / "q") as broker:
+async def test_unacknowledged_message_is_redelivered_after_reopening_embedded_queue(tmp_path: Path) -> None:
+    async with open_embedded(tmp_path / "q") as broker:
         await put(broker, "inbox", "acked", "open")
-        messages = await Taker(broker, "inbox").wait(2)
+        messages = await Collector(broker, "inbox").wait(2)
         messages[0].ack()
-    async with opened(tmp_path / "q") as broker:
-        taker = Taker(broker, "inbox")
-        await taker.wait(1)
+    async with open_embedded(tmp_path / "q") as broker:
+        collector = Collector(broker, "inbox")
+        await collector.wait(1)
         await put(broker, "inbox", "fresh")
-        await taker.wait(2)
-        assert [(m.body, m.redelivered) for m in taker.messages] == [(b"open", True), (b"fresh", False)]
+        await collector.wait(2)
+        assert [(m.body, m.redelivered) for m in collector.messages] == [(b"open", True), (b"fresh", False)]
 
 
-async def test_two_processes_share_a_queue(tmp_path: Path) -> None:
-    """Each message goes to one of two consumers, and both get some."""
-    async with opened(tmp_path / "q") as one, opened(tmp_path / "q") as two:
-        first, second = Taker(one, "inbox", 50, ack=True), Taker(two, "inbox", 50, ack=True)
-        async with opened(tmp_path / "q") as publisher:
+async def test_two_embedded_consumers_share_queue_without_duplicates(tmp_path: Path) -> None:
+    async with open_embedded(tmp_path / "q") as one, open_embedded(tmp_path / "q") as two:
+        first, second = Collector(one, "inbox", 50, ack=True), Collector(two, "inbox", 50, ack=True)
+        async with open_embedded(tmp_path / "q") as publisher:
             await asyncio.gather(*(put(publisher, "inbox", str(number)) for number in range(500)))
         await asyncio.gather(first.wait(51), second.wait(51))
-        await all_taken(first, second, count=500)
+        await wait_for_total(first, second, count=500)
         assert sorted(map(int, first.bodies + second.bodies)) == list(range(500))
 
 
-async def test_a_queue_declared_later_by_somebody_else_is_consumed(tmp_path: Path) -> None:
-    """Consuming may begin before the queue exists."""
-    async with opened(tmp_path / "q") as one, opened(tmp_path / "q") as two:
-        taker = Taker(one, "late")
+async def test_embedded_consumer_can_start_before_its_queue_is_declared(tmp_path: Path) -> None:
+    async with open_embedded(tmp_path / "q") as one, open_embedded(tmp_path / "q") as two:
+        collector = Collector(one, "late")
         assert await two.declare([QueueSpec(name="late")]) is True
         assert await two.declare([QueueSpec(name="late")]) is False
         await put(two, "late", "x")
-        await taker.wait(1)
+        await collector.wait(1)
 
 
-async def test_a_broker_that_may_not_declare_only_looks(tmp_path: Path) -> None:
-    """A missing queue, or one without its delays, is named."""
-    async with opened(tmp_path / "q"):
-        looker = EmbeddedBroker(tmp_path / "q", max_size_bytes=100, declare=False)
-        await looker.start()
-        assert await looker.declare(QUEUES) is False
+async def test_embedded_broker_with_declare_off_only_verifies_queues(tmp_path: Path) -> None:
+    async with open_embedded(tmp_path / "q"):
+        verifier = EmbeddedBroker(tmp_path / "q", max_size_bytes=100, declare=False)
+        await verifier.start()
+        assert await verifier.declare(QUEUES) is False
         for spec in (QueueSpec(name="missing"), QueueSpec(name="inbox", ladder=True)):
             with pytest.raises(TopologyMismatch, match=spec.name):
-                await looker.declare([spec])
-        await looker.close()
+                await verifier.declare([spec])
+        await verifier.close()
 
 
-async def test_a_delayed_message_comes_when_its_time_has_passed(tmp_path: Path) -> None:
-    """The wall clock plays no part; shorter delays overtake longer ones."""
+async def test_embedded_delays_expire_in_due_order_by_system_uptime(tmp_path: Path) -> None:
     uptime_s = 1000.0
-    async with opened(tmp_path / "q", uptime=lambda: uptime_s) as broker:
-        taker = Taker(broker, "outbox", ack=True)
+    async with open_embedded(tmp_path / "q", uptime=lambda: uptime_s) as broker:
+        collector = Collector(broker, "outbox", ack=True)
         await put(broker, "outbox", "in a minute", delay_s=60)
         await put(broker, "outbox", "in a second", delay_s=1)
         await put(broker, "outbox", "now")
-        await taker.wait(1)
+        await collector.wait(1)
         uptime_s += 1.5
-        await taker.wait(2)
+        await collector.wait(2)
         uptime_s += 60
-        await taker.wait(3)
-        assert taker.bodies == ["now", "in a second", "in a minute"]
+        await collector.wait(3)
+        assert collector.bodies == ["now", "in a second", "in a minute"]
 
 
-async def test_after_a_reboot_delays_go_on_by_the_wall_clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Uptime starts again from nothing, and a delay that is over then is over."""
+async def test_embedded_delays_fall_back_to_wall_clock_after_reboot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(queue_clock, "boot_id", lambda: "first boot")
     monkeypatch.setattr(queue_clock.time, "time", lambda: 1_000_000.0)
-    async with opened(tmp_path / "q", uptime=lambda: 5000.0) as broker:
+    async with open_embedded(tmp_path / "q", uptime=lambda: 5000.0) as broker:
         await put(broker, "outbox", "x", delay_s=60)
     monkeypatch.setattr(queue_clock, "boot_id", lambda: "second boot")
     monkeypatch.setattr(queue_clock.time, "time", lambda: 1_000_061.0)
-    async with opened(tmp_path / "q", uptime=lambda: 3.0) as broker:
-        await Taker(broker, "outbox").wait(1)
+    async with open_embedded(tmp_path / "q", uptime=lambda: 3.0) as broker:
+        await Collector(broker, "outbox").wait(1)
 
 
-async def test_files_are_for_their_owner_alone(tmp_path: Path) -> None:
-    """Whatever the umask, folder and files are closed to others."""
-    old = os.umask(0)
+async def test_embedded_queue_files_are_owner_only_regardless_of_umask(tmp_path: Path) -> None:
+    old_umask = os.umask(0)
     try:
-        async with opened(tmp_path / "deep" / "q") as broker:
+        async with open_embedded(tmp_path / "deep" / "q") as broker:
             await put(broker, "inbox", "secret")
             assert (tmp_path / "deep" / "q").stat().st_mode & 0o777 == 0o700
             for file in (tmp_path / "deep" / "q").iterdir():
                 assert file.stat().st_mode & 0o777 == 0o600, file
     finally:
-        os.umask(old)
+        os.umask(old_umask)
 
 
-async def test_a_newer_format_is_refused(tmp_path: Path) -> None:
-    """Data of a newer program is a configuration error that names the file, and stays as it is."""
-    async with opened(tmp_path / "q"):
+async def test_embedded_queue_rejects_database_from_newer_version(tmp_path: Path) -> None:
+    async with open_embedded(tmp_path / "q"):
         pass
     with sqlite3.connect(tmp_path / "q" / "queue.db") as connection:
         connection.execute("PRAGMA user_version = 99")
@@ -277,8 +263,7 @@ async def test_a_newer_format_is_refused(tmp_path: Path) -> None:
     assert broker.state is BrokerState.DOWN
 
 
-async def test_a_folder_that_cannot_be_made_is_unavailable(tmp_path: Path) -> None:
-    """Start fails with the reason instead of waiting."""
+async def test_embedded_queue_is_unavailable_if_directory_cannot_be_created(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     broker = EmbeddedBroker(tmp_path / "file" / "q", max_size_bytes=100)
     with pytest.raises(BrokerUnavailable):
@@ -298,9 +283,9 @@ from tests.support.waiting import MAX_WAIT_S
 def allow(size):
     resource.setrlimit(resource.RLIMIT_FSIZE, (size, resource.RLIM_INFINITY))
 
-async def main(folder):
+async def main(directory):
     states = asyncio.Queue()
-    broker = EmbeddedBroker(folder, max_size_bytes=8 << 20, on_state=lambda state, why: states.put_nowait(state))
+    broker = EmbeddedBroker(directory, max_size_bytes=8 << 20, on_state=lambda state, why: states.put_nowait(state))
     await broker.start()
     await broker.declare([QueueSpec(name="inbox")])
     await broker.publish("inbox", QueueMessage(body=b"first", type="test"), timeout_s=MAX_WAIT_S)
@@ -328,15 +313,14 @@ asyncio.run(main(Path(sys.argv[1])))
 """
 
 
-def test_a_full_disk_is_down_and_mends_itself(tmp_path: Path) -> None:
-    """Publishing fails, the state says so, an ack given meanwhile is kept, and all goes on when there is room."""
-    done = subprocess.run([sys.executable, "-c", FULL_DISK, str(tmp_path / "q")], cwd=PROJECT, timeout=MAX_WAIT_S)
-    assert done.returncode == 0
+def test_embedded_queue_goes_down_on_full_disk_and_recovers(tmp_path: Path) -> None:
+    """An ack given during the outage is not lost."""
+    result = subprocess.run([sys.executable, "-c", FULL_DISK, str(tmp_path / "q")], cwd=PROJECT, timeout=MAX_WAIT_S)
+    assert result.returncode == 0
 
 
-async def test_a_locked_queue_delays_nobody_without_end(tmp_path: Path) -> None:
-    """A publish that cannot be written in time fails as unavailable."""
-    async with opened(tmp_path / "q") as broker:
+async def test_publish_times_out_while_queue_database_is_locked(tmp_path: Path) -> None:
+    async with open_embedded(tmp_path / "q") as broker:
         holder = sqlite3.connect(tmp_path / "q" / "queue.db", isolation_level=None)
         holder.execute("BEGIN IMMEDIATE")
         with pytest.raises(BrokerUnavailable):
@@ -346,19 +330,18 @@ async def test_a_locked_queue_delays_nobody_without_end(tmp_path: Path) -> None:
         await put(broker, "inbox", "y")
 
 
-async def test_a_callback_that_raises_keeps_nothing_else_back(tmp_path: Path) -> None:
-    """The loop's exception handler hears of it; the messages behind it are handed out."""
-    heard: list[object] = []
-    asyncio.get_running_loop().set_exception_handler(lambda _, context: heard.append(context["exception"]))
-    async with opened(tmp_path / "q") as broker:
+async def test_exception_in_consumer_callback_does_not_block_later_messages(tmp_path: Path) -> None:
+    errors: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["exception"]))
+    async with open_embedded(tmp_path / "q") as broker:
         await put(broker, "inbox", "bad", "good")
-        taken: asyncio.Queue[QueueDelivery] = asyncio.Queue()
-        broker.consume("inbox", prefetch=10, on_message=picky(taken.put_nowait))
-        assert (await taken.get()).body == b"good"
-    assert [type(error) for error in heard] == [ValueError]
+        received: asyncio.Queue[QueueDelivery] = asyncio.Queue()
+        broker.consume("inbox", prefetch=10, on_message=fail_on_bad_body(received.put_nowait))
+        assert (await received.get()).body == b"good"
+    assert [type(error) for error in errors] == [ValueError]
 
 
-def picky(accept: Callable[[QueueDelivery], None]) -> Callable[[QueueDelivery], None]:
+def fail_on_bad_body(accept: Callable[[QueueDelivery], None]) -> Callable[[QueueDelivery], None]:
     def on_message(message: QueueDelivery) -> None:
         if message.body == b"bad":
             raise ValueError

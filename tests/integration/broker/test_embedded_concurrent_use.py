@@ -1,4 +1,4 @@
-"""The embedded queue stays whole while a program has it open and mtaq's processes come and go."""
+"""The embedded queue stays intact when mtaq restarts while a script has it open."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PROJECT = Path(__file__).parents[3]
 
 
 async def restart(directory: Path, *, publish: int) -> int:
-    """Open the queue as the first or only process of mtaq, publish, close it; return how many messages it saw."""
+    """Open the queue as mtaq would, publish, close it, and return the queue depth."""
     broker = EmbeddedBroker(directory, max_size_bytes=1 << 20)
     await broker.start()
     await broker.declare([QueueSpec(name="outbox")])
@@ -32,8 +32,7 @@ async def restart(directory: Path, *, publish: int) -> int:
 
 
 @pytest.mark.parametrize("way", WAYS)
-async def test_nothing_confirmed_is_lost_while_mtaq_is_restarted(tmp_path: Path, way: str) -> None:
-    """Both sides publish in turn; every message is there afterwards, and the file is whole."""
+async def test_restarting_mtaq_loses_no_messages_while_script_has_queue_open(tmp_path: Path, way: str) -> None:
     directory = tmp_path / "queue"
     await restart(directory, publish=0)
     command = [sys.executable, "-m", "tests.support.embedded_script", way, str(directory)]
@@ -77,11 +76,11 @@ os.wait()
 """
 
 
-async def test_a_fork_of_a_connected_program_is_refused(tmp_path: Path) -> None:
-    """SQLite cannot be used on both sides of a fork; forked before or after the connection, a process may connect."""
+async def test_forked_child_cannot_connect_while_parent_has_embedded_queue_open(tmp_path: Path) -> None:
+    """SQLite connections cannot be carried across a fork."""
     directory = tmp_path / "queue"
     await restart(directory, publish=0)
     command = [sys.executable, "-c", FORK, f"embedded://{directory}"]
-    done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, timeout=60, check=True)
-    assert done.stdout == "3\n"
+    result = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, timeout=60, check=True)
+    assert result.stdout == "3\n"
     assert await restart(directory, publish=0) == 2

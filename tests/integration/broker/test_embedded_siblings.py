@@ -10,7 +10,7 @@ import pytest
 
 from mtaq.broker.embedded import EmbeddedBroker, store
 from mtaq.model.queue_message import QueueMessage
-from tests.integration.broker.test_embedded import Taker, opened
+from tests.integration.broker.test_embedded import Collector, open_embedded
 from tests.support.waiting import MAX_WAIT_S, until
 
 
@@ -21,23 +21,23 @@ async def publish(broker: EmbeddedBroker, submission: str, numbers: Iterable[int
     await asyncio.gather(*(broker.publish("outbox", message, timeout_s=MAX_WAIT_S) for message in messages))
 
 
-async def test_siblings_stay_together(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+async def test_messages_of_one_submission_go_to_the_same_consumer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(store, "_SIBLING_WAIT_S", 3600.0)
-    async with opened(tmp_path) as first, opened(tmp_path) as second:
-        takers = [Taker(first, "outbox"), Taker(second, "outbox")]
+    async with open_embedded(tmp_path) as first, open_embedded(tmp_path) as second:
+        collectors = [Collector(first, "outbox"), Collector(second, "outbox")]
         for broker in (first, second):
             await broker.depths(["outbox"])  # the consumer is registered by now
         await publish(first, "a", range(1, 21))
         for number in range(21, 27):  # a process sees its own publishes first
             await publish((first, second)[number % 2], "a", [number])
-        await until(lambda: sum(len(taker.messages) for taker in takers) == 26)
-        assert sorted(len(taker.messages) for taker in takers) == [0, 26]
+        await until(lambda: sum(len(collector.messages) for collector in collectors) == 26)
+        assert sorted(len(collector.messages) for collector in collectors) == [0, 26]
 
 
-async def test_a_consumer_without_capacity_does_not_hold_up_the_rest(tmp_path: Path):
-    async with opened(tmp_path) as first, opened(tmp_path) as second:
-        full = Taker(first, "outbox", prefetch=2)
+async def test_rest_of_submission_goes_to_another_consumer_when_first_is_at_prefetch_limit(tmp_path: Path):
+    async with open_embedded(tmp_path) as first, open_embedded(tmp_path) as second:
+        full = Collector(first, "outbox", prefetch=2)
         await publish(first, "a", range(1, 6))
         await until(lambda: len(full.messages) == 2)
-        other = Taker(second, "outbox")
+        other = Collector(second, "outbox")
         await until(lambda: len(other.messages) == 3)

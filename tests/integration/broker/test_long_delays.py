@@ -1,4 +1,4 @@
-"""A year in the delay ladder, in seconds: what is longer than the longest trip is parked again until it is due."""
+"""Delays longer than the longest delay queue, run on an accelerated clock."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ from tests.support.delivery import NAMES, START, DeliveryHarness, options, outbo
 from tests.support.fake_mx import FakeMx
 from tests.support.queues import MAX_WAIT_S, queue_message, unique_name
 
-#: The longest trip takes a second here, and so do 97 days.
+#: Scales 97 days, the longest single trip through the delay queues, to one second.
 UNIT_S = 2.0**-23
 DAY_S = 86400.0
 
 
-class FlyingClock:
+class AcceleratedClock:
     """97 days pass in a second, but only during a trip, and at most *max_trip_s* however busy the machine is."""
 
     def __init__(self, max_trip_s: float) -> None:
@@ -47,15 +47,15 @@ class FlyingClock:
         return time + timedelta(seconds=min(elapsed_s, self._max_trip_s))
 
 
-class Hurried:
-    """Queues in which time flies; counts what is published to the outbox.
+class AcceleratedQueues:
+    """Scales down each delay, and records the delays of publishes to the outbox.
 
     Attributes:
-        delays_s: Delays asked for, as delivery meant them.
-        lose_confirms: So many publishes are stored, and said not to be.
+        delays_s: The unscaled delays that delivery requested.
+        lose_confirms: The number of publishes to store but report as unconfirmed.
     """
 
-    def __init__(self, broker: Broker, outbox: str, clock: FlyingClock) -> None:
+    def __init__(self, broker: Broker, outbox: str, clock: AcceleratedClock) -> None:
         self._clock = clock
         self.delays_s: list[float] = []
         self.lose_confirms = 0
@@ -63,7 +63,7 @@ class Hurried:
         self._outbox = outbox
 
     async def publish(self, queue: str, queue_message: QueueMessage, *, timeout_s: float, delay_s: float = 0.0) -> None:
-        """Publish, with a delay that is as much shorter as time flies."""
+        """Publish with the delay scaled down."""
         if queue == self._outbox:
             self.delays_s.append(delay_s)
             self._clock.start_trip()
@@ -73,30 +73,31 @@ class Hurried:
             raise BrokerUnavailable("not confirmed")
 
     def consume(self, queue: str, *, prefetch: int, on_message: Callable[[QueueDelivery], None]) -> Consumer:
-        """Consume."""
         return self._broker.consume(queue, prefetch=prefetch, on_message=on_message)
 
 
 @pytest.fixture(params=["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 async def broker(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Broker]:
     if request.param == "embedded":
-        opened: Broker = EmbeddedBroker(tmp_path / "queue", max_size_bytes=1 << 20)
+        broker: Broker = EmbeddedBroker(tmp_path / "queue", max_size_bytes=1 << 20)
     else:
         address = parse_addresses(request.getfixturevalue("rabbitmq").address)
-        opened = RabbitMQBroker(BrokerOptions(addresses=address), ladder_unit_s=UNIT_S)
-    await opened.start()
-    yield opened
-    await opened.close()
+        broker = RabbitMQBroker(BrokerOptions(addresses=address), ladder_unit_s=UNIT_S)
+    await broker.start()
+    yield broker
+    await broker.close()
 
 
 @pytest.mark.parametrize("lost_confirms", [0, 2])
-async def test_a_year_in_the_ladder(broker: Broker, tmp_path: Path, lost_confirms: int) -> None:
-    """Parked again whenever it comes out early, sent once and not before; copies by lost confirms are recognised."""
+async def test_message_scheduled_a_year_ahead_is_sent_once_and_not_early(
+    broker: Broker, tmp_path: Path, lost_confirms: int
+) -> None:
+    """It passes through the delay queues several times, and lost confirms cause no duplicate."""
     outbox, success = unique_name("outbox"), unique_name("success")
     names = type(NAMES)(ehlo_name=NAMES.ehlo_name, outbox=outbox, dead="dead", success=success)
     await broker.declare([QueueSpec(name=outbox, ladder=True), QueueSpec(name=success)])
-    clock = FlyingClock(max_trip_s=(120 if isinstance(broker, RabbitMQBroker) else 400) * DAY_S)
-    queues = Hurried(broker, outbox, clock)
+    clock = AcceleratedClock(max_trip_s=(120 if isinstance(broker, RabbitMQBroker) else 400) * DAY_S)
+    queues = AcceleratedQueues(broker, outbox, clock)
     queues.lose_confirms = lost_confirms
     journal = Journal(tmp_path / "journal")
     await journal.start()

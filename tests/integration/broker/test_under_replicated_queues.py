@@ -32,7 +32,7 @@ async def read_warnings(address, management_port):
 
 
 @pytest.mark.starts_first
-async def test_under_replicated_queues_are_logged_until_they_have_grown():
+async def test_under_replicated_quorum_queues_are_logged_until_replicas_are_added():
     with running_cluster(1) as cluster:
         first, port = cluster.nodes[0], free_port()
         assert await read_warnings(cluster.address, port) == []

@@ -55,7 +55,7 @@ class Worker:
         return is_cancelled
 
 
-async def test_workers_load_each_revision_and_save_receipts(database):
+async def test_worker_applies_each_revision_of_a_cancellation_and_records_cancelled_recipients(database):
     worker, now = Worker(database), utc_now()
     cutoff_ms = to_unix_ms(now) - 1000
     cancellation = Cancellation("a", cutoff_ms, query=parse_query("tag:spring since:1h", now=now))
@@ -77,7 +77,7 @@ async def test_workers_load_each_revision_and_save_receipts(database):
     ]
 
 
-async def test_cancellations_of_the_previous_release_apply_once(database):
+async def test_cancellations_stored_by_previous_release_still_apply(database):
     with database.versioned_transaction(CANCELLATIONS) as connection:
         for statement in (
             "CREATE TABLE mtaq_cancellations (message TEXT NOT NULL, recipient TEXT NOT NULL, bounce BOOLEAN NOT NULL,"
@@ -111,8 +111,8 @@ async def publish_without_ids(address, recipients):
 @pytest.mark.parametrize(
     "setup", ["embedded", pytest.param("cluster", marks=[pytest.mark.rabbitmq, pytest.mark.peers])]
 )
-def test_a_running_campaign_stops_as_reported(setup, tmp_path, request):
-    """Its mail is being transmitted, prefetched, in the outbox, delayed and in the inbox. There is no history."""
+def test_cancel_command_stops_every_message_it_reports_during_running_campaign(setup, tmp_path, request):
+    """The messages are in transmission, prefetched, in the outbox, delayed and in the inbox; history is off."""
     address, options = f"embedded://{tmp_path}/queue", {}
     if setup == "cluster":
         address = request.getfixturevalue("rabbitmq").address

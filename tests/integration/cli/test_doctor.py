@@ -1,4 +1,4 @@
-"""``mtaq doctor``: what is wrong is named, with what to type; nothing is asked but what the configuration names."""
+"""``mtaq doctor`` reports each problem with a fix, and contacts only the configured servers."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ from tests.support.queues import queue_message
 from tests.support.rabbitmq import RabbitNode, managed_node
 from tests.support.waiting import MAX_WAIT_S
 
-Symptoms = dict[str, list[dict[str, str]]]
+Findings = dict[str, list[dict[str, str]]]
 
 
 @pytest.fixture(scope="module")
 def dns() -> Iterator[DnsServer]:
-    """A name server that knows our name."""
+    """A DNS server with forward and reverse records for the relay."""
     zones = {
         "relay.test": {"A": ["192.0.2.1"]},
         "1.2.0.192.in-addr.arpa": {"PTR": ["relay.test"]},
@@ -46,31 +46,32 @@ def dns() -> Iterator[DnsServer]:
         yield server
 
 
-def examine(relay: Relay, status: int) -> Symptoms:
-    """Run the verb, which ends with *status*, and return what it found, by topic."""
-    found, ended = _examined(relay)
-    assert ended == status, json.dumps([row for rows in found.values() for row in rows if row["mark"] != "right"])
-    return found
+def run_doctor(relay: Relay, status: int) -> Findings:
+    """Run ``mtaq doctor``, assert its exit *status*, and return the findings by topic."""
+    findings, exit_status = _run_doctor(relay)
+    assert exit_status == status, json.dumps(
+        [row for rows in findings.values() for row in rows if row["mark"] != "right"]
+    )
+    return findings
 
 
-def examine_any(relay: Relay) -> Symptoms:
-    """Return what the verb finds, whatever else is wrong here."""
-    return _examined(relay)[0]
+def doctor_findings(relay: Relay) -> Findings:
+    """Return the findings of ``mtaq doctor``, whatever its exit status."""
+    return _run_doctor(relay)[0]
 
 
-def _examined(relay: Relay) -> tuple[Symptoms, int]:
+def _run_doctor(relay: Relay) -> tuple[Findings, int]:
     relay.write_configuration()
     command = [sys.executable, "-m", "mtaq", "doctor", "--json", "--config", str(relay.configuration)]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=MAX_WAIT_S, check=False)
-    assert done.stdout, done.stderr
-    found: Symptoms = {}
-    for row in json.loads(done.stdout):
-        found.setdefault(row["topic"], []).append(row)
-    return found, done.returncode
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=MAX_WAIT_S, check=False)
+    assert result.stdout, result.stderr
+    findings: Findings = {}
+    for row in json.loads(result.stdout):
+        findings.setdefault(row["topic"], []).append(row)
+    return findings, result.returncode
 
 
-def test_a_relay_that_works(tmp_path: Path, dns: DnsServer) -> None:
-    """Nothing is wrong: processes, queues, name servers, ports and disk are right."""
+def test_doctor_passes_all_checks_on_healthy_relay(tmp_path: Path, dns: DnsServer) -> None:
     sink = Sink(tmp_path)
     relay = Relay(
         tmp_path, f"embedded://{tmp_path / 'queue'}", smtp_threads=1, dns_nameserver=f"127.0.0.1:{dns.port}",
@@ -80,17 +81,16 @@ def test_a_relay_that_works(tmp_path: Path, dns: DnsServer) -> None:
         sink.start()
         relay.start()
         relay.wait_ready()
-        found = examine(relay, 0)
+        findings = run_doctor(relay, 0)
     finally:
         relay.cleanup()
         sink.cleanup()
     for topic in ("instance", "broker", "dns", "ports", "way out", "disk"):
-        assert {symptom["mark"] for symptom in found[topic]} == {"right"}, found[topic]
-    assert "220 relay.test" in found["ports"][0]["text"]
+        assert {finding["mark"] for finding in findings[topic]} == {"right"}, findings[topic]
+    assert "220 relay.test" in findings["ports"][0]["text"]
 
 
-def test_what_is_wrong_is_named(tmp_path: Path) -> None:
-    """A broker that is away, silent name servers, another program's port, a bad certificate: all in one answer."""
+def test_doctor_reports_broker_dns_port_and_certificate_problems_with_fixes(tmp_path: Path) -> None:
     issued = trustme.CA().issue_cert("relay.test", not_after=datetime(2020, 1, 1, tzinfo=UTC))
     certificate, key = tmp_path / "cert.pem", tmp_path / "key.pem"
     issued.cert_chain_pems[0].write_to_path(certificate)
@@ -102,21 +102,26 @@ def test_what_is_wrong_is_named(tmp_path: Path) -> None:
             smarthost_port=free_port(), smtp_port=other.getsockname()[1], smtp_certificate=certificate,
             smtp_key=key,
         )  # fmt: skip
-        threading.Thread(target=_speak_http, args=(other,), daemon=True).start()
-        found = examine(relay, 1)
+        threading.Thread(target=_reply_with_http, args=(other,), daemon=True).start()
+        findings = run_doctor(relay, 1)
     for topic in ("broker", "dns", "way out", "certificates"):
-        assert found[topic][-1]["mark"] == "wrong", found[topic]
-    assert "HTTP/1.0" in found["ports"][0]["text"]
-    assert all(symptom["cure"] for symptoms in found.values() for symptom in symptoms if symptom["mark"] == "wrong")
+        assert findings[topic][-1]["mark"] == "wrong", findings[topic]
+    assert "HTTP/1.0" in findings["ports"][0]["text"]
+    assert all(
+        finding["cure"]
+        for topic_findings in findings.values()
+        for finding in topic_findings
+        if finding["mark"] == "wrong"
+    )
 
 
-def _speak_http(server: socket.socket) -> None:
+def _reply_with_http(server: socket.socket) -> None:
     with server.accept()[0] as client:
         client.sendall(b"HTTP/1.0 400 Bad Request\r\n\r\n")
 
 
-async def declare_another(address: str) -> None:
-    """Make the inbox with an argument that we do not want."""
+async def declare_mismatched_inbox(address: str) -> None:
+    """Declare the inbox with different arguments from mtaq's."""
     broker = open_broker(BrokerOptions(addresses=parse_addresses(address)))
     await broker.start()
     await broker.declare([QueueSpec(name="doctor.inbox", discards_messages=True, dead_letter_to="doctor.dead")])
@@ -124,19 +129,20 @@ async def declare_another(address: str) -> None:
 
 
 @pytest.mark.rabbitmq
-def test_a_queue_with_other_arguments(tmp_path: Path, rabbitmq: RabbitNode, dns: DnsServer) -> None:
-    """The argument that differs is named; queues that are missing are not made."""
+def test_doctor_reports_mismatched_queue_arguments_and_creates_no_queues(
+    tmp_path: Path, rabbitmq: RabbitNode, dns: DnsServer
+) -> None:
     relay = Relay(
         tmp_path, str(rabbitmq.address), dns_nameserver=f"127.0.0.1:{dns.port}", smtp_default_ips="127.0.0.1",
         rabbitmq_inbox="doctor.inbox",
         rabbitmq_outbox="doctor.outbox", rabbitmq_results="doctor.results", rabbitmq_dead="doctor.dead",
     )  # fmt: skip
-    asyncio.run(declare_another(str(rabbitmq.address)))
-    text = " ".join(symptom["text"] for symptom in examine(relay, 1)["broker"])
+    asyncio.run(declare_mismatched_inbox(str(rabbitmq.address)))
+    text = " ".join(finding["text"] for finding in run_doctor(relay, 1)["broker"])
     assert "doctor.inbox" in text
     assert "x-max-length" in text
     assert "missing queues" in text
-    assert "missing queues" in " ".join(symptom["text"] for symptom in examine(relay, 1)["broker"])
+    assert "missing queues" in " ".join(finding["text"] for finding in run_doctor(relay, 1)["broker"])
 
 
 async def peek_repeatedly(node: RabbitNode, management: str, queue: str) -> list[bytes]:
@@ -157,7 +163,7 @@ async def peek_repeatedly(node: RabbitNode, management: str, queue: str) -> list
 
 @pytest.fixture
 def managed() -> Iterator[tuple[RabbitNode, str]]:
-    """A node of its own, since a policy is held against every queue that there is, and where its plugin listens."""
+    """A private RabbitMQ node and its management URL; policies would affect other tests on a shared node."""
     with managed_node() as node_and_url:
         yield node_and_url
 
@@ -165,8 +171,9 @@ def managed() -> Iterator[tuple[RabbitNode, str]]:
 @pytest.mark.rabbitmq
 @pytest.mark.slow
 @pytest.mark.starts_first
-def test_policies_that_endanger_mail(tmp_path: Path, managed: tuple[RabbitNode, str], dns: DnsServer) -> None:
-    """What each does is said, with the command that ends it; harmless ones are not, and what is not known is."""
+def test_doctor_reports_rabbitmq_policies_that_can_delete_mail(
+    tmp_path: Path, managed: tuple[RabbitNode, str], dns: DnsServer
+) -> None:
     node, management = managed
     names = {f"rabbitmq_{name}": f"policies.{name}" for name in ("inbox", "outbox", "results", "dead")}
     relay = Relay(
@@ -179,40 +186,41 @@ def test_policies_that_endanger_mail(tmp_path: Path, managed: tuple[RabbitNode, 
     finally:
         relay.cleanup()
 
-    def said() -> str:
-        return " ".join(f"{each['text']} {each['cure']}" for each in examine_any(relay)["broker"])
+    def broker_report() -> str:
+        return " ".join(f"{each['text']} {each['cure']}" for each in doctor_findings(relay)["broker"])
 
-    assert "policies were not checked" in said()
+    assert "policies were not checked" in broker_report()
     relay.options["rabbitmq-management"] = management
     node.ctl("set_policy", "old", r"^policies\.", '{"max-length": 100000000, "overflow": "reject-publish"}')
-    assert "no policy deletes messages" in said()
+    assert "no policy deletes messages" in broker_report()
     node.ctl("set_policy", "old", r"^policies\.inbox$", '{"message-ttl": 60000}')
     node.ctl("set_operator_policy", "rules", r"^policies\.outbox\.delay", '{"expires": 3600000}')
-    for words in ("expires messages after 60 s: policies.inbox", "the operator policy rules deletes queues"):
-        wait_until(partial(lambda words: words in said(), words), words)  # each queue applies them in its own time
-    assert "rabbitmqctl clear_policy -p / old" in said()
+    for expected in ("expires messages after 60 s: policies.inbox", "the operator policy rules deletes queues"):
+        wait_until(
+            partial(lambda expected: expected in broker_report(), expected), expected
+        )  # queues apply policies asynchronously
+    assert "rabbitmqctl clear_policy -p / old" in broker_report()
     node.ctl("set_policy", "old", r"^policies\.outbox\.urgent$", '{"delivery-limit": 2, "overflow": "drop-head"}')
-    wait_until(lambda: "after 2 redeliveries: policies.outbox.urgent" in said(), "the delivery limit")
-    assert "at-least-once dead-lettering: policies.outbox.urgent" in said()
+    wait_until(lambda: "after 2 redeliveries: policies.outbox.urgent" in broker_report(), "the delivery limit")
+    assert "at-least-once dead-lettering: policies.outbox.urgent" in broker_report()
     # Scans use the same API: they survive a very low limit, and leave the order alone under a high one.
     assert set(asyncio.run(peek_repeatedly(node, management, "policies.outbox.urgent"))[-4:]) == {b"a", b"b"}
     assert asyncio.run(peek_repeatedly(node, management, "policies.dead")) == [b"a"] * 12
     relay.options["rabbitmq-management"] = management.replace("//", "//guest:wrong@")
-    assert "denied access" in said()
+    assert "denied access" in broker_report()
 
 
 @pytest.mark.parametrize(
     ("ip", "mark"), [("192.0.2.1", "right"), ("192.0.2.2", "wrong"), ("192.0.2.3", "wrong")], ids=["", "other", "none"]
 )
-async def test_reverse_names(dns: DnsServer, ip: str, mark: str) -> None:
-    """An address whose name does not lead back, or that has none, is named with what to ask for."""
+async def test_ptr_check_flags_missing_or_unconfirmed_reverse_dns(dns: DnsServer, ip: str, mark: str) -> None:
     resolver = Resolver(ResolverOptions(nameservers=(("127.0.0.1", dns.port),)))
-    symptom = (await check_ptr(ip, "relay.test", resolver.lookup)).finding
-    assert symptom.severity == mark
-    assert ("PTR" in symptom.fix) is (mark == "wrong")
+    finding = (await check_ptr(ip, "relay.test", resolver.lookup)).finding
+    assert finding.severity == mark
+    assert ("PTR" in finding.fix) is (mark == "wrong")
 
 
-async def test_port_hints_name_the_broker_and_the_restart(tmp_path: Path) -> None:
+async def test_port_check_blames_broker_for_421_and_suggests_restart_for_unopened_port(tmp_path: Path) -> None:
     def defer(reader, writer):
         writer.write(f"421 4.3.2 {codes.UNAVAILABLE.text}\r\n".encode())
         writer.close()

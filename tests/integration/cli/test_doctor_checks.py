@@ -40,8 +40,7 @@ def settings_of(relay: Relay, *overrides: str) -> Settings:
     return load(path=str(relay.configuration), environ={}, overrides=overrides)
 
 
-async def test_own_ports(relay: Relay) -> None:
-    """Both kinds of port are probed up to AUTH."""
+async def test_doctor_probes_starttls_and_implicit_tls_ports_up_to_auth(relay: Relay) -> None:
     starttls, implicit = [finding async for finding in check_ports(settings_of(relay))]
     assert (starttls.severity, implicit.severity) == (OK, OK)
     assert "EHLO, STARTTLS, AUTH" in starttls.text
@@ -56,8 +55,9 @@ async def test_own_ports(relay: Relay) -> None:
         ("typ0", "required", ERROR, "535"),
     ],
 )
-async def test_smarthost(relay: Relay, password: str, security: str, severity: Severity, detail: str) -> None:
-    """A wrong password or an untrusted certificate is an error."""
+async def test_doctor_reports_wrong_smarthost_password_or_untrusted_certificate(
+    relay: Relay, password: str, security: str, severity: Severity, detail: str
+) -> None:
     settings = settings_of(
         relay, "--smarthost=127.0.0.1", f"--smarthost-port={relay.port}", "--smarthost-username=ann",
         f"--smarthost-password={password}", f"--smarthost-security={security}",
@@ -68,22 +68,24 @@ async def test_smarthost(relay: Relay, password: str, security: str, severity: S
     assert password not in finding.text
 
 
-OURS = {"x-delivery-limit": 1_000_000, "x-overflow": "reject-publish"}
+MTAQ_QUEUE_ARGUMENTS = {"x-delivery-limit": 1_000_000, "x-overflow": "reject-publish"}
 
 
 @pytest.mark.parametrize(
     ("kind", "arguments", "policy", "is_unsafe"),
     [
-        ("quorum", OURS, {}, False),
+        ("quorum", MTAQ_QUEUE_ARGUMENTS, {}, False),
         ("quorum", {}, {}, True),
-        ("quorum", OURS, {"delivery-limit": 20}, True),
-        ("quorum", OURS, {"delivery-limit": -1}, False),
-        ("quorum", OURS, {"max-length": 5}, False),
-        ("quorum", OURS, {"max-length": 5, "overflow": "drop-head"}, True),
-        ("classic", OURS, {"max-length": 5, "overflow": "drop-head"}, False),
+        ("quorum", MTAQ_QUEUE_ARGUMENTS, {"delivery-limit": 20}, True),
+        ("quorum", MTAQ_QUEUE_ARGUMENTS, {"delivery-limit": -1}, False),
+        ("quorum", MTAQ_QUEUE_ARGUMENTS, {"max-length": 5}, False),
+        ("quorum", MTAQ_QUEUE_ARGUMENTS, {"max-length": 5, "overflow": "drop-head"}, True),
+        ("classic", MTAQ_QUEUE_ARGUMENTS, {"max-length": 5, "overflow": "drop-head"}, False),
     ],
 )
-def test_policy_precedence(kind: str, arguments: object, policy: object, is_unsafe: bool) -> None:
+def test_unsafe_queue_detection_follows_rabbitmq_policy_precedence(
+    kind: str, arguments: object, policy: object, is_unsafe: bool
+) -> None:
     """The lower delivery limit wins; a policy's overflow setting wins only on quorum queues."""
     queue = {"name": "q", "type": kind, "arguments": arguments, "policy": "p", "effective_policy_definition": policy}
     assert any(find_unsafe_policies([queue], "/")) is is_unsafe

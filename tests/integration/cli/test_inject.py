@@ -20,15 +20,15 @@ def run(tmp_path: Path, *arguments: str, given: str = "") -> CompletedProcess[st
     return run_cli(*arguments, *options, given=given.encode())
 
 
-def test_json_lines_are_all_checked_before_any_is_queued(tmp_path: Path) -> None:
+def test_inject_queues_nothing_if_any_json_line_is_invalid(tmp_path: Path) -> None:
     good, bad = (json.dumps(MESSAGE | {"data": data}) for data in ({"name": "Ann"}, {}))
-    done = run(tmp_path, "inject", "-", given=f"{good}\n\n{bad}\n")
-    assert (done.returncode, "-:3" in done.stderr, "name" in done.stderr) == (exits.DATA, True, True)
+    result = run(tmp_path, "inject", "-", given=f"{good}\n\n{bad}\n")
+    assert (result.returncode, "-:3" in result.stderr, "name" in result.stderr) == (exits.DATA, True, True)
     assert run(tmp_path, "inject", "-", given=f"{good}\n{good}\n").returncode == exits.OK
     assert len(run(tmp_path, "queue", "peek", "outbox", "--json").stdout.splitlines()) == 2
 
 
-def test_large_content_goes_to_the_store(tmp_path: Path) -> None:
+def test_inject_puts_large_content_in_message_store(tmp_path: Path) -> None:
     (tmp_path / "store").mkdir()
     (tmp_path / "store" / ".mtaq-store").touch()
     content = "Subject: x\r\n\r\n" + "x" * (9 << 20)
@@ -37,7 +37,7 @@ def test_large_content_goes_to_the_store(tmp_path: Path) -> None:
     assert [path.stat().st_size for path in (tmp_path / "store").glob("??/*")] == [len(content)]
 
 
-def test_config_check_names_a_missing_store_library(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_config_check_reports_missing_library_for_s3_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "obstore", None)
-    done = run(tmp_path, "config", "check", "--storage-address=s3://key:secret@eu-west-1/bucket")
-    assert (done.returncode, "[store]" in done.stdout + done.stderr) == (exits.CONFIG, True)
+    result = run(tmp_path, "config", "check", "--storage-address=s3://key:secret@eu-west-1/bucket")
+    assert (result.returncode, "[store]" in result.stdout + result.stderr) == (exits.CONFIG, True)

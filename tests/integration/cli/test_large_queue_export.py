@@ -28,8 +28,8 @@ pytestmark = pytest.mark.extended
 
 LONG = bool(os.environ.get("LONG"))
 FEW, MANY, SIZE_BYTES = (20_000, 1_000_000, 10) if LONG else (8_000, 24_000, 5_000)
-AT_ONCE = 5_000
-#: What the export of many messages may take more than that of few; their bodies alone are 80 MB more.
+BATCH_SIZE = 5_000
+#: Allowed extra memory for exporting MANY instead of FEW messages, whose bodies alone differ by 80 MB.
 GROWTH_BYTES = 20_000_000
 
 
@@ -44,8 +44,8 @@ async def fill(broker: Broker, address: str, queue: str, numbers: range) -> None
     """Publish *numbers*, in their order."""
     bodies = (f'{{"n":{number},"x":"{"x" * SIZE_BYTES}"}}'.encode() for number in numbers)
     if address.startswith("embedded:"):
-        while some := [queue_message(body) for body in islice(bodies, AT_ONCE)]:
-            await asyncio.gather(*(broker.publish(queue, each, timeout_s=MAX_WAIT_S) for each in some))
+        while batch := [queue_message(body) for body in islice(bodies, BATCH_SIZE)]:
+            await asyncio.gather(*(broker.publish(queue, each, timeout_s=MAX_WAIT_S) for each in batch))
         return
     connection = await aiormq.connect(address)  # one channel keeps the order; the client has several
     channel = await connection.channel(publisher_confirms=False)
@@ -63,7 +63,7 @@ def numbers_in(file: Path) -> Iterator[int]:
 
 
 def export(configuration: Path, queue: str, file: Path) -> int:
-    """Export *queue* to *file*, and return the most memory that it took, in bytes."""
+    """Export *queue* to *file*, and return the peak memory in bytes."""
     command = [sys.executable, "-m", "mtaq", "queue", "export", queue, "--config", str(configuration)]
     with file.open("wb") as output:
         process = subprocess.Popen(command, cwd=ROOT, stdout=output)
@@ -73,8 +73,10 @@ def export(configuration: Path, queue: str, file: Path) -> int:
 
 
 @pytest.mark.slow
-async def test_export(address: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Twice, so that the first one has shuffled nothing."""
+async def test_queue_export_keeps_order_and_uses_constant_memory(
+    address: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The export runs twice, to show that the first run does not reorder the queue."""
     configuration, file, queue = tmp_path / "mtaq.conf", tmp_path / "export", unique_name()
     configuration.write_text(
         f"rabbitmq-address: {address}\ndata-directory: {tmp_path}/data\nrun-directory: {tmp_path}/run\n"
@@ -93,7 +95,7 @@ async def test_export(address: str, tmp_path: Path, capsys: pytest.CaptureFixtur
             with capsys.disabled():
                 print(f"\n{MANY:,} messages in {took_s:.0f} s and {many / 1e6:.0f} MB; {FEW:,} in {few / 1e6:.0f} MB")
             assert many - few < GROWTH_BYTES
-            assert all(number == place for place, number in enumerate(numbers_in(file)))
+            assert all(number == position for position, number in enumerate(numbers_in(file)))
             assert sum(1 for _ in numbers_in(file)) == MANY
     finally:
         await broker.close()

@@ -1,4 +1,4 @@
-"""Batches: one block for many messages, and what becomes of them when it fails."""
+"""Consuming messages in batches, and isolating the bad message when a batch fails."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ from tests.support.waiting import MAX_WAIT_S
 __all__ = ["address", "names"]  # fixtures
 
 
-async def test_a_batch_is_acknowledged_as_one(address: str, names: dict[str, str]) -> None:
-    """Full batches come first, and the rest does not wait until a batch is full."""
+async def test_full_batches_and_final_partial_batch_are_acknowledged(address: str, names: dict[str, str]) -> None:
     async with operator(address, names) as broker:
         for number in range(25):
             await put(broker, names["inbox"], inbox_json(number=number))
@@ -35,8 +34,7 @@ async def test_a_batch_is_acknowledged_as_one(address: str, names: dict[str, str
         assert [message.body for message in await take(broker, names["inbox"])] == [b"{}"]
 
 
-async def test_one_bad_message_does_not_take_the_others_along(address: str, names: dict[str, str]) -> None:
-    """It alone goes to the dead queue, after all its tries; the others are done once."""
+async def test_only_the_bad_message_in_a_failing_batch_is_dead_lettered(address: str, names: dict[str, str]) -> None:
     async with operator(address, names) as broker:
         for number in range(20):
             await put(broker, names["inbox"], inbox_json(number=number), publish_id=f"origin {number}")
@@ -64,8 +62,9 @@ async def test_one_bad_message_does_not_take_the_others_along(address: str, name
         assert [message.body for message in await take(broker, names["inbox"])] == [b"{}"]
 
 
-async def test_a_message_may_be_settled_by_itself(address: str, names: dict[str, str]) -> None:
-    """What was acked in a block that fails afterwards does not come again."""
+async def test_message_acknowledged_inside_failing_batch_is_not_redelivered(
+    address: str, names: dict[str, str]
+) -> None:
     async with operator(address, names) as broker:
         for number in range(2):
             await put(broker, names["inbox"], inbox_json(number=number))
@@ -74,12 +73,11 @@ async def test_a_message_may_be_settled_by_itself(address: str, names: dict[str,
             async with batch:
                 batch[0].ack()
                 raise ValueError("for the test")
-        (left,) = await take(broker, names["inbox"])
-        assert (orjson.loads(left.body)["number"], left.headers["tries"]) == (1, 1)
+        (remaining,) = await take(broker, names["inbox"])
+        assert (orjson.loads(remaining.body)["number"], remaining.headers["tries"]) == (1, 1)
 
 
-async def test_an_interrupted_batch_goes_back(address: str, names: dict[str, str]) -> None:
-    """Cancelling is not the messages' fault: no try is counted."""
+async def test_cancelled_batch_is_requeued_without_counting_a_try(address: str, names: dict[str, str]) -> None:
     async with operator(address, names) as broker:
         for number in range(3):
             await put(broker, names["inbox"], inbox_json(number=number))
@@ -91,8 +89,7 @@ async def test_an_interrupted_batch_goes_back(address: str, names: dict[str, str
         assert [message.headers for message in await take(broker, names["inbox"], 3)] == [{}, {}, {}]
 
 
-async def test_a_stop_gives_the_halves_back(address: str, names: dict[str, str]) -> None:
-    """A script that ends after a failed batch leaves all of it to the next one."""
+async def test_stopping_after_failed_batch_requeues_all_its_messages(address: str, names: dict[str, str]) -> None:
     async with operator(address, names) as broker:
         for number in range(4):
             await put(broker, names["inbox"], inbox_json(number=number))
@@ -101,31 +98,28 @@ async def test_a_stop_gives_the_halves_back(address: str, names: dict[str, str])
                 queues.stop()
                 async with batch:
                     raise ValueError("for the test")
-            left = await take(broker, names["inbox"], 4)
-        assert sorted(orjson.loads(message.body)["number"] for message in left) == [0, 1, 2, 3]
+            remaining = await take(broker, names["inbox"], 4)
+        assert sorted(orjson.loads(message.body)["number"] for message in remaining) == [0, 1, 2, 3]
 
 
-async def test_a_missing_queue_ends_the_script(address: str, names: dict[str, str]) -> None:
-    """A publish that is refused for a whole batch is refused for each message, and the script says so."""
+async def test_batch_publish_to_missing_queue_raises_and_keeps_messages(address: str, names: dict[str, str]) -> None:
     async with operator(address, names) as broker:
         for number in range(4):
             await put(broker, names["inbox"], inbox_json(number=number))
         async with connect(address) as queues, asyncio.timeout(MAX_WAIT_S):
 
-            async def work() -> None:
+            async def script() -> None:
                 async for batch in queues.consume(names["inbox"], batch=4):
                     async with batch:
                         await queues.publish("missing", batch[0])
 
             with pytest.raises(UnconfirmedPublish):
-                await work()
+                await script()
         assert len(await take(broker, names["inbox"], 4)) == 4
 
 
-async def test_batches_without_async(address: str, names: dict[str, str]) -> None:
-    """for, with and halves in a plain script."""
-
-    def work() -> list[list[int]]:
+async def test_sync_client_retries_failed_batch_in_halves(address: str, names: dict[str, str]) -> None:
+    def script() -> list[list[int]]:
         seen = []
         with plain.connect(address) as queues:
             for batch in queues.consume(names["inbox"], batch=4):
@@ -141,5 +135,5 @@ async def test_batches_without_async(address: str, names: dict[str, str]) -> Non
     async with operator(address, names) as broker:
         for number in range(4):
             await put(broker, names["inbox"], inbox_json(number=number))
-        assert await asyncio.to_thread(work) == [[0, 1, 2, 3], [0, 1], [2, 3]]
+        assert await asyncio.to_thread(script) == [[0, 1, 2, 3], [0, 1], [2, 3]]
         assert len(await take(broker, names["outbox"], 2)) == 2

@@ -1,4 +1,4 @@
-"""The consumer library and the scripts written with it, on both kinds of queue."""
+"""The consumer library and the example scripts that use it, on both brokers."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ def address(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 @pytest.fixture
 def names() -> dict[str, str]:
     """Queue names that no other test uses."""
-    tail = uuid.uuid4().hex[:8]
-    return {name: f"{name}-{tail}" for name in ("inbox", "outbox", "dead")}
+    suffix = uuid.uuid4().hex[:8]
+    return {name: f"{name}-{suffix}" for name in ("inbox", "outbox", "dead")}
 
 
 @asynccontextmanager
 async def operator(address: str, names: dict[str, str]) -> AsyncIterator[Broker]:
-    """The other side: what `mtaq run` would declare, and a way to look into the queues."""
+    """Declare the queues as ``mtaq run`` would, and yield a broker connection for inspecting them."""
     broker = open_broker(BrokerOptions(addresses=parse_addresses(address)))
     await broker.start()
     await broker.declare([QueueSpec(name=name) for name in names.values()])
@@ -70,7 +70,7 @@ def inbox_json(**changes: Any) -> dict[str, Any]:
 
 
 def without_times(headers: Mapping[str, Any]) -> dict[str, Any]:
-    """Return *headers* without when the script had the message."""
+    """Return *headers* without the script's timing header."""
     return {name: value for name, value in headers.items() if name != SCRIPT_HEADER}
 
 
@@ -81,21 +81,22 @@ async def put(broker: Broker, queue: str, body: dict[str, Any] | bytes, **fields
 
 
 async def take(broker: Broker, queue: str, count: int = 1) -> list[QueueDelivery]:
-    """Take and ack *count* messages, and make sure that there is no further one."""
+    """Consume and acknowledge *count* messages, and assert that no more have arrived."""
     arrived: asyncio.Queue[QueueDelivery] = asyncio.Queue()
     consumer = broker.consume(queue, prefetch=count + 1, on_message=arrived.put_nowait)
-    taken = []
+    messages = []
     async with asyncio.timeout(MAX_WAIT_S):
         for _ in range(count):
-            taken.append(message := await arrived.get())
+            messages.append(message := await arrived.get())
             message.ack()
     await consumer.stop()
     assert arrived.empty()
-    return taken
+    return messages
 
 
-async def test_the_sample_passes_messages_on(address: str, names: dict[str, str]) -> None:
-    """Inbox to outbox, changed on the way, with identity, trace and priority."""
+async def test_script_publishes_modified_message_with_correlation_id_and_trace_header(
+    address: str, names: dict[str, str]
+) -> None:
     async with operator(address, names) as broker:
         headers = {"traceparent": "00-abc-def-01", "reason": "not to be carried on"}
         await put(broker, names["inbox"], inbox_json(), headers=headers, publish_id="first", priority=0)
@@ -108,16 +109,17 @@ async def test_the_sample_passes_messages_on(address: str, names: dict[str, str]
                     message["headers"] = {"prepend": {"X-Checked": "yes"}}
                     await queues.publish(names["outbox"], message)
                 queues.stop()
-        (passed,) = await take(broker, names["outbox"])
-        assert orjson.loads(passed.body) == inbox_json(headers={"prepend": {"X-Checked": "yes"}})
-        assert (passed.type, passed.correlation_id) == (OUTBOX_TYPE, "srv.1")
-        assert without_times(passed.headers) == {"traceparent": "00-abc-def-01"}
+        (forwarded,) = await take(broker, names["outbox"])
+        assert orjson.loads(forwarded.body) == inbox_json(headers={"prepend": {"X-Checked": "yes"}})
+        assert (forwarded.type, forwarded.correlation_id) == (OUTBOX_TYPE, "srv.1")
+        assert without_times(forwarded.headers) == {"traceparent": "00-abc-def-01"}
         await put(broker, names["inbox"], b"{}")
         assert [message.body for message in await take(broker, names["inbox"])] == [b"{}"]
 
 
-async def test_a_message_that_fails_is_tried_again_and_then_buried(address: str, names: dict[str, str]) -> None:
-    """Three tries, then the dead queue gets the message as it came, with the reason; others go on meanwhile."""
+async def test_failing_message_is_retried_then_dead_lettered_unmodified_with_reason(
+    address: str, names: dict[str, str]
+) -> None:
     async with operator(address, names) as broker:
         await put(broker, names["inbox"], inbox_json(bad=True), headers={"traceparent": "00-1"})
         await put(broker, names["inbox"], inbox_json(bad=False))
@@ -139,8 +141,9 @@ async def test_a_message_that_fails_is_tried_again_and_then_buried(address: str,
 
 
 @pytest.mark.parametrize("body", [b"\xff", b"[1]", b"{"])
-async def test_what_is_no_object_is_buried_at_once(address: str, names: dict[str, str], body: bytes) -> None:
-    """It never reaches the script, and what comes after it does."""
+async def test_body_that_is_not_a_json_object_is_dead_lettered_without_reaching_script(
+    address: str, names: dict[str, str], body: bytes
+) -> None:
     async with operator(address, names) as broker:
         await put(broker, names["inbox"], body)
         await put(broker, names["inbox"], inbox_json())
@@ -153,8 +156,7 @@ async def test_what_is_no_object_is_buried_at_once(address: str, names: dict[str
         assert "JSON" in str(dead.headers["reason"])
 
 
-async def test_a_refused_publish_ends_the_script_and_keeps_the_message(address: str, names: dict[str, str]) -> None:
-    """A queue that is missing shows at once; the message waits in the inbox, its try counted."""
+async def test_publish_to_missing_queue_raises_and_keeps_message_in_inbox(address: str, names: dict[str, str]) -> None:
     async with operator(address, names) as broker:
         await put(broker, names["inbox"], inbox_json())
         async with connect(address) as queues:
@@ -166,22 +168,20 @@ async def test_a_refused_publish_ends_the_script_and_keeps_the_message(address: 
         assert (kept.headers["tries"], kept.body) == (1, orjson.dumps(inbox_json()))
 
 
-async def test_consuming_a_missing_queue_says_who_declares_it(address: str, names: dict[str, str]) -> None:
-    """The error names the queue."""
+async def test_consuming_missing_queue_raises_error_that_mentions_mtaq_run(address: str, names: dict[str, str]) -> None:
     async with operator(address, names), connect(address) as queues:
         with pytest.raises(BrokerError, match=r"missing.*mtaq run"):
             await anext(queues.consume("missing", wait_s=0))
 
 
-async def test_a_queue_that_comes_later_is_waited_for(
+async def test_consumer_waits_for_queue_to_be_declared_and_logs_once(
     address: str, names: dict[str, str], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A script that is started together with the relay gets the first message, and says once that it waits."""
     late = names["inbox"] + "-late"
     async with operator(address, names) as broker, connect(address) as queues:
         first = asyncio.ensure_future(queues.consume(late).next())
         await until(lambda: late in caplog.text)
-        await asyncio.sleep(1.5)  # it looks again, and says no more
+        await asyncio.sleep(1.5)  # long enough for another check, which must not log again
         await broker.declare([QueueSpec(name=late)])
         await put(broker, late, inbox_json())
         async with asyncio.timeout(MAX_WAIT_S):
@@ -191,8 +191,7 @@ async def test_a_queue_that_comes_later_is_waited_for(
         assert caplog.text.count(late) == 1
 
 
-async def test_a_script_that_waits_for_its_queue_can_be_stopped(address: str, names: dict[str, str]) -> None:
-    """``stop`` ends the waiting too."""
+async def test_stop_ends_consumer_that_is_waiting_for_its_queue(address: str, names: dict[str, str]) -> None:
     async with operator(address, names), connect(address) as queues:
         waiting = asyncio.ensure_future(queues.consume("missing", wait_s=3600).next())
         await asyncio.sleep(0.1)
@@ -201,8 +200,7 @@ async def test_a_script_that_waits_for_its_queue_can_be_stopped(address: str, na
             assert await waiting is None
 
 
-async def test_copies_of_one_message_have_one_identity(address: str, names: dict[str, str]) -> None:
-    """A script that dies between publish and ack publishes again under the same ids, and says so."""
+async def test_script_republishes_with_same_ids_after_crash_before_ack(address: str, names: dict[str, str]) -> None:
     async with operator(address, names) as broker:
         await put(broker, names["inbox"], inbox_json(), publish_id="origin")
         for _ in range(2):
@@ -216,8 +214,7 @@ async def test_copies_of_one_message_have_one_identity(address: str, names: dict
         assert [without_times(message.headers) for message in (first, third)] == [{}, {"redelivered": True}]
 
 
-async def test_a_mapping_is_published_as_a_new_message(address: str, names: dict[str, str]) -> None:
-    """Scripts may send mail of their own."""
+async def test_script_can_publish_plain_dict_as_new_message(address: str, names: dict[str, str]) -> None:
     async with operator(address, names) as broker, connect(address) as queues:
         await queues.publish(names["outbox"], {"recipient": "b@example.net", "message-id": "mine.1", "mime": ""})
         (message,) = await take(broker, names["outbox"])
@@ -225,15 +222,14 @@ async def test_a_mapping_is_published_as_a_new_message(address: str, names: dict
         assert identify_body(message.publish_id, message.body).arrived_at is not None
 
 
-async def test_a_delay_where_there_is_none_is_refused(address: str, names: dict[str, str]) -> None:
-    """Only the outbox has delays."""
+async def test_delayed_publish_to_queue_other_than_outbox_fails(address: str, names: dict[str, str]) -> None:
     async with operator(address, names), connect(address) as queues:
         with pytest.raises(UnconfirmedPublish):
             await queues.publish(names["inbox"], {"recipient": "b@example.net"}, delay=5)
 
 
-async def test_a_delayed_message_says_that_it_may_come_twice(address: str, names: dict[str, str]) -> None:
-    """A broker that dies at the wrong moment moves it twice; delivery asks its journal then."""
+async def test_delayed_message_is_flagged_as_possible_duplicate(address: str, names: dict[str, str]) -> None:
+    """A broker crash can move a delayed message twice, so delivery must check its journal."""
     async with operator(address, names) as broker:
         await broker.declare([QueueSpec(name=names["outbox"], ladder=True)])
         async with connect(address) as queues:
@@ -245,10 +241,9 @@ async def test_a_delayed_message_says_that_it_may_come_twice(address: str, names
 
 
 @pytest.mark.rabbitmq
-async def test_what_a_lost_connection_had_brought_is_not_handed_to_the_script(
+async def test_messages_prefetched_on_lost_connection_reach_script_only_after_redelivery(
     rabbitmq: RabbitNode, names: dict[str, str]
 ) -> None:
-    """It comes again: the script sees each message once, but for the one it had in hand."""
     async with operator(rabbitmq.address, names) as broker, connect(rabbitmq.address) as queues:
         for number in range(5):
             await put(broker, names["inbox"], inbox_json(number=number))
@@ -257,7 +252,7 @@ async def test_what_a_lost_connection_had_brought_is_not_handed_to_the_script(
             seen.append((message["number"], message.redelivered))
             async with message:
                 if len(seen) == 1:
-                    await asyncio.to_thread(close_consuming, rabbitmq)
+                    await asyncio.to_thread(close_consumer_connection, rabbitmq)
                     while not message.consumed.is_stale:
                         await asyncio.sleep(0.01)
             if len(seen) == 6:
@@ -265,15 +260,14 @@ async def test_what_a_lost_connection_had_brought_is_not_handed_to_the_script(
         assert sorted(seen) == [(0, False), (0, True), (1, True), (2, True), (3, True), (4, True)]
 
 
-def close_consuming(node: RabbitNode) -> None:
-    """Close, as an operator, the connection by which scripts consume."""
+def close_consumer_connection(node: RabbitNode) -> None:
+    """Close the scripts' consuming connection with ``rabbitmqctl``."""
     for line in node.ctl("list_connections", "pid", "client_properties").splitlines():
         if "mtaq.client consuming" in line:
             node.ctl("close_connection", line.split("\t")[0], "maintenance")
 
 
-async def test_an_interrupted_block_gives_its_message_back(address: str, names: dict[str, str]) -> None:
-    """Cancelling is not the message's fault: no try is counted."""
+async def test_cancelled_handler_requeues_message_without_counting_a_try(address: str, names: dict[str, str]) -> None:
     async with operator(address, names) as broker:
         await put(broker, names["inbox"], inbox_json())
         async with connect(address) as queues:
@@ -281,13 +275,12 @@ async def test_an_interrupted_block_gives_its_message_back(address: str, names: 
             with pytest.raises(asyncio.CancelledError):
                 async with message:
                     raise asyncio.CancelledError
-        (back,) = await take(broker, names["inbox"])
-        assert back.redelivered
-        assert back.headers == {}
+        (requeued,) = await take(broker, names["inbox"])
+        assert requeued.redelivered
+        assert requeued.headers == {}
 
 
-async def test_what_was_fetched_ahead_goes_back(address: str, names: dict[str, str]) -> None:
-    """Closing the iteration after one message leaves the others to the next consumer."""
+async def test_closing_consumer_requeues_prefetched_messages(address: str, names: dict[str, str]) -> None:
     async with operator(address, names) as broker, connect(address) as queues:
         for number in range(5):
             await put(broker, names["inbox"], inbox_json(number=number))
@@ -295,14 +288,13 @@ async def test_what_was_fetched_ahead_goes_back(address: str, names: dict[str, s
             async for message in messages:
                 message.ack()
                 break
-        rest = await take(broker, names["inbox"], 4)
-        assert sorted(orjson.loads(message.body)["number"] for message in rest) == [1, 2, 3, 4]
+        remaining = await take(broker, names["inbox"], 4)
+        assert sorted(orjson.loads(message.body)["number"] for message in remaining) == [1, 2, 3, 4]
 
 
-async def test_while_the_broker_is_away_the_message_waits(
+async def test_broker_outage_neither_stops_script_nor_counts_as_a_try(
     tmp_path: Path, names: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An unavailable broker ends no script and counts no try."""
     monkeypatch.setattr("mtaq.client.consumption._RETRY_DELAY_S", 0)
     address = f"embedded://{tmp_path / 'queues'}"
     async with operator(address, names) as broker:
@@ -319,7 +311,7 @@ async def test_while_the_broker_is_away_the_message_waits(
 
 
 def sync_steps(address: str, names: dict[str, str]) -> Iterator[str]:
-    """A plain script: fails once on each message, then passes it on."""
+    """Run a synchronous script that fails once on each message and then forwards it."""
     forwarded = 0
     with plain.connect(address) as queues:
         for message in queues.consume(names["inbox"], tries=2, dead=names["dead"], pauses_s=[0.1]):
@@ -333,8 +325,7 @@ def sync_steps(address: str, names: dict[str, str]) -> Iterator[str]:
                     queues.stop()
 
 
-async def test_the_synchronous_twin_does_the_same(address: str, names: dict[str, str]) -> None:
-    """for, with, publish, retries and stop without async."""
+async def test_sync_client_consumes_retries_publishes_and_stops(address: str, names: dict[str, str]) -> None:
     async with operator(address, names) as broker:
         for number in range(2):
             await put(broker, names["inbox"], inbox_json(number=number))
@@ -343,13 +334,14 @@ async def test_the_synchronous_twin_does_the_same(address: str, names: dict[str,
         assert sorted(orjson.loads(m.body)["number"] for m in await take(broker, names["outbox"], 2)) == [0, 1]
 
 
-async def lines_of(process: asyncio.subprocess.Process, count: int) -> list[bytes]:
+async def read_lines(process: asyncio.subprocess.Process, count: int) -> list[bytes]:
     assert process.stdout is not None
     return [await process.stdout.readline() for _ in range(count)]
 
 
-async def test_inbox_to_outbox(address: str, names: dict[str, str]) -> None:
-    """The script moves every message unchanged and ends with 0 at SIGTERM."""
+async def test_inbox_to_outbox_script_forwards_unchanged_and_exits_cleanly_on_sigterm(
+    address: str, names: dict[str, str]
+) -> None:
     async with operator(address, names) as broker:
         for number in range(3):
             await put(broker, names["inbox"], inbox_json(**{"message-id": f"srv.{number}"}))
@@ -361,15 +353,16 @@ async def test_inbox_to_outbox(address: str, names: dict[str, str]) -> None:
             stdout=subprocess.PIPE,
         )
         async with asyncio.timeout(MAX_WAIT_S):
-            assert await lines_of(process, 3) == [f"srv.{n}: to <b@example.net>\n".encode() for n in range(3)]
+            assert await read_lines(process, 3) == [f"srv.{n}: to <b@example.net>\n".encode() for n in range(3)]
             process.terminate()
             assert await process.wait() == 0
-        passed = await take(broker, names["outbox"], 3)
-        assert [orjson.loads(m.body) for m in passed] == [inbox_json(**{"message-id": f"srv.{n}"}) for n in range(3)]
+        forwarded = await take(broker, names["outbox"], 3)
+        assert [orjson.loads(m.body) for m in forwarded] == [inbox_json(**{"message-id": f"srv.{n}"}) for n in range(3)]
 
 
-async def test_inbox_to_maildir(address: str, names: dict[str, str], tmp_path: Path) -> None:
-    """Each content is a file in new, byte for byte; SIGINT ends the script with 0 while it waits."""
+async def test_inbox_to_maildir_script_writes_exact_bytes_and_exits_cleanly_on_sigint(
+    address: str, names: dict[str, str], tmp_path: Path
+) -> None:
     contents = [b"Subject: one\r\n\r\n\xff\x00\r\n", b"Subject: two\r\n\r\n.\r\n"]
     async with operator(address, names) as broker:
         for number, content in enumerate(contents):
@@ -397,8 +390,7 @@ async def test_inbox_to_maildir(address: str, names: dict[str, str], tmp_path: P
         assert len(await take(broker, names["inbox"])) == 1
 
 
-async def test_content_and_mail_are_views_of_the_json(address: str, names: dict[str, str]) -> None:
-    """Reading decodes, assigning encodes anew, and a message without content says so."""
+async def test_message_content_and_email_accessors_read_and_update_json(address: str, names: dict[str, str]) -> None:
     async with operator(address, names) as broker, connect(address) as queues:
         await put(broker, names["inbox"], inbox_json())
         message = await anext(queues.consume(names["inbox"]))
@@ -416,8 +408,9 @@ async def test_content_and_mail_are_views_of_the_json(address: str, names: dict[
             _ = message.content
 
 
-def test_the_address_comes_from_the_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """The variable, else the file that one names, else RabbitMQ on this host."""
+def test_broker_address_comes_from_variable_then_file_then_default(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.delenv("MTAQ_RABBITMQ_ADDRESS", raising=False)
     assert address_from_environment() == "amqp://guest:guest@localhost/"
     (tmp_path / "secret").write_text("embedded:///file\n")
@@ -428,8 +421,8 @@ def test_the_address_comes_from_the_environment(monkeypatch: pytest.MonkeyPatch,
 
 
 @pytest.mark.rabbitmq
-async def test_a_queue_that_may_not_be_consumed(rabbitmq: RabbitNode) -> None:
-    """A queue that RabbitMQ keeps from this user is not called missing: the script gets the broker's words."""
+async def test_consuming_locked_queue_raises_the_broker_error(rabbitmq: RabbitNode) -> None:
+    """The queue must not be reported as missing."""
     async with aiormq.connect(rabbitmq.address) as owner:
         declared = await (await owner.channel()).queue_declare(exclusive=True)
         assert declared.queue is not None
@@ -449,7 +442,7 @@ with connect(sys.argv[1]) as queues:
 """
 
 
-async def test_an_idle_script_stops_when_the_signal_reaches_another_thread(tmp_path: Path, names: dict[str, str]):
+async def test_idle_script_stops_when_signal_reaches_another_thread(tmp_path: Path, names: dict[str, str]):
     address = f"embedded://{tmp_path / 'queues'}"
     async with operator(address, names):
         command = [sys.executable, "-c", SIGNALLED_IN_ANOTHER_THREAD, address, names["inbox"]]

@@ -1,4 +1,4 @@
-"""The content request, and the Node.js and PHP consumers that use it."""
+"""The API's content endpoint, and the Node.js and PHP example consumers that use it."""
 
 import asyncio
 import base64
@@ -80,7 +80,7 @@ def api(tmp_path_factory):
         api.relay.cleanup()
 
 
-def test_stored_content_is_returned_as_it_would_be_delivered(api):
+def test_content_endpoint_returns_stored_message_as_it_would_be_delivered(api):
     assert "key" in api.message
     content = api.request("content", json=api.message | {"headers": {"prepend": {"X-Seen": "yes"}}}).content
     header, _, body = content.partition(b"\r\n\r\n")
@@ -97,17 +97,17 @@ def test_stored_content_is_returned_as_it_would_be_delivered(api):
         ({"mime": "Subject: x\r\n\r\nHi {$name}\r\n", "data": {"name": "Bob"}}, b"Hi Bob"),
     ],
 )
-def test_inline_content_is_returned_too(api, properties, expected):
+def test_content_endpoint_returns_inline_and_templated_content(api, properties, expected):
     assert expected in api.request("content", json={"recipient": "bob@example.net", **properties}).content
 
 
-def test_content_scope_allows_nothing_else(api):
+def test_content_token_scope_grants_only_the_content_endpoint(api):
     assert [api.request("content", scope, json=api.message).status_code for scope in ("view", "inject")] == [403, 403]
     assert [api.request(path).status_code for path in ("now", "messages", "queues/inbox")] == [403, 403, 403]
     assert api.request("inject", json=api.message).status_code == 403
 
 
-def test_bad_requests_are_told_from_outages(api):
+def test_content_endpoint_status_distinguishes_bad_request_missing_content_and_store_outage(api):
     assert api.request("content", content=b"[").status_code == 422
     assert api.request("content", json=api.message | {"key": "../mtaq.conf"}).status_code == 422
     assert api.request("content", json={"recipient": "bob@example.net", "key": "missing"}).status_code == 410
@@ -118,7 +118,7 @@ def test_bad_requests_are_told_from_outages(api):
         unmounted.rename(api.store)
 
 
-def test_corrupt_content_aborts_the_response(api):
+def test_content_endpoint_aborts_response_on_checksum_mismatch(api):
     key = api.message["key"][:-64] + "0" * 64
     with pytest.raises(httpx.RemoteProtocolError):
         api.request("content", json=api.message | {"key": key})
@@ -129,7 +129,7 @@ def test_corrupt_content_aborts_the_response(api):
     "program",
     [pytest.param("node", marks=pytest.mark.peers("node", "npm")), pytest.param("php", marks=pytest.mark.peers("php"))],
 )
-async def test_example_consumer_follows_the_contract(api, rabbitmq, program):
+async def test_node_and_php_example_consumers_forward_and_dead_letter_correctly(api, rabbitmq, program):
     with rabbitmq.temporary_vhost() as node:
         broker = open_broker(BrokerOptions(addresses=parse_addresses(node.address), encoding="gzip"))
         await broker.start()

@@ -1,4 +1,4 @@
-"""The scripts of mtaq.examples on both kinds of queue, each stopped and started again in the middle of its work."""
+"""The scripts in ``mtaq.examples``, on both brokers; most are stopped and restarted partway through."""
 
 from __future__ import annotations
 
@@ -29,7 +29,6 @@ pytestmark = pytest.mark.extended
 
 @pytest.fixture(params=["embedded", "rabbitmq"])
 async def relay(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[ScriptQueues]:
-    """The queues, empty."""
     is_embedded = request.param == "embedded"
     address = f"embedded://{tmp_path / 'queues'}" if is_embedded else request.getfixturevalue("rabbitmq").address
     async with script_queues(address) as queues:
@@ -37,7 +36,7 @@ async def relay(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
 
 
 def rows(database: Path, sql: str) -> list[Any]:
-    """What *sql* finds; nothing while the tables are not there."""
+    """Return the rows that *sql* selects, or none if the table does not exist yet."""
     with (
         contextlib.closing(sqlite3.connect(database, timeout=MAX_WAIT_S)) as connection,
         contextlib.suppress(sqlite3.OperationalError),
@@ -47,8 +46,9 @@ def rows(database: Path, sql: str) -> list[Any]:
     return []
 
 
-async def test_inbox_to_sqlite(relay: ScriptQueues, tmp_path: Path) -> None:
-    """Stopped in the middle, every message is in the table once; what is done is deleted, and does not come back."""
+async def test_inbox_to_sqlite_stores_each_message_once_across_restart_and_purges_done_rows(
+    relay: ScriptQueues, tmp_path: Path
+) -> None:
     database = tmp_path / "mail.db"
     arguments = (str(database), "--inbox", relay.names["inbox"])
     await relay.put("inbox", map(mail, range(200)))
@@ -65,18 +65,19 @@ async def test_inbox_to_sqlite(relay: ScriptQueues, tmp_path: Path) -> None:
     assert await relay.is_empty("inbox")
 
 
-async def test_inbox_to_sqlite_with_a_table_of_the_application(relay: ScriptQueues, tmp_path: Path) -> None:
-    """While the table is missing the message waits, and no try is counted; then it is there, whatever its charset."""
+async def test_inbox_to_sqlite_with_custom_insert_keeps_mail_until_table_exists_and_decodes_text(
+    relay: ScriptQueues, tmp_path: Path
+) -> None:
     database = tmp_path / "shop.db"
     insert = "INSERT INTO tickets (title, body) VALUES (:subject, :text)"
     arguments = (str(database), "--inbox", relay.names["inbox"], "--insert", insert)
-    odd = "Subject: =?utf-8?q?Gr=C3=BC=C3=9Fe?=\r\nContent-Type: text/plain; charset=no-such\r\n\r\nhello"
-    await relay.put("inbox", [mail(1, mime=odd)])
+    unusual_mime = "Subject: =?utf-8?q?Gr=C3=BC=C3=9Fe?=\r\nContent-Type: text/plain; charset=no-such\r\n\r\nhello"
+    await relay.put("inbox", [mail(1, mime=unusual_mime)])
     async with relay.script("inbox_to_sqlite", *arguments, status=1) as process:
         await process.wait()
     [message] = await relay.take("inbox", 1)
     assert message.headers == {}
-    await relay.put("inbox", [mail(1, mime=odd, subject="set by X-MQ-Subject")])
+    await relay.put("inbox", [mail(1, mime=unusual_mime, subject="set by X-MQ-Subject")])
     rows(database, "CREATE TABLE tickets (title, body)")
     async with relay.script("inbox_to_sqlite", *arguments):
         await until(lambda: rows(database, "SELECT 1 FROM tickets"))
@@ -91,12 +92,12 @@ async def test_inbox_to_sqlite_with_a_table_of_the_application(relay: ScriptQueu
 
 
 class WebService:
-    """A web service that checks signatures as standardwebhooks.com describes, and answers as *status* says."""
+    """An HTTP endpoint that verifies Standard Webhooks signatures and responds with the code that *status* returns."""
 
     def __init__(self, secret: bytes) -> None:
-        self.taken: list[str] = []
+        self.accepted: list[str] = []
         self.bodies: list[Any] = []
-        self.refused = 0
+        self.rejected = 0
         self.status: Callable[[list[dict[str, Any]]], int] = lambda _messages: 200
         service = self
 
@@ -109,21 +110,21 @@ class WebService:
                 messages = messages if isinstance(messages, list) else [messages]
                 status = service.status(messages) if self.headers["webhook-signature"] == f"v1,{digest}" else 401
                 if status == 200:
-                    service.taken += [message["message-id"] for message in messages]
+                    service.accepted += [message["message-id"] for message in messages]
                 else:
-                    service.refused += 1
+                    service.rejected += 1
                 if status == 0:
-                    return  # without an answer
+                    return  # close without a response
                 self.send_response(status)
                 self.send_header("Location", "/elsewhere")
                 self.end_headers()
 
-            def do_GET(self) -> None:  # what a followed redirect would come to
+            def do_GET(self) -> None:  # where a followed redirect would end up
                 self.send_response(200)
                 self.end_headers()
 
             def log_message(self, *_: object) -> None:
-                """Say nothing."""
+                pass
 
         self.server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self.url = f"http://127.0.0.1:{self.server.server_port}/mail?from=mtaq"
@@ -142,8 +143,9 @@ def service(tmp_path: Path) -> Iterator[WebService]:
 
 
 @pytest.mark.parametrize(("script", "queue"), [("inbox_to_webhook", "inbox"), ("results_to_webhook", "results")])
-async def test_webhook(relay: ScriptQueues, service: WebService, tmp_path: Path, script: str, queue: str) -> None:
-    """Stopped in the middle, and with a service that fails at first, every message arrives once, in signed requests."""
+async def test_webhook_script_posts_each_message_once_despite_restart_and_server_error(
+    relay: ScriptQueues, service: WebService, tmp_path: Path, script: str, queue: str
+) -> None:
     arguments = (service.url, "--key", str(tmp_path / "key"), "--queue", relay.names[queue], "--batch", "20")
     requests: list[int] = []
 
@@ -154,11 +156,11 @@ async def test_webhook(relay: ScriptQueues, service: WebService, tmp_path: Path,
     service.status = status
     await relay.put(queue, map(mail, range(300)))
     async with relay.script(script, *arguments):
-        await until(lambda: service.taken)
-    assert len(service.taken) < 300
+        await until(lambda: service.accepted)
+    assert len(service.accepted) < 300
     async with relay.script(script, *arguments):
-        await until(lambda: len(service.taken) >= 300)
-    assert sorted(service.taken) == sorted(f"srv.{n}" for n in range(300))
+        await until(lambda: len(service.accepted) >= 300)
+    assert sorted(service.accepted) == sorted(f"srv.{n}" for n in range(300))
     assert 1 < max(requests) <= 20
     assert await relay.is_empty(queue)
 
@@ -173,7 +175,7 @@ async def test_parsed_webhook_posts_one_flat_object_per_message(relay, service, 
     await relay.put("inbox", [mail(1, mime=content, connection={"remote-ip": "192.0.2.7"}), mail(2), mail(3)])
     arguments = (service.url, f"--key={tmp_path}/key", f"--queue={relay.names['inbox']}", "--format=parsed")
     async with relay.script("inbox_to_webhook", *arguments):
-        await until(lambda: len(service.taken) == 3)
+        await until(lambda: len(service.accepted) == 3)
     assert [body["message-id"] for body in service.bodies] == ["srv.1", "srv.2", "srv.3"]
     assert service.bodies[0].pop("headers")["from"] == "Ann <ann@example.org>"
     assert service.bodies[0] == {
@@ -191,28 +193,26 @@ async def test_parsed_webhook_posts_one_flat_object_per_message(relay, service, 
 
 
 @pytest.mark.parametrize("status", [0, 302, 401, 500])
-async def test_messages_wait_for_a_web_service_that_fails(
+async def test_webhook_failure_or_redirect_keeps_message_without_counting_a_try(
     relay: ScriptQueues, service: WebService, tmp_path: Path, status: int
 ) -> None:
-    """No try is counted, whatever is wrong with the service, and a redirect is no success."""
     service.status = lambda _messages: status
     await relay.put("inbox", [mail(1)])
     async with relay.script(
         "inbox_to_webhook", service.url, f"--key={tmp_path}/key", f"--queue={relay.names['inbox']}"
     ):
-        await until(lambda: service.refused)
+        await until(lambda: service.rejected)
     [message] = await relay.take("inbox", 1)
     assert (orjson.loads(message.body), message.headers) == (mail(1), {})
 
 
-async def test_a_slow_answer_is_waited_for_when_the_script_stops(
+async def test_webhook_script_waits_for_pending_response_before_stopping(
     relay: ScriptQueues, service: WebService, tmp_path: Path
 ) -> None:
-    """The messages that were stored meanwhile are not posted again."""
-    asked, released = threading.Event(), threading.Event()
+    requested, released = threading.Event(), threading.Event()
 
     def status(_messages: list[dict[str, Any]]) -> int:
-        asked.set()
+        requested.set()
         released.wait(MAX_WAIT_S)
         return 200
 
@@ -221,30 +221,31 @@ async def test_a_slow_answer_is_waited_for_when_the_script_stops(
     async with relay.script(
         "inbox_to_webhook", service.url, f"--key={tmp_path}/key", f"--queue={relay.names['inbox']}"
     ) as process:
-        await until(asked.is_set)
+        await until(requested.is_set)
         process.terminate()
         await asyncio.sleep(0.2)
         released.set()
         await process.wait()
-    assert service.taken == ["srv.1"]
+    assert service.accepted == ["srv.1"]
     assert await relay.is_empty("inbox")
 
 
 @pytest.mark.parametrize("relay", ["embedded"], indirect=True)
-async def test_a_message_that_the_web_service_refuses(relay: ScriptQueues, service: WebService, tmp_path: Path) -> None:
-    """It holds up no others, and after five tries goes to the dead queue."""
-    refused = {"srv.3", "srv.4"}
-    service.status = lambda messages: 400 if refused & {message["message-id"] for message in messages} else 200
+async def test_message_rejected_by_webhook_is_dead_lettered_without_blocking_others(
+    relay: ScriptQueues, service: WebService, tmp_path: Path
+) -> None:
+    rejected = {"srv.3", "srv.4"}
+    service.status = lambda messages: 400 if rejected & {message["message-id"] for message in messages} else 200
     await relay.put("inbox", map(mail, range(3)))
-    await relay.put("inbox", [mail(3)], tries=4)  # the pauses between them are minutes
+    await relay.put("inbox", [mail(3)], tries=4)  # start at the last try, because retries are minutes apart
     await relay.put("inbox", map(mail, range(4, 50)))
     async with relay.script(
         "inbox_to_webhook", service.url, f"--key={tmp_path}/key", f"--queue={relay.names['inbox']}"
     ):
         [dead] = await relay.take("dead", 1)
-        await until(lambda: len(service.taken) == 48)
-    [resting] = await relay.take("inbox", 1)
-    assert (orjson.loads(resting.body), resting.headers["tries"] < 5) == (mail(4), True)
+        await until(lambda: len(service.accepted) == 48)
+    [waiting] = await relay.take("inbox", 1)
+    assert (orjson.loads(waiting.body), waiting.headers["tries"] < 5) == (mail(4), True)
     assert orjson.loads(dead.body) == mail(3)
 
 
@@ -253,8 +254,9 @@ def failure(recipient: str, category: str = "bad-mailbox") -> dict[str, Any]:
     return {"recipient": recipient, "results": [{"state": "connect", "result": "timeout"}, last]}
 
 
-async def test_failures_to_suppression(relay: ScriptQueues, tmp_path: Path) -> None:
-    """Stopped in the middle, every mailbox that does not exist is on the list, and nobody else."""
+async def test_failures_to_suppression_script_suppresses_only_nonexistent_mailboxes(
+    relay: ScriptQueues, tmp_path: Path
+) -> None:
     config = tmp_path / "mtaq.conf"
     config.write_text(f"data-directory: {tmp_path / 'data'}\nrabbitmq-address: {relay.address}\n")
     command = (sys.executable, "-m", "mtaq", "suppress", "export", "--config", str(config))
@@ -263,23 +265,23 @@ async def test_failures_to_suppression(relay: ScriptQueues, tmp_path: Path) -> N
         lines = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, check=True).stdout.splitlines()
         return [line.rpartition(",20")[0].removeprefix("'") for line in lines[1:]]  # the export escapes formulas
 
-    people = ["ann@gone.example", "--json@gone.example", "eve@gone.example"]
+    addresses = ["ann@gone.example", "--json@gone.example", "eve@gone.example"]
     others = [failure("*@good.example"), failure("bob@good.example", "policy"), failure("full@good.example", "quota")]
     for last in ({"state": "process", "code": 553}, {"state": "rcptto", "code": 450}):
         others.append({"recipient": "cem@good.example", "results": [last | {"category": "bad-mailbox"}]})
-    await relay.put("failure", [*others, *map(failure, people)])
+    await relay.put("failure", [*others, *map(failure, addresses)])
     arguments = ("--config", str(config), "--queue", relay.names["failure"])
     async with relay.script("failures_to_suppression", *arguments):
         while not await asyncio.to_thread(suppressed):
             pass
     async with relay.script("failures_to_suppression", *arguments):
-        while len(await asyncio.to_thread(suppressed)) < len(people):
+        while len(await asyncio.to_thread(suppressed)) < len(addresses):
             pass
-    assert sorted(suppressed()) == sorted(f"{person},bad-mailbox 5.1.1" for person in people)
+    assert sorted(suppressed()) == sorted(f"{person},bad-mailbox 5.1.1" for person in addresses)
     assert await relay.is_empty("failure")
 
 
-PROGRAMS = [
+AUTOMATED_MAIL = [
     {"envelope": ""},
     {"envelope": "MAILER-DAEMON@example.org"},
     {"envelope": "owner-list@example.org"},
@@ -298,26 +300,27 @@ PROGRAMS = [
 ]  # fmt: skip
 
 
-async def test_autoreply(relay: ScriptQueues, tmp_path: Path) -> None:
-    """Stopped in the middle, everything is passed on once, and people alone are answered."""
+async def test_autoreply_script_forwards_everything_and_never_answers_automated_mail(
+    relay: ScriptQueues, tmp_path: Path
+) -> None:
     (tmp_path / "text").write_text("I am away.\n")
-    odd = (
+    unusual_mime = (
         "to: Bob <BOB@example.net>\r\nAuto-Submitted: no\r\nMessage-ID: <1@a>\r\nSubject: =?utf-8?q?a=0AB:_b?=\r\n\r\n"
     )
     messages = [
         mail(number, **changes)
-        for number, changes in enumerate([{"mime": odd, "recipient": "Bob@example.net"}, *PROGRAMS])
+        for number, changes in enumerate([{"mime": unusual_mime, "recipient": "Bob@example.net"}, *AUTOMATED_MAIL])
     ]
     messages.append(mail(99, recipient="carol@example.net"))
     arguments = ("bob@example.net", str(tmp_path / "text"), "--inbox", relay.names["inbox"], "--outbox")
-    passed = Inbox(ack=True)
-    relay.broker.consume(relay.names["outbox"], prefetch=100, on_message=passed)
+    forwarded = Inbox(ack=True)
+    relay.broker.consume(relay.names["outbox"], prefetch=100, on_message=forwarded)
     await relay.put("inbox", messages)
     for count in (1, len(messages) + 1):
         async with relay.script("autoreply", *arguments, relay.names["outbox"]):
-            await passed.wait(count)
+            await forwarded.wait(count)
     assert await relay.is_empty("inbox")
-    reply, *others = map(orjson.loads, passed.bodies)
+    reply, *others = map(orjson.loads, forwarded.bodies)
     assert sorted(others, key=lambda message: int(message["message-id"][4:])) == messages
     assert reply == {
         "recipient": "ann@example.org",
@@ -332,7 +335,7 @@ async def test_autoreply(relay: ScriptQueues, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("relay", ["embedded"], indirect=True)
-async def test_lost_content_does_not_stop_the_webhook(
+async def test_missing_stored_content_is_dead_lettered_without_stopping_webhook_script(
     relay: ScriptQueues, service: WebService, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "store").mkdir()
@@ -344,4 +347,4 @@ async def test_lost_content_does_not_stop_the_webhook(
         "inbox_to_webhook", service.url, f"--key={tmp_path}/key", f"--queue={relay.names['inbox']}"
     ):
         await relay.take("dead", 1)
-        await until(lambda: len(service.taken) == 3)
+        await until(lambda: len(service.accepted) == 3)

@@ -52,7 +52,9 @@ async def assert_empty(broker: Any, queue: str) -> None:
 
 
 @pytest.mark.parametrize("batch", [None, 7])
-async def test_sync_forwards_are_drained_after_a_break(address: str, names: dict[str, str], batch: int | None) -> None:
+async def test_sync_client_completes_pending_forwards_after_breaking_out_of_loop(
+    address: str, names: dict[str, str], batch: int | None
+) -> None:
     def script() -> None:
         with sync.connect(address) as queues:
             count = 0
@@ -72,7 +74,7 @@ async def test_sync_forwards_are_drained_after_a_break(address: str, names: dict
         assert sorted(orjson.loads(message.body)["number"] for message in messages) == list(range(60))
 
 
-async def test_a_stopping_script_requeues_after_its_last_ack(
+async def test_stopping_script_requeues_prefetched_messages_after_its_last_ack(
     embedded: str, names: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A quorum queue can ignore acks that follow many requeues on a closing channel, and redeliver those messages."""
@@ -93,7 +95,7 @@ async def test_a_stopping_script_requeues_after_its_last_ack(
     assert settled[settled.index("ack") :].count("requeue") > 0
 
 
-async def test_the_loop_runs_ahead_until_the_window_is_full(
+async def test_consumer_blocks_once_unconfirmed_forwards_fill_the_byte_window(
     embedded: str, names: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(forwarding, "MAX_WINDOW_BYTES", 50_000)
@@ -113,7 +115,7 @@ async def test_the_loop_runs_ahead_until_the_window_is_full(
         assert len(acked) == 3
 
 
-async def test_an_outage_redelivers_the_original(
+async def test_broker_outage_during_forward_redelivers_original_message(
     embedded: str, names: dict[str, str], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("mtaq.client.consumption._RETRY_DELAY_S", 0)
@@ -133,7 +135,9 @@ async def test_an_outage_redelivers_the_original(
 
 
 @pytest.mark.parametrize("leaves_early", [False, True])
-async def test_a_missing_queue_stops_the_script(address: str, names: dict[str, str], leaves_early: bool) -> None:
+async def test_forward_to_missing_queue_stops_script_and_keeps_messages(
+    address: str, names: dict[str, str], leaves_early: bool
+) -> None:
     async def script() -> None:
         async with connect(address) as queues:
             async for message in queues.consume(names["inbox"]):
@@ -151,7 +155,7 @@ async def test_a_missing_queue_stops_the_script(address: str, names: dict[str, s
         assert sorted(message.headers.get("tries", 0) for message in kept) == [0, 0, 0, 0, 1]
 
 
-async def test_an_exception_or_requeue_cancels_the_forward(embedded: str, names: dict[str, str]) -> None:
+async def test_exception_or_requeue_in_handler_cancels_pending_forward(embedded: str, names: dict[str, str]) -> None:
     async with operator(embedded, names) as broker:
         await put(broker, names["inbox"], inbox_json())
         async with connect(embedded) as queues:
@@ -169,8 +173,10 @@ async def test_an_exception_or_requeue_cancels_the_forward(embedded: str, names:
         await assert_empty(broker, names["outbox"])
 
 
-async def test_repeated_copies_are_one_message_to_delivery(embedded: str, names: dict[str, str]) -> None:
-    """Changes that differ between tries do not make a new message; another recipient or original does."""
+async def test_copies_published_on_repeated_tries_are_recognized_as_duplicates(
+    embedded: str, names: dict[str, str]
+) -> None:
+    """Changes between tries do not make a new message; a different recipient or original does."""
     async with operator(embedded, names) as broker:
         for subject in ("one", "two"):
             await put(broker, names["inbox"], inbox_json(mime=f"Subject: {subject}\r\n\r\n"), publish_id="reused")
@@ -187,7 +193,7 @@ async def test_repeated_copies_are_one_message_to_delivery(embedded: str, names:
         assert len({identify_body(copy.publish_id, copy.body).key for copy in copies}) == 4
 
 
-async def test_large_messages_reduce_the_prefetch(
+async def test_large_messages_temporarily_reduce_consumer_prefetch(
     address: str, names: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(prefetch, "MAX_BUFFERED_BYTES", 50_000)
@@ -211,7 +217,7 @@ async def test_large_messages_reduce_the_prefetch(
         assert {orjson.loads(copy.body)["n"] for copy in await take(broker, names["outbox"], 40)} == set(range(40))
 
 
-async def test_a_busy_script_waits_for_a_burst(
+async def test_consumer_with_unconfirmed_forwards_waits_to_accumulate_messages(
     embedded: str, names: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(prefetch, "LINGER_S", 3600)
@@ -231,7 +237,7 @@ async def test_a_busy_script_waits_for_a_burst(
 
 
 @pytest.mark.parametrize("stops", [False, True])
-async def test_the_wait_for_a_burst_ends(
+async def test_wait_to_accumulate_messages_ends_on_timeout_or_stop(
     embedded: str, names: dict[str, str], monkeypatch: pytest.MonkeyPatch, stops: bool
 ) -> None:
     if stops:
@@ -252,7 +258,7 @@ async def test_the_wait_for_a_burst_ends(
             assert (await following)["number"] == 1
 
 
-async def test_a_script_declares_its_own_queue(address: str, names: dict[str, str]) -> None:
+async def test_script_can_declare_and_use_its_own_queue(address: str, names: dict[str, str]) -> None:
     async with connect(address) as queues:
         for _ in range(2):
             await queues.declare(names["inbox"], dead=names["dead"])
@@ -261,7 +267,7 @@ async def test_a_script_declares_its_own_queue(address: str, names: dict[str, st
         assert (message.content, message["data"]) == (b"Subject: \xff\r\n\r\n", {"sum": "1.50"})
 
 
-async def test_large_attachments_go_to_the_store(embedded: str, tmp_path: Path) -> None:
+async def test_client_publishes_large_attachment_through_message_store(embedded: str, tmp_path: Path) -> None:
     (tmp_path / "store").mkdir()
     (tmp_path / "store" / ".mtaq-store").touch()
     async with connect(embedded, storage=f"dir://{tmp_path / 'store'}") as queues:
@@ -275,7 +281,7 @@ async def test_large_attachments_go_to_the_store(embedded: str, tmp_path: Path) 
     assert [path.stat().st_size for path in (tmp_path / "store").glob("??/*")] == [7 << 20]
 
 
-async def test_former_names_still_work(embedded: str, names: dict[str, str]) -> None:
+async def test_client_method_names_of_previous_release_still_work(embedded: str, names: dict[str, str]) -> None:
     async with operator(embedded, names) as broker, connect(embedded) as queues:
         await queues.put(names["inbox"], parcel=QueueMessage(body=b"{}", type=""))
         async with contextlib.aclosing(queues.consume(names["inbox"], dead=names["dead"], make=Message)) as messages:
@@ -285,7 +291,7 @@ async def test_former_names_still_work(embedded: str, names: dict[str, str]) -> 
         assert (await take(broker, names["dead"]))[0].headers["reason"] == "no"
 
 
-async def test_forwards_finish_although_the_script_blocks_the_loop(address, names, monkeypatch):
+async def test_pending_forwards_complete_even_if_script_blocks_event_loop(address, names, monkeypatch):
     monkeypatch.setattr("mtaq.client.consumption._MAX_CATCH_UP_S", MAX_WAIT_S)
     async with operator(address, names) as broker:
         for number in range(3):

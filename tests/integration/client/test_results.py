@@ -1,4 +1,4 @@
-"""``results``: what became of messages, from a whole delivery and from JSON."""
+"""Reading delivery results with ``queues.results()``."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.waiting import MAX_WAIT_S
 __all__ = ["address", "names"]  # fixtures
 
 ACCEPTED = {"attempt": 1, "time": "2026-03-01 12:00:00", "state": "message", "result": "accepted", "code": 250}
-REFUSED = {
+REJECTED = {
     "attempt": 2,
     "time": "2026-03-01 12:00:00",
     "state": "rcptto",
@@ -35,9 +35,8 @@ def result_json(last: dict[str, Any], **changes: Any) -> dict[str, Any]:
     return {"recipient": "b@example.net", "message-id": "srv.1", "results": [{"attempt": 0}, last], **changes}
 
 
-async def test_a_result_is_typed(address: str, names: dict[str, str]) -> None:
-    """All that a script asks for has a name, and what the sender added is together."""
-    body = result_json(REFUSED, order=4711, tags=["invoice"], nextattempt={"time": "2026-03-01 13:00:00"})
+async def test_delivery_result_exposes_typed_fields_and_custom_properties(address: str, names: dict[str, str]) -> None:
+    body = result_json(REJECTED, order=4711, tags=["invoice"], nextattempt={"time": "2026-03-01 13:00:00"})
     async with operator(address, names) as broker, connect(address) as queues, asyncio.timeout(MAX_WAIT_S):
         await put(broker, names["inbox"], body, type=RESULT_TYPE, headers={"outcome": "failed"})
         result = await anext(queues.results(names["inbox"]))
@@ -46,11 +45,12 @@ async def test_a_result_is_typed(address: str, names: dict[str, str]) -> None:
             assert (result.text, result.category, result.attempt) == ("mailbox full", "quota", 2)
             assert result.time == datetime(2026, 3, 1, 12, tzinfo=UTC)
             assert (result.message_id, result.tags, result.properties) == ("srv.1", ("invoice",), {"order": 4711})
-            assert result.message["results"][-1] == REFUSED
+            assert result.message["results"][-1] == REJECTED
 
 
-async def test_what_is_not_a_result_is_buried(address: str, names: dict[str, str]) -> None:
-    """The plain script gets the others, and each counts as done at the end of its block."""
+async def test_results_consumer_derives_states_and_dead_letters_non_result_message(
+    address: str, names: dict[str, str]
+) -> None:
 
     def script() -> list[str]:
         states = []
@@ -65,8 +65,8 @@ async def test_what_is_not_a_result_is_buried(address: str, names: dict[str, str
     async with operator(address, names) as broker:
         await put(broker, names["inbox"], {"recipient": "b@example.net"})
         await put(broker, names["inbox"], result_json(ACCEPTED, nextattempt={"time": "2026-03-01 11:00:00"}))
-        await put(broker, names["inbox"], result_json(REFUSED, nextattempt={"time": "2026-03-01 13:00:00"}))
-        await put(broker, names["inbox"], result_json(REFUSED, nextattempt={"time": "2026-03-01 11:00:00"}))
+        await put(broker, names["inbox"], result_json(REJECTED, nextattempt={"time": "2026-03-01 13:00:00"}))
+        await put(broker, names["inbox"], result_json(REJECTED, nextattempt={"time": "2026-03-01 11:00:00"}))
         assert await asyncio.to_thread(script) == ["delivered", "deferred", "failed"]
         (dead,) = await take(broker, names["dead"])
         assert "result" in str(dead.headers["reason"])
@@ -74,8 +74,7 @@ async def test_what_is_not_a_result_is_buried(address: str, names: dict[str, str
 
 
 @pytest.mark.parametrize("kind", ["inbox", "outbox", "result"])
-def test_the_sender_s_own_properties_are_the_others(kind: str) -> None:
-    """What mtaq documents is not taken for the sender's."""
+def test_documented_json_properties_are_not_treated_as_custom_properties(kind: str) -> None:
     schema = json.loads((Path(__file__).parents[3] / f"docs/schema/{kind}.json").read_text("utf-8"))
     newer_names = {"route", "http", "list", "feedback"}  # released scripts may have their own
     assert schema["properties"].keys() - newer_names <= KNOWN_PROPERTIES

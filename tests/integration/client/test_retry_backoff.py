@@ -1,4 +1,4 @@
-"""A message on which a script has failed rests before it is tried again."""
+"""The pause before a consumer script retries a message that it failed on."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ from tests.support.waiting import MAX_WAIT_S
 __all__ = ["address", "names"]  # fixtures
 
 
-async def test_others_pass_what_rests(address: str, names: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
-    """With room for one message, those behind a failed one are worked on before its long pause is over."""
+async def test_message_waiting_for_retry_does_not_block_later_messages(
+    address: str, names: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("mtaq.client.consumption._MAX_HOLD_S", 0.05)
     async with operator(address, names) as broker:
         for number in range(3):
@@ -31,13 +32,12 @@ async def test_others_pass_what_rests(address: str, names: dict[str, str], monke
                     if message["number"] == 2:
                         queues.stop()
         assert seen == [0, 1, 2]
-        (resting,) = await take(broker, names["inbox"])
-        assert (orjson.loads(resting.body)["number"], resting.headers["tries"]) == (0, 1)
-        assert resting.publish_id == "origin 0"
+        (paused,) = await take(broker, names["inbox"])
+        assert (orjson.loads(paused.body)["number"], paused.headers["tries"]) == (0, 1)
+        assert paused.publish_id == "origin 0"
 
 
-async def test_a_pause_outlives_the_script(address: str, names: dict[str, str]) -> None:
-    """The next script holds the message as well, and gives it back when it ends."""
+async def test_retry_pause_persists_across_script_restart(address: str, names: dict[str, str]) -> None:
     async with operator(address, names) as broker:
         await put(broker, names["inbox"], inbox_json(number=0))
         async with connect(address) as queues, await anext(queues.consume(names["inbox"], pauses_s=[3600])):
@@ -47,12 +47,11 @@ async def test_a_pause_outlives_the_script(address: str, names: dict[str, str]) 
             message = await anext(queues.consume(names["inbox"]))
             assert message["number"] == 1
             message.ack()
-        (resting,) = await take(broker, names["inbox"])
-        assert orjson.loads(resting.body)["number"] == 0
+        (paused,) = await take(broker, names["inbox"])
+        assert orjson.loads(paused.body)["number"] == 0
 
 
-async def test_pauses_grow(tmp_path: Path, names: dict[str, str]) -> None:
-    """Each failure has its own pause; the last one repeats."""
+async def test_retry_pauses_follow_schedule_and_repeat_last_value(tmp_path: Path, names: dict[str, str]) -> None:
     address = f"embedded://{tmp_path / 'queues'}"
     async with operator(address, names) as broker:
         await put(broker, names["inbox"], inbox_json())
@@ -65,4 +64,4 @@ async def test_pauses_grow(tmp_path: Path, names: dict[str, str]) -> None:
                         queues.stop()
                     ended = loop.time()
                     raise ValueError("for the test")
-        assert all(pause >= least - 0.01 for pause, least in zip(pauses[1:], [0.1, 0.5, 0.5], strict=True))
+        assert all(pause >= minimum - 0.01 for pause, minimum in zip(pauses[1:], [0.1, 0.5, 0.5], strict=True))

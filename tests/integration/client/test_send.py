@@ -1,4 +1,4 @@
-"""``send``: a plain message goes to everybody it names."""
+"""Sending an email message to its recipients with ``queues.send()``."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.integration.client.test_client import address, names, operator, take
 __all__ = ["address", "names"]  # fixtures
 
 
-def letter(**fields: str) -> EmailMessage:
+def build_email(**fields: str) -> EmailMessage:
     mail = EmailMessage()
     for name, value in {"From": "Ada <ada@example.org>", "Subject": "Grüße", **fields}.items():
         mail[name] = value
@@ -25,9 +25,10 @@ def letter(**fields: str) -> EmailMessage:
     return mail
 
 
-async def test_everybody_in_the_fields_gets_it(address: str, names: dict[str, str]) -> None:
-    """One message each, once, with one content that names no hidden recipient."""
-    mail = letter(To="Bob <bob@example.net>, Eve <eve@example.net>", Cc="bob@example.net", Bcc="carl@example.net")
+async def test_send_queues_one_copy_per_to_cc_and_bcc_recipient_and_strips_bcc(
+    address: str, names: dict[str, str]
+) -> None:
+    mail = build_email(To="Bob <bob@example.net>, Eve <eve@example.net>", Cc="bob@example.net", Bcc="carl@example.net")
     async with operator(address, names) as broker, connect(address) as queues:
         ids = await queues.send(mail, outbox=names["outbox"], tags=["greeting"], idempotency_key="1")
         sent = [orjson.loads(message.body) for message in await take(broker, names["outbox"], 3)]
@@ -43,8 +44,9 @@ async def test_everybody_in_the_fields_gets_it(address: str, names: dict[str, st
     assert mail["Bcc"] == "carl@example.net"
 
 
-async def test_given_recipients_count_alone(address: str, names: dict[str, str]) -> None:
-    """Octets stay as they are, and the reverse-path may be the null one."""
+async def test_send_uses_explicit_recipients_and_null_sender_and_keeps_raw_bytes(
+    address: str, names: dict[str, str]
+) -> None:
     content = b"Date: x\r\nMessage-ID: <x>\r\nFrom: a@x.test\r\nTo: b@x.test\r\n\r\n\xff\r\n"
     async with operator(address, names) as broker:
 
@@ -59,10 +61,10 @@ async def test_given_recipients_count_alone(address: str, names: dict[str, str])
     assert [message.correlation_id] == [sent["message-id"]] == ids
 
 
-async def test_an_address_beyond_ascii_is_not_encoded(address: str, names: dict[str, str]) -> None:
-    """An encoded-word in its place would be another address."""
+async def test_send_keeps_non_ascii_address_unencoded_and_sets_smtputf8(address: str, names: dict[str, str]) -> None:
+    """An encoded-word in its place would be a different address."""
     async with operator(address, names) as broker, connect(address) as queues:
-        await queues.send(letter(To="jörg@example.net"), outbox=names["outbox"])
+        await queues.send(build_email(To="jörg@example.net"), outbox=names["outbox"])
         (message,) = await take(broker, names["outbox"])
     sent = orjson.loads(message.body)
     assert (sent["recipient"], sent["smtputf8"]) == ("jörg@example.net", True)
@@ -72,25 +74,23 @@ async def test_an_address_beyond_ascii_is_not_encoded(address: str, names: dict[
 @pytest.mark.parametrize(
     ("mail", "recipients"),
     [
-        (letter(), None),
-        (letter(To="b@example.net"), []),
-        (letter(To="b@example.net"), ["c@example.net", "nobody"]),
+        (build_email(), None),
+        (build_email(To="b@example.net"), []),
+        (build_email(To="b@example.net"), ["c@example.net", "nobody"]),
         (b"To: b@example.net\r\n\r\n", None),
     ],
     ids=["nobody named", "nobody given", "no address", "no sender"],
 )
-async def test_nothing_is_sent_by_halves(
+async def test_send_queues_nothing_if_sender_or_any_recipient_is_missing_or_invalid(
     address: str, names: dict[str, str], mail: EmailMessage | bytes, recipients: list[str] | None
 ) -> None:
-    """What is wrong shows before the first recipient gets anything."""
     async with operator(address, names) as broker, connect(address) as queues:
         with pytest.raises(ValueError, match=r"."):
             await queues.send(mail, recipients, outbox=names["outbox"])
         assert await take(broker, names["outbox"], 0) == []
 
 
-async def test_a_refused_publish_shows(address: str, names: dict[str, str]) -> None:
-    """The ids are returned only when every message is safe."""
+async def test_send_raises_if_publish_is_not_confirmed(address: str, names: dict[str, str]) -> None:
     async with operator(address, names), connect(address) as queues:
         with pytest.raises(UnconfirmedPublish):
-            await queues.send(letter(To="b@example.net"), outbox="missing")
+            await queues.send(build_email(To="b@example.net"), outbox="missing")

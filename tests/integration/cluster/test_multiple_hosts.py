@@ -97,7 +97,7 @@ def slow_mx(cluster: Cluster) -> Iterator[None]:
         cluster.mx.scripts = [Script()]
 
 
-def test_a_throttle_is_shared(cluster: Cluster) -> None:
+def test_throttle_limit_is_shared_across_hosts(cluster: Cluster) -> None:
     recipients = recipients_at("daily", 30)
     cluster.publish(*map(message, recipients))
     wait_until(lambda: outcomes(cluster, "delivery.delivered", "daily"), "the first message")
@@ -106,7 +106,9 @@ def test_a_throttle_is_shared(cluster: Cluster) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("per_minute", [60, 600, 3000])
-def test_a_backlog_uses_a_throttle_without_exceeding_it(cluster: Cluster, per_minute: int) -> None:
+def test_hosts_with_backlog_use_most_of_shared_rate_limit_without_exceeding_it(
+    cluster: Cluster, per_minute: int
+) -> None:
     """Needs a quiet machine: the scheduler allows for only a second of jitter between its count and the receiver's."""
     recipients = recipients_at(str(per_minute), per_minute * 3 // 2)
     cluster.publish(*map(message, recipients))
@@ -118,7 +120,7 @@ def test_a_backlog_uses_a_throttle_without_exceeding_it(cluster: Cluster, per_mi
     assert average >= 0.9 * per_minute
 
 
-def test_a_connection_limit_is_shared(cluster: Cluster) -> None:
+def test_connection_limit_is_shared_across_hosts(cluster: Cluster) -> None:
     recipients = recipients_at("narrow", 600 if LONG else 30)
     samples = []
 
@@ -139,7 +141,7 @@ def test_a_connection_limit_is_shared(cluster: Cluster) -> None:
         assert mean(samples) >= 0.9 * CONNECTIONS
 
 
-def test_an_idempotency_key_is_sent_once(cluster: Cluster) -> None:
+def test_messages_with_same_idempotency_key_are_sent_once_across_hosts(cluster: Cluster) -> None:
     recipients = recipients_at("keys", 10)
     cluster.publish(
         *(
@@ -157,7 +159,7 @@ def test_an_idempotency_key_is_sent_once(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("selection", ["ips", "pool", "mapped"])
-def test_mail_leaves_from_the_host_that_owns_its_ip(cluster: Cluster, selection: str) -> None:
+def test_mail_is_sent_by_the_host_that_owns_its_source_ip(cluster: Cluster, selection: str) -> None:
     """The hop to that host does not count as a delivery attempt."""
     owner, recipients = cluster.hosts[1], recipients_at(selection, 30)
     source_ip = owner.ips[0 if selection == "mapped" else 1]
@@ -176,7 +178,7 @@ def test_mail_leaves_from_the_host_that_owns_its_ip(cluster: Cluster, selection:
     assert {each["attempt"] for each in owner.events("delivery.delivered") if each["forward_path"] in mail} == {1}
 
 
-def test_a_warm_up_survives_the_loss_of_a_disk(cluster: Cluster) -> None:
+def test_ip_warm_up_quota_survives_loss_of_a_hosts_disk(cluster: Cluster) -> None:
     owner, recipients = cluster.hosts[1], recipients_at("warm", 4 * WARM_UP_CAP)
     first_day = time.time() // DAY_S
 
@@ -195,7 +197,7 @@ def test_a_warm_up_survives_the_loss_of_a_disk(cluster: Cluster) -> None:
     assert len(sent) <= days * WARM_UP_CAP
 
 
-def test_a_sender_quota_is_shared(cluster: Cluster) -> None:
+def test_sender_quota_is_shared_across_hosts(cluster: Cluster) -> None:
     accepted = 0
     for host, recipient in zip(itertools.cycle(cluster.hosts), recipients_at("quota", 3 * QUOTA)):
         with smtp_client(cluster, host) as client, contextlib.suppress(smtplib.SMTPException):
@@ -223,7 +225,7 @@ def test_failed_logins_are_counted_across_hosts(cluster: Cluster) -> None:
     wait_until(lambda: log_in(cluster.hosts[-1], "secret") == 421, "the lockout")
 
 
-def test_every_host_knows_the_history_of_all(cluster: Cluster) -> None:
+def test_message_history_of_all_hosts_is_visible_from_any_host(cluster: Cluster) -> None:
     recipients = recipients_at("history", 30)
     cluster.add_domain("history.example.com")
     for host, recipient in zip(itertools.cycle(cluster.hosts), recipients):
@@ -245,7 +247,7 @@ def test_every_host_knows_the_history_of_all(cluster: Cluster) -> None:
 
 
 @pytest.mark.faults
-def test_a_kill_duplicates_only_the_transactions_in_progress(cluster: Cluster) -> None:
+def test_killing_a_host_duplicates_only_transactions_in_progress(cluster: Cluster) -> None:
     """The host dies with its disk, and with mail that it has sent but not acknowledged."""
     victim = cluster.hosts[2]
     recipients = [f"kill-{recipient}" for recipient in recipients_at("narrow", 1000 if LONG else 150)]
@@ -264,8 +266,10 @@ def test_a_kill_duplicates_only_the_transactions_in_progress(cluster: Cluster) -
     victim.wait_ready()
 
 
-async def test_a_host_that_is_cut_off_sends_quota_heartbeats(cluster: Cluster, rabbitmq: RabbitNode) -> None:
-    """They keep its share reserved; see ``test_quota_heartbeats``."""
+async def test_host_cut_off_from_database_sends_quota_heartbeats_through_broker(
+    cluster: Cluster, rabbitmq: RabbitNode
+) -> None:
+    """The heartbeats keep its share of each quota reserved."""
     host, bodies = cluster.hosts[1], []
     broker = open_broker(BrokerOptions(addresses=parse_addresses(rabbitmq.address)))
     await broker.start()

@@ -1,4 +1,4 @@
-"""The API against its own description: whatever is sent, an answer is never a failure of the server."""
+"""The REST API of a running relay, including fuzzing from its OpenAPI schema."""
 
 from __future__ import annotations
 
@@ -14,21 +14,20 @@ from tests.support.instance import Relay, free_port, wait_until
 
 pytestmark = pytest.mark.extended
 
-#: What never ends by itself.
+#: Streaming endpoints, which never finish.
 STREAMS = "/(live|tail)$"
 EXAMPLES = int(os.environ.get("MTAQ_API_EXAMPLES", "4"))
 
 
 def _is_ready(url: str) -> bool:
     try:
-        with urllib.request.urlopen(f"{url}/ready", timeout=20) as answer:
-            return bool(answer.status == 200)
+        with urllib.request.urlopen(f"{url}/ready", timeout=20) as response:
+            return bool(response.status == 200)
     except OSError:
         return False
 
 
-def test_no_request_makes_the_server_fail(tmp_path: Path) -> None:
-    """Mistakes are the sender's, and told as such."""
+def test_requests_generated_from_openapi_schema_never_cause_server_error(tmp_path: Path) -> None:
     import schemathesis  # slow to import, so keep it out of test collection
     from schemathesis.checks import not_a_server_error
 
@@ -49,17 +48,17 @@ def test_no_request_makes_the_server_fail(tmp_path: Path) -> None:
                 suppress_health_check=list(HealthCheck),
             )  # fmt: skip
             @given(case=operation.as_strategy())
-            def fails_never(case: schemathesis.Case) -> None:
+            def check_no_server_error(case: schemathesis.Case) -> None:
                 case.call_and_validate(checks=[not_a_server_error], timeout=60)
 
-            fails_never()
+            check_no_server_error()
             tried += 1
         assert tried > 40
     finally:
         relay.cleanup()
 
 
-def test_api_mail_passes_the_script_and_has_one_status_per_recipient(tmp_path: Path) -> None:
+def test_api_submitted_mail_passes_consumer_script_and_has_status_per_recipient(tmp_path: Path) -> None:
     recipients = ["ann@example.com", "old@clinic.example"]
     with console_stack(tmp_path, www_inject_queue="inbox") as site:
         mime = {"subject": "hello", "text": "x"}
@@ -71,5 +70,5 @@ def test_api_mail_passes_the_script_and_has_one_status_per_recipient(tmp_path: P
         expected = sorted(zip(ids, recipients, ["delivered", "failed"], strict=True))
         wait_until(lambda: outcomes() == expected, "both results")
         assert all(id in (tmp_path / "script.log").read_text() for id in ids)
-        story = site.api_get(f"messages/{ids[0]}")
-        assert (story["message"]["status"], story["steps"][0]["title"]) == ("delivered", "Injected")
+        trace = site.api_get(f"messages/{ids[0]}")
+        assert (trace["message"]["status"], trace["steps"][0]["title"]) == ("delivered", "Injected")

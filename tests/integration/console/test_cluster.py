@@ -1,4 +1,4 @@
-"""Two instances on one broker are one in the console, which says when one of them is silent."""
+"""The console shows all instances that share a broker."""
 
 from __future__ import annotations
 
@@ -17,16 +17,15 @@ pytestmark = pytest.mark.rabbitmq
 
 
 def instances(port: int) -> dict[str, Any]:
-    """Return the instances that a console knows: name → is it silent?"""
+    """Map each instance that a console knows to whether it has stopped reporting."""
     try:
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}/api/v1/frame", timeout=20) as answer:
-            return {each["name"]: each["silent"] for each in json.load(answer)["instances"]}
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/api/v1/frame", timeout=20) as response:
+            return {each["name"]: each["silent"] for each in json.load(response)["instances"]}
     except OSError:
         return {}
 
 
-def test_each_console_shows_both_and_who_is_silent(tmp_path: Path, rabbitmq: RabbitNode) -> None:
-    """The one that is stopped stays on the page, as silent."""
+def test_each_console_lists_both_instances_and_flags_the_stopped_one(tmp_path: Path, rabbitmq: RabbitNode) -> None:
     relays = []
     queues: dict[str, object] = {f"rabbitmq_{name}": unique_name(name) for name in ("inbox", "outbox", "dead")}
     queues["cluster_exchange"] = unique_name("cluster")  # other tests' consoles use the same broker
@@ -44,7 +43,7 @@ def test_each_console_shows_both_and_who_is_silent(tmp_path: Path, rabbitmq: Rab
             wait_until(lambda port=port: instances(port) == {"one": False, "two": False}, f"both at {relay.name}")
         second.stop()
         port = int(str(first.options["www-port"]))
-        wait_until(lambda: instances(port) == {"one": False, "two": True}, "the silence of the second")
+        wait_until(lambda: instances(port) == {"one": False, "two": True}, "the stopped instance to be flagged")
     finally:
         for relay in relays:
             relay.cleanup()

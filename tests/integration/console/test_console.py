@@ -1,4 +1,4 @@
-"""The web console as a process of the instance: started with it, started again, and never missed by mail."""
+"""The web console runs as a supervised process, and its failures do not affect mail."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ class RelayWithConsole(Relay):
         super().__init__(directory, f"embedded://{directory}/queue", www_port=self.www_port, smtp_threads=1, **options)
 
     def ask(self, path: str) -> Any:
-        """Return what the API answers, or ``None`` while there is no console."""
+        """Return the API's response, or ``None`` while the console is down."""
         try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{self.www_port}/api/v1/{path}", timeout=20) as answer:
-                return json.load(answer)
+            with urllib.request.urlopen(f"http://127.0.0.1:{self.www_port}/api/v1/{path}", timeout=20) as response:
+                return json.load(response)
         except urllib.error.HTTPError:
             raise
-        except OSError:  # nobody listens yet
+        except OSError:  # not listening yet
             return None
 
 
@@ -48,22 +48,20 @@ def relay(tmp_path: Path) -> Iterator[RelayWithConsole]:
         relay.cleanup()
 
 
-def test_killed_it_comes_back_and_mail_does_not_notice(relay: RelayWithConsole) -> None:
-    """Reception and delivery stay the processes that they were, and the port answers again."""
+def test_killed_console_is_restarted_without_affecting_mail_workers(relay: RelayWithConsole) -> None:
     wait_until(lambda: relay.ask("settings"), "the console")
-    mail = relay.worker_pids("receive") + relay.worker_pids("deliver")
+    mail_worker_pids = relay.worker_pids("receive") + relay.worker_pids("deliver")
     (pid,) = relay.worker_pids("console")
     os.kill(pid, signal.SIGKILL)
     assert relay.health()
-    answer = wait_until(lambda: relay.ask("settings"), "the console that was started again")
-    values = {row["key"]: row["value"] for row in answer["rows"]}
+    response = wait_until(lambda: relay.ask("settings"), "the restarted console")
+    values = {row["key"]: row["value"] for row in response["rows"]}
     assert values["www-port"] == str(relay.www_port)
-    assert relay.worker_pids("receive") + relay.worker_pids("deliver") == mail
+    assert relay.worker_pids("receive") + relay.worker_pids("deliver") == mail_worker_pids
     assert relay.greeting().startswith("220")
 
 
-def test_mail_is_counted_where_it_goes(tmp_path: Path) -> None:
-    """What came in and went out is on the page a second later, under the site that took it."""
+def test_console_counts_received_and_delivered_mail_and_lists_destination_sites(tmp_path: Path) -> None:
     sink = Sink(tmp_path)
     relay = RelayWithConsole(
         tmp_path, rabbitmq_inbox="outbox", smtp_sink_address="127.0.0.1", smtp_sink_port=sink.port, log_level="error"
@@ -72,7 +70,7 @@ def test_mail_is_counted_where_it_goes(tmp_path: Path) -> None:
         sink.start()
         relay.start()
         relay.wait_ready()
-        wait_until(lambda: _processes(relay) == 3, "the console to hear of every process")
+        wait_until(lambda: count_processes(relay) == 3, "every process to report")
         with smtplib.SMTP("127.0.0.1", relay.port, timeout=60) as client:
             content = b"Subject: hello\r\n\r\nhello\r\n"
             client.sendmail("ada@example.org", ["bob@example.com", "eve@example.net"], content)
@@ -86,13 +84,12 @@ def test_mail_is_counted_where_it_goes(tmp_path: Path) -> None:
         sink.cleanup()
 
 
-def _processes(relay: RelayWithConsole) -> int:
-    """Return how many processes the console has heard of."""
+def count_processes(relay: RelayWithConsole) -> int:
+    """Return the number of processes that have reported to the console."""
     return sum(instance["processes"] for instance in (relay.ask("frame") or {"instances": ()})["instances"])
 
 
-def test_a_port_that_is_taken_costs_the_console_alone(tmp_path: Path, relay: RelayWithConsole) -> None:
-    """Mail is taken although another program has the port, and the log says so."""
+def test_console_port_in_use_disables_console_but_relay_still_starts(tmp_path: Path, relay: RelayWithConsole) -> None:
     directory = tmp_path / "second"
     directory.mkdir()
     second = RelayWithConsole(directory)

@@ -58,7 +58,7 @@ def message_id(operator):
         return message["message-id"]
 
 
-def test_each_copy_has_its_own_trace_and_row(operator, message_id):
+def test_each_copy_made_by_a_script_has_its_own_trace_and_console_row(operator, message_id):
     found = traces(operator, f"id:{message_id}", len(MEMBERS))
     assert sorted((trace["recipient"], trace["outcome"]) for trace in found) == sorted(
         (member, "failed" if member == FAILING else "delivered") for member in MEMBERS
@@ -81,7 +81,7 @@ def test_each_copy_has_its_own_trace_and_row(operator, message_id):
     assert traces(operator, found[1]["copy_id"], 1) == [found[1]]
 
 
-def test_shared_id_resends_only_the_failed_copy_and_only_until_it_is_replaced(operator, message_id):
+def test_resend_by_shared_message_id_resends_only_the_failed_copy_once(operator, message_id):
     [failed] = [trace for trace in traces(operator, f"id:{message_id}", len(MEMBERS)) if trace["outcome"] == "failed"]
     preview = operator.post("messages/again?dry_run=true", ids=[message_id])
     assert (len(preview["ids"]), FAILING in preview["sentences"][0]["text"]) == (1, True)
@@ -110,7 +110,7 @@ def test_identical_mail_without_message_id_gets_separate_traces(operator):
     assert found[0]["copy_id"] != found[1]["copy_id"]
 
 
-def test_returned_success_result_is_resent_but_not_requeued(operator):
+def test_dead_lettered_success_result_can_be_resent_but_not_requeued(operator):
     original_id = operator.inject("loop@example.com", keepmime=True, queues={"results": "local"})
     with connect(operator.console_stack.address) as queues:
         result = next(iter(queues.consume("local")))

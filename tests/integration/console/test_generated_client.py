@@ -28,8 +28,9 @@ def _install_generator() -> Path:
     return program
 
 
-def test_a_generated_client_injects_and_reads_the_outcome(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The token has only the scope ``send``, and the generator has nothing to warn about."""
+def test_client_generated_from_openapi_schema_submits_mail_and_reads_outcome(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     generator, configuration = _install_generator(), tmp_path / "generator.json"
     # The generator skips text/csv with a warning, but the released API lists it for the suppression import.
     configuration.write_text('{"post_hooks": [], "content_type_overrides": {"text/csv": "application/octet-stream"}}')

@@ -184,8 +184,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installation]:
         yield installation
 
 
-def test_an_idle_relay_shows_no_warning(site: Installation) -> None:
-    """The metrics say so explicitly, and are valid although two supervisors contribute to the console's."""
+def test_idle_relay_reports_no_problems_in_dashboard_status_or_metrics(site: Installation) -> None:
     assert site.api("now")["concerns"] == []
     assert site.run("status").returncode == 0
     for text in (site.metrics(), fetch(site.www_port, "metrics")):
@@ -194,8 +193,7 @@ def test_an_idle_relay_shows_no_warning(site: Installation) -> None:
         assert len(series) == len(set(series))
 
 
-def test_everything_paused(site: Installation) -> None:
-    """The relay still counts as running."""
+def test_global_pause_raises_health_alert_until_resumed(site: Installation) -> None:
     site.run("pause", "add", "--all")
     time.sleep(2)  # the documented delay until a rule is in effect
     site.send()
@@ -205,8 +203,7 @@ def test_everything_paused(site: Installation) -> None:
     site.expect_healthy()
 
 
-def test_outbound_port_blocked(site: Installation) -> None:
-    """Nothing listens on the delivery port."""
+def test_blocked_outbound_port_raises_health_alert_until_fixed(site: Installation) -> None:
     site.sink.stop()
     site.send()
     site.expect("stuck connect", cause="connect", step=f"port {site.sink.port}", messages=MESSAGES)
@@ -215,8 +212,7 @@ def test_outbound_port_blocked(site: Installation) -> None:
     site.expect_healthy()
 
 
-def test_dns_down(site: Installation) -> None:
-    """The resolver answers SERVFAIL."""
+def test_dns_outage_raises_health_alert_until_fixed(site: Installation) -> None:
     domain = site.send(resolvable=False)
     site.expect("stuck dns", cause="DNS", step="dns-nameserver", messages=MESSAGES)
     site.dns.zones = {**site.dns.zones, domain: {"MX": [[10, "mx.test"]]}}
@@ -224,8 +220,7 @@ def test_dns_down(site: Installation) -> None:
     site.expect_healthy()
 
 
-def test_wrong_smarthost_password(site: Installation) -> None:
-    """The Settings page follows the reload, without showing the password."""
+def test_wrong_smarthost_password_raises_health_alert_until_corrected(site: Installation) -> None:
     smarthost = {"smarthost": "127.0.0.1", "smarthost_port": site.sink.port, "smarthost_username": "ada"}
     site.configure(**smarthost, smarthost_password="outdated")
     site.send()
@@ -239,8 +234,7 @@ def test_wrong_smarthost_password(site: Installation) -> None:
     site.configure(**dict.fromkeys(smarthost), smarthost_password=None)
 
 
-def test_script_stopped(site: Installation) -> None:
-    """The assessment also works while no console is running."""
+def test_stopped_consumer_script_raises_health_alert_even_without_console(site: Installation) -> None:
     site.stop_script()
     site.send()
     site.expect("inbox", cause="script", step="start", messages=MESSAGES)
@@ -252,8 +246,7 @@ def test_script_stopped(site: Installation) -> None:
     site.expect_healthy()
 
 
-def test_delivery_worker_stopped(site: Installation) -> None:
-    """First its container stops, and then the worker hangs."""
+def test_stopped_or_hung_delivery_worker_raises_health_alert(site: Installation) -> None:
     site.deliver.stop()
     site.send()
     site.expect("outbox", cause="delivery worker", step="mtaq deliver", messages=MESSAGES)
@@ -269,8 +262,7 @@ def test_delivery_worker_stopped(site: Installation) -> None:
     site.expect_healthy()
 
 
-def test_store_down(site: Installation) -> None:
-    """The store's directory disappears under queued mail."""
+def test_missing_message_store_raises_health_alert_until_restored(site: Installation) -> None:
     site.stop_script()
     site.send(size_bytes=5000)
     store = site.directory / "store"
@@ -283,8 +275,7 @@ def test_store_down(site: Installation) -> None:
     site.expect_healthy()
 
 
-def test_disk_nearly_full(site: Installation) -> None:
-    """The warning comes while mail is still accepted."""
+def test_nearly_full_disk_raises_health_alert_while_mail_is_still_accepted(site: Installation) -> None:
     if not site.data.is_mount():
         pytest.skip("mounting a small disk is not permitted here")
     disk, filler = shutil.disk_usage(site.data), site.data / "filler"
@@ -296,8 +287,7 @@ def test_disk_nearly_full(site: Installation) -> None:
     site.expect_healthy()
 
 
-def test_embedded_queue_down(site: Installation) -> None:
-    """Another program keeps its database locked."""
+def test_locked_embedded_queue_raises_health_alert_until_unlocked(site: Installation) -> None:
     site.stop_script()
     site.send()
     [path] = (site.data / "queue").glob("*.db")
@@ -308,8 +298,7 @@ def test_embedded_queue_down(site: Installation) -> None:
     site.expect_healthy()
 
 
-def test_site_figures_survive_a_killed_console(site: Installation) -> None:
-    """They are restored from the history."""
+def test_per_site_statistics_are_restored_from_history_after_console_is_killed(site: Installation) -> None:
     site.send()
     site.expect_healthy()
     assert site.console.process is not None
@@ -328,8 +317,7 @@ def test_site_figures_survive_a_killed_console(site: Installation) -> None:
 
 
 @pytest.mark.rabbitmq
-def test_rabbitmq_down(tmp_path: Path) -> None:
-    """The node is a private one, since it is stopped."""
+def test_rabbitmq_outage_raises_health_alert_until_restarted(tmp_path: Path) -> None:
     with running_node() as node, running_installation(tmp_path, str(node.address)) as site:
         site.stop_script()
         site.send()
@@ -384,7 +372,9 @@ asyncio.run(main())
     "broker", ["embedded", *(pytest.param(name, marks=pytest.mark.rabbitmq) for name in ("rabbitmq", "management"))]
 )
 @pytest.mark.starts_first
-def test_script_hung_slow_and_crashing(request: pytest.FixtureRequest, tmp_path: Path, broker: str) -> None:
+def test_hung_slow_or_crashing_consumer_script_raises_health_alert(
+    request: pytest.FixtureRequest, tmp_path: Path, broker: str
+) -> None:
     """The incidents share one test, because a script is reported only after a minute."""
     with contextlib.ExitStack() as stack:
         address, options = request.getfixturevalue("rabbitmq").address if broker == "rabbitmq" else "", {}

@@ -1,4 +1,4 @@
-"""Tokens and domain-restricted users reach only what is theirs, on a running relay."""
+"""API tokens and domain-restricted users can access only their own data."""
 
 from __future__ import annotations
 
@@ -40,8 +40,7 @@ def create_token(api: httpx2.Client, name: str, scope: str) -> dict[str, str]:
     return headers
 
 
-def test_send_scope_rejects_privileged_properties(api: httpx2.Client) -> None:
-    """The scope ``inject`` keeps them."""
+def test_privileged_message_properties_need_inject_scope_not_send_scope(api: httpx2.Client) -> None:
     send, inject = create_token(api, "narrow", "send"), create_token(api, "wide", "inject")
     privileged: dict[str, Any] = {
         "smarthost": "relay.example.com", "ips": ["192.0.2.1"], "queues": {"results": "x"}, "message-id": "x",
@@ -54,8 +53,9 @@ def test_send_scope_rejects_privileged_properties(api: httpx2.Client) -> None:
     assert api.get("messages", headers=send).status_code == 403
 
 
-def test_idempotency_keys_belong_to_their_token(api: httpx2.Client, relay: ConsoleStack) -> None:
-    """Other content under the same key is rejected instead of being dropped."""
+def test_idempotency_keys_are_per_token_and_reuse_with_other_content_is_rejected(
+    api: httpx2.Client, relay: ConsoleStack
+) -> None:
     for name, scope in (("shop", "send"), ("blog", "inject")):
         headers = create_token(api, name, scope) | {"Idempotency-Key": "order-1"}
         first = api.post("inject", json=MAIL, headers=headers).json()
@@ -65,8 +65,7 @@ def test_idempotency_keys_belong_to_their_token(api: httpx2.Client, relay: Conso
     wait_until(lambda: relay.arrivals(MAIL["recipient"]) == 2, "one message per token")
 
 
-def test_removing_a_token_closes_its_stream(api: httpx2.Client) -> None:
-    """The stream ends cleanly."""
+def test_deleting_api_token_closes_its_open_event_stream(api: httpx2.Client) -> None:
     headers = create_token(api, "watcher", "view")
     [token_id] = [row["id"] for row in api.get("tokens").json()["rows"] if row["cells"]["name"] == "watcher"]
     with api.stream("GET", "tail", headers=headers) as stream:
@@ -75,8 +74,9 @@ def test_removing_a_token_closes_its_stream(api: httpx2.Client) -> None:
         wait_until(lambda: next(lines, None) is None, "the stream to end")
 
 
-def test_restricted_user_sees_no_foreign_recipients(api: httpx2.Client, relay: ConsoleStack) -> None:
-    """Neither in the live tail nor in the message trace."""
+def test_domain_restricted_user_sees_no_other_domains_recipients_in_tail_or_trace(
+    api: httpx2.Client, relay: ConsoleStack
+) -> None:
     api.post(f"{relay.url}/login", data={"user": "carol", "password": "secret"})
     with api.stream("GET", "tail") as stream:
         relay.send("patient@clinic.example", "board@example.com")

@@ -1,4 +1,4 @@
-"""What the console says of limits and changes is what delivery does, on real mail."""
+"""The console's view of delivery limits and rule changes matches what delivery does."""
 
 from __future__ import annotations
 
@@ -20,26 +20,30 @@ SITE = "mx1.example.com"
 
 @pytest.fixture(scope="module")
 def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConsoleStack]:
-    """A whole instance for all tests here."""
+    """One running relay for the module."""
     with console_stack(tmp_path_factory.mktemp("console")) as running:
         yield running
 
 
 def limits(relay: ConsoleStack, site: str) -> dict[str, dict[str, Any]]:
-    """Return the limits of a site by their names; none before it had mail."""
+    """Return a site's limits by name; empty until the site has had mail."""
     known = any(row["site"] == site for row in relay.api_get("sites")["sites"])
     return {limit["limit"]: limit for limit in relay.api_get(f"sites/{site}")["limits"]} if known else {}
 
 
-def test_every_kind_of_limit_shows_its_use(relay: ConsoleStack) -> None:
-    """The one that is full holds the mail back, and the headline says so."""
+def test_site_page_shows_usage_of_each_throttle_limit_and_flags_exhausted_one(relay: ConsoleStack) -> None:
     relay.send("before@clinic.example")
     site = "in.clinic.example"
     wait_until(lambda: limits(relay, site), "the site to be known")
     assert limits(relay, site)["Connections"]["set_for"] == "every site"
-    most = {"messages_per_minute": "2", "bytes_per_minute": "10MB", "connections_per_minute": "30", "connections": "5"}
-    relay.api_post("throttles", site=site, **most)
-    time.sleep(2)  # the promise: in force everywhere
+    maximums = {
+        "messages_per_minute": "2",
+        "bytes_per_minute": "10MB",
+        "connections_per_minute": "30",
+        "connections": "5",
+    }
+    relay.api_post("throttles", site=site, **maximums)
+    time.sleep(2)  # rule changes take effect in all workers within two seconds
     for number in range(6):
         relay.send(f"u{number}@clinic.example")
     found = wait_until(
@@ -53,16 +57,16 @@ def test_every_kind_of_limit_shows_its_use(relay: ConsoleStack) -> None:
     assert found["Connections"]["amount"] == 5
     assert found["Connections"]["used"] <= 1
     page = wait_until(
-        lambda: (answer := relay.api_get(f"sites/{site}"))["row"]["waiting"] and answer, "the rest to wait for its turn"
+        lambda: (response := relay.api_get(f"sites/{site}"))["row"]["waiting"] and response,
+        "the rest to wait for its turn",
     )
     assert page["headline"]["text"].endswith("A throttle is limiting delivery.")
 
 
-def test_a_warm_up_shows_how_much_of_today_is_used(relay: ConsoleStack) -> None:
-    """Beside the address that is new, and among the limits."""
+def test_site_page_shows_how_much_of_daily_ip_warm_up_quota_is_used(relay: ConsoleStack) -> None:
     site, source = "mail.city.example", "127.0.0.1"
     relay.api_post("warm-ups", source=source, steps="4,8")
-    time.sleep(2)  # the promise: in force everywhere
+    time.sleep(2)  # rule changes take effect in all workers within two seconds
     relay.api_post(
         "inject",
         envelope="a@example.org",
@@ -77,8 +81,7 @@ def test_a_warm_up_shows_how_much_of_today_is_used(relay: ConsoleStack) -> None:
     assert shares[source] == 0.25
 
 
-def test_what_changes_is_marked_in_charts_of_an_hour_and_a_day(relay: ConsoleStack) -> None:
-    """On the page of the site that it is about, and on that of all mail, but nowhere else."""
+def test_pausing_a_site_is_marked_on_its_own_and_the_dashboard_charts_only(relay: ConsoleStack) -> None:
     relay.send("ann@example.com", "ben@city.example")
     wait_until(lambda: limits(relay, SITE) and limits(relay, "mail.city.example"), "both sites to be known")
     relay.api_post("pauses", site=SITE, reason="a look")
@@ -88,7 +91,7 @@ def test_what_changes_is_marked_in_charts_of_an_hour_and_a_day(relay: ConsoleSta
         return [mark["text"] for mark in relay.api_get(path)["rates"]["marks"]]
 
     for path in ("now", "now?span=day", f"sites/{SITE}?span=day"):
-        # A mark stands within the complete steps or after them.
+        # The mark may fall within the completed chart intervals or after them.
         wait_until(lambda path=path: text in marks(path), f"the mark in {path}")
     assert text not in marks("sites/mail.city.example")
     day, hour = relay.api_get("now?span=day")["rates"], relay.api_get("now")["rates"]
@@ -96,9 +99,7 @@ def test_what_changes_is_marked_in_charts_of_an_hour_and_a_day(relay: ConsoleSta
     assert (hour["step_s"], len(hour["series"]["received"])) == (60, 60)
 
 
-def test_charts_go_on_when_the_console_begins_anew(relay: ConsoleStack) -> None:
-    """What it had counted is there again."""
-
+def test_chart_data_survives_console_restart(relay: ConsoleStack) -> None:
     def delivered() -> int:
         return sum(filter(None, relay.api_get("now")["rates"]["series"]["delivered"]))
 

@@ -22,7 +22,7 @@ def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConsoleStack]:
         yield running
 
 
-def test_settings_show_the_values_in_force(relay: ConsoleStack) -> None:
+def test_settings_page_shows_effective_values_after_reload(relay: ConsoleStack) -> None:
     """A reloadable key has its new value, and a key that needs a restart keeps the old one."""
     relay.relay.options |= {"retry-interval": "77", "server-id": "renamed"}
     relay.relay.write_configuration()
@@ -32,9 +32,7 @@ def test_settings_show_the_values_in_force(relay: ConsoleStack) -> None:
     assert (values["retry-interval"], values["server-id"]) == ("77", "relay1")
 
 
-def test_sites_can_be_filtered_and_sorted(relay: ConsoleStack) -> None:
-    """One site accepts its mail, one defers it and one rejects it."""
-
+def test_sites_page_can_be_filtered_and_sorted(relay: ConsoleStack) -> None:
     def listed(query: str) -> list[str]:
         with urllib.request.urlopen(f"{relay.url}/sites?{query}", timeout=60) as response:
             return re.findall(r'href="/sites/([^"]+)" data-row', response.read().decode())

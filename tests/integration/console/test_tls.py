@@ -1,4 +1,4 @@
-"""The secure port of the console: its certificate, and the ciphers that its operator wants."""
+"""TLS on the console's HTTPS port."""
 
 from __future__ import annotations
 
@@ -16,17 +16,16 @@ from tests.support.instance import wait_until
 from tests.support.ports import free_port
 from tests.unit.receive.fakes import event_log
 
-WANTED, OTHER = "ECDHE-ECDSA-AES256-GCM-SHA384", "ECDHE-ECDSA-CHACHA20-POLY1305"
+ALLOWED_CIPHER, OTHER_CIPHER = "ECDHE-ECDSA-AES256-GCM-SHA384", "ECDHE-ECDSA-CHACHA20-POLY1305"
 
 
-def is_open(port: int) -> bool:
-    """Does our console listen?"""
-    with socket.socket() as trial:
-        return trial.connect_ex(("127.0.0.1", port)) == 0
+def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-def shake_hands(port: int, authority: trustme.CA, cipher: str) -> str | None:
-    """Return the cipher of a connection by TLS 1.2 with this one alone; ``None`` when it is refused."""
+def handshake(port: int, authority: trustme.CA, cipher: str) -> str | None:
+    """Offer only *cipher* over TLS 1.2, and return the negotiated cipher, or ``None`` if the handshake fails."""
     context = ssl.create_default_context()
     authority.configure_trust(context)
     context.maximum_version = ssl.TLSVersion.TLSv1_2
@@ -34,29 +33,29 @@ def shake_hands(port: int, authority: trustme.CA, cipher: str) -> str | None:
     with socket.create_connection(("127.0.0.1", port), timeout=60) as plain:
         try:
             with context.wrap_socket(plain, server_hostname="console.test") as client:
-                chosen = client.cipher()
-                return None if chosen is None else chosen[0]
+                negotiated = client.cipher()
+                return None if negotiated is None else negotiated[0]
         except ssl.SSLError:
             return None
 
 
-async def test_ciphers_are_those_that_were_named(tmp_path: Path) -> None:
-    """``www-ciphers`` works as ``smtp-ciphers`` does: for TLS 1.2."""
+async def test_www_ciphers_restricts_tls_1_2_ciphers_of_console(tmp_path: Path) -> None:
     authority, port = trustme.CA(), free_port()
     authority.issue_cert("console.test").private_key_and_cert_chain_pem.write_to_path(str(tmp_path / "console.pem"))
-    given = {
+    options = {
         "data-directory": tmp_path, "run-directory": tmp_path, "rabbitmq-address": f"embedded://{tmp_path}/queue",
-        "www-certificate": tmp_path / "console.pem", "www-private-key": tmp_path / "console.pem", "www-ciphers": WANTED,
+        "www-certificate": tmp_path / "console.pem", "www-private-key": tmp_path / "console.pem",
+        "www-ciphers": ALLOWED_CIPHER,
     }  # fmt: skip
-    settings = load(path=None, environ={}, overrides=[f"--{name}={value}" for name, value in given.items()])
+    settings = load(path=None, environ={}, overrides=[f"--{name}={value}" for name, value in options.items()])
     stop = asyncio.Event()
     serving = asyncio.create_task(
         WebConsole(settings, event_log()[0]).run(bind(["127.0.0.1"], [port], implicit_tls=True), stop)
     )
     try:
-        await asyncio.to_thread(wait_until, lambda: is_open(port), "the console to listen")
-        assert await asyncio.to_thread(shake_hands, port, authority, WANTED) == WANTED
-        assert await asyncio.to_thread(shake_hands, port, authority, OTHER) is None
+        await asyncio.to_thread(wait_until, lambda: is_listening(port), "the console to listen")
+        assert await asyncio.to_thread(handshake, port, authority, ALLOWED_CIPHER) == ALLOWED_CIPHER
+        assert await asyncio.to_thread(handshake, port, authority, OTHER_CIPHER) is None
     finally:
         stop.set()
         await serving

@@ -26,7 +26,7 @@ CONCURRENCY = "432 4.3.2 Concurrent connections limit exceeded"
 RATE = "454 Throttling failure: Maximum sending rate exceeded."
 
 
-def result_of(line: str) -> AttemptResult:
+def parse_result(line: str) -> AttemptResult:
     [reply] = ReplyParser().feed(f"{line}\r\n".encode())
     return result_from_reply("rcptto", reply, PeerInfo("mx.test"))
 
@@ -54,17 +54,18 @@ def result_of(line: str) -> AttemptResult:
         ("451 4.2.0 greylisted", None),
     ],
 )
-def test_replies_that_report_overload(line: str, expected: str | None):
-    assert classify_overload(result_of(line)) == expected
+def test_smtp_replies_are_classified_as_rate_or_concurrency_limits(line: str, expected: str | None):
+    assert classify_overload(parse_result(line)) == expected
 
 
-def test_early_retries_grow_into_the_normal_schedule_and_yield_to_explicit_settings():
+def test_early_retry_delay_doubles_then_follows_normal_schedule():
+    """A message's own retry schedule, or a matching response pattern, disables early retries."""
     message = OutboxMessage(properties={}, envelope="", recipient="bob@example.com", content=b"")
 
     def delay_s(result: AttemptResult, **changes: Any) -> int | None:
         return early_retry_s(result, replace(message, **changes), options(retry_interval=(30,)))
 
-    rate = result_of(RATE)
+    rate = parse_result(RATE)
     assert [delay_s(rate, attempts=attempts) for attempts in range(4)] == [5, 10, 20, None]
     assert [delay_s(rate, attempts=attempts, max_attempts=3) for attempts in range(2)] == [5, None]
     assert delay_s(rate, retries_s=(900,)) is None
@@ -92,7 +93,9 @@ async def send_concurrently(harness: DeliveryHarness, mx: FakeMx, *, count: int,
 
 
 @pytest.mark.parametrize(("reply", "rejecting", "limit"), [(CONCURRENCY, 3, 3), (RATE, 1, 3)])
-async def test_the_connection_limit_drops_and_recovers_gradually(reply: str, rejecting: int, limit: int):
+async def test_connection_limit_drops_after_overload_reply_and_recovers_gradually(
+    reply: str, rejecting: int, limit: int
+):
     overloaded = Script(replies={"content": f"{reply}\r\n".encode()})
     scripts = [*[Script()] * (6 - rejecting), *[overloaded] * rejecting, Script()]
     async with relay(*scripts, delivery_idle=3600) as (harness, mx):
@@ -113,18 +116,18 @@ async def test_the_connection_limit_drops_and_recovers_gradually(reply: str, rej
         assert len(mx.dialogs) == opened + 1
 
 
-@pytest.mark.parametrize("together", [False, True])
-async def test_other_processes_connections_count_unless_sites_share_the_limit(together: bool):
+@pytest.mark.parametrize("shared_limit", [False, True])
+async def test_backoff_counts_connections_of_other_processes_unless_throttle_spans_sites(shared_limit: bool):
     async with relay() as (harness, mx):
         mx.scripts = [Script(replies={"MAIL": f"{CONCURRENCY}\r\n".encode()})]
-        throttle = Throttle(scope=Scope(), limits=Limits(connections=20), one_for_sites=together, created_at=START)
+        throttle = Throttle(scope=Scope(), limits=Limits(connections=20), one_for_sites=shared_limit, created_at=START)
         set_rules(harness.control, "throttles", throttle)
         harness.slots.count_claimed = lambda counter: 8
         await harness.deliver(outbox_json())
-        assert harness.lines.of("delivery.backoff")[-1]["connections"] == (1 if together else 7)
+        assert harness.lines.of("delivery.backoff")[-1]["connections"] == (1 if shared_limit else 7)
 
 
-async def test_a_rejected_greeting_is_retried_early():
+async def test_too_many_connections_greeting_triggers_backoff_and_early_retry():
     async with (
         FakeMx(Script(replies={"banner": b"421 4.7.0 too many connections\r\n"})) as mx,
         DeliveryHarness(options=options(smarthost="127.0.0.1", smarthost_port=mx.port)) as harness,
@@ -134,7 +137,7 @@ async def test_a_rejected_greeting_is_retried_early():
     assert harness.lines.of("delivery.backoff")[0]["connections"] == 1
 
 
-async def test_rate_limit_that_names_the_sender_does_not_slow_the_site():
+async def test_rate_limit_reply_that_names_the_sender_does_not_slow_the_whole_site():
     async with relay(Script(replies={"MAIL": b"450 4.7.1 rate limit reached: Ada@example.org\r\n"})) as (harness, _):
         assert not harness.lines.of("delivery.backoff")
         await harness.deliver(outbox_json(envelope="other@example.org"))

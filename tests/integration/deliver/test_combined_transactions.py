@@ -55,18 +55,18 @@ async def deliver(harness: DeliveryHarness, messages: Sequence[dict[str, Any]]) 
     return [results[message["message-id"]] for message in messages]
 
 
-def names(mail: Mail) -> list[str]:
+def local_parts(mail: Mail) -> list[str]:
     return [command.partition("<")[2].partition("@")[0] for command in mail.commands[1:]]
 
 
-def sizes(mx: FakeMx) -> list[int]:
-    return [len(names(mail)) for mail in mx.mail]
+def transaction_sizes(mx: FakeMx) -> list[int]:
+    return [len(local_parts(mail)) for mail in mx.mail]
 
 
 def recipients_per_transaction(mx: FakeMx) -> list[int]:
     """Return the number of RCPT commands in each transaction, whether or not it succeeded."""
-    verbs = "".join(command[:4] for dialog in mx.dialogs for command in dialog)
-    return [transaction.count("RCPT") for transaction in verbs.split("MAIL")[1:]]
+    commands = "".join(command[:4] for dialog in mx.dialogs for command in dialog)
+    return [transaction.count("RCPT") for transaction in commands.split("MAIL")[1:]]
 
 
 def codes(results: Sequence[dict[str, Any]]) -> list[int | None]:
@@ -78,15 +78,15 @@ def ehlo(*extensions: bytes) -> bytes:
 
 
 @pytest.mark.parametrize(("maximum", "expected"), [(100, [7]), (3, [3, 3, 1]), (1, [1] * 7)])
-async def test_the_key_sets_the_maximum(maximum: int, expected: list[int]):
+async def test_delivery_max_recipients_limits_recipients_per_transaction(maximum: int, expected: list[int]):
     async with relay(delivery_max_recipients=maximum) as (harness, mx):
         assert codes(await deliver(harness, copies(7))) == [250] * 7
-        assert sizes(mx) == expected
+        assert transaction_sizes(mx) == expected
         assert len(harness.journal.entries) == 7
 
 
 @pytest.mark.parametrize("extensions", [(b"DSN", b"PIPELINING"), (b"DSN",)])
-async def test_each_recipient_has_its_own_parameters_and_outcome(extensions: tuple[bytes, ...]):
+async def test_each_recipient_in_a_transaction_has_own_dsn_parameters_and_result(extensions: tuple[bytes, ...]):
     replies = {"EHLO": ehlo(*extensions), "RCPT": [UNKNOWN, ACCEPT, b"451 4.2.0 greylisted\r\n", ACCEPT]}
     async with relay(Script(replies=replies)) as (harness, mx):
         messages = copies(4)
@@ -117,20 +117,22 @@ LONG = "Subject: hi\r\n\r\n" + "line\r\n" * 200 + "%s\r\n" + "line\r\n" * 200
     ],
     ids=lambda properties: "-".join(properties),
 )
-async def test_messages_that_differ_or_need_it_go_alone(common: dict[str, Any], difference: dict[str, Any]):
+async def test_incompatible_messages_are_sent_in_separate_transactions(
+    common: dict[str, Any], difference: dict[str, Any]
+):
     if "dkim" in difference:
         difference = {"dkim": difference["dkim"] | {"key": rsa_pem()}}
     async with relay() as (harness, mx):
         first, second = copies(2, **({"mime": "From: ada@example.org\r\n\r\nhello\r\n"} | common))
         assert codes(await deliver(harness, [first, second | difference])) == [250, 250]
-        assert sizes(mx) == [1, 1]
+        assert transaction_sizes(mx) == [1, 1]
 
 
-async def test_content_is_signed_once():
+async def test_multi_recipient_transaction_has_one_dkim_signature():
     dkim = {"domain": "example.org", "selector": "s", "key": rsa_pem()}
     async with relay() as (harness, mx):
         await deliver(harness, copies(3, dkim=dkim, mime="From: ada@example.org\r\n\r\nhello\r\n"))
-        assert sizes(mx) == [3]
+        assert transaction_sizes(mx) == [3]
         assert mx.mail[0].content.count(b"DKIM-Signature") == 1
 
 
@@ -144,13 +146,15 @@ async def test_content_is_signed_once():
         (b"RCPTDOMAINMAX=2 RCPTMAX=2", [2, 2, 1], 1),
     ],
 )
-async def test_a_smarthost_gets_all_domains_within_its_limits(limits: bytes, expected: list[int], connections: int):
+async def test_smarthost_transactions_mix_domains_within_advertised_limits(
+    limits: bytes, expected: list[int], connections: int
+):
     async with relay(Script(replies={"EHLO": ehlo(b"LIMITS " + limits)}), smarthost="127.0.0.1") as (harness, mx):
         messages = copies(5)
         for message in messages[3:]:
             message["recipient"] = message["recipient"].replace(".com", ".net")
         assert codes(await deliver(harness, messages)) == [250] * 5
-        assert (sizes(mx), len(mx.dialogs)) == (expected, connections)
+        assert (transaction_sizes(mx), len(mx.dialogs)) == (expected, connections)
 
 
 @pytest.mark.parametrize(
@@ -164,26 +168,26 @@ async def test_a_smarthost_gets_all_domains_within_its_limits(limits: bytes, exp
         b"550 5.7.1 That is enough\r\n",
     ],
 )
-async def test_recipients_over_the_limit_follow_at_once(reply: bytes):
+async def test_recipients_over_server_limit_are_sent_in_next_transaction(reply: bytes):
     async with relay(Script(replies={"RCPT": [ACCEPT, ACCEPT, reply, reply, ACCEPT]})) as (harness, mx):
         assert codes(await deliver(harness, copies(4))) == [250] * 4
-        assert names(mx.mail[1]) == ["r2", "r3"]
+        assert local_parts(mx.mail[1]) == ["r2", "r3"]
 
 
 @pytest.mark.parametrize("reply", [TOO_MANY, b"452 mailbox full\r\n"])
-async def test_a_persistent_452_defers(reply: bytes):
+async def test_persistent_452_reply_defers_remaining_recipients(reply: bytes):
     async with relay(Script(replies={"RCPT": [ACCEPT, reply]})) as (harness, mx):
         assert codes(await deliver(harness, copies(3))) == [250, 452, 452]
         assert sum(bool(mail.content) for mail in mx.mail) == 1
 
 
-async def test_unexplained_rejection_is_final_only_in_a_transaction_of_its_own():
+async def test_unexplained_recipient_rejection_is_retried_alone_before_bouncing():
     async with relay(Script(replies={"RCPT": [ACCEPT, b"550 5.7.1 not allowed\r\n"]})) as (harness, mx):
         assert codes(await deliver(harness, copies(3))) == [250, 550, 550]
         assert recipients_per_transaction(mx) == [3, 2, 1, 1]
 
 
-async def test_rejection_that_blames_the_mailbox_is_not_repeated():
+async def test_unknown_user_rejection_is_not_retried_in_separate_transaction():
     async with relay(Script(replies={"RCPT": [ACCEPT, UNKNOWN]})) as (harness, mx):
         assert codes(await deliver(harness, copies(3))) == [250, 550, 550]
         assert recipients_per_transaction(mx) == [3]
@@ -191,7 +195,7 @@ async def test_rejection_that_blames_the_mailbox_is_not_repeated():
 
 @pytest.mark.parametrize("maximum", [1, 100])
 @pytest.mark.parametrize("first_reply", [UNKNOWN, b"451 4.2.0 greylisted\r\n"])
-async def test_session_error_counter_bounces_no_valid_recipient(maximum: int, first_reply: bytes):
+async def test_server_error_limit_does_not_bounce_valid_recipients(maximum: int, first_reply: bytes):
     strict = Script(replies={"RCPT": [first_reply, b"554 5.7.0 go away\r\n"]})
     async with relay(strict, Script(), delivery_max_recipients=maximum) as (harness, mx):
         assert codes(await deliver(harness, copies(3))) == [int(first_reply[:3]), 250, 250]
@@ -199,13 +203,14 @@ async def test_session_error_counter_bounces_no_valid_recipient(maximum: int, fi
 
 
 @pytest.mark.parametrize("limit", [{"max_attempts": 1}, {"retry_interval": (10**8,)}], ids=["attempts", "lifetime"])
-async def test_last_attempt_is_not_lost_to_another_recipients_deferral(limit: dict[str, Any]):
+async def test_deferred_transaction_on_last_attempt_is_retried_per_recipient(limit: dict[str, Any]):
+    """One recipient's deferral must not make the others expire."""
     deferral = b"451 4.3.0 local error\r\n"
     async with relay(Script(replies={"content": [deferral, deferral, OK["content"]]}), **limit) as (harness, _):
         assert codes(await deliver(harness, copies(3))) == [451, 250, 250]
 
 
-async def test_recipients_are_separated_after_a_repeated_failure():
+async def test_recipients_get_separate_transactions_after_repeated_deferrals():
     async with relay(Script(replies={"content": b"451 4.7.1 greylisted\r\n"})) as (harness, mx):
         messages = copies(3)
         for _ in range(3):
@@ -219,21 +224,21 @@ async def test_recipients_are_separated_after_a_repeated_failure():
     ("reply", "expected"),
     [(b"451 4.3.0 local delivery problem\r\n", [1, 1, 1]), (b"451 4.7.1 greylisted\r\n", [3])],
 )
-async def test_retries_go_alone_if_one_mailbox_may_have_deferred_all(reply: bytes, expected: list[int]):
+async def test_retries_are_sent_separately_if_one_mailbox_may_have_caused_deferral(reply: bytes, expected: list[int]):
     async with relay(Script(replies={"content": [reply, OK["content"]]})) as (harness, mx):
         assert codes(await deliver(harness, copies(3))) == [451] * 3
         harness.clock.forward(3600)
         await asyncio.gather(*(harness.deliver(stored.json) for stored in harness.queues.stored["outbox"]))
-        assert sizes(mx) == expected
+        assert transaction_sizes(mx) == expected
 
 
-async def test_hanging_up_after_unknown_users_does_not_delay_the_others():
+async def test_disconnect_after_unknown_users_does_not_defer_other_recipients():
     strict = Script(
         replies={"RCPT": [ACCEPT, UNKNOWN, b"421 4.7.0 too many errors\r\n"]}, close_after=frozenset({"DATA"})
     )
     async with relay(strict, Script()) as (harness, mx):
         assert codes(await deliver(harness, copies(4))) == [250, 550, 250, 250]
-        assert [names(mail) for mail in mx.mail] == [["r0", "r2", "r3"]]
+        assert [local_parts(mail) for mail in mx.mail] == [["r0", "r2", "r3"]]
 
 
 @pytest.mark.parametrize(
@@ -248,15 +253,15 @@ async def test_hanging_up_after_unknown_users_does_not_delay_the_others():
         ([b"451 4.3.0 local error\r\n", OK["content"]], [451] * 4, []),
     ],
 )
-async def test_a_rejection_after_the_content_is_narrowed_down_if_it_may_not_concern_all(
+async def test_rejection_after_data_splits_transaction_only_if_it_may_be_recipient_specific(
     replies: list[bytes], expected_codes: list[int], expected_sizes: list[int]
 ):
     async with relay(Script(replies={"content": replies})) as (harness, mx):
         assert codes(await deliver(harness, copies(4))) == expected_codes
-        assert sizes(mx) == expected_sizes
+        assert transaction_sizes(mx) == expected_sizes
 
 
-async def test_an_unanswered_final_dot_is_not_resent():
+async def test_transaction_without_reply_to_final_dot_is_not_resent_immediately():
     async with relay(Script(replies={"RCPT": [UNKNOWN, ACCEPT]}, drop=frozenset({"content"}))) as (harness, mx):
         results = await deliver(harness, copies(3))
         assert [result["result"] for result in results] == ["error", "lost", "lost"]
@@ -264,7 +269,7 @@ async def test_an_unanswered_final_dot_is_not_resent():
 
 
 @pytest.mark.parametrize("extensions", [(b"PIPELINING",), ()])
-async def test_no_result_or_transcript_reveals_another_recipient(extensions: tuple[bytes, ...]):
+async def test_combined_transaction_leaks_no_other_recipients_into_result_or_transcript(extensions: tuple[bytes, ...]):
     replies = {
         "EHLO": ehlo(*extensions),
         "RCPT": [b"250 alias of zero\r\n", b"550-5.1.1 one has\r\n550 5.1.1 moved\r\n", ACCEPT],
@@ -284,17 +289,19 @@ async def test_no_result_or_transcript_reveals_another_recipient(extensions: tup
         assert ("zero" in text, "moved" in text) == (number == 0, number == 1)
 
 
-async def test_a_throttle_counts_every_recipient():
+async def test_rate_limit_counts_each_recipient_of_a_transaction():
     async with relay() as (harness, mx):
         limits = Limits(messages_per_minute=1, messages_burst=3)
         throttle = Throttle(scope=Scope(), limits=limits, created_at=START)
         harness.control.replace("throttles", build_index("throttles", [throttle]))  # no recheck restarts the attempts
         await asyncio.gather(*map(harness.deliver, copies(8)))
-        assert sum(sizes(mx)) == 3
+        assert sum(transaction_sizes(mx)) == 3
         assert len(harness.queues.stored["outbox"]) == 5
 
 
-async def test_copies_that_arrive_one_by_one_are_awaited_but_a_lone_message_is_not(monkeypatch: pytest.MonkeyPatch):
+async def test_delivery_waits_to_combine_copies_but_sends_single_recipient_mail_at_once(
+    monkeypatch: pytest.MonkeyPatch,
+):
     for name in ("MIN_GAP_S", "MAX_GAP_S", "MAX_LINGER_S"):
         monkeypatch.setattr(f"mtaq.deliver.scheduler.combiner.{name}", 3600.0)
     async with relay(delivery_max_recipients=2) as (harness, mx):
@@ -304,14 +311,14 @@ async def test_copies_that_arrive_one_by_one_are_awaited_but_a_lone_message_is_n
         await harness.deliver(outbox_json(message_id=f"{SUBMISSION}.1", mime=received))
         await harness.deliver(second)
         assert await waiting.outcome() == "ack"
-        assert [names(mail) for mail in mx.mail] == [["bob"], ["r0", "r1"]]
+        assert [local_parts(mail) for mail in mx.mail] == [["bob"], ["r0", "r1"]]
 
         waiting = harness.queues.dispatch(third)
         await until(lambda: harness.claims.held)
     assert await waiting.outcome() == "requeue"
 
 
-async def test_the_retries_of_a_submission_are_due_together():
+async def test_deferred_recipients_of_one_submission_get_the_same_retry_delay():
     async with relay(Script(replies={"RCPT": b"451 4.2.0 greylisted\r\n"}), retry_jitter=50) as (harness, _):
         await deliver(harness, copies(5))
         assert len({stored.delay_s for stored in harness.queues.stored["outbox"]}) == 1
@@ -319,7 +326,7 @@ async def test_the_retries_of_a_submission_are_due_together():
 
 @pytest.mark.parametrize("store", [False, True])
 @pytest.mark.parametrize("queue", ["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
-def test_470_kb_to_60_recipients_takes_at_most_three_transactions(
+def test_large_message_to_60_recipients_is_sent_in_at_most_three_transactions(
     queue: str, store: bool, tmp_path: Path, request: pytest.FixtureRequest
 ):
     address = f"embedded://{tmp_path / 'queue'}" if queue == "embedded" else request.getfixturevalue("rabbitmq").address

@@ -172,7 +172,7 @@ class RandomServer:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-async def test_outcomes_match_on_a_random_server(seed: int):
+async def test_combining_recipients_does_not_change_outcomes_on_randomized_server(seed: int):
     rng = random.Random(f"recipients {seed}")
     kinds = ["ok", "ok", *rng.sample(sorted({*DELIVERABLE, *RCPT_REPLIES, *CONTENT_REPLIES}), rng.randint(1, 4))]
     recipients = make_recipients(rng, kinds, rng.randint(5, 25), "r")
@@ -235,7 +235,7 @@ data:
 
 @pytest.mark.peers
 @pytest.mark.skipif(not can_run_exim(), reason="needs libnss-wrapper and `python -m tests.support.peers_exim`")
-async def test_outcomes_match_on_exim(public_path):
+async def test_combining_recipients_does_not_change_outcomes_on_exim(public_path):
     exim = Exim(public_path, EXIM)
     flag = exim.log.with_name("greylisting")
 
@@ -271,7 +271,7 @@ POSTFIX_ACTIONS = {
 
 @pytest.mark.peers("postfix")
 @pytest.mark.skipif(not can_run_postfix(), reason="Postfix must be started by root")
-async def test_outcomes_match_on_postfix(public_path):
+async def test_combining_recipients_does_not_change_outcomes_on_postfix(public_path):
     actions = dict(POSTFIX_ACTIONS)
 
     async def serve_access_table(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -46,7 +46,7 @@ async def deliver_again(harness, stored, **headers):
 
 @pytest.mark.parametrize("amqp_id", [new_amqp_id(), "mtaq-copy-1", "order-1", ""])
 @pytest.mark.parametrize("mime", [MIME, {"subject": "Hello {$name}", "text": "Hello"}])
-async def test_id_survives_delay_dead_letter_and_retry(amqp_id, mime):
+async def test_copy_id_is_unchanged_by_delay_dead_lettering_and_retry(amqp_id, mime):
     async with relay(DEFER) as (harness, mx):
         delayed = format_time(harness.clock().replace(year=2026, month=1, day=3))
         await harness.deliver(MAIL | {"mime": mime, "data": {"name": "Bob"}, "delayed": delayed}, publish_id=amqp_id)
@@ -65,7 +65,7 @@ async def test_id_survives_delay_dead_letter_and_retry(amqp_id, mime):
         assert len(mx.mail) == 1
 
 
-async def test_requeued_dead_letter_is_attempted_although_its_outcome_is_journaled():
+async def test_requeued_dead_letter_is_retried_despite_earlier_journal_entry():
     async with relay(DEFER) as (harness, mx):
         harness.queues.max_bytes = len(orjson.dumps(MAIL))
         await harness.deliver(MAIL, publish_id=new_amqp_id())
@@ -75,7 +75,7 @@ async def test_requeued_dead_letter_is_attempted_although_its_outcome_is_journal
 
 
 @pytest.mark.parametrize("amqp_id", [new_amqp_id(), "mtaq-copy-1"])
-async def test_fan_out_under_one_amqp_id_reaches_everyone_once(amqp_id):
+async def test_different_messages_sharing_one_amqp_id_are_each_delivered_once(amqp_id):
     copies = [MAIL | {"recipient": f"member{number}@example.com"} for number in range(3)]
     copies.append(copies[0] | {"mime": MIME.replace("Invoice", "Reminder")})
     async with relay() as (harness, mx):
@@ -86,7 +86,7 @@ async def test_fan_out_under_one_amqp_id_reaches_everyone_once(amqp_id):
         assert len({stored.json["copy-id"] for stored in harness.queues.stored["results"]}) == len(copies)
 
 
-async def test_received_mail_that_is_passed_on_twice_is_recognized_by_the_journal_alone():
+async def test_journal_detects_received_message_that_was_forwarded_twice():
     amqp_id = format_amqp_id(new_copy_id(), compute_checksum(MAIL), step=RECEIVED_STEP)
     async with relay() as (harness, mx):
         for _ in range(2):
@@ -95,7 +95,7 @@ async def test_received_mail_that_is_passed_on_twice_is_recognized_by_the_journa
         assert len(mx.mail) == 1
 
 
-async def test_publisher_that_reuses_its_own_id_can_repeat_a_message():
+async def test_message_repeated_under_publisher_chosen_amqp_id_is_delivered_again():
     async with relay() as (harness, mx):
         for _ in range(2):
             await harness.deliver(MAIL, publish_id="nightly-report")
@@ -103,7 +103,7 @@ async def test_publisher_that_reuses_its_own_id_can_repeat_a_message():
 
 
 @pytest.mark.parametrize("reply", [DEFER, REJECT])
-async def test_follow_up_that_two_duplicates_published_is_sent_once(reply):
+async def test_retry_or_bounce_published_by_two_duplicates_is_sent_once(reply):
     amqp_id = new_amqp_id()
     async with relay(reply) as (harness, mx):
         for stamp in ("first", "second"):
@@ -117,7 +117,7 @@ async def test_follow_up_that_two_duplicates_published_is_sent_once(reply):
         assert len(mx.mail) == 1
 
 
-async def test_result_of_a_message_without_an_id_is_repeated_unchanged():
+async def test_redelivered_message_without_amqp_id_republishes_identical_result():
     async with relay() as (harness, _):
         await harness.deliver(MAIL, publish_id="")
         for entry in harness.journal.entries.values():
@@ -128,7 +128,7 @@ async def test_result_of_a_message_without_an_id_is_repeated_unchanged():
 
 
 @pytest.mark.parametrize("replies", [(REJECT,), ()], ids=["failed", "delivered"])
-async def test_import_gives_only_a_failed_message_another_attempt(replies):
+async def test_importing_a_message_retries_it_only_if_it_had_failed(replies):
     amqp_id = new_amqp_id()
     async with relay(*replies) as (harness, mx):
         await harness.deliver(MAIL, publish_id=amqp_id)
@@ -139,7 +139,7 @@ async def test_import_gives_only_a_failed_message_another_attempt(replies):
 
 
 @pytest.mark.parametrize("amqp_id", ["mtaq-copy-1", new_amqp_id(), "order-1"])
-async def test_journal_entry_of_0_2_prevents_a_second_send(amqp_id):
+async def test_journal_entry_from_version_0_2_prevents_duplicate_delivery(amqp_id):
     body = orjson.dumps(MAIL)
     key = hashlib.sha256(amqp_id.encode() + b"\0" + (b"" if amqp_id == "mtaq-copy-1" else body)).digest()
     async with relay() as (harness, mx):
@@ -149,7 +149,7 @@ async def test_journal_entry_of_0_2_prevents_a_second_send(amqp_id):
 
 
 @pytest.mark.parametrize("is_legacy", [False, True])
-async def test_returned_success_result_reaches_only_other_recipients(is_legacy):
+async def test_success_result_republished_to_outbox_is_delivered_only_to_new_recipients(is_legacy):
     async with relay() as (harness, mx):
         await harness.deliver(MAIL | {"keepmime": True})
         result = harness.queues.stored["results"][0].json
@@ -162,7 +162,7 @@ async def test_returned_success_result_reaches_only_other_recipients(is_legacy):
         assert (len(mx.mail), len(harness.queues.stored["dead"])) == (2, 2)
 
 
-async def test_returned_failure_result_is_attempted_again_but_not_forever():
+async def test_failure_result_republished_to_outbox_is_dead_lettered_after_10_rejections():
     async with relay(*[REJECT] * 20) as (harness, _):
         message = MAIL | {"keepmime": True, "envelope": "", "queues": {"dsn": None}}
         for _ in range(11):
@@ -175,14 +175,14 @@ async def test_returned_failure_result_is_attempted_again_but_not_forever():
 @pytest.mark.parametrize(
     ("count", "is_returned", "is_sent"), [(99, True, True), (100, True, False), (100, False, True)]
 )
-async def test_returned_result_is_dead_lettered_after_100_attempts_of_any_kind(count, is_returned, is_sent):
+async def test_result_republished_to_outbox_is_dead_lettered_after_100_attempts(count, is_returned, is_sent):
     message = MAIL | {"results": [{"state": "connect", "result": "timeout"}] * count, "maxattempts": 1000}
     async with relay() as (harness, mx):
         await harness.deliver(message | ({"copy-id": "earlier"} if is_returned else {}))
         assert (len(mx.mail), len(harness.queues.stored["dead"])) == (is_sent, not is_sent)
 
 
-async def test_identical_messages_without_an_id_are_both_sent_after_a_queue_scan():
+async def test_identical_redelivered_messages_without_amqp_id_are_both_sent():
     async with relay() as (harness, mx):
         for _ in range(2):
             await harness.deliver(MAIL, publish_id="", redelivered=True)

@@ -1,4 +1,4 @@
-"""Delivery against real servers on loopback that misbehave on request; queues, journal and DNS are in memory."""
+"""Delivery to real SMTP servers on loopback that misbehave on request. Queues, journal and DNS are in memory."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.waiting import MAX_WAIT_S
 
 pytestmark = pytest.mark.compiled
 
-#: Short enough for a test that waits for it, long enough for a slow machine that does not.
+#: Maps each stage of the SMTP dialog to the name of its timeout.
 PHASES = {"banner": "banner", "EHLO": "ehlo", "MAIL": "mail", "RCPT": "rcpt", "DATA": "data", "content": "dot"}
 
 
@@ -32,11 +32,11 @@ def short_timeout(phase: str) -> DeliveryTimeouts:
     return options().delivery_timeouts._replace(**{phase: 1.0})
 
 
-class StubbornMx:
-    """A mail host in a thread of its own, which answers when told to while our event loop stands still."""
+class ThreadedMx:
+    """An MX host in its own thread, so that it can reply while the event loop is blocked."""
 
-    def __enter__(self) -> StubbornMx:
-        self.dot_came, self.may_answer = threading.Event(), threading.Event()
+    def __enter__(self) -> ThreadedMx:
+        self.dot_received, self.may_reply = threading.Event(), threading.Event()
         self._socket = socket.create_server(("127.0.0.1", 0))
         self.port = self._socket.getsockname()[1]
         threading.Thread(target=self._serve, daemon=True).start()
@@ -54,8 +54,8 @@ class StubbornMx:
                 if in_content and line != b".\r\n":
                     continue
                 if in_content:
-                    self.dot_came.set()
-                    self.may_answer.wait(MAX_WAIT_S)
+                    self.dot_received.set()
+                    self.may_reply.wait(MAX_WAIT_S)
                 in_content = line == b"DATA\r\n"
                 peer.sendall(b"354 go\r\n" if in_content else b"250 ok\r\n")
 
@@ -63,26 +63,25 @@ class StubbornMx:
 @asynccontextmanager
 async def relay(*scripts: Script, **changes) -> AsyncIterator[tuple[DeliveryHarness, FakeMx]]:
     """A delivery service, and one MX for ``example.com`` with these scripts."""
-    around = changes.pop("network", None)
+    network = changes.pop("network", None)
     async with FakeMx(*scripts) as mx:
-        extra = {"network": around} if around is not None else {}
+        extra = {"network": network} if network is not None else {}
         async with DeliveryHarness(options=options(delivery_port=mx.port, **changes), **extra) as harness:
             harness.resolver.add("example.com", (10, "mx.example.com", mx.ip))
             yield harness, mx
 
 
-async def refused(script: Script, queue: str = "retry", **changes):
-    """Deliver one message to a host with *script*; return its result from *queue*."""
+async def deliver_once(script: Script, queue: str = "retry", **changes):
+    """Deliver one message to a server that follows *script*, and return its result from *queue*."""
     async with relay(script, **changes) as (harness, _):
         assert await harness.deliver(outbox_json()) == "ack"
         return harness.result(queue)
 
 
-# What arrives.
+# Successful delivery.
 
 
-async def test_a_message_arrives_and_its_result_says_all():
-    """The content arrives byte for byte; success and results get the whole story; then the ack."""
+async def test_delivery_sends_exact_content_and_publishes_complete_result():
     async with relay() as (harness, mx):
         content = "Subject: hi\r\n\r\n.dot\r\n..\r\nGrüße\r\n"
         assert await harness.deliver(outbox_json(mime=content, tags=["a"], whatever={"kept": 1})) == "ack"
@@ -132,7 +131,7 @@ async def test_a_message_arrives_and_its_result_says_all():
 
 
 @pytest.mark.parametrize(
-    ("mime", "arrives"),
+    ("mime", "expected"),
     [
         ("a: b\n\nbody\n", b"a: b\r\n\r\nbody\r\n"),
         ("a: b\r\n\r\nno end", b"a: b\r\n\r\nno end\r\n"),
@@ -140,15 +139,14 @@ async def test_a_message_arrives_and_its_result_says_all():
         ("a: b\r\n\r\n\n.\n", b"a: b\r\n\r\n\r\n.\r\n"),
     ],
 )
-async def test_line_ends_become_crlf(mime, arrives):
-    """A script's LF cannot end the message early."""
+async def test_outbound_line_endings_are_normalized_to_crlf(mime, expected):
+    """A bare LF from a script must not end the message early."""
     async with relay() as (harness, mx):
         await harness.deliver(outbox_json(mime=mime))
-        assert mx.mail[0].content == arrives
+        assert mx.mail[0].content == expected
 
 
-async def test_binary_content_goes_by_bdat_unchanged():
-    """Its line ends are its own."""
+async def test_binarymime_content_is_sent_unchanged_with_bdat():
     script = Script(replies={"EHLO": b"250-mx\r\n250-CHUNKING\r\n250 BINARYMIME\r\n"})
     async with relay(script) as (harness, mx):
         message = outbox_json(body="binarymime", mime_base64="AC4NCi4KDQoNAA==")
@@ -157,24 +155,21 @@ async def test_binary_content_goes_by_bdat_unchanged():
         assert mx.mail[0].content == b"\x00.\r\n.\n\r\n\r\x00"
 
 
-async def test_header_edits_are_made():
-    """``headers`` changes what is sent, not what comes back."""
+async def test_header_edits_in_outbox_json_are_applied_to_sent_message():
     async with relay() as (harness, mx):
         await harness.deliver(outbox_json(headers={"prepend": {"X-Checked": "yes"}, "remove": ["subject"]}))
         assert mx.mail[0].content == b"X-Checked: yes\r\n\r\nhello\r\n"
 
 
 @pytest.mark.parametrize("megabytes", [5])
-async def test_a_large_content_arrives(megabytes):
-    """Many blocks are one content."""
+async def test_multi_megabyte_message_is_delivered_intact(megabytes):
     content = "Subject: big\r\n\r\n" + ("." + "x" * 997 + "\r\n") * 1000 * megabytes
     async with relay() as (harness, mx):
         await harness.deliver(outbox_json(mime=content))
         assert mx.mail[0].content == content.encode()
 
 
-async def test_utf8_addresses_and_a_labels():
-    """SMTPUTF8 is used where the peer knows it; where not, domains become A-labels and local-parts fail."""
+async def test_without_smtputf8_idn_domain_is_punycoded_and_utf8_local_part_fails():
     plain = Script(replies={"EHLO": b"250 mx\r\n"})
     async with relay(plain) as (harness, mx):
         harness.resolver.add("xn--bcher-kva.example", (1, "mx.example.com", mx.ip))
@@ -185,10 +180,10 @@ async def test_utf8_addresses_and_a_labels():
         assert (failure["code"], failure["status"], failure["state"]) == (553, "5.6.7", "mailfrom")
 
 
-# What is refused, and how it ends.
+# Rejections, disconnects and timeouts.
 
 
-REFUSALS = {
+REJECTIONS = {
     "banner 554": ({"banner": b"554 5.7.1 go away\r\n"}, "retry", ("intro", "error", 554, "5.7.1")),
     "banner 421": ({"banner": b"421 4.3.2 later\r\n"}, "retry", ("intro", "error", 421, "4.3.2")),
     "EHLO 450": ({"EHLO": b"450 4.3.2 later\r\n"}, "retry", ("ehlo", "error", 450, "4.3.2")),
@@ -208,17 +203,17 @@ REFUSALS = {
 }
 
 
-@pytest.mark.parametrize("name", REFUSALS)
-async def test_refusals_end_where_they_were_given(name):
-    """4yz, nonsense and all that precedes MAIL are tried again, 5yz is final; the result says where it happened."""
-    replies, queue, expected = REFUSALS[name]
+@pytest.mark.parametrize("name", REJECTIONS)
+async def test_smtp_error_defers_or_fails_and_result_names_the_stage(name):
+    """4xx replies, malformed replies and any error before MAIL are transient; other 5xx replies are permanent."""
+    replies, queue, expected = REJECTIONS[name]
     changes = {"delivery_timeouts": short_timeout("dot")} if name == "no answer" else {}
-    result = await refused(Script(replies=replies), queue, **changes)
+    result = await deliver_once(Script(replies=replies), queue, **changes)
     assert (result["state"], result["result"], result.get("code"), result["status"]) == expected
 
 
-async def test_a_recipients_refusal_with_354_sends_no_content():
-    """RFC 2920 §3.1: the lone dot ends it, and whatever it is answered, nothing was delivered."""
+async def test_no_content_is_sent_when_server_rejects_recipient_but_accepts_data():
+    """RFC 2920 §3.1: the client sends only the final dot."""
     script = Script(replies={"RCPT": b"550 5.1.1 who?\r\n"})
     async with relay(script) as (harness, mx):
         await harness.deliver(outbox_json())
@@ -226,7 +221,7 @@ async def test_a_recipients_refusal_with_354_sends_no_content():
         assert [mail.content for mail in mx.mail] == [b""]
 
 
-LOSSES = {
+STAGE_STATES = {
     "banner": "intro",
     "EHLO": "ehlo",
     "MAIL": "mailfrom",
@@ -236,39 +231,35 @@ LOSSES = {
 }
 
 
-@pytest.mark.parametrize("stage", LOSSES)
-async def test_a_lost_connection_defers(stage):
-    """The result says where the connection was; after the final dot nothing is tried again within the attempt."""
+@pytest.mark.parametrize("stage", STAGE_STATES)
+async def test_lost_connection_defers_message_at_every_smtp_stage(stage):
     async with relay(Script(drop=frozenset({stage}))) as (harness, mx):
         assert await harness.deliver(outbox_json()) == "ack"
         result = harness.result("retry")
-        assert (result["state"], result["result"], result["status"]) == (LOSSES[stage], "lost", "4.4.2")
+        assert (result["state"], result["result"], result["status"]) == (STAGE_STATES[stage], "lost", "4.4.2")
         assert len(mx.dialogs) == 1
 
 
-@pytest.mark.parametrize("stage", LOSSES)
-async def test_a_silent_host_times_out(stage):
-    """Each phase has its time."""
-    result = await refused(Script(stall=frozenset({stage})), delivery_timeouts=short_timeout(PHASES[stage]))
-    assert (result["state"], result["result"]) == (LOSSES[stage], "timeout")
+@pytest.mark.parametrize("stage", STAGE_STATES)
+async def test_unresponsive_server_times_out_at_every_smtp_stage(stage):
+    result = await deliver_once(Script(stall=frozenset({stage})), delivery_timeouts=short_timeout(PHASES[stage]))
+    assert (result["state"], result["result"]) == (STAGE_STATES[stage], "timeout")
 
 
-async def test_slow_bytes_do_not_stretch_a_phase():
-    """A banner that never ends is cut off when the phase is over, however often a byte comes."""
+async def test_slowly_trickled_greeting_does_not_extend_its_timeout():
     script = Script(replies={"banner": b"220-" + b"hello " * 100 + b"\r\n220 mx\r\n"}, byte_pause_s=0.1)
-    result = await refused(script, delivery_timeouts=short_timeout("banner"))
+    result = await deliver_once(script, delivery_timeouts=short_timeout("banner"))
     assert (result["state"], result["result"]) == ("intro", "timeout")
 
 
-async def test_an_attempt_has_its_own_time():
-    """The attempt's time-out ends whatever goes on, and the state says what that was."""
-    result = await refused(Script(stall=frozenset({"DATA"})), delivery_attempt_timeout=1)
+async def test_attempt_timeout_interrupts_stalled_delivery():
+    result = await deliver_once(Script(stall=frozenset({"DATA"})), delivery_attempt_timeout=1)
     assert (result["state"], result["result"]) == ("data", "timeout")
 
 
 @pytest.mark.parametrize("lines", [1, 1000])
-async def test_behind_the_final_dot_the_attempts_time_does_not_count(lines):
-    """Who gives up there sends twice: the answer has the time of ``dot``, however late the transaction began."""
+async def test_attempt_timeout_does_not_apply_after_final_dot(lines):
+    """Giving up after the final dot would send the message twice."""
     async with relay(delivery_attempt_timeout=2) as (harness, mx):
         mx.gate.clear()
         consumed = harness.queues.dispatch(outbox_json(mime="Subject: hi\r\n\r\n" + ("x" * 990 + "\r\n") * lines))
@@ -280,23 +271,21 @@ async def test_behind_the_final_dot_the_attempts_time_does_not_count(lines):
 
 
 @pytest.mark.parametrize("lines", [1, 1000])
-async def test_an_answer_that_came_while_the_process_stood_still_counts(lines):
-    """Frozen beyond the time for the final dot: the 250 is there when it goes on, and the mail is not sent twice."""
-    with StubbornMx() as mx:
+async def test_reply_received_while_process_was_frozen_is_not_a_timeout(lines):
+    with ThreadedMx() as mx:
         timeouts = options().delivery_timeouts._replace(dot=1)
         async with DeliveryHarness(options=options(delivery_port=mx.port, delivery_timeouts=timeouts)) as harness:
             harness.resolver.add("example.com", (10, "mx.example.com", "127.0.0.1"))
             consumed = harness.queues.dispatch(outbox_json(mime="Subject: hi\r\n\r\n" + ("x" * 990 + "\r\n") * lines))
-            await asyncio.to_thread(mx.dot_came.wait, MAX_WAIT_S)
-            await asyncio.sleep(0.05)  # so that the answer is being waited for
-            mx.may_answer.set()
-            time.sleep(1.5)  # the event loop is to stand still
+            await asyncio.to_thread(mx.dot_received.wait, MAX_WAIT_S)
+            await asyncio.sleep(0.05)  # let the client start waiting for the reply
+            mx.may_reply.set()
+            time.sleep(1.5)  # block the event loop
             await consumed.outcome()
             assert harness.result("success")["code"] == 250
 
 
-async def test_an_early_refusal_stops_the_content():
-    """A host that has enough after 100 KB is not sent 20 MB."""
+async def test_rejection_during_data_stops_sending_content():
     content = "Subject: big\r\n\r\n" + ("x" * 998 + "\r\n") * 20_000
     async with relay(Script(refuse_after_bytes=100_000)) as (harness, _):
         await harness.deliver(outbox_json(mime=content))
@@ -305,8 +294,7 @@ async def test_an_early_refusal_stops_the_content():
         assert result["sent"]["data"] < 15_000_000
 
 
-async def test_a_host_that_stops_reading_times_out():
-    """``block`` bounds the time for each piece of content."""
+async def test_server_that_stops_reading_content_times_out():
     content = "Subject: big\r\n\r\n" + ("x" * 998 + "\r\n") * 20_000
     async with relay(Script(refuse_after_bytes=10, early=b""), delivery_timeouts=short_timeout("block")) as (
         harness,
@@ -317,8 +305,7 @@ async def test_a_host_that_stops_reading_times_out():
         assert (result["state"], result["result"]) == ("data", "timeout")
 
 
-async def test_too_large_for_the_host_is_not_offered():
-    """SIZE settles it before MAIL."""
+async def test_message_over_advertised_size_limit_fails_without_mail_command():
     script = Script(replies={"EHLO": b"250-mx\r\n250 SIZE 20\r\n"})
     async with relay(script) as (harness, mx):
         await harness.deliver(outbox_json())
@@ -327,15 +314,14 @@ async def test_too_large_for_the_host_is_not_offered():
         assert mx.dialogs == [["EHLO out.test"]]
 
 
-async def test_what_peers_write_is_cleaned_and_cut():
-    """Control characters and endless texts stay out of the result."""
+async def test_remote_reply_text_is_sanitized_and_truncated_in_result():
     text = b"550-5.1.1 \x1b[31mno\x00 \xff\r\n" + b"550-5.1.1 " + b"long " * 300 + b"\r\n550 5.1.1 end\r\n"
-    result = await refused(Script(replies={"RCPT": text}), "failure")
+    result = await deliver_once(Script(replies={"RCPT": text}), "failure")
     assert result["description"].startswith("[31mno  \ufffd long")
     assert len(result["description"]) == 1000
 
 
-# Which host.
+# MX hosts, source IPs and smarthosts.
 
 
 @asynccontextmanager
@@ -364,8 +350,7 @@ async def two_hosts(
     ],
     ids=["554", "421", "ehlo 450", "ehlo and helo 550", "closes", "silent"],
 )
-async def test_the_next_host_is_used(first):
-    """Whoever does not come as far as EHLO is passed over within the attempt."""
+async def test_failure_before_mail_command_falls_back_to_next_mx(first):
     changes = {"delivery_timeouts": short_timeout("banner")._replace(banner=3.0)} if first.stall else {}
     async with two_hosts(first, Script(), **changes) as (harness, one, two):
         await harness.deliver(outbox_json())
@@ -373,22 +358,20 @@ async def test_the_next_host_is_used(first):
         assert (len(one.dialogs), len(two.mail)) == (1, 1)
 
 
-async def test_the_preferred_host_is_used_and_a_refusal_there_is_no_reason_to_ask_another():
-    """What a host says to MAIL or RCPT is the site's word."""
+async def test_recipient_deferral_from_preferred_mx_does_not_try_backup_mx():
     async with two_hosts(Script(replies={"RCPT": b"450 4.2.0 later\r\n"}), Script()) as (harness, one, two):
         await harness.deliver(outbox_json())
         assert harness.result("retry")["to"] == "127.0.0.2"
         assert (len(one.dialogs), len(two.dialogs)) == (1, 0)
 
 
-NO = Script(replies={"banner": b"554 no\r\n"})
+REJECTING = Script(replies={"banner": b"554 no\r\n"})
 BLOCKED = Script(replies={"banner": b"554 5.7.0 Blocked - see https://lists.example/dnsbl?ip=192.0.2.1\r\n"})
 
 
 @pytest.mark.parametrize("order", [1, -1])
-async def test_a_hosts_words_say_more_than_anothers_silence(order: int):
-    """A 554 greeting and a dead host make a deferral, with what was said."""
-    async with two_hosts(*[Script(drop=frozenset({"banner"})), NO][::order]) as (harness, *_):
+async def test_result_reports_smtp_reply_rather_than_other_mx_connection_failure(order: int):
+    async with two_hosts(*[Script(drop=frozenset({"banner"})), REJECTING][::order]) as (harness, *_):
         await harness.deliver(outbox_json())
         assert harness.result("retry")["code"] == 554
 
@@ -398,11 +381,11 @@ async def test_a_hosts_words_say_more_than_anothers_silence(order: int):
     [{"banner": b"554 no\r\n"}, {"banner": b"521 no mail here\r\n"}, {"EHLO": b"550 no\r\n", "HELO": b"550 no\r\n"}],
     ids=["554", "521", "ehlo"],
 )
-async def test_a_site_that_wants_nothing_from_us_fails_when_the_time_is_over(replies: dict[str, bytes]):
-    """It is about us and may pass; who waited in vain gets its words."""
-    no = Script(replies=replies)
+async def test_rejected_greeting_is_retried_until_expiry_then_bounces_with_reply(replies: dict[str, bytes]):
+    """Such a rejection concerns our server rather than the message, and may be lifted."""
+    rejecting = Script(replies=replies)
     names = replace(NAMES, dsn="dsn")
-    async with two_hosts(no, no, names=names, max_delivertime=1000) as (harness, one, two):
+    async with two_hosts(rejecting, rejecting, names=names, max_delivertime=1000) as (harness, one, two):
         await harness.deliver(outbox_json())
         [retry] = harness.queues.stored["outbox"]
         assert [len(one.dialogs), len(two.dialogs), harness.queues.stored["dsn"]] == [1, 1, []]
@@ -414,8 +397,7 @@ async def test_a_site_that_wants_nothing_from_us_fails_when_the_time_is_over(rep
         assert f"Diagnostic-Code: smtp; {code} no" in notice.json["mime"]
 
 
-async def test_a_blocked_address_rests_at_that_site_and_others_take_over():
-    """One connection finds it out for everybody; afterwards it is tried again."""
+async def test_source_ip_blocked_by_a_site_backs_off_while_other_ips_deliver():
     message = outbox_json(ips=["127.0.0.8"])
     async with relay(BLOCKED, Script()) as (harness, mx):
         await harness.deliver(message)
@@ -426,15 +408,14 @@ async def test_a_blocked_address_rests_at_that_site_and_others_take_over():
         assert [mail.client_ip for mail in mx.mail] == ["127.0.0.9"]
         [line] = harness.lines.of("delivery.unwelcome")
         assert (line["egress_source"], line["reply_code"]) == ("127.0.0.8", 554)
-        [shown] = [row for row in harness.service.show("sites") if "offline" in row]
-        assert (shown["offline"], shown["source"]) == ("mx.example.com", "127.0.0.8")
+        [site_row] = [row for row in harness.service.show("sites") if "offline" in row]
+        assert (site_row["offline"], site_row["source"]) == ("mx.example.com", "127.0.0.8")
         harness.clock.forward(600)
         await harness.deliver(message)
         assert [mail.client_ip for mail in mx.mail] == ["127.0.0.9", "127.0.0.8"]
 
 
-async def test_a_message_goes_on_to_the_next_address_that_is_its():
-    """All within one attempt."""
+async def test_blocked_source_ip_falls_back_to_next_ip_in_same_attempt():
     async with relay(BLOCKED, Script(), smtp_default_ips=("127.0.0.8", "127.0.0.9")) as (harness, mx):
         await harness.deliver(outbox_json())
         assert (harness.result("success")["attempt"], len(mx.dialogs)) == (1, 2)
@@ -450,8 +431,8 @@ async def test_a_message_goes_on_to_the_next_address_that_is_its():
         (b"554 no\r\n", 2),
     ],
 )
-async def test_few_hosts_of_a_site_are_asked_by_whom_it_refuses(banner: bytes, connections: int):
-    """More connections are what makes a block longer."""
+async def test_rejected_greeting_limits_how_many_mx_addresses_are_tried(banner: bytes, connections: int):
+    """More connections would only prolong a block."""
     async with relay(Script(replies={"banner": banner})) as (harness, mx):
         harness.resolver.add("example.com", (10, "mx.example.com", mx.ip))
         harness.resolver.ips["mx.example.com"] = [mx.ip] * 24
@@ -459,8 +440,7 @@ async def test_few_hosts_of_a_site_are_asked_by_whom_it_refuses(banner: bytes, c
         assert (harness.result("retry")["state"], len(mx.dialogs)) == ("intro", connections)
 
 
-async def test_a_dead_site_defers_everything_that_waits_for_it_at_once():
-    """Messages to a host that is down cost one time-out, not one each."""
+async def test_unresponsive_site_defers_all_waiting_messages_after_one_timeout():
     script = Script(stall=frozenset({"banner"}))
     async with relay(script, delivery_timeouts=short_timeout("banner")) as (harness, mx):
         consumed = [harness.queues.dispatch(outbox_json(f"user{n}@example.com")) for n in range(50)]
@@ -470,16 +450,14 @@ async def test_a_dead_site_defers_everything_that_waits_for_it_at_once():
         assert len(mx.dialogs) == 1
 
 
-async def test_the_source_address_is_the_messages():
-    """``ips`` before the default IPs, those before the kernel's choice."""
+async def test_source_ips_in_message_override_default_ips():
     async with relay(smtp_default_ips=("127.0.0.8",)) as (harness, mx):
         await harness.deliver(outbox_json(ips=["127.0.0.9"]))
         await harness.deliver(outbox_json())
         assert [mail.client_ip for mail in mx.mail] == ["127.0.0.9", "127.0.0.8"]
 
 
-async def test_a_mapped_address_is_a_wish():
-    """An ``ips`` that reception wrote and that is not ours falls back to the default IPs, and the log says so."""
+async def test_unbindable_source_ip_mapped_from_inbound_connection_falls_back_to_default():
     mapped = {"ips": ["198.51.100.1"], "connection": {"local-ip": "198.51.100.1"}}
     async with relay(smtp_default_ips=("127.0.0.8",)) as (harness, mx):
         await harness.deliver(outbox_json(**mapped))
@@ -489,8 +467,7 @@ async def test_a_mapped_address_is_a_wish():
 
 
 @pytest.mark.parametrize("ips", [["198.51.100.1"], ["198.51.100.1", "198.51.100.2"], ["nonsense"]])
-async def test_ips_of_which_none_can_be_bound_fail(ips):
-    """``bind``/``error`` is final."""
+async def test_message_fails_permanently_if_none_of_its_source_ips_can_be_bound(ips):
     async with relay(smtp_default_ips=("127.0.0.8",)) as (harness, mx):
         await harness.deliver(outbox_json(ips=ips))
         result = harness.result("failure")
@@ -498,8 +475,8 @@ async def test_ips_of_which_none_can_be_bound_fail(ips):
         assert mx.dialogs == []
 
 
-async def test_default_addresses_that_cannot_be_bound_delay_and_bounce_nothing():
-    """A wrong ``smtp-default-ips`` is the operator's mistake, not the message's: transient, alone and behind a wish."""
+async def test_unbindable_default_source_ip_defers_instead_of_bouncing():
+    """A wrong ``smtp-default-ips`` is a configuration error, not a fault of the message."""
     mapped = {"ips": ["198.51.100.1"], "connection": {"local-ip": "198.51.100.1"}}
     for message in (outbox_json(), outbox_json(**mapped)):
         async with relay(smtp_default_ips=("198.51.100.2",)) as (harness, mx):
@@ -509,15 +486,13 @@ async def test_default_addresses_that_cannot_be_bound_delay_and_bounce_nothing()
             assert mx.dialogs == []
 
 
-async def test_one_bindable_address_is_enough():
-    """The others are passed over."""
+async def test_unbindable_source_ips_are_skipped_if_another_works():
     async with relay() as (harness, mx):
         await harness.deliver(outbox_json(ips=["198.51.100.1", "127.0.0.9", "198.51.100.2"]))
         assert mx.mail[0].client_ip == "127.0.0.9"
 
 
-async def test_a_source_of_the_other_family_is_no_bind_error():
-    """An IPv6 source cannot reach an IPv4 host: that is deferred, and another source is tried first."""
+async def test_ipv6_source_for_ipv4_host_is_skipped_or_defers_without_bind_error():
     async with relay() as (harness, mx):
         await harness.deliver(outbox_json(ips=["::1"]))
         assert harness.result("retry")["state"] == "connect"
@@ -525,8 +500,7 @@ async def test_a_source_of_the_other_family_is_no_bind_error():
         assert mx.mail[0].client_ip == "127.0.0.9"
 
 
-async def test_a_smarthost_gets_everything():
-    """Without a look at the recipient's MX."""
+async def test_smarthost_receives_mail_for_all_domains_without_mx_lookup():
     async with FakeMx() as mx:
         changes = {"smarthost": "relay.test", "smarthost_port": mx.port, "delivery_allow_private": False}
         async with DeliveryHarness(options=options(**changes)) as harness:
@@ -538,10 +512,9 @@ async def test_a_smarthost_gets_everything():
             assert len(mx.dialogs) == 1
 
 
-async def test_a_message_names_its_own_smarthost():
-    """``smarthost`` of a message goes before its MX and before the configured smarthost."""
-    around = DeliveryHarness(options=options(smarthost="other.test", delivery_allow_private=False))
-    async with FakeMx() as mx, around as harness:
+async def test_smarthost_in_message_overrides_mx_and_configured_smarthost():
+    network = DeliveryHarness(options=options(smarthost="other.test", delivery_allow_private=False))
+    async with FakeMx() as mx, network as harness:
         harness.resolver.ips["relay.test"] = [mx.ip]
         await harness.deliver(outbox_json("bob@nowhere.example", smarthost={"hostname": "relay.test", "port": mx.port}))
         assert len(mx.mail) == 1
@@ -558,16 +531,14 @@ async def test_a_message_names_its_own_smarthost():
         {"hostname": "a", "security": "none"},
     ],
 )
-async def test_a_smarthost_that_cannot_be_used_as_asked_goes_to_the_dead_queue(smarthost):
-    """Nothing is sent in another way than the message says."""
+async def test_message_with_invalid_smarthost_is_dead_lettered(smarthost):
     async with relay() as (harness, mx):
         await harness.deliver(outbox_json(smarthost=smarthost))
         assert len(harness.queues.stored["dead"]) == 1
         assert mx.dialogs == []
 
 
-async def test_a_sink_gets_everything_and_dns_is_not_asked():
-    """Each domain keeps its own connections."""
+async def test_sink_address_receives_all_mail_with_one_connection_per_domain():
     async with FakeMx() as mx:
         changes = {"smtp_sink_address": "127.0.0.1", "smtp_sink_port": mx.port, "delivery_allow_private": False}
         async with DeliveryHarness(options=options(**changes)) as harness:
@@ -580,8 +551,7 @@ async def test_a_sink_gets_everything_and_dns_is_not_asked():
 # Connections.
 
 
-async def test_connections_are_reused_up_to_their_limit():
-    """``delivery-messages-per-connection`` counts, and the results tell how many."""
+async def test_connection_is_reused_up_to_messages_per_connection_limit():
     async with relay(delivery_messages_per_connection=3, delivery_connections_per_site=1) as (harness, mx):
         for n in range(7):
             await harness.deliver(outbox_json(f"user{n}@example.com"))
@@ -592,8 +562,7 @@ async def test_connections_are_reused_up_to_their_limit():
         await mx.wait_for(lambda: [dialog[-1] for dialog in mx.dialogs[:2]] == ["QUIT", "QUIT"])
 
 
-async def test_connections_grow_with_the_work_up_to_the_cap():
-    """Never more than ``delivery-connections-per-site`` at once."""
+async def test_concurrent_connections_grow_up_to_per_site_limit():
     async with relay(delivery_connections_per_site=4) as (harness, mx):
         mx.gate.clear()
         consumed = [harness.queues.dispatch(outbox_json(f"user{n}@example.com")) for n in range(30)]
@@ -605,8 +574,7 @@ async def test_connections_grow_with_the_work_up_to_the_cap():
         assert mx.peak_connections == 4
 
 
-async def test_domains_with_the_same_hosts_share_connections():
-    """They are one site."""
+async def test_domains_with_same_mx_hosts_share_connections():
     async with relay() as (harness, mx):
         harness.resolver.add("example.net", (5, "mx.example.com", mx.ip))
         await harness.deliver(outbox_json("bob@example.com"))
@@ -614,15 +582,13 @@ async def test_domains_with_the_same_hosts_share_connections():
         assert [mail.connection for mail in mx.mail] == [0, 0]
 
 
-async def test_idle_connections_are_closed_with_quit():
-    """``delivery-idle`` ends them."""
+async def test_idle_connection_is_closed_with_quit():
     async with relay(delivery_idle=0) as (harness, mx):
         await harness.deliver(outbox_json())
         await mx.wait_for(lambda: mx.dialogs[0][-1:] == ["QUIT"] and mx.open == 0)
 
 
-async def test_an_idle_connection_on_which_the_peer_speaks_is_dropped():
-    """An unasked 421, or anything else, makes it useless; the next message gets a fresh one."""
+async def test_idle_connection_is_discarded_after_unsolicited_reply():
     async with relay(Script(idle_words=b"421 4.4.2 bye\r\n"), Script()) as (harness, mx):
         await harness.deliver(outbox_json())
         assert harness.result("success")["code"] == 250
@@ -639,8 +605,7 @@ async def test_an_idle_connection_on_which_the_peer_speaks_is_dropped():
         Script(replies={"MAIL": [OK["MAIL"], b"421 4.7.0 one is enough\r\n"]}, close_after=frozenset({"QUIT"})),
     ],
 )
-async def test_a_reused_connection_of_no_use_costs_no_attempt(script):
-    """421 to MAIL on it, before anything was at risk: a fresh one is used at once."""
+async def test_421_on_reused_connection_reconnects_without_deferring(script):
     async with relay(script, delivery_connections_per_site=1) as (harness, mx):
         for n in range(4):
             await harness.deliver(outbox_json(f"user{n}@example.com"))
@@ -648,14 +613,13 @@ async def test_a_reused_connection_of_no_use_costs_no_attempt(script):
         assert harness.queues.stored["retry"] == []
 
 
-async def test_421_on_a_fresh_connection_defers():
-    """There it is the host's word."""
-    result = await refused(Script(replies={"MAIL": b"421 4.7.0 not today\r\n"}))
+async def test_421_on_new_connection_defers_message():
+    result = await deliver_once(Script(replies={"MAIL": b"421 4.7.0 not today\r\n"}))
     assert (result["state"], result["code"]) == ("mailfrom", 421)
 
 
-async def test_a_queue_that_has_no_connection_gets_one_of_a_full_site():
-    """A busy source does not starve another one."""
+async def test_idle_connection_is_closed_for_another_source_ip_at_site_limit():
+    """One source IP must not starve the others."""
     async with relay(delivery_connections_per_site=1, delivery_idle=600) as (harness, mx):
         await harness.deliver(outbox_json(ips=["127.0.0.8"]))
         async with asyncio.timeout(MAX_WAIT_S):
@@ -678,14 +642,13 @@ def server_tls(authority: trustme.CA, name: str) -> ssl.SSLContext:
     return context
 
 
-def trusting(authority: trustme.CA):
+def network_trusting(authority: trustme.CA):
     verified = client_context(verified=True)
     authority.configure_trust(verified)
     return network_context(verified_tls=verified)
 
 
-async def test_starttls_is_used_where_offered(authority):
-    """Opportunistic TLS takes any certificate, and the result tells which."""
+async def test_opportunistic_starttls_accepts_any_certificate_and_reports_it(authority):
     async with relay(Script(tls=server_tls(authority, "other.test"))) as (harness, mx):
         await harness.deliver(outbox_json())
         assert mx.mail[0].secure
@@ -699,8 +662,7 @@ async def test_starttls_is_used_where_offered(authority):
         assert mx.dialogs[0][:3] == ["EHLO out.test", "STARTTLS", "EHLO out.test"]
 
 
-async def test_a_broken_handshake_is_retried_in_clear():
-    """Opportunistic: on a new connection, within the attempt."""
+async def test_opportunistic_tls_retries_in_plaintext_after_failed_handshake():
     async with relay(Script(break_tls=True)) as (harness, mx):
         await harness.deliver(outbox_json())
         assert [mail.secure for mail in mx.mail] == [False]
@@ -709,8 +671,7 @@ async def test_a_broken_handshake_is_retried_in_clear():
 
 @pytest.mark.parametrize("security", ["required", "verified"])
 @pytest.mark.parametrize("script", [Script(), Script(break_tls=True), Script(replies={"STARTTLS": b"454 no\r\n"})])
-async def test_required_tls_never_goes_in_clear(security, script):
-    """It is deferred, at ``starttls``."""
+async def test_required_tls_defers_instead_of_sending_plaintext(security, script):
     async with relay(script) as (harness, mx):
         await harness.deliver(outbox_json(security=security))
         assert harness.result("retry")["state"] == "starttls"
@@ -718,8 +679,7 @@ async def test_required_tls_never_goes_in_clear(security, script):
         assert mx.mail == []
 
 
-async def test_optional_does_not_use_starttls(authority):
-    """Even where it is offered."""
+async def test_optional_security_level_skips_starttls_even_if_offered(authority):
     async with relay(Script(tls=server_tls(authority, "mx.example.com")), delivery_security="optional") as (
         harness,
         mx,
@@ -729,8 +689,7 @@ async def test_optional_does_not_use_starttls(authority):
         assert harness.result("success")["tls-policy"] == "none"
 
 
-async def test_refused_starttls_goes_on_in_clear():
-    """454 under opportunistic: the same session, unencrypted."""
+async def test_opportunistic_tls_continues_in_plaintext_when_starttls_is_rejected():
     ehlo = b"250-mx\r\n250 STARTTLS\r\n"
     async with relay(Script(replies={"EHLO": ehlo, "STARTTLS": b"454 4.7.0 not now\r\n"})) as (harness, mx):
         await harness.deliver(outbox_json())
@@ -738,10 +697,9 @@ async def test_refused_starttls_goes_on_in_clear():
 
 
 @pytest.mark.parametrize(("name", "queue"), [("mx.example.com", "success"), ("other.test", "retry")])
-async def test_verified_wants_a_certificate_for_the_host(authority, name, queue):
-    """Of an authority that is trusted, for the MX host's name."""
+async def test_verified_tls_requires_certificate_matching_mx_hostname(authority, name, queue):
     script = Script(tls=server_tls(authority, name))
-    async with relay(script, network=trusting(authority), delivery_security="verified") as (harness, _):
+    async with relay(script, network=network_trusting(authority), delivery_security="verified") as (harness, _):
         await harness.deliver(outbox_json())
         result = harness.result(queue)
         assert result["tls-policy"] == "verified"
@@ -751,14 +709,14 @@ async def test_verified_wants_a_certificate_for_the_host(authority, name, queue)
             assert (result["state"], result["result"]) == ("starttls", "error")
 
 
-@pytest.mark.parametrize("promised", [True, False])
-async def test_requiretls_goes_only_to_hosts_that_promise_it(authority, promised):
-    """RFC 8689 §4.2.1: a verified host that announces REQUIRETLS is told so with MAIL; any other ends it for good."""
-    extensions = b"250-mx\r\n250-STARTTLS\r\n250 REQUIRETLS\r\n" if promised else b"250-mx\r\n250 STARTTLS\r\n"
+@pytest.mark.parametrize("is_advertised", [True, False])
+async def test_requiretls_message_fails_unless_server_advertises_requiretls(authority, is_advertised):
+    """RFC 8689 §4.2.1."""
+    extensions = b"250-mx\r\n250-STARTTLS\r\n250 REQUIRETLS\r\n" if is_advertised else b"250-mx\r\n250 STARTTLS\r\n"
     script = Script(tls=server_tls(authority, "mx.example.com"), replies={"EHLO": extensions})
-    async with relay(script, network=trusting(authority), delivery_security="optional") as (harness, mx):
+    async with relay(script, network=network_trusting(authority), delivery_security="optional") as (harness, mx):
         await harness.deliver(outbox_json(requiretls=True))
-        if promised:
+        if is_advertised:
             assert harness.result("success")["certificate"]["verified"] is True
             assert mx.mail[0].commands[0].endswith(" REQUIRETLS")
         else:
@@ -767,15 +725,14 @@ async def test_requiretls_goes_only_to_hosts_that_promise_it(authority, promised
             assert not mx.mail
 
 
-async def test_requiretls_looks_for_a_host_that_promises_it(authority):
-    """The first one that does gets the message."""
+async def test_requiretls_message_skips_to_mx_that_advertises_requiretls(authority):
     replies = {"EHLO": b"250-mx\r\n250-STARTTLS\r\n250 REQUIRETLS\r\n"}
     first = Script(tls=server_tls(authority, "one.example.com"), replies={"EHLO": b"250-mx\r\n250 STARTTLS\r\n"})
     second = Script(tls=server_tls(authority, "two.example.com"), replies=replies)
     async with (
         FakeMx(first, ip="127.0.0.2") as one,
         FakeMx(second, ip="127.0.0.3", port=one.port) as two,
-        DeliveryHarness(options=options(delivery_port=one.port), network=trusting(authority)) as harness,
+        DeliveryHarness(options=options(delivery_port=one.port), network=network_trusting(authority)) as harness,
     ):
         harness.resolver.add("example.com", (10, "one.example.com", one.ip), (20, "two.example.com", two.ip))
         await harness.deliver(outbox_json(requiretls=True))
@@ -785,11 +742,11 @@ async def test_requiretls_looks_for_a_host_that_promises_it(authority):
 
 @pytest.mark.parametrize("security", ["optional", "opportunistic", "required", "verified"])
 @pytest.mark.parametrize("name", ["127.0.0.1", "other.test"])
-async def test_tls_from_the_first_octet(authority, security, name):
-    """A port of ``delivery-secure-port`` is never waited for in clear; ``verified`` looks at the certificate."""
+async def test_secure_port_uses_implicit_tls_at_every_security_level(authority, security, name):
+    """Only the level ``verified`` checks the certificate's name."""
     async with FakeMx(secure=server_tls(authority, name)) as mx:
         secure = options(delivery_secure_port=(mx.port,))
-        async with DeliveryHarness(options=secure, network=trusting(authority)) as harness:
+        async with DeliveryHarness(options=secure, network=network_trusting(authority)) as harness:
             await harness.deliver(outbox_json(smarthost={"hostname": mx.ip, "port": mx.port, "security": security}))
             if name == mx.ip or security != "verified":
                 assert harness.result("success")["cipher"]["version"].startswith("TLSv1.")
@@ -798,24 +755,21 @@ async def test_tls_from_the_first_octet(authority, security, name):
                 assert (harness.result("retry")["state"], mx.mail) == ("starttls", [])
 
 
-async def test_a_host_that_speaks_in_clear_on_a_secure_port_gets_nothing():
-    """Not even a name."""
+async def test_plaintext_server_on_implicit_tls_port_defers_message():
     async with FakeMx() as mx, DeliveryHarness(options=options(delivery_secure_port=(mx.port,))) as harness:
         await harness.deliver(outbox_json(smarthost={"hostname": mx.ip, "port": mx.port}))
         assert (harness.result("retry")["state"], mx.mail) == ("starttls", [])
 
 
-async def test_requiretls_is_never_sent_in_clear(authority):
-    """A host without STARTTLS does not get it, whatever the configuration would allow."""
-    async with relay(Script(), network=trusting(authority), delivery_security="optional") as (harness, mx):
+async def test_requiretls_message_fails_if_server_lacks_starttls(authority):
+    async with relay(Script(), network=network_trusting(authority), delivery_security="optional") as (harness, mx):
         await harness.deliver(outbox_json(requiretls=True))
         item = harness.result("failure")
         assert (item["state"], item["code"], item["status"]) == ("starttls", 550, "5.7.10")
         assert not mx.mail
 
 
-async def test_bytes_in_clear_behind_starttls_are_not_taken_for_tls(authority):
-    """A man in the middle cannot put words into the session; opportunistic then goes in clear anew."""
+async def test_plaintext_injected_after_starttls_reply_defers_message(authority):
     script = Script(tls=server_tls(authority, "mx"), replies={"STARTTLS": b"220 go\r\n250 SIZE 1\r\n"})
     async with relay(replace(script, replies={"EHLO": b"250-mx\r\n250 STARTTLS\r\n", **script.replies})) as (
         harness,
@@ -826,11 +780,10 @@ async def test_bytes_in_clear_behind_starttls_are_not_taken_for_tls(authority):
         assert (result["state"], result["result"]) == ("starttls", "invalid")
 
 
-# The end.
+# Shutdown and reload.
 
 
-async def test_stopping_gives_back_what_was_not_begun_and_finishes_the_rest():
-    """In flight: finished and acked. Waiting: requeued. Nothing is lost, nothing sent twice."""
+async def test_shutdown_finishes_active_delivery_and_requeues_waiting_messages():
     async with relay(delivery_connections_per_site=1) as (harness, mx):
         mx.gate.clear()
         consumed = [harness.queues.dispatch(outbox_json(f"user{n}@example.com")) for n in range(5)]
@@ -845,8 +798,7 @@ async def test_stopping_gives_back_what_was_not_begun_and_finishes_the_rest():
         assert harness.claims.held == set()
 
 
-async def test_stopping_ends_with_the_grace_period():
-    """What does not finish is given back."""
+async def test_shutdown_requeues_delivery_that_outlasts_grace_period():
     async with relay(Script(stall=frozenset({"content"}))) as (harness, mx):
         consumed = harness.queues.dispatch(outbox_json())
         await mx.wait_for(lambda: mx.dialogs and mx.dialogs[0][-1:] == ["DATA"])
@@ -854,8 +806,7 @@ async def test_stopping_ends_with_the_grace_period():
         assert await consumed.outcome() == "requeue"
 
 
-async def test_new_options_hold_from_the_next_message_on():
-    """``reload`` needs no restart."""
+async def test_reloaded_delivery_options_apply_to_next_message():
     async with relay(smtp_default_ips=("127.0.0.8",)) as (harness, mx):
         await harness.deliver(outbox_json())
         harness.service.reload(replace(harness.options, smtp_default_ips=("127.0.0.9",)))

@@ -1,4 +1,4 @@
-"""Who is told what became of a message: DSN parameters passed on, and notices made, once each, by RFC 3461 and 3464."""
+"""Delivery status notifications (RFC 3461 and RFC 3464): relaying DSN parameters, and sending each DSN once."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ALL = "SUCCESS,FAILURE,DELAY"
 async def relay(
     *scripts: Script, dsn: str | None = "dsn", **changes: Any
 ) -> AsyncIterator[tuple[DeliveryHarness, FakeMx]]:
-    """A delivery service that puts notices into the queue *dsn*, and one MX for ``example.com``."""
+    """A delivery service that publishes DSNs to the queue *dsn*, and one MX for ``example.com``."""
     names = replace(NAMES, dsn=dsn, server_id="relay1")
     async with (
         FakeMx(*scripts) as mx,
@@ -39,8 +39,8 @@ async def relay(
         yield harness, mx
 
 
-def notice(harness: DeliveryHarness, queue: str = "dsn") -> tuple[Stored, dict[str, Any]]:
-    """Return the only notice in *queue*, and what its report says of the recipient."""
+def only_dsn(harness: DeliveryHarness, queue: str = "dsn") -> tuple[Stored, dict[str, Any]]:
+    """Return the only DSN in *queue*, and the per-recipient fields of its report."""
     [stored] = harness.queues.stored[queue]
     report = parse_report(stored.json["mime"].encode(), envelope="")
     assert report is not None
@@ -48,14 +48,14 @@ def notice(harness: DeliveryHarness, queue: str = "dsn") -> tuple[Stored, dict[s
     return stored, recipient
 
 
-# What peers are told.
+# DSN parameters sent to the remote server.
 
 
-async def test_what_was_asked_is_passed_on_to_a_host_that_announces_dsn():
+async def test_dsn_parameters_are_relayed_to_server_that_advertises_dsn():
     """RET and ENVID on MAIL, NOTIFY and ORCPT on RCPT, in xtext (RFC 3461 §4, §5.2.1)."""
-    asked = {"notify": "success,Failure", "ret": "full", "orcpt": "rfc822;Bob+Box=1@example.com", "envid": "a b+c"}
+    requested = {"notify": "success,Failure", "ret": "full", "orcpt": "rfc822;Bob+Box=1@example.com", "envid": "a b+c"}
     async with relay(Script(replies=DSN)) as (harness, mx):
-        await harness.deliver(outbox_json(dsn=asked))
+        await harness.deliver(outbox_json(dsn=requested))
         assert mx.mail[0].commands == (
             "MAIL FROM:<ada@example.org> SIZE=22 RET=FULL ENVID=a+20b+2Bc",
             "RCPT TO:<bob@example.com> NOTIFY=SUCCESS,FAILURE ORCPT=rfc822;Bob+2BBox+3D1@example.com",
@@ -63,22 +63,20 @@ async def test_what_was_asked_is_passed_on_to_a_host_that_announces_dsn():
         assert harness.result("success")["dsn"] is True
 
 
-async def test_an_orcpt_beyond_ascii_goes_in_ascii():
-    """RFC 6533 §3: that form needs no SMTPUTF8."""
+async def test_non_ascii_orcpt_is_relayed_in_escaped_ascii_form():
+    """RFC 6533 §3: this form does not need SMTPUTF8."""
     async with relay(Script(replies=DSN)) as (harness, mx):
         await harness.deliver(outbox_json(dsn={"orcpt": "utf-8;jörg+x@bücher.example"}))
         assert mx.mail[0].commands[1].endswith(r" ORCPT=utf-8;j\x{F6}rg\x{2B}x@b\x{FC}cher.example")
 
 
-async def test_a_host_that_does_not_announce_it_is_told_nothing():
-    """Its parameters would be errors there."""
+async def test_dsn_parameters_are_omitted_for_server_without_dsn_extension():
     async with relay() as (harness, mx):
         await harness.deliver(outbox_json(dsn={"notify": ALL, "ret": "FULL", "envid": "x", "orcpt": "rfc822;a@b"}))
         assert mx.mail[0].commands == ("MAIL FROM:<ada@example.org> SIZE=22", "RCPT TO:<bob@example.com>")
 
 
-async def test_nothing_is_asked_in_the_senders_place():
-    """What is configured holds for our own notices."""
+async def test_configured_dsn_defaults_are_not_sent_as_smtp_parameters():
     async with relay(Script(replies=DSN), dsn_notify=("FAILURE", "DELAY"), dsn_ret="FULL") as (harness, mx):
         await harness.deliver(outbox_json())
         assert mx.mail[0].commands == ("MAIL FROM:<ada@example.org> SIZE=22", "RCPT TO:<bob@example.com>")
@@ -87,22 +85,21 @@ async def test_nothing_is_asked_in_the_senders_place():
 # Failures.
 
 
-async def test_a_failure_is_told_to_the_sender():
-    """From the null reverse-path to the reverse-path, as a message to deliver, with an id of its own and no more."""
+async def test_permanent_failure_sends_bounce_to_envelope_sender():
     async with relay(Script(replies=NO_USER)) as (harness, _):
         dsn = {"envid": "QQ314159", "orcpt": "rfc822;robert@example.com"}
         assert await harness.deliver(outbox_json(dsn=dsn, received="2026-01-02 03:00:00")) == "ack"
-        stored, recipient = notice(harness)
-        told = stored.json
-        assert (told["envelope"], told["recipient"], told["dsn"]) == ("", "ada@example.org", {"notify": "NEVER"})
-        assert told["message-id"] == stored.queue_message.correlation_id != "test.1"
-        assert told["message-id"].startswith("relay1.")
+        stored, recipient = only_dsn(harness)
+        bounce = stored.json
+        assert (bounce["envelope"], bounce["recipient"], bounce["dsn"]) == ("", "ada@example.org", {"notify": "NEVER"})
+        assert bounce["message-id"] == stored.queue_message.correlation_id != "test.1"
+        assert bounce["message-id"].startswith("relay1.")
         assert stored.queue_message.type == "mtaq.dsn.v1"
         assert recipient["action"] == "failed"
         assert recipient["status"] == "5.1.1"
         assert recipient["final-recipient"] == "bob@example.com"
         assert "no such user" in recipient["diagnostic-code"]
-        mime = told["mime"]
+        mime = bounce["mime"]
         assert "From: Mail Delivery System <MAILER-DAEMON@out.test>\r\n" in mime
         assert "Original-Envelope-Id: QQ314159\r\n" in mime
         assert "Original-Recipient: rfc822; robert@example.com\r\n" in mime
@@ -117,13 +114,14 @@ async def test_a_failure_is_told_to_the_sender():
 
 
 @pytest.mark.parametrize(
-    ("asked", "configured", "returned"), [("FULL", "HDRS", True), ("HDRS", "FULL", False), (None, "FULL", True)]
+    ("requested", "configured", "returned"), [("FULL", "HDRS", True), ("HDRS", "FULL", False), (None, "FULL", True)]
 )
-async def test_ret_says_how_much_comes_back(asked: str | None, configured: Any, returned: bool):
-    """What the sender asked for, else what is configured."""
+async def test_ret_parameter_or_default_decides_whether_bounce_includes_body(
+    requested: str | None, configured: Any, returned: bool
+):
     async with relay(Script(replies=NO_USER), dsn_ret=configured) as (harness, _):
-        await harness.deliver(outbox_json(dsn={"ret": asked}))
-        assert ("hello" in notice(harness)[0].json["mime"]) is returned
+        await harness.deliver(outbox_json(dsn={"ret": requested}))
+        assert ("hello" in only_dsn(harness)[0].json["mime"]) is returned
 
 
 @pytest.mark.parametrize(
@@ -138,25 +136,22 @@ async def test_ret_says_how_much_comes_back(asked: str | None, configured: Any, 
         ({"envelope": "not an address"}, ("FAILURE",)),
     ],
 )
-async def test_who_did_not_ask_is_told_nothing(message: dict[str, Any], configured: Any):
-    """Never the null reverse-path, so there is no loop; never against NOTIFY; not where no notices are made."""
+async def test_no_bounce_for_null_or_invalid_sender_or_when_not_requested(message: dict[str, Any], configured: Any):
     async with relay(Script(replies=NO_USER), dsn_notify=configured) as (harness, _):
         assert await harness.deliver(outbox_json(**message)) == "ack"
         assert harness.queues.stored["dsn"] == []
         assert "notice" not in harness.result("failure")
 
 
-async def test_without_a_queue_for_notices_none_are_made():
-    """That is how it is installed; a message can name one, also the outbox."""
+async def test_no_bounce_without_dsn_queue_unless_message_names_one():
     async with relay(Script(replies=NO_USER), dsn=None) as (harness, _):
         await harness.deliver(outbox_json())
         assert harness.queues.stored["dsn"] == []
         await harness.deliver(outbox_json(queues={"dsn": "outbox"}))
-        notice(harness, "outbox")
+        only_dsn(harness, "outbox")
 
 
-async def test_a_notice_that_cannot_be_delivered_makes_none():
-    """The outbox is where notices go; the one to a sender who does not exist is the last."""
+async def test_undeliverable_bounce_does_not_generate_another_bounce():
     async with relay(Script(replies=NO_USER), dsn="outbox") as (harness, _):
         harness.resolver.mx["example.org"] = harness.resolver.mx["example.com"]
         await harness.deliver(outbox_json())
@@ -166,80 +161,73 @@ async def test_a_notice_that_cannot_be_delivered_makes_none():
         assert len(harness.queues.stored["failure"]) == 2
 
 
-async def test_an_expired_message_is_a_failure():
-    """What was said last stands in the notice."""
+async def test_expired_message_bounces_with_last_server_reply():
     async with relay(Script(replies=LATER)) as (harness, _):
         await harness.deliver(outbox_json(maxdelivertime="2026-01-02 03:04:30"))
-        stored, recipient = notice(harness)
+        stored, recipient = only_dsn(harness)
         assert (recipient["action"], recipient["status"]) == ("failed", "5.4.7")
         assert "mailbox busy" in recipient["diagnostic-code"]
         assert "could not be delivered by 2026-01-02 03:04 UTC" in " ".join(stored.json["mime"].split())
 
 
-async def test_a_message_that_comes_out_too_late_is_a_failure_as_well():
-    """Without an attempt, so the one before has the word."""
+async def test_message_expired_before_attempt_bounces_with_previous_error():
     async with relay() as (harness, mx):
-        before = [{"attempt": 1, "description": "mailbox busy", "result": "error"}]
-        await harness.deliver(outbox_json(maxdelivertime="2026-01-02 03:04:00", results=before))
-        stored, recipient = notice(harness)
+        earlier_results = [{"attempt": 1, "description": "mailbox busy", "result": "error"}]
+        await harness.deliver(outbox_json(maxdelivertime="2026-01-02 03:04:00", results=earlier_results))
+        stored, recipient = only_dsn(harness)
         assert (recipient["status"], recipient.get("diagnostic-code")) == ("5.4.7", None)
         assert "mailbox busy" in " ".join(stored.json["mime"].split())
         assert mx.dialogs == []
 
 
-async def test_a_failure_without_a_peer_has_our_words():
-    """A domain that does not exist, a recipient that is no address, an error that an operator forces."""
+async def test_bounce_for_local_failure_explains_reason_without_diagnostic_code():
     async with relay() as (harness, _):
         error = ForcedError(created_at=START, pattern="forced.example", code=550, status="5.2.1", text="closed by hand")
         set_rules(harness.control, "forced_errors", error)
-        for recipient, words in [
+        for recipient, expected in [
             ("bob@gone.example", "does not exist"),
             ("no address", "recipient:"),
             ("bob@forced.example", "closed by hand"),
         ]:
             harness.queues.stored.clear()
             await harness.deliver(outbox_json(recipient))
-            stored, found = notice(harness)
-            assert words in " ".join(stored.json["mime"].split())
-            assert found["action"] == "failed"
-            assert "diagnostic-code" not in found
+            stored, report = only_dsn(harness)
+            assert expected in " ".join(stored.json["mime"].split())
+            assert report["action"] == "failed"
+            assert "diagnostic-code" not in report
 
 
-async def test_what_we_do_not_offer_a_host_is_not_put_into_its_mouth():
-    """Its SIZE is too small; it was never asked."""
+async def test_bounce_for_advertised_size_limit_has_no_diagnostic_code():
+    """The server never rejected the message, so there is no reply to quote."""
     async with relay(Script(replies={"EHLO": b"250-mx\r\n250 SIZE 20\r\n"})) as (harness, _):
         await harness.deliver(outbox_json())
-        stored, found = notice(harness)
-        assert found["status"] == "5.3.4"
+        stored, report = only_dsn(harness)
+        assert report["status"] == "5.3.4"
         assert "Diagnostic-Code" not in stored.json["mime"]
 
 
-async def test_the_sender_of_notices_can_be_named():
-    """``dsn-from`` stands in the header section; the reverse-path stays the null one."""
+async def test_dsn_from_sets_from_header_of_bounce():
     async with relay(Script(replies=NO_USER), dsn_from="postmaster@example.net") as (harness, _):
         await harness.deliver(outbox_json())
-        assert "<postmaster@example.net>" in notice(harness)[0].json["mime"]
+        assert "<postmaster@example.net>" in only_dsn(harness)[0].json["mime"]
 
 
-async def test_who_writes_beyond_ascii_gets_a_notice_to_read():
-    """It is sent with SMTPUTF8."""
+async def test_bounce_to_non_ascii_sender_uses_smtputf8():
     async with relay(Script(replies=NO_USER)) as (harness, _):
         await harness.deliver(outbox_json(envelope="jörg@example.org", smtputf8=True))
         [stored] = harness.queues.stored["dsn"]
         assert (stored.json["recipient"], stored.json["smtputf8"]) == ("jörg@example.org", True)
 
 
-async def test_a_notice_that_is_too_large_comes_without_the_content():
-    """A queue that refuses it gets a shorter one."""
+async def test_bounce_over_broker_size_limit_omits_original_body():
     async with relay(Script(replies=NO_USER)) as (harness, _):
         harness.queues.max_bytes = 6000
         await harness.deliver(outbox_json(dsn={"ret": "FULL"}, mime="Subject: big\r\n\r\n" + "x" * 5000))
-        assert "xxx" not in notice(harness)[0].json["mime"]
+        assert "xxx" not in only_dsn(harness)[0].json["mime"]
         assert harness.queues.stored["dead"] == []
 
 
-async def test_a_notice_whose_queue_is_missing_goes_to_the_dead_queue():
-    """With the reason; the result is not held up by it."""
+async def test_bounce_is_dead_lettered_if_dsn_queue_is_missing():
     async with relay(Script(replies=NO_USER)) as (harness, _):
         harness.queues.missing = {"dsn"}
         assert await harness.deliver(outbox_json()) == "ack"
@@ -252,19 +240,18 @@ async def test_a_notice_whose_queue_is_missing_goes_to_the_dead_queue():
 # Delays.
 
 
-async def test_a_delay_is_told_once():
-    """After ``dsn-delay-after`` seconds of trying, to who asked; not again at the next attempt."""
+async def test_delay_dsn_is_sent_once_after_configured_time():
     async with relay(Script(replies=LATER), dsn_delay_after=900) as (harness, _):
         message: Any = outbox_json(dsn={"notify": "DELAY"})
-        made = []
+        dsn_counts = []
         for _ in range(4):
             await harness.deliver(message)
             [retry] = harness.queues.stored.pop("outbox")
             message = retry.json
-            made.append(len(harness.queues.stored["dsn"]))
+            dsn_counts.append(len(harness.queues.stored["dsn"]))
             harness.clock.forward(1800)
-        assert made == [0, 1, 1, 1]
-        stored, recipient = notice(harness)
+        assert dsn_counts == [0, 1, 1, 1]
+        stored, recipient = only_dsn(harness)
         assert (recipient["action"], recipient["status"]) == ("delayed", "4.2.0")
         until = START + timedelta(seconds=432_000)
         assert f"Will-Retry-Until: {until:%a, %d %b %Y %H:%M:%S} +0000\r\n" in stored.json["mime"]
@@ -272,8 +259,7 @@ async def test_a_delay_is_told_once():
 
 
 @pytest.mark.parametrize("notify", [None, "FAILURE", "SUCCESS", "NEVER"])
-async def test_a_delay_is_not_told_to_who_did_not_ask(notify: str | None):
-    """The default is to tell of failures alone."""
+async def test_no_delay_dsn_unless_sender_requested_it(notify: str | None):
     async with relay(Script(replies=LATER), dsn_delay_after=1) as (harness, _):
         await harness.deliver(outbox_json(dsn={"notify": notify}, seen=format_time(START - timedelta(hours=3))))
         assert harness.queues.stored["dsn"] == []
@@ -283,32 +269,31 @@ async def test_a_delay_is_not_told_to_who_did_not_ask(notify: str | None):
 # Successes.
 
 
-async def test_a_success_is_told_where_the_peer_cannot():
-    """To a host without DSN the message is relayed, and that is the last notice (RFC 3461 §5.2.2)."""
+async def test_relayed_dsn_is_sent_when_remote_server_lacks_dsn_extension():
+    """RFC 3461 §5.2.2."""
     async with relay() as (harness, _):
         await harness.deliver(outbox_json(dsn={"notify": "SUCCESS", "ret": "FULL"}))
-        stored, recipient = notice(harness)
+        stored, recipient = only_dsn(harness)
         assert (recipient["action"], recipient["status"]) == ("relayed", "2.0.0")
         assert "hello" not in stored.json["mime"]
         assert harness.result("success")["notice"] == "success"
 
 
-async def test_a_host_that_announces_dsn_tells_of_the_success_itself():
-    """It took that over with the message; of a failure there we tell."""
+async def test_success_dsn_is_left_to_dsn_capable_server_but_failure_still_bounces():
     async with relay(Script(replies=DSN)) as (harness, _):
         await harness.deliver(outbox_json(dsn={"notify": "SUCCESS"}))
         assert harness.queues.stored["dsn"] == []
     async with relay(Script(replies={**DSN, **NO_USER})) as (harness, _):
         await harness.deliver(outbox_json(dsn={"notify": "SUCCESS,FAILURE"}))
-        assert notice(harness)[1]["action"] == "failed"
+        assert only_dsn(harness)[1]["action"] == "failed"
 
 
-# Once.
+# Duplicates and edge cases.
 
 
 @pytest.mark.parametrize("script", [Script(), Script(replies=NO_USER), Script(replies=LATER)])
-async def test_the_notice_of_one_event_is_the_same_however_often_it_is_made(script: Script):
-    """After a crash between journal and ack: same body, same ids, so delivery and consumers know the second one."""
+async def test_dsn_regenerated_after_crash_is_identical_to_the_first(script: Script):
+    """This lets delivery and consumers detect the duplicate."""
     async with relay(script, dsn_delay_after=1) as (harness, _):
         message = outbox_json(dsn={"notify": ALL}, seen=format_time(START - timedelta(hours=1)))
         await harness.deliver(message, publish_id="m1")
@@ -321,8 +306,7 @@ async def test_the_notice_of_one_event_is_the_same_however_often_it_is_made(scri
         assert (first.queue_message.publish_id is not None, second.queue_message) == (True, first.queue_message)
 
 
-async def test_of_two_copies_of_a_notice_one_is_sent():
-    """Delivery gets both, and knows the second by its id."""
+async def test_duplicate_bounce_in_outbox_is_sent_only_once():
     async with relay(Script(replies=NO_USER), Script(), dsn="outbox", delivery_idle=0) as (harness, mx):
         harness.resolver.mx["example.org"] = harness.resolver.mx["example.com"]
         await harness.deliver(outbox_json())
@@ -341,8 +325,7 @@ async def test_of_two_copies_of_a_notice_one_is_sent():
         assert mail.commands[0].startswith("MAIL FROM:<> ")
 
 
-async def test_what_nothing_else_follows_from_is_settled_behind_the_notice():
-    """Without any queue for results the notice alone is what must be confirmed."""
+async def test_ack_waits_for_bounce_publish_when_no_result_queues_are_set():
     names = replace(NAMES, results=None, success=None, failure=None, retry=None, dsn="dsn")
     async with (
         FakeMx(Script(replies=NO_USER)) as mx,
@@ -364,8 +347,7 @@ async def test_what_nothing_else_follows_from_is_settled_behind_the_notice():
         {"envid": "x" * 101},
     ],
 )
-async def test_what_cannot_be_understood_is_not_guessed(dsn: dict[str, Any]):
-    """It goes to the dead queue, with the reason."""
+async def test_message_with_invalid_dsn_property_is_dead_lettered(dsn: dict[str, Any]):
     async with relay() as (harness, mx):
         await harness.deliver(outbox_json(dsn=dsn))
         [dead] = harness.queues.stored["dead"]
@@ -373,17 +355,15 @@ async def test_what_cannot_be_understood_is_not_guessed(dsn: dict[str, Any]):
         assert mx.dialogs == []
 
 
-async def test_ids_of_notices_are_as_long_as_others():
-    """Sixty-four characters at most."""
+async def test_bounce_message_id_is_at_most_64_characters():
     async with relay(Script(replies=NO_USER)) as (harness, _):
         assert len(harness.names.server_id) <= MAX_SERVER_ID_LENGTH
         await harness.deliver(outbox_json())
-        assert len(notice(harness)[0].json["message-id"]) <= 64
+        assert len(only_dsn(harness)[0].json["message-id"]) <= 64
 
 
 @pytest.mark.plain
-async def test_a_bug_in_composing_costs_the_notice_and_nothing_else(monkeypatch: pytest.MonkeyPatch):
-    """It is logged; the result is published, and the message does not come back for ever."""
+async def test_exception_while_building_bounce_is_logged_and_result_still_published(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("mtaq.deliver.results.build_dsn", lambda *_, **__: 1 / 0)
     async with relay(Script(replies=NO_USER)) as (harness, _):
         assert await harness.deliver(outbox_json()) == "ack"

@@ -132,7 +132,7 @@ def wait_for_step(operator, message_id, title, **fields):
     wait_until(find, f"the step {title} and {fields}")
 
 
-def test_late_bounce_is_traced_published_suppressed_and_passed_on_once(operator):
+def test_late_bounce_is_traced_published_suppressed_and_forwarded_to_sender_once(operator):
     relay, recipient = operator.console_stack.relay, "late@example.com"
     message_id, return_path, content = send(operator, recipient, tags=["invoice"], order=1187)
     assert re.fullmatch(r"[a-z0-9+]{1,64}@feedback\.example\.org", return_path)
@@ -165,7 +165,7 @@ def test_late_bounce_is_traced_published_suppressed_and_passed_on_once(operator)
     assert 'mtaq_feedback_total{type="bounce"} 1.0' in metrics
 
 
-def test_forged_and_altered_tokens_change_nothing(operator):
+def test_reports_with_forged_feedback_tokens_cause_no_suppression_or_result(operator):
     relay, recipient = operator.console_stack.relay, "victim@example.com"
     header = "Message-ID: <forged-1@example.com>\r\nSubject: x\r\n\r\nx\r\n"
     message_id = operator.post("inject", envelope="ada@example.com", recipient=recipient, mime=header, tags=["t"])[
@@ -189,7 +189,7 @@ def test_forged_and_altered_tokens_change_nothing(operator):
 
 
 @pytest.mark.parametrize("build", [redacted_arf, microsoft_complaint])
-def test_complaint_suppresses_the_recipient_of_its_token(operator, build):
+def test_spam_complaint_suppresses_recipient_identified_by_feedback_token(operator, build):
     relay, recipient = operator.console_stack.relay, f"{build.__name__}@example.com"
     message_id, _, content = send(operator, recipient, tags=["spring"])
     for _ in range(2):
@@ -201,7 +201,7 @@ def test_complaint_suppresses_the_recipient_of_its_token(operator, build):
     assert (report["headline"]["tone"], "spring" in report["headline"]["text"]) == ("lost", True)
 
 
-def test_delay_notices_auto_replies_and_full_mailboxes_suppress_nobody(operator):
+def test_delay_dsns_auto_replies_and_full_mailbox_bounces_cause_no_suppression(operator):
     relay, recipient = operator.console_stack.relay, "away@example.com"
     message_id, return_path, content = send(operator, recipient, dsn={"notify": "NEVER"})
     report_to(relay, return_path, dsn(recipient, content, "delayed", "4.1.1", "450 4.1.1 no such user"))
@@ -214,13 +214,13 @@ def test_delay_notices_auto_replies_and_full_mailboxes_suppress_nobody(operator)
     assert recipient not in suppressed(operator)
 
 
-def test_immediate_bad_mailbox_is_suppressed(operator):
+def test_recipient_rejected_as_unknown_during_delivery_is_suppressed(operator):
     message_id = operator.inject("old@clinic.example", dsn={"notify": "NEVER"})
     wait_for_step(operator, message_id, "Recipient suppressed")
     assert "old@clinic.example" in suppressed(operator)
 
 
-def test_null_sender_and_opt_out_keep_their_return_path(operator):
+def test_return_path_is_not_rewritten_for_null_sender_or_feedback_opt_out(operator):
     operator.console_stack.send("null@example.com", sender="")
     operator.console_stack.send("optout@example.com", fields={"x-mq-feedback": "false"})
     for recipient, sender in (("null@example.com", ""), ("optout@example.com", "ada@example.org")):
@@ -230,7 +230,7 @@ def test_null_sender_and_opt_out_keep_their_return_path(operator):
 
 @pytest.mark.peers("curl")
 @pytest.mark.parametrize("form_option", ["--data", "--form"])
-def test_one_click_unsubscribe(operator, form_option):
+def test_one_click_unsubscribe_post_suppresses_recipient_for_that_list_only(operator, form_option):
     relay, recipient, key = operator.console_stack.relay, f"reader{form_option}@example.com", generate("rsa-sha256")
     newsletter = json.loads(blocks(section("feedback.md", "One-click unsubscribe"), "json")[0])
     newsletter |= {"recipient": recipient, "dsn": {"notify": "NEVER"}}
@@ -268,7 +268,7 @@ def test_one_click_unsubscribe(operator, form_option):
         wait_for_step(operator, operator.inject(recipient, **properties), "Attempt 1: delivered")
 
 
-def test_unsubscribe_port_exposes_nothing_else_and_limits_guessing(operator):
+def test_unsubscribe_port_serves_no_other_paths_and_rate_limits_token_guessing(operator):
     port = operator.console_stack.relay.options["unsubscribe-port"]
     transport = httpx.HTTPTransport(local_address="127.0.0.9")
     with httpx.Client(base_url=f"http://127.0.0.1:{port}", transport=transport, trust_env=False) as http:
@@ -279,7 +279,7 @@ def test_unsubscribe_port_exposes_nothing_else_and_limits_guessing(operator):
         assert client.recv(100).startswith(b"HTTP/1.1 400")
 
 
-def test_forwarding_recipe_rewrites_the_return_path(operator):
+def test_guide_forwarding_script_sends_mail_with_feedback_return_path(operator):
     operator.post("local-addresses", pattern="info@example.org")
     script = blocks(section("feedback.md", "Forwarding mail"), "python")[0]
     environment = {"MTAQ_RABBITMQ_ADDRESS": operator.console_stack.address}
@@ -305,7 +305,7 @@ def start(stack, *programs):
             program.wait_ready()
 
 
-def test_docker_recipe_works_with_separate_services_and_no_history(tmp_path):
+def test_guide_docker_feedback_setup_works_with_separate_services_and_no_history(tmp_path):
     override = tmp_path / "override.yml"
     override.write_text(blocks(RECIPE, "yaml")[0])
     services = compose.load(ROOT / "docker-compose.yml", override)["services"]
@@ -334,7 +334,7 @@ def test_docker_recipe_works_with_separate_services_and_no_history(tmp_path):
 
 @pytest.mark.peers("postfix")
 @pytest.mark.skipif(not can_run_postfix(), reason="Postfix needs root")
-def test_postfix_bounces_reach_their_traces_through_another_host(public_path, postgresql, rabbitmq):
+def test_postfix_bounce_received_by_another_host_is_linked_to_original_message(public_path, postgresql, rabbitmq):
     options = {
         "feedback_address": ADDRESS,
         "database_address": postgresql.create_database(),

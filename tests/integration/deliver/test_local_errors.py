@@ -29,7 +29,7 @@ pytestmark = pytest.mark.compiled
         ("MAIL", "553 5.7.1 Sender address rejected: not owned by user", "failure"),
     ],
 )
-async def test_smarthost_account_problems_defer(stage: str, reply: str, queue: str) -> None:
+async def test_smarthost_account_errors_defer_instead_of_bouncing(stage: str, reply: str, queue: str) -> None:
     """The same reply from the recipient's own MX host is permanent."""
     script = Script(replies={stage: f"{reply}\r\n".encode()})
     async with FakeMx(script) as mx:
@@ -42,22 +42,19 @@ async def test_smarthost_account_problems_defer(stage: str, reply: str, queue: s
             assert harness.result("failure")["code"] == int(reply[:3])
 
 
-async def test_unresolvable_smarthost_defers() -> None:
-    """The result does not blame the recipient's domain."""
+async def test_unresolvable_smarthost_defers_as_network_error() -> None:
     async with DeliveryHarness(options=options(smarthost="gone.example.net")) as harness:
         await harness.deliver(outbox_json())
         assert harness.result("retry")["category"] == "network"
 
 
-async def test_mapped_ip_of_the_wrong_family_falls_back() -> None:
-    """Mail that arrived over IPv6 reaches an IPv4-only host."""
+async def test_mail_received_over_ipv6_is_delivered_to_ipv4_only_host() -> None:
     async with FakeMx() as mx, DeliveryHarness(options=options(smarthost=mx.ip, smarthost_port=mx.port)) as harness:
         await harness.deliver(outbox_json(ips=["::1"], connection={"local-ip": "::1"}))
         assert len(mx.mail) == 1
 
 
-async def test_undeliverable_bounce_is_dead_lettered() -> None:
-    """Even after it expired, it can be delivered from the dead queue."""
+async def test_undeliverable_bounce_is_dead_lettered_and_can_be_requeued() -> None:
     async with (
         FakeMx() as mx,
         DeliveryHarness(options=options(delivery_port=mx.port), names=replace(NAMES, dsn="dsn")) as harness,

@@ -1,4 +1,4 @@
-"""Delivery by MX: real look-ups, real mail hosts on several loopback addresses, results in their queues."""
+"""Delivery by MX lookup, with a real DNS server, real SMTP servers on loopback, and the result queues."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ MESSAGE = {"envelope": "ada@example.org", "mime": "Subject: hello\r\n\r\nhello\r
 QUEUES = ("results", "success", "failure", "retry")
 
 
-class Trial:
-    """A relay whose name server the test writes, and a mail host that takes everything."""
+class Environment:
+    """A relay, a DNS server whose zones the test controls, and an SMTP server that accepts everything."""
 
     def __init__(self, relay: Relay, sink: Sink, names: DnsServer, address: str) -> None:
         self.relay = relay
@@ -31,7 +31,7 @@ class Trial:
         self.address = address
 
     async def outcome(self, queue: str, **properties: object) -> dict[str, Any]:
-        """Put a message into the outbox and return what comes into *queue*."""
+        """Publish a message to the outbox and return the next message in *queue*."""
         async with connect(self.address) as queues:
             await queues.publish("mx.outbox", MESSAGE | properties)
             async for message in queues.consume(f"mx.{queue}", prefetch=1):
@@ -41,8 +41,7 @@ class Trial:
 
 
 @pytest.fixture(params=["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
-async def trial(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Trial]:
-    """Run everything for one test."""
+async def env(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Environment]:
     address = f"embedded://{tmp_path / 'queue'}"
     if request.param == "rabbitmq":
         node: RabbitNode = request.getfixturevalue("rabbitmq")
@@ -68,51 +67,49 @@ async def trial(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
                 stack.callback(program.cleanup)
                 await asyncio.to_thread(program.start)
             await asyncio.to_thread(relay.wait_ready)
-            yield Trial(relay, sink, names, address)
+            yield Environment(relay, sink, names, address)
             await asyncio.to_thread(relay.stop)
 
 
-async def test_mail_goes_to_the_next_mx_when_the_first_is_dead(trial: Trial) -> None:
-    """The second host takes what the first refused to; the result says where it went, and both queues get it."""
-    result = await trial.outcome("success", recipient="grace@example.com")
+async def test_delivery_falls_back_to_next_mx_when_first_is_unreachable(env: Environment) -> None:
+    result = await env.outcome("success", recipient="grace@example.com")
     [item] = result["results"]
     assert (item["state"], item["result"], item["code"], item["attempt"]) == ("message", "accepted", 250, 1)
     assert (item["from"], item["to"]) == ("127.0.0.1", "127.0.0.1")
     assert result["order-id"] == "A-1001"
     assert "mime" not in result
     assert result["extracted"]["subject"] == "hello"
-    async with connect(trial.address) as queues:
+    async with connect(env.address) as queues:
         async for message in queues.consume("mx.results", prefetch=1):
             async with message:
                 assert message["results"] == result["results"]
             break
-    assert len(trial.sink.notes()) == 1
+    assert len(env.sink.notes()) == 1
 
 
-async def test_no_such_domain_and_null_mx_fail_at_once(trial: Trial) -> None:
-    """NXDOMAIN and a null MX are final, with the codes of RFC 7505."""
-    gone = await trial.outcome("failure", recipient="a@gone.example")
-    assert (gone["results"][0]["state"], gone["results"][0]["result"]) == ("dns", "error")
-    null = await trial.outcome("failure", recipient="a@nomail.example")
-    item = null["results"][0]
+async def test_nxdomain_and_null_mx_fail_permanently(env: Environment) -> None:
+    """A null MX fails with the codes of RFC 7505."""
+    nxdomain = await env.outcome("failure", recipient="a@gone.example")
+    assert (nxdomain["results"][0]["state"], nxdomain["results"][0]["result"]) == ("dns", "error")
+    null_mx = await env.outcome("failure", recipient="a@nomail.example")
+    item = null_mx["results"][0]
     assert (item["state"], item["code"], item["status"]) == ("dns", 556, "5.1.10")
 
 
-async def test_a_domain_without_mx_is_reached_by_its_address(trial: Trial) -> None:
-    """RFC 5321 §5.1: without an MX the domain itself is the mail host; an A-label and a U-label are one domain."""
+async def test_delivery_reaches_domain_without_mx_idn_domain_and_address_literal(env: Environment) -> None:
+    """RFC 5321 §5.1: without an MX record, the domain's own address is used."""
     for recipient in ("grace@direct.example", "grace@bücher.example", "grace@[127.0.0.1]"):
-        result = await trial.outcome("success", recipient=recipient)
+        result = await env.outcome("success", recipient=recipient)
         assert result["recipient"] == recipient
-    assert len(trial.sink.notes()) == 3
+    assert len(env.sink.notes()) == 3
 
 
-async def test_a_silent_name_server_delays_and_a_retry_delivers(trial: Trial) -> None:
-    """Nobody answers: a copy of the transient result goes to retry, the message comes back and is delivered."""
-    trial.names.zones["later.example"] = "SERVFAIL"
-    transient = await trial.outcome("retry", recipient="grace@later.example")
+async def test_dns_failure_defers_message_and_retry_delivers_it(env: Environment) -> None:
+    env.names.zones["later.example"] = "SERVFAIL"
+    transient = await env.outcome("retry", recipient="grace@later.example")
     assert (transient["results"][0]["state"], transient["results"][0]["result"]) == ("dns", "timeout")
-    trial.names.zones["later.example"] = {"MX": [[10, "mx.example.com"]]}
-    async with connect(trial.address) as queues:
+    env.names.zones["later.example"] = {"MX": [[10, "mx.example.com"]]}
+    async with connect(env.address) as queues:
         async for message in queues.consume("mx.success", prefetch=1):
             async with message:
                 results = message["results"]
@@ -121,12 +118,11 @@ async def test_a_silent_name_server_delays_and_a_retry_delivers(trial: Trial) ->
     assert results[-1]["result"] == "accepted"
 
 
-async def test_what_cannot_be_understood_goes_to_the_dead_queue_with_its_reason(trial: Trial) -> None:
-    """No recipient: nothing is lost and nothing loops."""
-    async with connect(trial.address) as queues:
+async def test_outbox_message_without_recipient_is_dead_lettered_with_reason(env: Environment) -> None:
+    async with connect(env.address) as queues:
         await queues.publish("mx.outbox", {"mime": "Subject: x\r\n\r\n"})
         async for message in queues.consume("mx.dead", prefetch=1):
             async with message:
                 assert message["mime"] == "Subject: x\r\n\r\n"
             break
-    assert "recipient" in trial.relay.events("outbox.dead")[0]["reason"]
+    assert "recipient" in env.relay.events("outbox.dead")[0]["reason"]

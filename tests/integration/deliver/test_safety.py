@@ -1,4 +1,4 @@
-"""No message is acked before what follows from it is safe, none is sent twice, and each comes to an outcome."""
+"""Delivery acks only durable outcomes, never sends a message twice, and always reaches an outcome."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ TRANSIENT = Script(replies={"RCPT": b"450 4.2.0 later\r\n"})
 PERMANENT = Script(replies={"RCPT": b"550 5.1.1 no\r\n"})
 
 
-# The order of safety.
+# The order of journal, results and ack.
 
 
 @pytest.mark.parametrize(
@@ -58,15 +58,13 @@ PERMANENT = Script(replies={"RCPT": b"550 5.1.1 no\r\n"})
     ],
     ids=["delivered", "failed", "deferred"],
 )
-async def test_journal_then_results_then_ack(script, history):
-    """The outbox message is acked only after its outcome is on disk and what follows is confirmed."""
+async def test_delivery_writes_journal_then_publishes_results_then_acks(script, history):
     async with relay(script) as (harness, _):
         await harness.deliver(outbox_json())
         assert harness.history == history
 
 
-async def test_nothing_is_acked_while_the_broker_is_away():
-    """The results are published again and again; the ack waits for them, and nothing is sent twice."""
+async def test_ack_waits_for_results_during_broker_outage_without_resending():
     async with relay() as (harness, mx):
         harness.queues.down = True
         consumed = harness.queues.dispatch(outbox_json())
@@ -81,8 +79,7 @@ async def test_nothing_is_acked_while_the_broker_is_away():
         assert len(mx.mail) == 1
 
 
-async def test_nothing_is_published_before_the_journal_has_it():
-    """A journal that cannot be written holds everything up, and is tried again."""
+async def test_results_are_not_published_until_journal_write_succeeds():
     async with relay() as (harness, mx):
         harness.journal.failures = [BrokerUnavailable("disk full")] * 3
         await harness.deliver(outbox_json())
@@ -91,8 +88,8 @@ async def test_nothing_is_published_before_the_journal_has_it():
         assert len(mx.mail) == 1
 
 
-async def test_no_attempt_begins_while_the_journal_cannot_be_written():
-    """What is sent then would be sent again after a restart; it goes out when the disk has room again."""
+async def test_no_delivery_starts_while_journal_is_unwritable():
+    """Mail sent in that state would be sent again after a restart."""
     async with relay() as (harness, mx):
         harness.journal.state = BrokerState.DOWN
         consumed = harness.queues.dispatch(outbox_json())
@@ -104,8 +101,7 @@ async def test_no_attempt_begins_while_the_journal_cannot_be_written():
         assert len(mx.mail) == 1
 
 
-async def test_who_waits_for_the_journal_is_given_back_when_stopping():
-    """Nothing was begun."""
+async def test_shutdown_requeues_message_waiting_for_journal():
     async with relay() as (harness, mx):
         harness.journal.state = BrokerState.DOWN
         consumed = harness.queues.dispatch(outbox_json())
@@ -117,8 +113,7 @@ async def test_who_waits_for_the_journal_is_given_back_when_stopping():
 
 
 @pytest.mark.plain
-async def test_the_journal_has_it_before_anything_else_is_done():
-    """A bug in the reporting comes too late to have the mail sent again."""
+async def test_exception_while_logging_outcome_does_not_cause_duplicate_delivery():
     async with relay() as (harness, mx):
         message, report = outbox_json(), harness.service._logger.log_outcome
         harness.service._logger.log_outcome = lambda *_: 1 / 0
@@ -129,11 +124,10 @@ async def test_the_journal_has_it_before_anything_else_is_done():
         assert len(harness.queues.stored["success"]) == 1
 
 
-# Once, and only once.
+# Duplicate detection.
 
 
-async def test_a_redelivered_message_that_was_settled_is_only_acked():
-    """The ack was lost; everything else was done."""
+async def test_redelivery_of_completed_message_is_acked_without_resending():
     async with relay() as (harness, mx):
         message = outbox_json()
         await harness.deliver(message, publish_id="m1")
@@ -146,8 +140,7 @@ async def test_a_redelivered_message_that_was_settled_is_only_acked():
 
 
 @pytest.mark.parametrize("script", [Script(), TRANSIENT, PERMANENT])
-async def test_what_follows_is_done_again_exactly_so(script):
-    """After a crash between journal and ack the same messages are published, with the same identity; none is sent."""
+async def test_redelivery_after_crash_republishes_identical_results_without_resending(script):
     async with relay(script) as (harness, mx):
         message = outbox_json()
         await harness.deliver(message, publish_id="m1")
@@ -166,8 +159,7 @@ async def test_what_follows_is_done_again_exactly_so(script):
         assert [dialog for dialog in mx.dialogs if "DATA" in dialog] == [d for d in dialogs if "DATA" in d]
 
 
-async def test_of_two_retry_copies_one_is_sent():
-    """A crash may leave two copies with the same identity in the outbox; the second is recognised."""
+async def test_duplicate_retry_message_is_sent_only_once():
     async with relay(TRANSIENT, Script(), delivery_idle=0) as (harness, mx):
         await harness.deliver(outbox_json())
         [retry] = harness.queues.stored["outbox"]
@@ -178,8 +170,7 @@ async def test_of_two_retry_copies_one_is_sent():
         assert len(harness.lines.of("delivery.duplicate")) == 1
 
 
-async def test_a_copy_that_comes_while_the_first_is_under_way_waits_for_its_end():
-    """The broker was lost in between: the redelivered copy is not sent, and both are settled."""
+async def test_redelivery_during_active_delivery_waits_and_is_not_sent():
     async with relay() as (harness, mx):
         mx.gate.clear()
         first = harness.queues.dispatch(outbox_json(), publish_id="m1")
@@ -194,11 +185,10 @@ async def test_a_copy_that_comes_while_the_first_is_under_way_waits_for_its_end(
         assert harness.claims.held == set()
 
 
-async def test_of_two_processes_one_sends(tmp_path: Path):
-    """They share journal and claims, and the broker gave the message to both: the other one waits for the end."""
+async def test_message_given_to_two_workers_is_sent_only_once(tmp_path: Path):
     async with AsyncExitStack() as stack:
         mx = await stack.enter_async_context(FakeMx())
-        worlds = []
+        harnesses = []
         for _ in range(2):
             journal, claims = Journal(tmp_path), Claims(tmp_path / "claims")
             await journal.start()
@@ -206,9 +196,9 @@ async def test_of_two_processes_one_sends(tmp_path: Path):
             stack.callback(claims.close)
             harness = DeliveryHarness(options=options(delivery_port=mx.port), journal=journal, claims=claims)
             harness.resolver.add("example.com", (10, "mx.example.com", mx.ip))
-            worlds.append(await stack.enter_async_context(harness))
+            harnesses.append(await stack.enter_async_context(harness))
         mx.gate.clear()
-        one, other = worlds
+        one, other = harnesses
         first = one.queues.dispatch(outbox_json(), publish_id="m1")
         await mx.wait_for(lambda: mx.dialogs and mx.dialogs[0][-1:] == ["DATA"])
         second = other.queues.dispatch(outbox_json(), publish_id="m1", redelivered=True)
@@ -220,8 +210,7 @@ async def test_of_two_processes_one_sends(tmp_path: Path):
         assert len(other.lines.of("delivery.duplicate")) == 1
 
 
-async def test_two_publishes_of_equal_json_are_two_messages():
-    """They differ by their AMQP message_id, and without one as well."""
+async def test_identical_json_published_twice_is_delivered_twice():
     async with relay() as (harness, mx):
         for message_id in (None, None, "", ""):
             await harness.deliver(outbox_json(), publish_id=message_id)
@@ -231,8 +220,8 @@ async def test_two_publishes_of_equal_json_are_two_messages():
         assert len(mx.mail) == 6
 
 
-async def test_the_journal_is_not_asked_about_a_first_message():
-    """With and without an AMQP message_id: it would cost."""
+async def test_first_delivery_attempt_skips_journal_lookup():
+    """The lookup would slow down every message."""
     async with relay() as (harness, mx):
         for message_id in (None, ""):
             await harness.deliver(outbox_json(), publish_id=message_id)
@@ -240,16 +229,15 @@ async def test_the_journal_is_not_asked_about_a_first_message():
         assert harness.journal.asked == 0
 
 
-async def test_a_script_that_published_again_says_so():
-    """The header ``redelivered`` makes delivery ask the journal."""
+async def test_redelivered_header_from_script_triggers_duplicate_check():
     async with relay() as (harness, mx):
         for _ in range(2):
             await harness.deliver(outbox_json(), publish_id="m1", headers={"redelivered": True})
         assert len(mx.mail) == 1
 
 
-async def test_the_first_copy_may_come_after_the_one_that_says_so():
-    """A broker that was killed hands out two publishes of one message in any order; the first says nothing."""
+async def test_duplicate_is_detected_when_original_arrives_after_flagged_copy():
+    """After a broker crash, two publishes of one message can arrive in either order."""
     async with relay() as (harness, mx):
         await harness.deliver(outbox_json(), publish_id="m1", headers={"redelivered": True})
         await harness.deliver(outbox_json(), publish_id="m1")
@@ -257,36 +245,37 @@ async def test_the_first_copy_may_come_after_the_one_that_says_so():
         assert len(harness.lines.of("delivery.duplicate")) == 1
 
 
-async def test_a_message_in_other_hands_for_long_is_sent_away_for_a_while():
-    """It keeps its identity and says that it may have been dealt with; until then it took up a place here."""
+async def test_message_claimed_by_another_worker_is_postponed_with_same_id():
     async with relay() as (harness, mx):
-        take, harness.claims.try_claim = harness.claims.try_claim, lambda key: False
+        try_claim, harness.claims.try_claim = harness.claims.try_claim, lambda key: False
         assert await harness.deliver(outbox_json(), publish_id="m1", headers={"traceparent": "t"}) == "ack"
         assert harness.history == ["publish outbox", "ack"]
-        [away] = harness.queues.stored["outbox"]
-        assert (away.delay_s, away.json, away.queue_message.publish_id) == (60, outbox_json(), "m1")
-        assert away.queue_message.headers == {"traceparent": "t", "redelivered": True, "parked-reason": "other"}
-        harness.claims.try_claim = take
+        [postponed] = harness.queues.stored["outbox"]
+        assert (postponed.delay_s, postponed.json, postponed.queue_message.publish_id) == (60, outbox_json(), "m1")
+        assert postponed.queue_message.headers == {"traceparent": "t", "redelivered": True, "parked-reason": "other"}
+        harness.claims.try_claim = try_claim
         for _ in range(2):
-            await harness.deliver(away.queue_message.body, publish_id="m1", headers=dict(away.queue_message.headers))
+            await harness.deliver(
+                postponed.queue_message.body, publish_id="m1", headers=dict(postponed.queue_message.headers)
+            )
         assert len(mx.mail) == 1
 
 
-async def test_without_an_identity_a_message_in_other_hands_waits():
-    """Sent away, or given back, it could be taken for the other one and never be sent."""
+async def test_message_without_id_waits_for_claim_instead_of_being_postponed():
+    """If it were postponed or requeued, it could be mistaken for the other worker's message and never be sent."""
     async with relay() as (harness, mx):
-        take, harness.claims.try_claim = harness.claims.try_claim, lambda key: False
+        try_claim, harness.claims.try_claim = harness.claims.try_claim, lambda key: False
         consumed = harness.queues.dispatch(outbox_json(), publish_id="")
         while len(harness.slept) < 200:
             await asyncio.sleep(0.001)
         assert not consumed.settled.done()
-        harness.claims.try_claim = take
+        harness.claims.try_claim = try_claim
         assert await consumed.outcome() == "ack"
         assert len(mx.mail) == 1
 
 
-async def test_who_waits_for_a_claim_on_a_lost_connection_goes_away():
-    """The broker hands the message out again: each loss of the connection would add one that waits."""
+async def test_waiting_for_claim_ends_when_broker_connection_is_lost():
+    """The broker redelivers the message, so each reconnect would otherwise add another waiter."""
     async with relay() as (harness, _):
         harness.claims.try_claim = lambda key: False
         consumed = harness.queues.dispatch(outbox_json(), publish_id="m1")
@@ -296,8 +285,7 @@ async def test_who_waits_for_a_claim_on_a_lost_connection_goes_away():
         assert await consumed.outcome() == "requeue"
 
 
-async def test_with_the_real_journal_across_a_restart(tmp_path: Path):
-    """What one process recorded, the next one recognises."""
+async def test_on_disk_journal_prevents_duplicate_delivery_after_restart(tmp_path: Path):
     message = outbox_json()
     async with FakeMx() as mx:
         for number in range(2):
@@ -313,11 +301,10 @@ async def test_with_the_real_journal_across_a_restart(tmp_path: Path):
         assert len(mx.mail) == 1
 
 
-# Every message comes to an outcome.
+# Every message reaches an outcome.
 
 
-async def test_a_deferred_message_goes_back_with_its_history():
-    """The retry copy keeps every property, and knows when it was first seen and when it is next tried."""
+async def test_deferred_message_returns_to_outbox_with_properties_and_attempt_history():
     async with relay(TRANSIENT) as (harness, _):
         message = outbox_json(
             tags=["x"], strange={"a": [1]}, nextattempt={"note": "kept"}, results=[{"attempt": 1, "state": "dns"}]
@@ -341,8 +328,7 @@ async def test_a_deferred_message_goes_back_with_its_history():
         assert "mime" not in copy
 
 
-async def test_a_message_is_tried_until_its_time_is_over():
-    """The waits are the configured ones; the last attempt fails when the next would come too late."""
+async def test_retries_follow_configured_intervals_until_message_expires():
     async with relay(TRANSIENT, retry_interval=(600, 3600), max_delivertime=10_000) as (harness, _):
         body, message_id, waits = orjson.dumps(outbox_json()), None, []
         while True:
@@ -369,8 +355,7 @@ async def test_a_message_is_tried_until_its_time_is_over():
         ({"maxdelivertime": format_time(START)}, "failure", 0),
     ],
 )
-async def test_a_message_may_have_its_own_limits(properties, queue, attempts):
-    """``maxattempts``, ``retries`` and ``maxdelivertime`` go before the configuration."""
+async def test_message_retry_and_expiry_properties_override_configuration(properties, queue, attempts):
     async with relay(TRANSIENT) as (harness, mx):
         await harness.deliver(outbox_json(**properties))
         result = harness.result(queue)
@@ -381,8 +366,7 @@ async def test_a_message_may_have_its_own_limits(properties, queue, attempts):
             assert harness.queues.stored["outbox"][0].delay_s == 7
 
 
-async def test_a_message_that_is_not_due_is_parked():
-    """It goes back to the outbox as it is, confirmed before the ack; that is no attempt and no result."""
+async def test_scheduled_message_is_delayed_unchanged_and_later_sent_once():
     async with relay() as (harness, mx):
         message = outbox_json(nextattempt={"time": format_time(START + timedelta(days=40))})
         await harness.deliver(message)
@@ -400,8 +384,7 @@ async def test_a_message_that_is_not_due_is_parked():
         assert len(mx.mail) == 1
 
 
-async def test_copies_of_a_parked_message_are_one_message_on_whatever_trips():
-    """One of them may come out early and be parked again: it keeps its identity, and one is sent."""
+async def test_duplicates_of_scheduled_message_are_sent_once_even_if_delayed_again():
     async with relay() as (harness, mx):
         message = outbox_json(nextattempt={"time": format_time(START + timedelta(seconds=100))})
         await harness.deliver(message, publish_id="m1")
@@ -411,10 +394,10 @@ async def test_copies_of_a_parked_message_are_one_message_on_whatever_trips():
         await harness.deliver(
             one.queue_message.body, publish_id=one.queue_message.publish_id, headers=dict(one.queue_message.headers)
         )
-        [again] = harness.queues.stored["outbox"]
-        assert again.delay_s == 2
+        [requeued] = harness.queues.stored["outbox"]
+        assert requeued.delay_s == 2
         harness.clock.forward(2)
-        for queue_message in (other.queue_message, again.queue_message):
+        for queue_message in (other.queue_message, requeued.queue_message):
             assert queue_message.publish_id == "m1"
             await harness.deliver(
                 queue_message.body, publish_id=queue_message.publish_id, headers=dict(queue_message.headers)
@@ -422,8 +405,7 @@ async def test_copies_of_a_parked_message_are_one_message_on_whatever_trips():
         assert len(mx.mail) == 1
 
 
-async def test_equal_messages_without_identity_are_both_sent_when_they_were_parked():
-    """Two publishes of one JSON, both meant."""
+async def test_identical_scheduled_messages_without_id_are_both_sent():
     async with relay() as (harness, mx):
         message = outbox_json(nextattempt={"time": format_time(START + timedelta(seconds=100))})
         for _ in range(2):
@@ -441,7 +423,7 @@ SCHEDULED = outbox_json(nextattempt={"time": format_time(START + timedelta(secon
 
 
 async def deliver_parked(harness: DeliveryHarness, count: int = 1) -> None:
-    """Hand out what waits in the outbox, which must be *count* messages."""
+    """Deliver the delayed messages in the outbox, of which there must be *count*."""
     waiting = harness.queues.stored.pop("outbox")
     assert len(waiting) == count
     for stored in waiting:
@@ -452,8 +434,8 @@ async def deliver_parked(harness: DeliveryHarness, count: int = 1) -> None:
 
 
 @pytest.mark.parametrize("first", ["copy", "original"])
-async def test_a_parked_message_without_identity_comes_back_beside_its_copy(first: str):
-    """The broker was killed before it heard the ack: the one is known by the other, whichever comes first."""
+async def test_scheduled_message_without_id_is_sent_once_after_lost_ack(first: str):
+    """The original and its delayed copy may come back in either order."""
     async with relay() as (harness, mx):
         await harness.deliver(SCHEDULED, publish_id="")
         harness.clock.forward(100)
@@ -466,8 +448,7 @@ async def test_a_parked_message_without_identity_comes_back_beside_its_copy(firs
         assert [line["outcome"] for line in harness.lines.of("delivery.duplicate")] == ["parked"]
 
 
-async def test_a_parked_message_without_identity_whose_process_died():
-    """Nobody knows whether its copy was published: it is published again, as the same message."""
+async def test_scheduled_message_without_id_is_sent_once_after_worker_crash():
     async with relay() as (harness, mx):
         await harness.deliver(SCHEDULED, publish_id="")
         [entry] = harness.journal.entries.values()
@@ -482,17 +463,16 @@ async def test_a_parked_message_without_identity_whose_process_died():
 
 @pytest.mark.parametrize("message", [outbox_json(), SCHEDULED], ids=["sent", "parked"])
 @pytest.mark.parametrize("lost_acks", [0, 1, 2])
-async def test_of_equal_messages_without_identity_none_is_taken_for_another(message, lost_acks: int):
-    """Four were published, two were dealt with when the broker was killed: four mails, whatever comes back."""
+async def test_identical_messages_without_id_are_each_sent_once_after_broker_crash(message, lost_acks: int):
     async with relay() as (harness, mx):
-        take, harness.claims.try_claim = harness.claims.try_claim, lambda key: False
+        try_claim, harness.claims.try_claim = harness.claims.try_claim, lambda key: False
         waiting = [harness.queues.dispatch(message, publish_id="") for _ in range(2)]
         while len(harness.slept) < 2:
             await asyncio.sleep(0.001)
         for consumed in waiting:
             consumed.is_stale = True
             assert await consumed.outcome() == "requeue"
-        harness.claims.try_claim = take
+        harness.claims.try_claim = try_claim
         for _ in range(2):
             await harness.deliver(message, publish_id="")
         for _ in range(2 + lost_acks):
@@ -503,8 +483,7 @@ async def test_of_equal_messages_without_identity_none_is_taken_for_another(mess
         assert len(mx.mail) == 4
 
 
-async def test_equal_messages_without_identity_are_each_tried_again():
-    """Their retry copies are equal too, and must not be taken for one."""
+async def test_identical_messages_without_id_get_distinct_ids_when_deferred():
     async with relay(TRANSIENT) as (harness, _):
         for _ in range(2):
             await harness.deliver(outbox_json(), publish_id="")
@@ -512,17 +491,15 @@ async def test_equal_messages_without_identity_are_each_tried_again():
         assert one.queue_message.publish_id != other.queue_message.publish_id
 
 
-async def test_the_copy_in_the_retry_queue_says_when_the_next_attempt_is():
-    """The same time as the message that is tried again."""
+async def test_result_in_retry_queue_includes_next_attempt_time():
     async with relay(TRANSIENT) as (harness, _):
         await harness.deliver(outbox_json(nextattempt={"time": format_time(START), "mine": 1}))
-        [copy], [again] = harness.queues.stored["retry"], harness.queues.stored["outbox"]
-        assert copy.json["nextattempt"] == again.json["nextattempt"]
-        assert copy.json["nextattempt"] == {"time": format_time(START + timedelta(seconds=again.delay_s)), "mine": 1}
+        [copy], [requeued] = harness.queues.stored["retry"], harness.queues.stored["outbox"]
+        assert copy.json["nextattempt"] == requeued.json["nextattempt"]
+        assert copy.json["nextattempt"] == {"time": format_time(START + timedelta(seconds=requeued.delay_s)), "mine": 1}
 
 
-async def test_a_message_that_cannot_be_parked_goes_to_the_dead_queue():
-    """After some offers, with the reason; a full outbox would otherwise be kept full by who holds what is in it."""
+async def test_scheduled_message_is_dead_lettered_if_outbox_rejects_delayed_copy():
     async with relay() as (harness, mx):
         harness.queues.missing = {"outbox"}
         message = outbox_json(nextattempt={"time": format_time(START + timedelta(days=1))})
@@ -533,8 +510,7 @@ async def test_a_message_that_cannot_be_parked_goes_to_the_dead_queue():
         assert mx.dialogs == []
 
 
-async def test_a_message_in_other_hands_that_cannot_be_sent_away_is_given_back():
-    """It is not lost, and not taken for dead: somebody is working on it."""
+async def test_message_claimed_by_another_worker_is_requeued_if_postponing_fails():
     async with relay() as (harness, _):
         harness.claims.try_claim = lambda key: False
         harness.queues.missing = {"outbox"}
@@ -549,8 +525,7 @@ async def test_a_message_in_other_hands_that_cannot_be_sent_away_is_given_back()
         (ResolverTimeout("silence"), "retry", ("dns", "timeout", 451, "4.4.3")),
     ],
 )
-async def test_dns_decides(answer, queue, expected):
-    """No such domain is final, silence is not."""
+async def test_nxdomain_and_null_mx_fail_but_dns_timeout_defers(answer, queue, expected):
     async with relay() as (harness, _):
         harness.resolver.mx["example.com"] = answer
         await harness.deliver(outbox_json())
@@ -559,7 +534,7 @@ async def test_dns_decides(answer, queue, expected):
 
 
 @pytest.mark.parametrize(
-    ("properties", "options_changed", "queue"),
+    ("properties", "option_changes", "queue"),
     [
         ({"recipient": "nobody"}, {}, "failure"),
         ({"recipient": "a b@example.com"}, {}, "success"),
@@ -571,9 +546,8 @@ async def test_dns_decides(answer, queue, expected):
         ({"envelope": ""}, {}, "success"),
     ],
 )
-async def test_addresses_are_checked_before_sending(properties, options_changed, queue):
-    """A bad one is a result, not a dead message."""
-    async with relay(**options_changed) as (harness, _):
+async def test_invalid_envelope_address_gives_failure_result_per_validation_setting(properties, option_changes, queue):
+    async with relay(**option_changes) as (harness, _):
         await harness.deliver(outbox_json(**properties))
         result = harness.result(queue)
         if queue == "failure":
@@ -597,8 +571,7 @@ async def test_addresses_are_checked_before_sending(properties, options_changed,
         orjson.dumps(outbox_json())[:-1] + b',"results":[' + b"[" * 300 + b"]" * 300 + b"]}",
     ],
 )
-async def test_what_cannot_be_understood_goes_to_the_dead_queue(body):
-    """As it came, with the reason; confirmed before the ack."""
+async def test_invalid_outbox_json_is_dead_lettered_unchanged_with_reason(body):
     async with relay() as (harness, mx):
         await harness.deliver(body)
         [dead] = harness.queues.stored["dead"]
@@ -609,8 +582,7 @@ async def test_what_cannot_be_understood_goes_to_the_dead_queue(body):
         assert mx.dialogs == []
 
 
-async def test_the_log_names_what_cannot_be_understood():
-    """By what can be read of it, so that it is found by its recipient."""
+async def test_dead_letter_log_event_includes_message_id_and_recipient():
     async with relay() as (harness, _):
         await harness.deliver(orjson.dumps(outbox_json(ips=7)))
         [dead] = harness.lines.of("outbox.dead")
@@ -618,8 +590,7 @@ async def test_the_log_names_what_cannot_be_understood():
 
 
 @pytest.mark.plain
-async def test_what_breaks_the_decoder_is_dead_and_a_bug(monkeypatch):
-    """It would break it every time; nobody's place is taken by it for ever."""
+async def test_exception_in_outbox_decoder_dead_letters_message_and_logs_bug(monkeypatch):
     monkeypatch.setattr("mtaq.deliver.service.read_delivery", lambda *_: 1 / 0)
     async with relay() as (harness, _):
         assert await harness.deliver(outbox_json()) == "ack"
@@ -627,8 +598,7 @@ async def test_what_breaks_the_decoder_is_dead_and_a_bug(monkeypatch):
         assert len(harness.lines.of("bug")) == 1
 
 
-async def test_a_bug_defers_and_is_logged():
-    """Unclassified means transient: whatever a stage throws, the message comes again."""
+async def test_unexpected_exception_during_attempt_defers_message_and_logs_bug():
     async with relay() as (harness, mx):
         harness.resolver.mx["example.com"] = ZeroDivisionError("surprise")
         await harness.deliver(outbox_json())
@@ -646,8 +616,7 @@ async def test_a_bug_defers_and_is_logged():
         assert len(mx.mail) == 1
 
 
-async def test_a_bug_while_connecting_defers():
-    """The same where a connection's own task met it."""
+async def test_unexpected_exception_while_connecting_defers_all_waiting_messages():
     async with relay() as (harness, _):
         harness.resolver.ips["mx.example.com"] = ZeroDivisionError("surprise")
         consumed = [harness.queues.dispatch(outbox_json(f"user{n}@example.com")) for n in range(3)]
@@ -656,8 +625,7 @@ async def test_a_bug_while_connecting_defers():
         assert len(harness.queues.stored["retry"]) == 3
 
 
-async def test_a_bug_in_the_results_gives_the_message_back():
-    """It is not lost and it does not spin."""
+async def test_unexpected_exception_while_recording_outcome_requeues_after_pause():
     async with relay() as (harness, _):
         harness.journal.failures = [ZeroDivisionError("surprise")]
         assert await harness.deliver(outbox_json()) == "requeue"
@@ -666,16 +634,15 @@ async def test_a_bug_in_the_results_gives_the_message_back():
 
 
 @pytest.mark.parametrize(("stage", "outcome"), [("RCPT", "not-sent"), ("content", "unknown")])
-async def test_what_may_have_been_sent_is_told_from_what_was_not(stage: str, outcome: str):
-    """Killed before the content nothing is in doubt; killed behind it a second mail is possible, logged and counted."""
+async def test_redelivery_is_logged_as_uncertain_only_if_crash_followed_content(stage: str, outcome: str):
     count = REDELIVERED.labels(outcome)
     before = count._value.get()
-    async with relay(Script(stall=frozenset({stage})), Script()) as (dying, mx):
-        dying.queues.dispatch(outbox_json(), publish_id="m1")
+    async with relay(Script(stall=frozenset({stage})), Script()) as (crashed, mx):
+        crashed.queues.dispatch(outbox_json(), publish_id="m1")
         await mx.wait_for(lambda: mx.mail if stage == "content" else mx.dialogs and mx.dialogs[0][-1][:4] == "RCPT")
-        async with DeliveryHarness(options=dying.options) as harness:
+        async with DeliveryHarness(options=crashed.options) as harness:
             harness.resolver.add("example.com", (10, "mx.example.com", mx.ip))
-            harness.claims.sending |= dying.claims.sending
+            harness.claims.sending |= crashed.claims.sending
             assert await harness.deliver(outbox_json(), publish_id="m1", redelivered=True) == "ack"
             assert len(harness.lines.of("delivery.uncertain")) == (outcome == "unknown")
             assert harness.claims.sending == set()
@@ -683,12 +650,14 @@ async def test_what_may_have_been_sent_is_told_from_what_was_not(stage: str, out
 
 
 @pytest.mark.parametrize(
-    ("others", "was_here", "reasons"), [(True, False, ["elsewhere"]), (True, True, []), (False, False, [])]
+    ("peer_may_have_sent", "was_here", "reasons"), [(True, False, ["elsewhere"]), (True, True, []), (False, False, [])]
 )
-async def test_what_another_instance_had_is_uncertain(others: bool, was_here: bool, reasons: list[str]):
-    """Its journal is not ours. A single instance knows better, and does not worry anybody at each restart."""
+async def test_redelivery_is_logged_as_uncertain_if_another_instance_may_have_sent_it(
+    peer_may_have_sent: bool, was_here: bool, reasons: list[str]
+):
+    """Journals are not shared. A single instance must not raise this warning on every restart."""
     async with relay() as (harness, mx):
-        harness.peer_may_have_sent = lambda: others
+        harness.peer_may_have_sent = lambda: peer_may_have_sent
         if was_here:
             harness.claims.try_claim = lambda key: False
             consumed = harness.queues.dispatch(outbox_json(), publish_id="m1")
@@ -700,8 +669,7 @@ async def test_what_another_instance_had_is_uncertain(others: bool, was_here: bo
         assert [line["reason"] for line in harness.lines.of("delivery.uncertain")] == reasons
 
 
-async def test_what_the_journal_knows_is_not_uncertain():
-    """Killed between the journal and anything else."""
+async def test_redelivery_with_journaled_outcome_is_not_logged_as_uncertain():
     async with relay() as (harness, mx):
         await harness.deliver(outbox_json(), publish_id="m1")
         harness.claims.sending |= set(harness.journal.entries)
@@ -709,7 +677,7 @@ async def test_what_the_journal_knows_is_not_uncertain():
         assert (len(mx.mail), harness.lines.of("delivery.uncertain"), harness.claims.sending) == (1, [], set())
 
 
-# Where results go.
+# Result queues.
 
 
 @pytest.mark.parametrize(
@@ -722,23 +690,20 @@ async def test_what_the_journal_knows_is_not_uncertain():
         ({"failure": "mine", "retry": "mine"}, {"success", "results"}),
     ],
 )
-async def test_a_message_may_choose_its_queues(queues, expected):
-    """A name is an override, null is off, absent is as configured."""
+async def test_queues_property_overrides_or_disables_result_queues(queues, expected):
     async with relay() as (harness, _):
         await harness.deliver(outbox_json(queues=queues))
         assert set(harness.queues.stored) == expected
 
 
-async def test_no_queues_configured_no_results():
-    """Then there is nothing between journal and ack."""
+async def test_message_is_acked_right_after_journal_when_no_result_queues_are_set():
     async with relay(names=replace(NAMES, results=None, success=None, failure=None, retry=None)) as (harness, _):
         await harness.deliver(outbox_json())
         assert harness.history == ["record", "ack"]
         assert [entry.settled for entry in harness.journal.entries.values()] == [True]
 
 
-async def test_a_missing_queue_is_declared():
-    """When ``rabbitmq-declare`` allows."""
+async def test_missing_result_queue_is_declared_when_allowed():
     async with relay(declare=True) as (harness, _):
         harness.queues.missing = {"mine"}
         await harness.deliver(outbox_json(queues={"success": "mine"}))
@@ -746,8 +711,7 @@ async def test_a_missing_queue_is_declared():
         assert len(harness.queues.stored["mine"]) == 1
 
 
-async def test_a_missing_queue_that_may_not_be_declared_makes_the_result_dead():
-    """The result is kept with the reason, and the message is acked."""
+async def test_result_for_missing_queue_is_dead_lettered_when_declaring_is_off():
     async with relay() as (harness, _):
         harness.queues.missing = {"mine"}
         await harness.deliver(outbox_json(queues={"success": "mine"}))
@@ -757,8 +721,7 @@ async def test_a_missing_queue_that_may_not_be_declared_makes_the_result_dead():
         assert harness.history == ["record", "publish dead", "publish results", "settle", "ack"]
 
 
-async def test_a_queue_that_cannot_be_declared_makes_the_result_dead():
-    """A name that no queue can have, or another type of queue."""
+async def test_result_is_dead_lettered_when_declaring_its_queue_fails():
     async with relay(declare=True) as (harness, _):
         harness.queues.missing = {"mine"}
         harness.queues.not_declared = [TopologyMismatch("no such name")]
@@ -766,8 +729,7 @@ async def test_a_queue_that_cannot_be_declared_makes_the_result_dead():
         assert "no such name" in harness.queues.stored["dead"][0].queue_message.headers["reason"]
 
 
-async def test_a_broker_lost_while_declaring_does_not_make_the_result_dead():
-    """It is declared later."""
+async def test_broker_outage_while_declaring_result_queue_is_retried():
     async with relay(declare=True) as (harness, _):
         harness.queues.missing = {"mine"}
         harness.queues.not_declared = [BrokerUnavailable("away")] * 3
@@ -776,8 +738,7 @@ async def test_a_broker_lost_while_declaring_does_not_make_the_result_dead():
         assert harness.queues.stored["dead"] == []
 
 
-async def test_a_retry_copy_that_is_refused_for_long_goes_to_the_dead_queue():
-    """With its history and the reason; nothing is lost, and its place is free for others."""
+async def test_deferred_message_is_dead_lettered_if_outbox_keeps_rejecting_it():
     async with relay(TRANSIENT) as (harness, mx):
         harness.queues.missing = {"outbox"}
         assert await harness.deliver(outbox_json(), publish_id="m1") == "ack"
@@ -792,8 +753,7 @@ async def test_a_retry_copy_that_is_refused_for_long_goes_to_the_dead_queue():
         assert len(mx.dialogs) == 1
 
 
-async def test_a_retry_copy_is_offered_again_before_its_refusal_is_believed():
-    """A queue that is full for a minute is no reason to give up."""
+async def test_deferred_message_survives_temporary_rejection_by_outbox():
     async with relay(TRANSIENT) as (harness, _):
         harness.queues.missing = {"outbox"}
         consumed = harness.queues.dispatch(outbox_json())
@@ -805,8 +765,7 @@ async def test_a_retry_copy_is_offered_again_before_its_refusal_is_believed():
         assert harness.queues.stored["dead"] == []
 
 
-async def test_a_retry_copy_that_is_too_large_leaves_the_message_as_it_came():
-    """Its history made it so; the dead queue would refuse it likewise, so it gets what the outbox held."""
+async def test_original_is_dead_lettered_if_retry_message_exceeds_broker_size_limit():
     async with relay(TRANSIENT) as (harness, _):
         message = outbox_json()
         harness.queues.max_bytes = len(orjson.dumps(message))
@@ -818,8 +777,7 @@ async def test_a_retry_copy_that_is_too_large_leaves_the_message_as_it_came():
 
 
 @pytest.mark.parametrize("keepmime", [True, False])
-async def test_a_result_that_is_too_large_comes_without_what_is_large(keepmime):
-    """Content and ``extracted`` are left out of it; it is not lost and holds nothing up."""
+async def test_oversized_result_is_published_without_content_and_extracted_fields(keepmime):
     async with relay() as (harness, _):
         message = outbox_json(keepmime=keepmime, mime="Subject: " + "x" * 5000 + "\r\n\r\n")
         harness.queues.max_bytes = 5000
@@ -831,8 +789,7 @@ async def test_a_result_that_is_too_large_comes_without_what_is_large(keepmime):
         assert harness.slept == []
 
 
-async def test_a_result_that_nothing_makes_small_enough_leaves_the_message_as_it_came():
-    """The reason says that it was delivered."""
+async def test_original_is_dead_lettered_as_delivered_if_result_cannot_fit_broker_limit():
     async with relay() as (harness, mx):
         message = outbox_json(large="x" * 5000)
         harness.queues.max_bytes = len(orjson.dumps(message))
@@ -844,8 +801,7 @@ async def test_a_result_that_nothing_makes_small_enough_leaves_the_message_as_it
         assert len(mx.mail) == 1
 
 
-async def test_while_the_dead_queue_refuses_the_message_stays():
-    """It is said, and offered again and again; nothing is acked."""
+async def test_invalid_message_stays_unacked_while_dead_letter_queue_is_missing():
     async with relay() as (harness, _):
         harness.queues.missing = {"dead"}
         consumed = harness.queues.dispatch(b"not JSON")
@@ -858,8 +814,7 @@ async def test_while_the_dead_queue_refuses_the_message_stays():
         assert len(harness.queues.stored["dead"]) == 1
 
 
-async def test_a_message_id_longer_than_amqp_allows_is_cut_on_the_result():
-    """In the JSON it is whole."""
+async def test_long_message_id_is_truncated_in_amqp_correlation_id_but_not_in_json():
     async with relay() as (harness, _):
         message = outbox_json()
         message["message-id"] = "ü" * 200
@@ -869,15 +824,13 @@ async def test_a_message_id_longer_than_amqp_allows_is_cut_on_the_result():
         assert stored.json["message-id"] == "ü" * 200
 
 
-async def test_keepmime_keeps_the_content_in_the_result():
-    """Text as text, other content as base64."""
+async def test_keepmime_keeps_content_in_result():
     async with relay() as (harness, _):
         await harness.deliver(outbox_json(keepmime=True))
         assert harness.queues.stored["success"][0].json["mime"] == outbox_json()["mime"]
 
 
-async def test_one_line_tells_each_outcome():
-    """Event names and fields are the vocabulary's."""
+async def test_deferral_and_delivery_each_log_one_event_with_details():
     async with relay(TRANSIENT, Script(), delivery_idle=0) as (harness, mx):
         await harness.deliver(outbox_json())
         await mx.wait_for(lambda: mx.open == 0)

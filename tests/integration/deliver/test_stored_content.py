@@ -28,7 +28,7 @@ from tests.support.zones import run_with_zones
 pytestmark = pytest.mark.compiled
 
 HEADER = b"From: Ada <ada@example.org>\r\nTo: bob@example.com\r\nSubject: large\r\n\r\n"
-#: 3 MB, so three blocks, with dots at the beginning of lines and on the borders of blocks.
+#: 3 MB, which is three blocks, with dots at line starts and at block boundaries.
 BODY = b".".join([b"x" * 90 + b"\r\n"] * 33_000) + b".\r\n"
 
 
@@ -36,7 +36,7 @@ BODY = b".".join([b"x" * 90 + b"\r\n"] * 33_000) + b".\r\n"
 async def relay(
     directory: Path, *scripts: Script, **changes: Any
 ) -> AsyncIterator[tuple[DeliveryHarness, FakeMx, MessageStore]]:
-    """A delivery service with a store in *folder*, and one MX for ``example.com``."""
+    """A delivery service with a store in *directory*, and one MX for ``example.com``."""
     prepare_directory(directory, directory / "note")
     storage = StorageOptions(storage_address=parse_storage_address(f"dir://{directory}"), storage_threshold=100_000)
     store = open_message_store(storage)
@@ -50,18 +50,17 @@ async def relay(
     await store.close()
 
 
-async def stored(store: MessageStore, header: bytes = HEADER, **properties: Any) -> dict[str, Any]:
-    """Store a message as reception does, and return its JSON; *header* is another one than it came with."""
+async def store_message(store: MessageStore, header: bytes = HEADER, **properties: Any) -> dict[str, Any]:
+    """Store a message as the SMTP server does, and return its JSON, in which *header* replaces the stored header."""
     key = await store.put(b"Subject: as it came\r\n\r\n" + BODY, header_bytes=23, copies=1)
     message = outbox_json(**properties)
     del message["mime"]
     return message | stored_properties(header, str(key))
 
 
-async def test_content_arrives_byte_for_byte(tmp_path: Path):
-    """With the header section that the JSON has, and what it says of headers."""
+async def test_stored_message_is_delivered_with_header_from_json_and_exact_body(tmp_path: Path):
     async with relay(tmp_path) as (harness, mx, store):
-        message = await stored(store, headers={"prepend": {"X-Shop": "books"}})
+        message = await store_message(store, headers={"prepend": {"X-Shop": "books"}})
         assert await harness.deliver(message) == "ack"
         assert mx.mail[0].content == b"X-Shop: books\r\n" + HEADER + BODY
         assert f"SIZE={len(mx.mail[0].content)}" in mx.mail[0].commands[0]
@@ -70,18 +69,16 @@ async def test_content_arrives_byte_for_byte(tmp_path: Path):
         assert result.json["extracted"]["subject"] == "large"
 
 
-async def test_a_result_keeps_the_key_if_it_is_to_keep_the_content(tmp_path: Path):
-    """Nobody is done with that."""
+async def test_keepmime_keeps_store_key_in_result(tmp_path: Path):
     async with relay(tmp_path) as (harness, _, store):
-        message = await stored(store, keepmime=True)
+        message = await store_message(store, keepmime=True)
         assert await harness.deliver(message) == "ack"
         [result] = harness.queues.stored["results"]
         assert result.json["key"] == message["key"]
         assert result.json["mime-header"] == HEADER.decode()
 
 
-async def test_what_a_script_put_there_is_sent_whole(tmp_path: Path):
-    """Under a name of its own, and without anything else about it."""
+async def test_content_stored_by_script_under_custom_key_is_delivered(tmp_path: Path):
     async with relay(tmp_path) as (harness, mx, store):
         await store.put(HEADER + BODY, name="spring.eml")
         message = outbox_json(headers={"remove": "To"}) | {"key": "spring.eml"}
@@ -90,16 +87,15 @@ async def test_what_a_script_put_there_is_sent_whole(tmp_path: Path):
         assert mx.mail[0].content == HEADER.replace(b"To: bob@example.com\r\n", b"") + BODY
 
 
-async def test_it_is_signed(tmp_path: Path):
-    """By DKIM and ARC, and every verifier agrees."""
+async def test_stored_message_gets_valid_dkim_and_arc_signatures(tmp_path: Path):
     async with relay(tmp_path) as (harness, mx, store):
         keys = [
             {"domain": "example.org", "selector": "s1", "key": rsa_pem(), "canonicalization": canonicalization}
             for canonicalization in ("relaxed/relaxed", "simple/simple")
         ]
         sealing = {"domain": "example.org", "selector": "s1", "key": rsa_pem(), "protocols": ["arc"]}
-        assert await harness.deliver(await stored(store, dkim=[keys[0], sealing])) == "ack"
-        assert await harness.deliver(await stored(store, dkim=keys[1])) == "ack"
+        assert await harness.deliver(await store_message(store, dkim=[keys[0], sealing])) == "ack"
+        assert await harness.deliver(await store_message(store, dkim=keys[1])) == "ack"
         zones = {"s1._domainkey.example.org": {"TXT": [rsa_record()]}}
         for mail in mx.mail:
             assert mail.content.endswith(HEADER + BODY)
@@ -111,21 +107,20 @@ async def test_it_is_signed(tmp_path: Path):
             )
 
 
-async def test_a_notice_returns_the_header_section(tmp_path: Path):
-    """Whatever the sender asked for: all of it would be too much."""
-    refusing = Script(replies={"RCPT": b"550 5.1.1 no such user\r\n"})
-    async with relay(tmp_path, refusing) as (harness, _, store):
-        message = await stored(store, dsn={"notify": "FAILURE", "ret": "FULL"}, queues={"dsn": "notices"})
+async def test_bounce_for_stored_message_returns_only_headers_even_with_ret_full(tmp_path: Path):
+    rejecting = Script(replies={"RCPT": b"550 5.1.1 no such user\r\n"})
+    async with relay(tmp_path, rejecting) as (harness, _, store):
+        message = await store_message(store, dsn={"notify": "FAILURE", "ret": "FULL"}, queues={"dsn": "notices"})
         assert await harness.deliver(message) == "ack"
         [notice] = harness.queues.stored["notices"]
         assert "text/rfc822-headers" in notice.json["mime"]
         assert "Subject: large" in notice.json["mime"]
 
 
-async def test_missing_content_goes_to_nobody_and_fails_after_three_attempts(tmp_path: Path):
-    """The disk may not be mounted, so not at once."""
+async def test_missing_stored_content_defers_twice_then_fails(tmp_path: Path):
+    """The first attempts are deferred because the volume may just not be mounted."""
     async with relay(tmp_path) as (harness, mx, store):
-        message = await stored(store)
+        message = await store_message(store)
         await store.discard(parse_key(message["key"]))
         for queue, code in (("retry", 451), ("retry", 451), ("results", 554)):
             assert await harness.deliver(message) == "ack"
@@ -138,10 +133,9 @@ async def test_missing_content_goes_to_nobody_and_fails_after_three_attempts(tmp
         assert mx.dialogs == []
 
 
-async def test_changed_content_never_arrives(tmp_path: Path):
-    """The host gets no final dot."""
+async def test_corrupted_stored_content_aborts_transaction_before_final_dot(tmp_path: Path):
     async with relay(tmp_path) as (harness, mx, store):
-        message = await stored(store)
+        message = await store_message(store)
         await store.put(b"Subject: as it came\r\n\r\n" + BODY[:-3] + b"!\r\n", name=parse_key(message["key"]).name)
         assert await harness.deliver(message) == "ack"
         assert (harness.result("retry")["state"], harness.result("retry")["code"]) == ("storage", 451)
@@ -149,12 +143,11 @@ async def test_changed_content_never_arrives(tmp_path: Path):
         assert mx.mail == []
 
 
-async def test_a_store_that_is_away_delays_and_is_no_attempt(tmp_path: Path):
-    """Its message is looked at again after storage-reschedule."""
+async def test_unavailable_store_delays_message_without_counting_an_attempt(tmp_path: Path):
     directory = tmp_path / "mounted"
     directory.mkdir()
     async with relay(directory) as (harness, mx, store):
-        message = await stored(store)
+        message = await store_message(store)
         directory.rename(tmp_path / "away")
         assert await harness.deliver(message) == "ack"
         [parked] = harness.queues.stored["outbox"]
@@ -165,8 +158,7 @@ async def test_a_store_that_is_away_delays_and_is_no_attempt(tmp_path: Path):
         assert mx.mail[0].content == HEADER + BODY
 
 
-async def test_what_is_tried_again_waits_without_its_content(tmp_path: Path):
-    """Each further attempt finds it, and the retry copy is small."""
+async def test_large_inline_content_moves_to_store_when_message_is_deferred(tmp_path: Path):
     busy = Script(replies={"MAIL": [b"451 4.3.0 busy\r\n", OK["MAIL"]]})
     async with relay(tmp_path, busy) as (harness, mx, _):
         assert await harness.deliver(outbox_json(mime=(HEADER + BODY).decode())) == "ack"
@@ -179,8 +171,7 @@ async def test_what_is_tried_again_waits_without_its_content(tmp_path: Path):
         assert mx.mail[-1].content == HEADER + BODY
 
 
-async def test_binary_content_goes_by_chunks(tmp_path: Path):
-    """Without a change: its line ends are its own."""
+async def test_stored_binarymime_content_is_sent_unchanged_with_bdat(tmp_path: Path):
     chunking = Script(replies={"EHLO": OK["EHLO"].replace(b"250 SIZE", b"250-CHUNKING\r\n250-BINARYMIME\r\n250 SIZE")})
     body = bytes(range(256)) * 8000
     async with relay(tmp_path, chunking) as (harness, mx, store):
@@ -191,15 +182,14 @@ async def test_binary_content_goes_by_chunks(tmp_path: Path):
         assert mx.mail[0].content == HEADER + body
 
 
-async def test_attachments_and_templates_come_from_the_store(tmp_path: Path):
-    """A letter names them by key."""
+async def test_attachments_and_templates_are_loaded_from_store_by_key(tmp_path: Path):
     async with relay(tmp_path) as (harness, mx, store):
         await store.put(b"%PDF", name="files/price list.pdf")
         await store.put(b"Subject: for {$name}\r\n\r\nhello {$name}\r\n", name="hello.eml")
-        letter = outbox_json(
+        with_attachment = outbox_json(
             mime={"text": "see below", "attachments": [{"name": "a.pdf", "key": "files/price list.pdf"}]}
         )
-        assert await harness.deliver(letter) == "ack"
+        assert await harness.deliver(with_attachment) == "ack"
         assert base64.b64encode(b"%PDF") in mx.mail[0].content
         template = outbox_json(data={"name": "Bob"}) | {"key": "hello.eml"}
         del template["mime"]
@@ -208,8 +198,7 @@ async def test_attachments_and_templates_come_from_the_store(tmp_path: Path):
         assert mx.mail[1].content.endswith(b"\r\n\r\nhello Bob\r\n")
 
 
-async def test_without_a_store_a_key_is_for_the_operator(tmp_path: Path):
-    """The dead queue has the message as it came."""
+async def test_message_with_store_key_is_dead_lettered_if_no_store_is_configured(tmp_path: Path):
     async with DeliveryHarness() as harness:
         message = outbox_json() | {"key": str(StoredKey("0" * 32, 1, 0, 5, "0" * 64))}
         del message["mime"]
@@ -217,15 +206,15 @@ async def test_without_a_store_a_key_is_for_the_operator(tmp_path: Path):
         assert "storage-address" in harness.queues.stored["dead"][0].queue_message.headers["reason"]
 
 
-def test_the_body_is_larger_than_a_block():
-    """Else these tests would show less than they say."""
+def test_sample_body_spans_several_store_blocks():
+    """The other tests in this file rely on it."""
     assert len(BODY) > 2 << 20
     assert body_start(HEADER) == len(HEADER)
 
 
-async def test_content_in_another_store_is_deferred_without_an_attempt(tmp_path: Path):
+async def test_message_from_a_different_store_is_delayed_without_counting_an_attempt(tmp_path: Path):
     async with relay(tmp_path / "one") as (_, _, store):
-        message = await stored(store)
+        message = await store_message(store)
     async with relay(tmp_path / "two") as (other_store, _, _), DeliveryHarness() as no_store:
         for harness in (other_store, no_store):
             assert await harness.deliver(message) == "ack"
@@ -234,7 +223,7 @@ async def test_content_in_another_store_is_deferred_without_an_attempt(tmp_path:
 
 
 @pytest.mark.parametrize("block_bytes", [1, 2, 1000])
-async def test_line_endings_are_normalised_before_signing_and_dot_stuffing(block_bytes: int, tmp_path: Path):
+async def test_stored_line_endings_are_normalized_before_signing_and_dot_stuffing(block_bytes: int, tmp_path: Path):
     async with relay(tmp_path) as (harness, mx, store):
         store.backend.block_bytes = block_bytes
         await store.put(HEADER.replace(b"\r", b"") + b".\none\n.\n.two\r\n.\r.three\r", name="lf.eml")
@@ -249,7 +238,7 @@ async def test_line_endings_are_normalised_before_signing_and_dot_stuffing(block
 @pytest.mark.parametrize(
     "properties", [{"key": "empty.eml"}, {"key": "é" * 200}, {"key": "own.eml", "mime-header": "A: b\r\n\r\n"}]
 )
-async def test_an_unusable_key_is_dead_lettered(properties: dict[str, str], tmp_path: Path):
+async def test_message_with_unusable_store_key_is_dead_lettered(properties: dict[str, str], tmp_path: Path):
     async with relay(tmp_path) as (harness, mx, store):
         await store.put(b"", name="empty.eml")
         await store.put(HEADER, name="own.eml")

@@ -170,7 +170,7 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Project]:
         project.down()
 
 
-def test_large_mail_passes_the_script_and_is_signed(project: Project) -> None:
+def test_large_message_passes_through_consumer_container_and_is_dkim_signed(project: Project) -> None:
     """The content goes through the shared store, and the key comes from the shared database."""
     body = (b"x" * 76 + b"\r\n") * 20_000
     project.send("large@example.com", body)
@@ -181,19 +181,17 @@ def test_large_mail_passes_the_script_and_is_signed(project: Project) -> None:
     assert any(path.stat().st_size > len(body) for path in (project.directory / "deliver/store").rglob("*"))
 
 
-def test_suppression_added_in_receive_stops_delivery(project: Project) -> None:
-    """The message fails instead of being sent."""
+def test_suppression_added_in_receive_container_applies_in_deliver_container(project: Project) -> None:
     project.send("suppressed@example.com")
     wait_until(lambda: project.count_events("delivery.failed", "suppressed@example.com"), "the failure")
 
 
-def test_sender_gets_a_bounce(project: Project) -> None:
-    """Delivery knows that the SMTP server trusted the client."""
+def test_trusted_sender_gets_bounce_when_services_run_in_separate_containers(project: Project) -> None:
     project.send("nobody@unknown.example")
     assert b"report-type=delivery-status" in project.wait_for_mail("nobody@unknown.example")
 
 
-def test_untrusted_sender_gets_no_bounce(project):
+def test_untrusted_sender_gets_no_bounce_when_services_run_in_separate_containers(project):
     with connect(f"embedded://{project.directory}/queue") as queues:
         for name, is_trusted in (("forged", False), ("genuine", True)):
             message = {
@@ -207,8 +205,7 @@ def test_untrusted_sender_gets_no_bounce(project):
     assert not any(b"forged@" in mail for mail in project.list_mail())
 
 
-def test_scaled_delivery_shares_rate_limits(project: Project) -> None:
-    """Two containers send one message between them, and their workers have different numbers."""
+def test_scaled_deliver_containers_share_one_rate_limit(project: Project) -> None:
     workers = json.loads(project.exec("console", "status").stdout.splitlines()[-1])["workers"]
     assert sorted(worker["number"] for worker in workers if worker["role"] == "deliver") == [1, 2]
     for number in range(10):
@@ -217,16 +214,14 @@ def test_scaled_delivery_shares_rate_limits(project: Project) -> None:
     assert wait_until(lambda: project.count_events("delivery.delivered", "@slow.example"), "a delivery") == 1
 
 
-def test_reload_reaches_every_container(project: Project) -> None:
-    """Live keys apply by the time the command returns, and it names the keys that need a restart."""
+def test_reload_command_reaches_every_container_and_names_keys_that_need_restart(project: Project) -> None:
     project.edit("mtaq.conf", "relay.example.org", "edited.example.org\nsmtp-connections: 77")
     assert project.exec("consumer", "reload").stderr.count("smtp-connections") == 3
     with smtplib.SMTP("127.0.0.1", project.smtp_port, "client.test") as client:
         assert b"edited.example.org" in client.ehlo()[1]
 
 
-def test_reload_fails_if_a_worker_rejects_it(project: Project) -> None:
-    """Only the worker finds out that a hook cannot be imported."""
+def test_reload_command_fails_if_a_worker_cannot_import_configured_hook(project: Project) -> None:
     hook = "smtp-hook: python://no_such_module:check\n"
     project.edit("mtaq.conf", "server-id:", f"{hook}server-id:")
     result = project.exec("deliver", "reload", check=False)
@@ -235,8 +230,7 @@ def test_reload_fails_if_a_worker_rejects_it(project: Project) -> None:
     assert "receive keeps" in result.stderr
 
 
-def test_console_shows_the_whole_relay(project: Project) -> None:
-    """The generated password works, the trace is complete, and the metrics of all containers are summed."""
+def test_console_container_shows_messages_and_merged_metrics_of_all_containers(project: Project) -> None:
     project.send("traced@example.com")
     request = project.log_in()
     for event in ("message.accepted", "delivery.delivered"):
@@ -247,13 +241,13 @@ def test_console_shows_the_whole_relay(project: Project) -> None:
     assert len(series) == len(set(series))
 
 
-def test_local_mail_is_not_relayed(project):
+def test_mail_for_local_address_goes_to_local_queue(project):
     project.send("support@app.example")
     wait_until(lambda: "support@app.example" in project.exec("console", "queue peek local").stdout, "the local queue")
 
 
 @pytest.mark.parametrize(("domain", "status"), [("example.com", "delivered"), ("paused.example", "held")])
-def test_console_shows_trial_mail_and_stored_queued_mail(project, domain, status):
+def test_console_shows_content_of_trial_mode_mail_and_of_queued_stored_mail(project, domain, status):
     project.send(f"reader@{domain}", b"https://example.org/reset\r\n" + (b"x" * 76 + b"\r\n") * 20_000)
     request = project.log_in()
 
@@ -269,8 +263,8 @@ def test_console_shows_trial_mail_and_stored_queued_mail(project, domain, status
 
 
 @pytest.mark.extended
-def test_upgrade_merges_the_old_receive_volume(tmp_path: Path) -> None:
-    """Nothing is lost, the rule that was in effect wins a conflict, and the import happens only once."""
+def test_upgrade_merges_old_receive_volume_into_shared_volume_once(tmp_path: Path) -> None:
+    """Nothing is lost, and in a conflict the rule that was in effect wins."""
     project = Project(tmp_path)
     for volume in ("receive", "deliver"):
         (tmp_path / volume / "history").mkdir(parents=True)

@@ -64,8 +64,8 @@ def mtaq(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str
 
 
 @projects
-def test_services_share_their_configuration_and_volumes(project: dict[str, Any]) -> None:
-    """Only the metrics port may differ, and nothing causes a warning."""
+def test_compose_services_share_configuration_and_volumes(project: dict[str, Any]) -> None:
+    """Only the metrics port may differ."""
     expected = dict(settings_of(project, "receive").raw_values) | {"metrics-port": None}
     for name in RELAY_SERVICES:
         settings = settings_of(project, name)
@@ -74,7 +74,7 @@ def test_services_share_their_configuration_and_volumes(project: dict[str, Any])
         assert project["services"][name]["volumes"] == project["services"]["receive"]["volumes"]
 
 
-def test_smtp_variables_override_the_file_only_when_set() -> None:
+def test_compose_smtp_variables_override_config_file_only_when_set() -> None:
     """SMTP_HOSTNAME, SMTP_RANGE and SMTP_PUBLISH work as they did in older releases."""
     project = compose.load(COMPOSE_FILE, SMTP_HOSTNAME="mx.example.net", SMTP_RANGE="192.0.2.0/24", SMTP_PUBLISH="25")
     options = settings_of(project, "receive").reception
@@ -85,7 +85,7 @@ def test_smtp_variables_override_the_file_only_when_set() -> None:
     assert "mtaq.conf" in settings_of(BASE, "receive").origins["smtp-hostname"]
 
 
-def test_source_ips_are_mapped_only_with_host_networking() -> None:
+def test_inbound_ip_is_reused_as_source_ip_only_with_host_networking() -> None:
     """On the host's network, the console and the metrics stay on loopback, each on its own port."""
     assert not settings_of(BASE, "receive").reception.smtp_mappable_ips.contains("172.18.0.2")
     assert settings_of(HOST, "receive").reception.smtp_mappable_ips.contains("192.0.2.10")
@@ -96,8 +96,7 @@ def test_source_ips_are_mapped_only_with_host_networking() -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in TRIAL["services"] if name != "rabbitmq"])
-def test_service_definitions(name: str) -> None:
-    """A service refers only to things that exist, has no privileges, and gets enough time to stop."""
+def test_compose_service_has_valid_references_no_privileges_and_stop_grace_period(name: str) -> None:
     service = TRIAL["services"][name]
     if "command" in service and "entrypoint" not in service:
         build_full_parser().parse_args(service["command"])
@@ -111,16 +110,16 @@ def test_service_definitions(name: str) -> None:
         assert (service["stop_grace_period"], service["init"]) == ("60s", True)
 
 
-def test_broker_has_the_user_that_the_address_names() -> None:
-    """The password in the address is the one RabbitMQ is given."""
+def test_compose_rabbitmq_address_matches_broker_credentials() -> None:
     address = (ROOT / "docker/secrets/rabbitmq-address").read_text().strip()
-    given = dict(re.findall(r"^(\w+) = (.+)$", (ROOT / "docker/secrets/rabbitmq-user.conf").read_text(), re.MULTILINE))
-    assert address == f"amqp://{given['default_user']}:{given['default_pass']}@rabbitmq/"
+    credentials = dict(
+        re.findall(r"^(\w+) = (.+)$", (ROOT / "docker/secrets/rabbitmq-user.conf").read_text(), re.MULTILINE)
+    )
+    assert address == f"amqp://{credentials['default_user']}:{credentials['default_pass']}@rabbitmq/"
     assert BASE["services"]["rabbitmq"]["hostname"] == "rabbitmq"
 
 
-def test_cluster_addresses_match_its_servers() -> None:
-    """Each RabbitMQ node is listed, and the passwords are the ones that the servers are given."""
+def test_cluster_compose_addresses_match_its_rabbitmq_nodes_and_credentials() -> None:
     secrets = {name: (ROOT / secret["file"]).read_text() for name, secret in CLUSTER["secrets"].items()}
     nodes = [service["hostname"] for name, service in CLUSTER["services"].items() if name.startswith("rabbitmq")]
     assert re.findall(r"rabbit@(\w+)", (ROOT / "docker/cluster/rabbitmq.conf").read_text()) == nodes
@@ -130,7 +129,7 @@ def test_cluster_addresses_match_its_servers() -> None:
     assert settings_of(CLUSTER, "deliver").database_address == f"postgresql://{user}:{password}@postgresql/mtaq"
 
 
-def test_cluster_trusts_only_haproxy() -> None:
+def test_cluster_compose_accepts_proxy_protocol_only_from_haproxy() -> None:
     """No other container can get the proxy's address, and no client can bypass the proxy."""
     address = CLUSTER["services"]["haproxy"]["networks"]["default"]["ipv4_address"]
     [network] = CLUSTER["networks"]["default"]["ipam"]["config"]
@@ -140,8 +139,7 @@ def test_cluster_trusts_only_haproxy() -> None:
     assert not any("ports" in CLUSTER["services"][name] for name in (*RELAY_SERVICES, "postgresql"))
 
 
-def test_cluster_containers_are_separate_instances() -> None:
-    """Their directories are anonymous volumes, which the image makes writable."""
+def test_cluster_containers_have_their_own_data_and_run_volumes() -> None:
     for name in RELAY_SERVICES:
         process = settings_of(CLUSTER, name).process
         for directory in (process.data_directory, process.run_directory):
@@ -155,15 +153,14 @@ def test_haproxy_accepts_the_cluster_configuration() -> None:
 
 
 @projects
-def test_mail_can_be_sent_from_this_machine_only(project: dict[str, Any]) -> None:
-    """As it is shipped, no port of the host is open to others."""
+def test_compose_files_publish_ports_only_on_loopback(project: dict[str, Any]) -> None:
     for service in project["services"].values():
         for port in service.get("ports", []):
             assert port.startswith("127.0.0.1:")
 
 
 @pytest.mark.parametrize("project", [BASE, TRIAL, HOST, CLUSTER, EXAMPLE])
-def test_image_is_built_once_and_logs_are_rotated(project):
+def test_compose_builds_image_once_and_rotates_all_logs(project):
     services = project["services"]
     policies = {name: row["pull_policy"] for name, row in services.items() if row.get("image") == "mtaq"}
     assert policies == dict.fromkeys(policies, "never") | {"setup": "build"}
@@ -172,7 +169,7 @@ def test_image_is_built_once_and_logs_are_rotated(project):
 
 
 @projects
-def test_setup_checks_every_secret_before_a_server_starts(project):
+def test_setup_container_checks_every_secret_before_servers_start(project):
     setup = project["services"]["setup"]
     assert sorted(setup["secrets"]) == sorted(project["secrets"])
     assert {f"/run/secrets/{name}" for name in project["secrets"]} <= set(setup["command"])
@@ -181,7 +178,7 @@ def test_setup_checks_every_secret_before_a_server_starts(project):
 
 
 @pytest.mark.parametrize(("mode", "is_readable"), [(0o644, True), (0o640, False), (0o600, False)])
-def test_setup_rejects_a_secret_that_the_servers_cannot_read(tmp_path, mode, is_readable):
+def test_setup_container_rejects_secret_that_servers_cannot_read(tmp_path, mode, is_readable):
     secret = tmp_path / "postgresql-user.sql"
     secret.touch()
     secret.chmod(mode)
@@ -193,7 +190,7 @@ def test_setup_rejects_a_secret_that_the_servers_cannot_read(tmp_path, mode, is_
     assert (result.returncode == 0, str(secret) in result.stderr) == (is_readable, not is_readable)
 
 
-def test_postgresql_superuser_password_is_random(tmp_path):
+def test_compose_postgresql_superuser_password_is_random(tmp_path):
     service = CLUSTER["services"]["postgresql"]
     (tmp_path / "docker-entrypoint.sh").write_text('#!/bin/sh\necho "$1 $POSTGRES_PASSWORD"\n')
     (tmp_path / "docker-entrypoint.sh").chmod(0o755)
@@ -202,14 +199,14 @@ def test_postgresql_superuser_password_is_random(tmp_path):
     assert [bool(re.fullmatch("postgres [0-9a-f]{48}\n", output)) for output in outputs] == [True, True]
 
 
-def test_leaving_trial_mode_changes_only_the_destination():
+def test_trial_mode_differs_from_production_only_in_sink_settings():
     trial, production = settings_of(TRIAL, "deliver"), settings_of(BASE, "deliver")
     live_keys, restart_keys = changed_keys(trial, production)
     assert {*live_keys, *restart_keys} == {"smtp-sink-address", "smtp-sink-port", "smtp-sink-directory"}
     assert (production.queues.rabbitmq_results, production.dsn_queue) == ("results", "outbox")
 
 
-def test_example_ports_require_authentication(tmp_path):
+def test_example_compose_file_requires_auth_on_public_ports(tmp_path):
     certificate = tmp_path / "certificate.pem"
     certificate.write_bytes(SinkAuthority().issue("good", "relay.example.org"))
     (tmp_path / "key.pem").symlink_to(certificate)
@@ -225,7 +222,7 @@ def test_example_ports_require_authentication(tmp_path):
 
 
 @pytest.mark.peers("git")
-def test_git_ignores_keys_and_trial_mode_but_not_the_supplied_files(tmp_path):
+def test_gitignore_covers_private_docker_files_but_not_shipped_ones(tmp_path):
     private = [
         ".env", "docker/key.pem", "docker/users", "docker/tls/relay.key", "docker/secrets/smarthost",
         "docker/private/rabbitmq-address", "docker/private/secret.yaml", "docker/kubernetes/secrets.env",
@@ -257,8 +254,7 @@ def arguments_of(keyword: str) -> str:
     return line.removeprefix(f"{keyword} ")
 
 
-def test_what_is_copied_is_there_and_not_ignored() -> None:
-    """Every file that the Dockerfile copies exists and gets past .dockerignore."""
+def test_files_copied_by_dockerfile_exist_and_pass_dockerignore() -> None:
     rules = [line for line in (ROOT / ".dockerignore").read_text().splitlines() if line and not line.startswith("#")]
     kept = [rule[1:] for rule in rules if rule.startswith("!")]
     for line in (line for stage in instructions() for line in stage if line.startswith("COPY ")):
@@ -269,8 +265,7 @@ def test_what_is_copied_is_there_and_not_ignored() -> None:
             assert any(fnmatch.fnmatch(source.rstrip("/"), rule) or source.startswith(f"{rule}/") for rule in kept)
 
 
-def test_image_starts_as_documented() -> None:
-    """The entry point runs a command; the port is the configuration's; the user is not root."""
+def test_dockerfile_entrypoint_port_volume_and_user_match_image_configuration() -> None:
     assert json.loads(arguments_of("ENTRYPOINT")) == ["mtaq"]
     build_full_parser().parse_args(json.loads(arguments_of("CMD")))
     [health_check] = json.loads(arguments_of("HEALTHCHECK").partition(" CMD ")[2])
@@ -285,7 +280,7 @@ def test_image_starts_as_documented() -> None:
 
 @pytest.fixture
 def scratch() -> Iterator[Path]:
-    """A folder that other users can enter, unlike pytest's own."""
+    """A temporary directory that other users can enter, unlike pytest's own."""
     directory = Path(tempfile.mkdtemp(prefix="mtaq-image-"))
     directory.chmod(0o755)
     yield directory
@@ -298,19 +293,18 @@ def run_step(command: str, scratch: Path) -> None:
         PATH=f"{scratch}/bin:/usr/bin:/bin", PIP_RETRIES="1", PIP_TIMEOUT="20", PYTHONDONTWRITEBYTECODE=""
     ) | {"CFLAGS": "-O0", "PYTHONPATH": ""}  # half the time to compile
     environment |= dict(line.removeprefix("ARG ").split("=") for line in instructions()[0] if line.startswith("ARG "))
-    done = subprocess.run(
+    result = subprocess.run(
         ["/bin/sh", "-euc", re.sub(r"(?<=\s)/(?=(?:build|opt)\b)", f"{scratch}/", f" {command}")],
         cwd=scratch / "src", env=environment, capture_output=True, text=True, timeout=1500,
     )  # fmt: skip
-    if done.returncode and re.search("ConnectionError|NewConnectionError|Temporary failure", done.stderr):
+    if result.returncode and re.search("ConnectionError|NewConnectionError|Temporary failure", result.stderr):
         pytest.skip("no package index can be reached")
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.mark.slow
 @pytest.mark.long
-def test_build_steps_give_a_working_program(scratch: Path) -> None:
-    """The commands of the build stage, run by hand, install the lock and the program, for every user to run."""
+def test_dockerfile_build_steps_produce_working_compiled_install(scratch: Path) -> None:
     build = instructions()[0]
     ignored = shutil.ignore_patterns("__pycache__")
     for source in [source for line in build if line.startswith("COPY ") for source in line.split()[1:-1]]:
@@ -326,20 +320,22 @@ def test_build_steps_give_a_working_program(scratch: Path) -> None:
         if line.startswith("RUN "):
             run_step(line.removeprefix("RUN "), scratch)
     installed = scratch / "opt" / "mtaq" / "bin"
-    user = UID if os.geteuid() == 0 and may_enter(UID, Path(sys.base_prefix)) else None
+    user = UID if os.geteuid() == 0 and can_access(UID, Path(sys.base_prefix)) else None
     version = subprocess.run(
         [installed / "mtaq", "version"], cwd="/", env={}, user=user, capture_output=True, text=True, timeout=MAX_WAIT_S
     )
     assert (version.returncode, version.stderr) == (0, "")
     assert version.stdout.startswith("mtaq ")
     assert "compiled" in version.stdout
-    loads = "import mtaq.deliver.main, mtaq.receive.main; assert mtaq.receive.intake.__file__.endswith('.so')"
-    subprocess.run([installed / "python", "-c", loads], cwd="/", env={}, user=user, check=True, timeout=MAX_WAIT_S)
+    import_check = "import mtaq.deliver.main, mtaq.receive.main; assert mtaq.receive.intake.__file__.endswith('.so')"
+    subprocess.run(
+        [installed / "python", "-c", import_check], cwd="/", env={}, user=user, check=True, timeout=MAX_WAIT_S
+    )
     assert not (installed / "pip").exists()
 
 
-def may_enter(uid: int, directory: Path) -> bool:
-    """Does a Python in *folder* work for that user? One below /root does not."""
+def can_access(uid: int, directory: Path) -> bool:
+    """Return whether the user can run a Python in *directory*; one under /root is inaccessible."""
     return (
         subprocess.run(["/usr/bin/test", "-x", directory / "bin"], user=uid, group=uid, extra_groups=()).returncode == 0
     )
@@ -348,18 +344,16 @@ def may_enter(uid: int, directory: Path) -> bool:
 # The health check.
 
 
-def test_health_says_no_when_nothing_runs() -> None:
-    """Without an instance the check fails, so that Docker takes the container for unhealthy."""
-    asked = mtaq("health", "--config", str(IMAGE_CONFIGURATION), f"--metrics-port={free_port()}")
-    assert asked.returncode == os.EX_UNAVAILABLE
-    assert "no response from" in asked.stderr
+def test_health_command_fails_when_no_instance_is_running() -> None:
+    result = mtaq("health", "--config", str(IMAGE_CONFIGURATION), f"--metrics-port={free_port()}")
+    assert result.returncode == os.EX_UNAVAILABLE
+    assert "no response from" in result.stderr
 
 
-def test_health_needs_a_port_to_ask() -> None:
-    """A configuration without metrics-port is a mistake that the check names."""
-    asked = mtaq("health", "--metrics-port=")
-    assert asked.returncode == os.EX_CONFIG
-    assert "metrics-port" in asked.stderr
+def test_health_command_reports_missing_metrics_port_setting() -> None:
+    result = mtaq("health", "--metrics-port=")
+    assert result.returncode == os.EX_CONFIG
+    assert "metrics-port" in result.stderr
 
 
 def run_health_script(settings, directory):
@@ -372,8 +366,7 @@ def run_health_script(settings, directory):
 
 
 @pytest.mark.parametrize("command", ["receive", "deliver"])
-def test_health_follows_an_instance(command: str, tmp_path: Path) -> None:
-    """With the image's configuration the check passes while the instance works, and fails once it has stopped."""
+def test_container_health_check_passes_while_running_and_fails_after_stop(command: str, tmp_path: Path) -> None:
     settings = [
         "--config", str(IMAGE_CONFIGURATION), f"--metrics-port={free_port()}", f"--smtp-port={free_port()}",
         "--smtp-ip=127.0.0.1", "--smtp-threads=1", f"--rabbitmq-address=embedded://{tmp_path}/queue",

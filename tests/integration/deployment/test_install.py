@@ -1,4 +1,4 @@
-"""From installed to running, as docs/guide/install.md says: ``mtaq init``, its unit, its first configuration."""
+"""Installation as described in docs/guide/install.md: ``mtaq init``, the systemd units and the first start."""
 
 from __future__ import annotations
 
@@ -24,50 +24,52 @@ PAGE = ROOT / "docs" / "guide" / "install.md"
 UNITS = ("mtaq.service", "mtaq-script.service")
 
 
-def mtaq(*arguments: str, **more: str) -> subprocess.CompletedProcess[str]:
+def mtaq(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-m", "mtaq", *arguments], capture_output=True, text=True, check=False, env=os.environ | more
+        [sys.executable, "-m", "mtaq", *arguments],
+        capture_output=True,
+        text=True,
+        check=False,
+        env=os.environ | environment,
     )
 
 
 @pytest.fixture
 def system(tmp_path: Path) -> Path:
-    """A folder with what ``mtaq init --script`` writes for a system."""
+    """A root directory with the files that ``mtaq init --script`` writes."""
     (tmp_path / "etc").mkdir()
     (tmp_path / "etc" / "passwd").write_text(f"root:x:0:0::/:/bin/sh\nmtaq:x:{os.getuid()}:{os.getgid()}::/:/bin/sh\n")
-    done = mtaq("init", "--script", "--root", str(tmp_path))
-    assert done.returncode == exits.OK, done.stderr
+    result = mtaq("init", "--script", "--root", str(tmp_path))
+    assert result.returncode == exits.OK, result.stderr
     return tmp_path
 
 
-def test_units(system: Path) -> None:
-    """systemd understands both units; they give what an instance needs and end it with patience."""
+def test_init_writes_valid_systemd_units(system: Path) -> None:
     directory = system / "etc" / "systemd" / "system"
     for name in UNITS:
-        unit = configparser_of(directory / name)
+        unit = parse_unit(directory / name)
         assert unit["Service"]["User"] == "mtaq"
         assert Path(unit["Service"]["ExecStart"].split()[0]).parent == Path(sysconfig.get_path("scripts"))
-    service = dict(configparser_of(directory / "mtaq.service")["Service"])
+    service = dict(parse_unit(directory / "mtaq.service")["Service"])
     assert service["AmbientCapabilities"] == "CAP_NET_BIND_SERVICE"
     assert int(service["TimeoutStopSec"]) > 35
     assert {str(exits.USAGE), str(exits.CONFIG)} <= set(service["RestartPreventExitStatus"].split())
     if program := shutil.which("systemd-analyze"):
         command = [program, "verify", *(str(directory / name) for name in UNITS)]
-        done = subprocess.run(command, capture_output=True, text=True, check=False, env=os.environ | {"MANPATH": "/"})
-        about_ours = [line for line in done.stderr.splitlines() if "mtaq" in line and "man " not in line]
-        assert about_ours == []
+        result = subprocess.run(command, capture_output=True, text=True, check=False, env=os.environ | {"MANPATH": "/"})
+        complaints = [line for line in result.stderr.splitlines() if "mtaq" in line and "man " not in line]
+        assert complaints == []
 
 
-def configparser_of(path: Path) -> configparser.ConfigParser:
+def parse_unit(path: Path) -> configparser.ConfigParser:
     unit = configparser.ConfigParser(strict=False, interpolation=None)
     unit.optionxform = str  # type: ignore[assignment,method-assign]
     unit.read(path)
     return unit
 
 
-def test_nothing_is_overwritten(system: Path) -> None:
-    """A second run leaves every file as its owner has changed it, and adds what is missing."""
-    files = [  # not the links to the program itself: writing to them would break the installation that runs this
+def test_rerunning_init_keeps_edited_files_and_restores_missing_ones(system: Path) -> None:
+    files = [  # skip symlinks: writing through them would overwrite the installed program
         path for path in system.rglob("*") if path.is_file() and not path.is_symlink() and path.name != "passwd"
     ]
     assert {"mtaq.conf", "inbox_to_outbox.py", *UNITS} <= {path.name for path in files}
@@ -78,16 +80,14 @@ def test_nothing_is_overwritten(system: Path) -> None:
     assert {path.name for path in files if path.read_text() != "mine"} == {"mtaq.service"}
 
 
-def test_without_the_user_nothing_is_written(tmp_path: Path) -> None:
-    """Without a user mtaq the program says how to make one."""
-    done = mtaq("init", "--root", str(tmp_path))
-    assert done.returncode == exits.CONFIG
-    assert "useradd" in done.stderr
+def test_init_writes_nothing_and_suggests_useradd_if_mtaq_user_is_missing(tmp_path: Path) -> None:
+    result = mtaq("init", "--root", str(tmp_path))
+    assert result.returncode == exits.CONFIG
+    assert "useradd" in result.stderr
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_relay_of_ones_own(tmp_path: Path) -> None:
-    """``mtaq init FOLDER``, and mail goes through, is found by ``mtaq trace``, and all files are in that folder."""
+def test_init_with_directory_creates_self_contained_working_relay(tmp_path: Path) -> None:
     directory = tmp_path / "relay"
     assert mtaq("init", str(directory)).returncode == exits.OK
     configuration, port = str(directory / "mtaq.conf"), free_port()
@@ -98,17 +98,17 @@ def test_a_relay_of_ones_own(tmp_path: Path) -> None:
     process = subprocess.Popen([sys.executable, "-m", "mtaq", *settings, "--smtp-sink-address=127.0.0.1",
                                 f"--smtp-sink-port={free_port()}", "run"])  # fmt: skip
     try:
-        found = wait_until(lambda: submitted(port), "the relay to take a message")
+        message_id = wait_until(lambda: try_submit(port), "the relay to take a message")
         assert mtaq(*settings, "status").returncode == exits.OK
-        wait_until(lambda: mtaq(*settings, "trace", found).returncode == exits.OK, "the message to be in the log")
+        wait_until(lambda: mtaq(*settings, "trace", message_id).returncode == exits.OK, "the message to be in the log")
     finally:
         process.terminate()
         assert process.wait(60) == exits.OK
     assert {path.name for path in directory.iterdir()} == {"mtaq.conf", "mtaq.log", "queue", "data", "run"}
 
 
-def submitted(port: int) -> str:
-    """Hand a message over and return its id, or nothing while the port is closed."""
+def try_submit(port: int) -> str:
+    """Submit a message and return its ID, or an empty string while the port is closed."""
     try:
         with smtplib.SMTP("127.0.0.1", port, timeout=30) as client:
             client.ehlo("client.test")
@@ -121,8 +121,7 @@ def submitted(port: int) -> str:
     return text.decode().splitlines()[-1].split()[1]  # "2.6.0 ID for b@example.com"
 
 
-def test_folders_that_cannot_be_used_are_found_before_the_start() -> None:
-    """``config check`` names the keys of folders that belong to somebody else; ``run`` does as well."""
+def test_config_check_reports_unwritable_data_and_run_directories() -> None:
     program = """if True:
         import contextlib, io, os, sys
         from mtaq.cli.main import main
@@ -136,12 +135,12 @@ def test_folders_that_cannot_be_used_are_found_before_the_start() -> None:
     """
     directories = ("--run-directory=/usr/run", "--data-directory=/usr/data/mtaq")
     command = [sys.executable, "-c", program, "config", "check", "--config", os.devnull, *directories]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == exits.CONFIG
-    assert [line.partition(":")[0] for line in done.stderr.splitlines()] == ["run-directory", "data-directory"]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == exits.CONFIG
+    assert [line.partition(":")[0] for line in result.stderr.splitlines()] == ["run-directory", "data-directory"]
 
 
-#: What systemd does with the unit, on a network of its own: the service runs as its user and takes mail on port 25.
+#: Starts the service as systemd would, in a private network namespace: as its own user, on port 25.
 SERVICE = """
 systemd-analyze verify /etc/systemd/system/mtaq.service 2>&1 | grep mtaq.service && exit 1
 ip link set lo up
@@ -159,11 +158,8 @@ patiently python3 -c "import socket; assert socket.create_connection(('127.0.0.1
 
 @pytest.mark.peers("unshare", "man")
 @pytest.mark.slow
-def test_page_from_the_first_command_to_the_last(tmp_path: Path) -> None:
-    """The commands of the page do what it says, as root, on a copy of this system and a network that nobody else sees.
-
-    In the end a message is taken on port 25, relayed, and found.
-    """
+def test_install_guide_commands_produce_relay_that_delivers_mail(tmp_path: Path) -> None:
+    """The commands run as root, on an overlay of this system and in a private network namespace."""
     if os.geteuid() != 0 or subprocess.run(["unshare", "-mn", "true"], check=False, capture_output=True).returncode:
         pytest.skip("needs root and namespaces")
     wheel = [sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "--no-build-isolation", "--wheel-dir"]
@@ -196,13 +192,21 @@ def test_page_from_the_first_command_to_the_last(tmp_path: Path) -> None:
         found() {{ mtaq trace you@example.com | grep delivered; }}
         patiently found
     """)
-    done = subprocess.run(["unshare", "-mn", "bash", str(script)], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    for said in ("the configuration is valid", "systemctl enable --now mtaq", "user: mtaq", "man1/mtaq.1", "delivered"):
-        assert said in done.stdout
+    result = subprocess.run(["unshare", "-mn", "bash", str(script)], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+    for expected in (
+        "the configuration is valid",
+        "systemctl enable --now mtaq",
+        "user: mtaq",
+        "man1/mtaq.1",
+        "delivered",
+    ):
+        assert expected in result.stdout
 
 
-def test_units_name_the_environment_behind_a_link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_init_prints_virtualenv_python_path_when_run_through_symlink(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """After the first ``init``, mtaq is started through /usr/local/bin, which has no python."""
     program = tmp_path / "venv" / "bin" / "mtaq"
     program.parent.mkdir(parents=True)

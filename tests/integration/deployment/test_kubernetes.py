@@ -90,7 +90,7 @@ def bucket(tmp_path):
     server.kill()
 
 
-def test_ports_match_the_configuration():
+def test_kubernetes_container_ports_match_mtaq_configuration():
     settings = load(path=str(MANIFESTS / "mtaq.conf"), environ={"MTAQ_WWW_AUTH": "hardcoded://admin:x"}, overrides=())
     assert {row["name"]: row["containerPort"] for pod in CONTAINERS.values() for row in pod.get("ports", [])} == {
         "smtp": settings.listen.smtp_port[0], "metrics": settings.process.metrics_port.port,
@@ -99,13 +99,13 @@ def test_ports_match_the_configuration():
     assert (settings.process.metrics_port.host, settings.console.listen_ip) == ("0.0.0.0", "0.0.0.0")
 
 
-def test_consumer_has_the_same_code_as_in_compose():
+def test_kubernetes_consumer_script_matches_docker_compose_version():
     paths = MANIFESTS / "consumer.py", ROOT / "docker/consumer.py"
     assert len({"\n".join(map(ast.unparse, ast.parse(path.read_text()).body[1:])) for path in paths}) == 1
 
 
 @pytest.mark.slow
-def test_pods_relay_a_stored_message(tmp_path, rabbitmq, postgresql, bucket):
+def test_kubernetes_pods_relay_large_message_through_shared_store(tmp_path, rabbitmq, postgresql, bucket):
     sink = Sink(tmp_path)
     secrets = {
         "rabbitmq-address": rabbitmq.address, "database-address": postgresql.create_database(),
@@ -170,7 +170,7 @@ def kubectl(tmp_path):
 
 
 @pytest.mark.long
-def test_api_server_accepts_the_pods_as_restricted(kubectl):
+def test_kubernetes_api_server_accepts_manifests_under_restricted_pod_security(kubectl):
     result = kubectl("apply", "--kustomize", MANIFESTS)
     assert result.returncode == 0, result.stderr
     deployments = json.loads(kubectl("get", "deployments", "--namespace=mtaq", "--output=json").stdout)["items"]

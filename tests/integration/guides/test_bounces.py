@@ -1,4 +1,4 @@
-"""Notices to senders as docs/guide/delivery.md shows them, and its words for failures."""
+"""The bounce examples and bounce categories in docs/guide/delivery.md."""
 
 from __future__ import annotations
 
@@ -18,35 +18,33 @@ from tests.support.guide import blocks, section
 
 pytestmark = pytest.mark.extended
 
-NOTICES = section("delivery.md", "Bounces and DSNs")
-REASONS = section("delivery.md", "Bounce categories")
+DSN_SECTION = section("delivery.md", "Bounces and DSNs")
+CATEGORY_SECTION = section("delivery.md", "Bounce categories")
 NO_USER = Script(replies={"RCPT": b"550 5.1.1 <grace@example.net>: user unknown\r\n"})
 
 
-async def test_the_examples_do_what_the_page_says() -> None:
-    """The first makes no notice; the second makes the one that stands below it."""
+async def test_delivery_guide_dsn_examples_suppress_or_produce_the_documented_bounce() -> None:
     names = replace(NAMES, dsn="outbox", ehlo_name=lambda source: "mail.example.com")
     async with FakeMx(NO_USER) as mx:
-        changed = options(delivery_port=mx.port, dsn_from="postmaster@example.com")
-        async with DeliveryHarness(options=changed, names=names) as harness:
+        settings = options(delivery_port=mx.port, dsn_from="postmaster@example.com")
+        async with DeliveryHarness(options=settings, names=names) as harness:
             harness.resolver.add("example.net", (10, "mx.example.net", mx.ip))
-            silent, told = map(json.loads, blocks(NOTICES, "json"))
-            await harness.deliver(silent)
+            without_dsn, with_dsn = map(json.loads, blocks(DSN_SECTION, "json"))
+            await harness.deliver(without_dsn)
             assert harness.queues.stored["outbox"] == []
             harness.queues.stored.clear()
-            await harness.deliver(told)
+            await harness.deliver(with_dsn)
             [stored] = harness.queues.stored["outbox"]
-            notice = email.message_from_string(stored.json["mime"], policy=email.policy.default)
-            text, _, returned = notice.iter_parts()
-            assert [text.get_content().splitlines()] == [block.splitlines() for block in blocks(NOTICES, "text")]
-            assert notice["To"] == "ada@example.com"
+            bounce = email.message_from_string(stored.json["mime"], policy=email.policy.default)
+            text, _, returned = bounce.iter_parts()
+            assert [text.get_content().splitlines()] == [block.splitlines() for block in blocks(DSN_SECTION, "text")]
+            assert bounce["To"] == "ada@example.com"
             assert "Subject: Your order" in returned.get_content()
             result = harness.result("failure")
             assert (result["category"], result["notice"]) == ("bad-mailbox", "failure")
 
 
-def test_every_word_is_explained() -> None:
-    """In the order of the page; and the field that it names is one."""
-    words = re.findall(r"^\| `([a-z-]+)` \| .* \| .* \|$", REASONS, re.MULTILINE)
-    assert set(words) == set(CATEGORIES)
+def test_delivery_guide_documents_every_bounce_category() -> None:
+    documented = re.findall(r"^\| `([a-z-]+)` \| .* \| .* \|$", CATEGORY_SECTION, re.MULTILINE)
+    assert set(documented) == set(CATEGORIES)
     assert "dsn-notify" in HEADER_SPECS

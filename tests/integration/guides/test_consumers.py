@@ -1,4 +1,4 @@
-"""The examples of docs/guide/consumers.md, run as they stand there."""
+"""Runs the examples in docs/guide/consumers.md unmodified."""
 
 from __future__ import annotations
 
@@ -32,8 +32,7 @@ RESULT = {
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=range(1, len(EXAMPLES) + 1))
-async def test_example(example: str, tmp_path: Path) -> None:
-    """It puts mail into the outbox: what waits in the inbox, or its own; and it ends with 0."""
+async def test_consumer_guide_example_script_runs_and_exits_cleanly(example: str, tmp_path: Path) -> None:
     broker = EmbeddedBroker(tmp_path / "queues", max_size_bytes=1 << 20)
     await broker.start()
     await broker.declare([QueueSpec(name=name) for name in ("inbox", "results", "dead")])
@@ -64,13 +63,11 @@ async def test_example(example: str, tmp_path: Path) -> None:
     await broker.close()
 
 
-def test_there_are_examples() -> None:
-    """The pattern that finds them fits the document."""
+def test_all_example_scripts_are_extracted_from_consumer_guide() -> None:
     assert len(EXAMPLES) == 7
 
 
-def test_the_pytest_example_passes() -> None:
-    """It needs no relay."""
+def test_consumer_guide_pytest_example_passes() -> None:
     [example] = [block for block in BLOCKS if block not in EXAMPLES]
     namespace: dict[str, Any] = {}
     exec(example, namespace)

@@ -1,4 +1,4 @@
-"""docs/guide/dkim-signing.md, done as it stands there: a key, its record, signed mail, and what its receiver says."""
+"""Follows docs/guide/dkim-signing.md: generate a key, publish its record, send signed mail and verify it."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.peers, pytest.mark.extended]
 
 
 class Shell:
-    """Runs what the page says, against one relay."""
+    """Runs the guide's commands against one relay."""
 
     def __init__(self, directory: Path, relay: Relay) -> None:
         self.directory = directory
@@ -47,7 +47,7 @@ class Shell:
         return await self._output("bash", "-c", script)
 
     async def python(self, program: str) -> None:
-        """Run a program of the page."""
+        """Run a Python example from the guide."""
         await self._output(sys.executable, "-c", program)
 
     async def _output(self, *command: str) -> str:
@@ -56,14 +56,14 @@ class Shell:
                 command, env=self.environment, cwd=self.directory, capture_output=True, text=True, timeout=MAX_WAIT_S
             )
 
-        done = await asyncio.to_thread(run)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        result = await asyncio.to_thread(run)
+        assert result.returncode == 0, result.stderr
+        return result.stdout
 
 
 @asynccontextmanager
 async def running(*programs: Sink | Relay) -> AsyncIterator[None]:
-    """Programs that have begun their work."""
+    """Start the programs, and stop them afterwards."""
     try:
         for program in programs:
             await asyncio.to_thread(program.start)
@@ -75,17 +75,16 @@ async def running(*programs: Sink | Relay) -> AsyncIterator[None]:
             await asyncio.to_thread(program.cleanup)
 
 
-async def arrived(sink: Sink, count: int) -> list[bytes]:
-    """Wait for so many messages at the sink."""
+async def wait_for_mail(sink: Sink, count: int) -> list[bytes]:
+    """Wait for *count* messages at the sink."""
     await asyncio.to_thread(wait_until, lambda: len(sink.contents()) >= count, f"{count} messages at the sink")
     return sink.contents()
 
 
-async def test_the_page(tmp_path: Path) -> None:
-    """A key is made, its record published, mail goes out signed, and a receiver finds that right."""
+async def test_following_dkim_guide_produces_mail_with_valid_signatures(tmp_path: Path) -> None:
     if shutil.which("jq") is None:
         pytest.skip("install jq (Debian package) to run this")
-    (make, _), (record, shown), (send, _), (check, found) = EXAMPLES
+    (generate_key, _), (record, record_output), (send, _), (check, check_output) = EXAMPLES
     zones: Zones = {"example.net": {"MX": [[10, "mx.example.net"]]}, "mx.example.net": {"A": ["127.0.0.1"]}}
     async with DnsServer(zones) as server:
         sink = Sink(tmp_path)
@@ -99,8 +98,8 @@ async def test_the_page(tmp_path: Path) -> None:
             dns_nameserver=f"127.0.0.1:{server.port}",
         )
         shell = Shell(tmp_path, relay)
-        assert "v=DKIM1; k=rsa;" in await shell.run(make)
-        assert await shell.run(record) == shown
+        assert "v=DKIM1; k=rsa;" in await shell.run(generate_key)
+        assert await shell.run(record) == record_output
         published = json.loads(await shell.run(record.partition(" | jq")[0]))
         zones |= split_zones({published["name"]: {"TXT": [published["content"]]}})
         pem = generate("ed25519-sha256")
@@ -109,11 +108,11 @@ async def test_the_page(tmp_path: Path) -> None:
 
         async with running(sink, relay):
             await shell.run(send)
-            [content] = await arrived(sink, 1)
+            [content] = await wait_for_mail(sink, 1)
             (tmp_path / "received.eml").write_bytes(content)
-            assert await shell.run(check) == found
+            assert await shell.run(check) == check_output
             await shell.python(PROGRAM)
-            [news] = [each for each in await arrived(sink, 2) if b"spring" in each]
+            [news] = [each for each in await wait_for_mail(sink, 2) if b"spring" in each]
         message = SignedMessage(news)
         result = run_with_zones(check_dkim(find_signatures(message), now=datetime.now(UTC)), zones)
         assert [(each.result, each.signature_id.selector) for each in result.signatures] == [

@@ -1,4 +1,4 @@
-"""Name servers as docs/guide/tls.md sets them up, with a real resolver; only the port is the test's."""
+"""The DNSSEC resolver setup in docs/guide/tls.md, with a real Unbound."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ pytestmark = [
 @pytest.fixture(scope="module")
 def unbound(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Unbound]:
     directory = tmp_path_factory.mktemp("unbound")
-    [written] = blocks(TEXT, "unbound")
-    written = written.replace("    interface: 127.0.0.1\n", "")
-    with Unbound(directory, signed=SIGNED, insecure=INSECURE, configuration=written) as running:
+    [configuration] = blocks(TEXT, "unbound")
+    configuration = configuration.replace("    interface: 127.0.0.1\n", "")
+    with Unbound(directory, signed=SIGNED, insecure=INSECURE, configuration=configuration) as running:
         yield running
 
 
@@ -50,8 +50,7 @@ def resolver(unbound: Unbound, tmp_path: Path) -> Resolver:
     return create_resolver(load(path=str(file), environ={}, overrides=[]))
 
 
-async def test_what_is_proved_is_secure(resolver: Resolver) -> None:
-    """A validating resolver that is trusted says of records, of their absence and of aliases that they are proved."""
+async def test_answers_from_dnssec_signed_zone_are_marked_secure(resolver: Resolver) -> None:
     tlsa = await resolver.lookup(DnsQuery("_25._tcp.mx.signed.test", "TLSA"))
     assert (tlsa.status, tlsa.secure, tlsa.records[0][:3]) == (DnsStatus.RECORDS, True, (3, 1, 1))
     assert await resolver.lookup(DnsQuery("none.signed.test", "TXT")) == DnsAnswer(DnsStatus.NO_NAME, secure=True)
@@ -60,7 +59,6 @@ async def test_what_is_proved_is_secure(resolver: Resolver) -> None:
     assert (await resolver.addresses_with_dnssec("alias.signed.test")).secure
 
 
-async def test_what_is_not_proved_is_not_secure(resolver: Resolver) -> None:
-    """A zone without signatures is answered, and is not secure, nor is an alias that leads into it."""
+async def test_answers_from_unsigned_zone_are_insecure_even_via_signed_cname(resolver: Resolver) -> None:
     for name in ("mx.insecure.test", "out.signed.test"):
         assert await resolver.lookup(DnsQuery(name, "A")) == DnsAnswer(DnsStatus.RECORDS, ("127.0.0.8",), secure=False)

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.extended
 GUIDE = (GUIDES / "replies.md").read_text("utf-8")
 
 
-def test_only_the_signed_address_is_valid() -> None:
+def test_signed_reply_address_is_invalid_if_altered_or_key_differs() -> None:
     addresses = ReplyAddresses("app.example.com", b"k" * 32)
     address = addresses.address("t" * 36)
     assert (len(address.partition("@")[0]) <= 64, addresses.ticket(address.upper())) == (True, "t" * 36)
@@ -35,7 +35,9 @@ def test_only_the_signed_address_is_valid() -> None:
 
 
 @pytest.mark.slow
-def test_the_recipe(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reply_guide_setup_stores_reply_and_rejects_forged_address(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "key").write_text("0123456789abcdef" * 4)
     monkeypatch.setenv("REPLY_DOMAIN", "app.example.com")
     monkeypatch.setenv("REPLY_KEY_FILE", str(tmp_path / "key"))
@@ -87,7 +89,7 @@ def test_the_recipe(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         ("Subject: X-Autoreply: yes", False),
     ],
 )
-def test_auto_replies_are_marked(header, is_automatic):
+def test_parse_reply_detects_auto_reply_headers(header, is_automatic):
     message = make_message(f"From: ann@example.org\nTo: a@example.com\n{header}\n\nYes.\n> Done?".encode())
     reply = parse_reply(message, "1", strip_quotes=True)
     assert (reply.automatic, reply.text) == (is_automatic, "Yes.")

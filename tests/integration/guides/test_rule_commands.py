@@ -1,4 +1,4 @@
-"""The commands of the guides that change or show the runtime state, run as they stand there."""
+"""Runs the guides' commands that change or show runtime rules."""
 
 from __future__ import annotations
 
@@ -34,23 +34,24 @@ PROJECT = Path(__file__).parents[3]
         ("tls.md", "Outbound TLS"),
     ],
 )
-def test_examples(page: str, heading: str | None, tmp_path: Path) -> None:
-    """Each command of the page ends with 0, in the order written, and the last one prints what stands below."""
+def test_guide_rule_commands_succeed_and_print_documented_output(
+    page: str, heading: str | None, tmp_path: Path
+) -> None:
     if shutil.which("jq") is None:
         pytest.skip("install jq (Debian package) to run this")
     examples = commands(section(page, heading) if heading else (GUIDES / page).read_text("utf-8"))
     assert examples
-    for lines, printed in examples:
+    for lines, expected in examples:
         *before, last = lines.splitlines()
         for command in before:
             run(command, tmp_path)
-        shown = run(last, tmp_path)
-        if printed:
-            assert comparable(shown) == comparable(printed)
+        output = run(last, tmp_path)
+        if expected:
+            assert normalize(output) == normalize(expected)
 
 
 def run(command: str, directory: Path) -> str:
-    """Run one line on a database of the test's own; return what it prints. Only pipes and the like need a shell."""
+    """Run one command against a private database and return its output. A shell is used only if needed."""
     settings = {
         "MTAQ_DATA_DIRECTORY": str(directory),
         "MTAQ_RUN_DIRECTORY": str(directory / "run"),
@@ -63,7 +64,7 @@ def run(command: str, directory: Path) -> str:
         return result.stdout
     environment = {name: value for name, value in os.environ.items() if not name.startswith("MTAQ_")} | settings
     script = f'set -o pipefail; mtaq() {{ "{sys.executable}" -m mtaq "$@"; }}; {command}'
-    done = subprocess.run(
+    process = subprocess.run(
         ["bash", "-c", script],
         env=environment | {"PYTHONPATH": str(PROJECT)},
         cwd=directory,
@@ -71,11 +72,11 @@ def run(command: str, directory: Path) -> str:
         text=True,
         timeout=MAX_WAIT_S,
     )
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    assert process.returncode == 0, process.stderr
+    return process.stdout
 
 
-def comparable(text: str) -> str:
-    """Times and days are not the page's, and how wide a column is does not matter."""
+def normalize(text: str) -> str:
+    """Mask dates, times and column widths."""
     without_times = re.sub(r"\d{4}-\d\d-\d\d(?: \d\d:\d\d:\d\d)?", "WHEN", text)
     return re.sub(" {2,}", "  ", without_times).strip()

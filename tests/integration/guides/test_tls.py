@@ -1,4 +1,4 @@
-"""The examples of docs/guide/tls.md about mail hosts, in a running relay; only addresses and ports are the test's."""
+"""The outbound TLS setup in docs/guide/tls.md, in a running relay; only addresses and ports are replaced."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ pytestmark = [
 ]
 
 
-def written() -> dict[str, str]:
-    """The configuration of the page."""
+def guide_options() -> dict[str, str]:
+    """Return the configuration shown in the guide."""
     lines = [line.partition(": ") for block in blocks(TEXT) for line in block.splitlines()]
     return {key: value for key, _, value in lines}
 
 
 def server(certificate: Issued | trustme.LeafCert) -> Script:
-    """A mail host with TLS."""
+    """Return the script for an MX host that offers STARTTLS with *certificate*."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     if isinstance(certificate, Issued):
         with trustme.Blob(certificate.pem).tempfile() as path:
@@ -53,8 +53,8 @@ def server(certificate: Issued | trustme.LeafCert) -> Script:
     return Script(tls=context)
 
 
-class Trial:
-    """A relay with the page's configuration, and what it sends to."""
+class Environment:
+    """A relay with the guide's configuration, and the servers that it contacts."""
 
     def __init__(self, relay: Relay, address: str, hosts: dict[str, FakeMx], web: PolicyServer) -> None:
         self.relay = relay
@@ -74,18 +74,17 @@ class Trial:
 
 
 @pytest.fixture
-async def trial(tmp_path: Path) -> AsyncIterator[Trial]:
-    """Run everything for one test."""
+async def env(tmp_path: Path) -> AsyncIterator[Environment]:
     authority = trustme.CA()
     authority.cert_pem.write_to_path(tmp_path / "authority.pem")
-    proved, other = issue("mx.signed.test", dns=["mx.signed.test"]), issue("other.test", dns=["other.test"])
+    dane_certificate, other = issue("mx.signed.test", dns=["mx.signed.test"]), issue("other.test", dns=["other.test"])
     signed = f"""\
 @ IN MX 10 mx
 mx IN A {HOST_IP}
-_{PORT}._tcp.mx IN TLSA {proved.tlsa(3)}
+_{PORT}._tcp.mx IN TLSA {dane_certificate.tlsa(3)}
 wrong IN MX 10 wrong
 wrong IN A {OTHER_IP}
-_{PORT}._tcp.wrong IN TLSA {proved.tlsa(3)}
+_{PORT}._tcp.wrong IN TLSA {dane_certificate.tlsa(3)}
 _smtp._tls IN TXT "v=TLSRPTv1; rua=mailto:tls@signed.test"
 _smtp._tls.wrong IN TXT "v=TLSRPTv1; rua=mailto:tls@signed.test"
 """
@@ -103,16 +102,16 @@ _mta-sts IN TXT "v=STSv1; id=1"
         except OSError as error:
             if error.errno not in (errno.EACCES, errno.EADDRINUSE):
                 raise
-            pytest.skip("port 443 cannot be had")
+            pytest.skip("cannot bind port 443")
         hosts = {
-            "proved": FakeMx(server(proved), ip=HOST_IP, port=PORT),
+            "proved": FakeMx(server(dane_certificate), ip=HOST_IP, port=PORT),
             "other": FakeMx(server(other), ip=OTHER_IP, port=PORT),
         }
         for host in hosts.values():
             await stack.enter_async_context(host)
         (tmp_path / "unbound").mkdir()
-        names = stack.enter_context(Unbound(tmp_path / "unbound", signed=signed, insecure=insecure))
-        options = written() | {"dns-nameserver": f"127.0.0.1:{names.address[1]}"}
+        unbound = stack.enter_context(Unbound(tmp_path / "unbound", signed=signed, insecure=insecure))
+        options = guide_options() | {"dns-nameserver": f"127.0.0.1:{unbound.address[1]}"}
         relay = Relay(
             tmp_path, address, command="deliver", delivery_port=PORT, delivery_allow_private="true", smtp_threads=1,
             rabbitmq_success="success", rabbitmq_retry="retry", **options,
@@ -121,21 +120,20 @@ _mta-sts IN TXT "v=STSv1; id=1"
         stack.callback(relay.cleanup)
         await asyncio.to_thread(relay.start)
         await asyncio.to_thread(relay.wait_ready)
-        yield Trial(relay, address, hosts, web)
+        yield Environment(relay, address, hosts, web)
 
 
-async def test_mail_hosts_prove_themselves_to_a_running_relay(trial: Trial) -> None:
-    """By DANE and by MTA-STS; what came of it is counted for the owners who want to know."""
-    assert trial.relay.options["delivery-tls-policies"] == "dane,mta-sts"
-    result = await trial.outcome("success", "signed.test")
+async def test_relay_enforces_dane_and_mta_sts_and_records_results_for_tls_reports(env: Environment) -> None:
+    assert env.relay.options["delivery-tls-policies"] == "dane,mta-sts"
+    result = await env.outcome("success", "signed.test")
     assert (result["tls-policy"], result["certificate"]["verified"]) == ("dane", True)
-    result = await trial.outcome("retry", "wrong.signed.test")
+    result = await env.outcome("retry", "wrong.signed.test")
     assert (result["state"], result["tls-policy"]) == ("starttls", "dane")
-    result = await trial.outcome("retry", "insecure.test")
-    assert (result["state"], result["tls-policy"], len(trial.web.requests)) == ("starttls", "mta-sts", 1)
-    assert (len(trial.hosts["proved"].mail), trial.hosts["other"].mail) == (1, [])
-    assert await asyncio.to_thread(trial.relay.stop) == 0
-    data = trial.relay.directory / "data"
+    result = await env.outcome("retry", "insecure.test")
+    assert (result["state"], result["tls-policy"], len(env.web.requests)) == ("starttls", "mta-sts", 1)
+    assert (len(env.hosts["proved"].mail), env.hosts["other"].mail) == (1, [])
+    assert await asyncio.to_thread(env.relay.stop) == 0
+    data = env.relay.directory / "data"
     assert len(list((data / "mta-sts").glob("*.json"))) == 1
     [counts] = (data / "tls-reports").glob("*.json")
     rows = [json.loads(line) for line in counts.read_text().splitlines()[1:]]

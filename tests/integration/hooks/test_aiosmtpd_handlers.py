@@ -1,4 +1,4 @@
-"""Handlers written for aiosmtpd in a running relay: a sink that stores, a policy that refuses, and aiosmtpd's own."""
+"""Handlers written for aiosmtpd, running as SMTP hooks in a real relay."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.raw_smtp import RawSmtpClient
 pytestmark = pytest.mark.extended
 
 CONTENT = b"Subject: hello\r\n\r\nhello\r\n"
-OWN = """
+CUSTOM_HANDLERS = """
 import aiosmtpd.handlers
 
 box = aiosmtpd.handlers.Mailbox({directory!r})
@@ -32,13 +32,13 @@ HANDLERS = ("aiosmtpd_store:Store", "aiosmtpd_policy:Policy", "own:box", "own:Br
 
 @pytest.fixture
 def relay(tmp_path: Path) -> Iterator[Relay]:
-    """A relay that only receives, with a port for each of ``HANDLERS``."""
+    """A receive-only relay with one port for each of ``HANDLERS``."""
     relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}", command="receive", smtp_threads=1, smtp_hook_timeout=60)
     ports = [relay.port, *(free_port() for _ in HANDLERS[1:])]
     relay.options["smtp-port"] = ",".join(map(str, ports))
     for port, handler in zip(ports, HANDLERS, strict=True):
         relay.options[f"smtp-hook@{port}"] = f"python://{handler}"
-    (tmp_path / "own.py").write_text(OWN.format(directory=str(tmp_path / "own")), encoding="utf-8")
+    (tmp_path / "own.py").write_text(CUSTOM_HANDLERS.format(directory=str(tmp_path / "own")), encoding="utf-8")
     relay.environment["PYTHONPATH"] = f"{tmp_path}:{ROOT / 'scripts' / 'hooks'}"
     relay.environment["STORE_MAILDIR"] = str(tmp_path / "store")
     try:
@@ -49,36 +49,34 @@ def relay(tmp_path: Path) -> Iterator[Relay]:
         relay.cleanup()
 
 
-def client_of(relay: Relay, handler: str) -> RawSmtpClient:
+def connect_to_handler(relay: Relay, handler: str) -> RawSmtpClient:
     return RawSmtpClient(int(str(relay.options["smtp-port"]).split(",")[HANDLERS.index(handler)]))
 
 
-def inbox(directory: Path, count: int) -> list[dict[str, Any]]:
-    taken: list[dict[str, Any]] = []
+def read_inbox(directory: Path, count: int) -> list[dict[str, Any]]:
+    messages: list[dict[str, Any]] = []
     with connect(f"embedded://{directory / 'queue'}") as queues:
         for message in queues.consume("inbox"):
             with message:
-                taken.append(dict(message))
-            if len(taken) == count:
+                messages.append(dict(message))
+            if len(messages) == count:
                 break
-    return taken
+    return messages
 
 
-def test_a_sink_that_stores(relay: Relay, tmp_path: Path) -> None:
-    """The handler has stored the message, once for each recipient, and it goes on to the inbox as well."""
-    with client_of(relay, "aiosmtpd_store:Store") as client:
+def test_aiosmtpd_store_handler_saves_each_recipient_and_mail_still_reaches_inbox(relay: Relay, tmp_path: Path) -> None:
+    with connect_to_handler(relay, "aiosmtpd_store:Store") as client:
         for command in ("EHLO client.test", "MAIL FROM:<>", "RCPT TO:<a@example.com>", "RCPT TO:<b@example.com>"):
             assert client.say(command).startswith("250")
         assert client.data(CONTENT).startswith("250")
     stored = sorted(map(bytes, mailbox.Maildir(tmp_path / "store")))
-    heads = [f"Delivered-To: {name}@example.com\nX-Peer: client.test\n" for name in "ab"]
-    assert stored == [head.encode() + CONTENT.replace(b"\r\n", b"\n") for head in heads]
-    assert [message["recipient"] for message in inbox(tmp_path, 2)] == ["a@example.com", "b@example.com"]
+    headers = [f"Delivered-To: {name}@example.com\nX-Peer: client.test\n" for name in "ab"]
+    assert stored == [head.encode() + CONTENT.replace(b"\r\n", b"\n") for head in headers]
+    assert [message["recipient"] for message in read_inbox(tmp_path, 2)] == ["a@example.com", "b@example.com"]
 
 
-def test_a_policy_that_refuses(relay: Relay, tmp_path: Path) -> None:
-    """Each refusal is the handler's reply to that command; what it makes of a recipient goes on."""
-    with client_of(relay, "aiosmtpd_policy:Policy") as client:
+def test_aiosmtpd_policy_handler_rejects_commands_and_rewrites_recipient(relay: Relay, tmp_path: Path) -> None:
+    with connect_to_handler(relay, "aiosmtpd_policy:Policy") as client:
         assert client.say("EHLO localhost") == "550 5.7.1 that is my name"
         assert client.say("MAIL FROM:<ada@example.org>").startswith("503 5.5.1")
         assert client.say("EHLO client.test").startswith("250")
@@ -90,30 +88,28 @@ def test_a_policy_that_refuses(relay: Relay, tmp_path: Path) -> None:
         assert client.say("MAIL FROM:<ada@example.org>").startswith("250")
         assert client.say("RCPT TO:<info@example.com>").startswith("250")
         assert client.data(CONTENT).startswith("250")
-    [message] = inbox(tmp_path, 1)
+    [message] = read_inbox(tmp_path, 1)
     assert (message["envelope"], message["recipient"]) == ("ada@example.org", "ada@example.com")
 
 
-def test_a_handler_of_aiosmtpd(relay: Relay, tmp_path: Path) -> None:
-    """Its ``Mailbox`` writes the file that it would write under its own server."""
-    with client_of(relay, "own:box") as client:
+def test_stock_aiosmtpd_mailbox_handler_writes_maildir_message(relay: Relay, tmp_path: Path) -> None:
+    with connect_to_handler(relay, "own:box") as client:
         for command in ("HELO client.test", "MAIL FROM:<ada@example.org>", "RCPT TO:<a@example.com>"):
             assert client.say(command).startswith("250")
         assert client.data(CONTENT).startswith("250")
     [stored] = mailbox.Maildir(tmp_path / "own")
     assert (stored["X-MailFrom"], stored["X-RcptTo"]) == ("ada@example.org", "a@example.com")
     assert "127.0.0.1" in stored["X-Peer"]
-    assert len(inbox(tmp_path, 1)) == 1
+    assert len(read_inbox(tmp_path, 1)) == 1
 
 
-def test_a_handler_without_an_answer(relay: Relay) -> None:
-    """An exception, or nothing returned, is a 451, and the log says what it was."""
-    with client_of(relay, "own:Broken") as client:
+def test_aiosmtpd_handler_that_raises_or_returns_none_gives_451_and_is_logged(relay: Relay) -> None:
+    with connect_to_handler(relay, "own:Broken") as client:
         client.say("EHLO client.test")
         client.say("MAIL FROM:<ada@example.org>")
         assert client.say("RCPT TO:<a@example.com>").startswith("451 4.7.1")
         assert client.say("RCPT TO:<none@example.com>").startswith("451 4.7.1")
-    wait_until(lambda: len(relay.events("hook.failed")) == 2, "the lines")
-    raised, nothing = relay.events("hook.failed")
+    wait_until(lambda: len(relay.events("hook.failed")) == 2, "both failures to be logged")
+    raised, returned_none = relay.events("hook.failed")
     assert "no database" in raised["error"]
-    assert "handle_RCPT" in nothing["reason"]
+    assert "handle_RCPT" in returned_none["reason"]

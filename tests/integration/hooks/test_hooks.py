@@ -1,4 +1,4 @@
-"""Hooks and pipelines as operators have them: real programs, web services and modules, and all that goes wrong."""
+"""Hooks and pipelines with real programs, HTTP services and Python modules, including their failures."""
 
 from __future__ import annotations
 
@@ -58,9 +58,7 @@ MESSAGE: dict[str, Any] = {
 }
 
 
-class Lines:
-    """The log, as records."""
-
+class MemoryLog:
     def __init__(self) -> None:
         self.records: list[dict[str, Any]] = []
 
@@ -72,12 +70,12 @@ class Lines:
 
 
 class Harness:
-    """One worker's hooks, and its log."""
+    """One worker's hook registry and its log."""
 
-    def __init__(self, at_once: int = 32) -> None:
-        self.lines = Lines()
+    def __init__(self, max_concurrency: int = 32) -> None:
+        self.lines = MemoryLog()
         events = EventLog(self.lines, node="test", clock=lambda: datetime(2026, 3, 1, tzinfo=UTC))
-        self.hooks = HookRegistry(events=events, max_concurrency=at_once)
+        self.hooks = HookRegistry(events=events, max_concurrency=max_concurrency)
 
     def hook(self, text: str, timeout_s: float = 30) -> Any:
         return self.hooks.hook(parse_hook(text), timeout_s=timeout_s)
@@ -86,7 +84,7 @@ class Harness:
         return self.hooks.pipeline(parse_pipeline(text), timeout_s=timeout_s)
 
     def reason(self) -> str:
-        """Why the last call failed."""
+        """Return the reason of the last hook failure."""
         return str(self.lines.of("hook.failed")[-1]["reason"])
 
 
@@ -95,7 +93,7 @@ async def harness() -> Harness:
     return Harness()
 
 
-def program(directory: Path, script: str, name: str = "program") -> str:
+def write_program(directory: Path, script: str, name: str = "program") -> str:
     """Write a shell script and return the URL that names it."""
     path = directory / name
     path.write_text(f"#!/bin/sh\n{script}\n", encoding="utf-8")
@@ -103,13 +101,13 @@ def program(directory: Path, script: str, name: str = "program") -> str:
     return f"exec://{path}"
 
 
-Answer = tuple[int, dict[str, str], bytes]
+HttpResponse = tuple[int, dict[str, str], bytes]
 
 
-class Service:
-    """A web service that notes what it is asked, and answers as told."""
+class HttpService:
+    """An HTTP service that records each request and responds with the result of *answer*."""
 
-    def __init__(self, answer: Callable[[dict[str, Any]], Answer], context: ssl.SSLContext | None = None) -> None:
+    def __init__(self, answer: Callable[[dict[str, Any]], HttpResponse], context: ssl.SSLContext | None = None) -> None:
         self.asked: list[dict[str, Any]] = []
         self.headers: list[dict[str, str]] = []
         service = self
@@ -127,7 +125,7 @@ class Service:
                     self.wfile.write(body)
 
             def log_message(self, format: str, *arguments: Any) -> None:
-                """Tests say what they have to say themselves."""
+                pass
 
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         if context is not None:
@@ -143,23 +141,22 @@ class Service:
 
 
 @contextlib.contextmanager
-def serving(status: int, body: bytes = b"", media_type: str = "application/json") -> Iterator[Service]:
-    service = Service(lambda _: (status, {"Content-Type": media_type}, body))
+def serving(status: int, body: bytes = b"", media_type: str = "application/json") -> Iterator[HttpService]:
+    service = HttpService(lambda _: (status, {"Content-Type": media_type}, body))
     try:
         yield service
     finally:
         service.close()
 
 
-# Programs.
+# exec:// hooks.
 
 
-async def test_a_program_gets_the_json_of_each_point(harness: Harness, tmp_path: Path) -> None:
-    """Standard input is the JSON of the point, and the first argument names it."""
-    asked = harness.hook(program(tmp_path, f'cat > "{tmp_path}/$1"'))
-    assert await asked.sender(SENDER) == accept()
-    assert await asked.recipient(RECIPIENT) == accept()
-    assert await asked.message(MESSAGE) == accept()
+async def test_exec_hook_gets_stage_name_as_argument_and_json_on_stdin(harness: Harness, tmp_path: Path) -> None:
+    hook = harness.hook(write_program(tmp_path, f'cat > "{tmp_path}/$1"'))
+    assert await hook.sender(SENDER) == accept()
+    assert await hook.recipient(RECIPIENT) == accept()
+    assert await hook.message(MESSAGE) == accept()
     assert json.loads((tmp_path / "sender").read_bytes()) == SENDER
     assert json.loads((tmp_path / "recipient").read_bytes()) == RECIPIENT
     assert json.loads((tmp_path / "message").read_bytes()) == {"hook": "message", **MESSAGE}
@@ -181,9 +178,10 @@ async def test_a_program_gets_the_json_of_each_point(harness: Harness, tmp_path:
         ("cat", accept()),
     ],
 )
-async def test_what_programs_answer(harness: Harness, tmp_path: Path, script: str, decision: Decision) -> None:
-    """The exit status decides, JSON on standard output says more."""
-    assert await harness.hook(program(tmp_path, script)).message(MESSAGE) == decision
+async def test_exec_hook_decision_comes_from_exit_status_and_json_output(
+    harness: Harness, tmp_path: Path, script: str, decision: Decision
+) -> None:
+    assert await harness.hook(write_program(tmp_path, script)).message(MESSAGE) == decision
 
 
 @pytest.mark.parametrize(
@@ -203,23 +201,22 @@ async def test_what_programs_answer(harness: Harness, tmp_path: Path, script: st
         ("head -c 100000000 /dev/zero >&2; exit 3", "exit status 3"),
     ],
 )
-async def test_programs_that_fail(harness: Harness, tmp_path: Path, script: str, reason: str) -> None:
-    """Anything else is a transient refusal that says nothing; the log says why."""
-    assert await harness.hook(program(tmp_path, script)).message(MESSAGE) == FAILURE_DECISION
+async def test_exec_hook_crash_or_invalid_output_defers_and_is_logged(
+    harness: Harness, tmp_path: Path, script: str, reason: str
+) -> None:
+    assert await harness.hook(write_program(tmp_path, script)).message(MESSAGE) == FAILURE_DECISION
     assert reason in harness.reason()
     assert FAILURE_DECISION.reply.is_transient
 
 
-async def test_a_program_that_is_not_there(harness: Harness, tmp_path: Path) -> None:
-    """A program that cannot be started refuses for now."""
+async def test_missing_exec_hook_program_defers(harness: Harness, tmp_path: Path) -> None:
     assert await harness.hook(f"exec://{tmp_path}/nothing").sender(SENDER) == FAILURE_DECISION
     assert "No such file" in harness.reason()
 
 
-async def test_what_a_program_complains_of_is_in_the_log(harness: Harness, tmp_path: Path) -> None:
-    """The standard error of a program that fails stands in the log, and the client learns nothing of it."""
+async def test_stderr_of_failed_exec_hook_is_logged(harness: Harness, tmp_path: Path) -> None:
     assert (
-        await harness.hook(program(tmp_path, "echo the database is away >&2; exit 1")).sender(SENDER)
+        await harness.hook(write_program(tmp_path, "echo the database is away >&2; exit 1")).sender(SENDER)
         == FAILURE_DECISION
     )
     [line] = harness.lines.of("hook.failed")
@@ -227,52 +224,52 @@ async def test_what_a_program_complains_of_is_in_the_log(harness: Harness, tmp_p
     assert (line["point"], line["peer_ip"], line["reverse_path"]) == ("sender", "192.0.2.1", "a@example.org")
 
 
-def state_of(pid: int) -> str:
-    """The kernel's letter for a process; empty when it is gone."""
+def process_state(pid: int) -> str:
+    """Return the kernel's state letter for a process, or an empty string if it is gone."""
     try:
         return Path(f"/proc/{pid}/stat").read_text(encoding="utf-8").rpartition(")")[2].split()[0]
     except (FileNotFoundError, ProcessLookupError):
         return ""
 
 
-async def test_a_hung_program_is_killed_with_its_children(harness: Harness, tmp_path: Path) -> None:
-    """When the time is up, the client is told so, and nothing of the program is left."""
+async def test_hung_exec_hook_is_killed_with_its_child_processes(harness: Harness, tmp_path: Path) -> None:
     pids = tmp_path / "pids"
     script = f"trap '' TERM\nsleep 600 & echo $! $$ > {pids}.new; mv {pids}.new {pids}\nwhile :; do sleep 600; done"
-    asked = harness.hook(program(tmp_path, script), timeout_s=3600)
-    asking = asyncio.create_task(asked.sender(SENDER))
+    hook = harness.hook(write_program(tmp_path, script), timeout_s=3600)
+    call = asyncio.create_task(hook.sender(SENDER))
     while not pids.exists():
         await asyncio.sleep(0.01)
-    asking.cancel()  # as a time-out does, without waiting for one
-    await asyncio.gather(asking, return_exceptions=True)
+    call.cancel()  # same effect as a timeout, without the wait
+    await asyncio.gather(call, return_exceptions=True)
     for pid in map(int, pids.read_text(encoding="utf-8").split()):
-        while state_of(pid) not in ("", "Z", "X"):
+        while process_state(pid) not in ("", "Z", "X"):
             await asyncio.sleep(0.01)
 
 
-async def test_time_is_up(harness: Harness, tmp_path: Path) -> None:
-    """No answer within ``smtp-hook-timeout`` is a transient refusal."""
-    assert await harness.hook(program(tmp_path, "sleep 600"), timeout_s=0.05).sender(SENDER) == FAILURE_DECISION
+async def test_exec_hook_timeout_defers(harness: Harness, tmp_path: Path) -> None:
+    assert await harness.hook(write_program(tmp_path, "sleep 600"), timeout_s=0.05).sender(SENDER) == FAILURE_DECISION
     assert harness.reason() == "no answer within 0.05 s"
 
 
-async def test_waiting_for_a_place_counts(tmp_path: Path) -> None:
-    """Only so many programs run at once, and who waits for a place uses up its time."""
-    harness = Harness(at_once=2)
-    go_on = tmp_path / "go-on"
-    script = f'cd {tmp_path}; echo x >> "running"; while [ ! -e {go_on} ]; do sleep 0.02; done'
-    asked = harness.hook(program(tmp_path, script))
-    running = [asyncio.create_task(asked.sender(SENDER)) for _ in range(4)]
+async def test_hook_concurrency_is_limited_and_queueing_counts_toward_timeout(tmp_path: Path) -> None:
+    harness = Harness(max_concurrency=2)
+    release_file = tmp_path / "go-on"
+    script = f'cd {tmp_path}; echo x >> "running"; while [ ! -e {release_file} ]; do sleep 0.02; done'
+    hook = harness.hook(write_program(tmp_path, script))
+    running = [asyncio.create_task(hook.sender(SENDER)) for _ in range(4)]
     while not (tmp_path / "running").exists() or (tmp_path / "running").read_text(encoding="utf-8") != "x\nx\n":
         await asyncio.sleep(0.01)
-    assert await harness.hook(program(tmp_path, "exit 0", "other"), timeout_s=0.1).sender(SENDER) == FAILURE_DECISION
+    assert (
+        await harness.hook(write_program(tmp_path, "exit 0", "other"), timeout_s=0.1).sender(SENDER) == FAILURE_DECISION
+    )
     assert (tmp_path / "running").read_text(encoding="utf-8") == "x\nx\n"
-    go_on.touch()
+    release_file.touch()
     assert await asyncio.gather(*running) == [accept()] * 4
 
 
-async def test_a_large_message_through_a_program(harness: Harness, tmp_path: Path) -> None:
-    """Twenty megabytes go in and come back, and the event loop goes on meanwhile."""
+async def test_large_message_passes_through_exec_hook_without_blocking_event_loop(
+    harness: Harness, tmp_path: Path
+) -> None:
     message = {**MESSAGE, "mime": "Subject: x\r\n\r\n" + "hello\r\n" * 3_000_000}
     ticks = 0
 
@@ -284,21 +281,20 @@ async def test_a_large_message_through_a_program(harness: Harness, tmp_path: Pat
 
     ticking = asyncio.create_task(tick())
     script = """exec sed 's/"hook"/"tags":["x"],"hook"/'"""
-    decision = await harness.hook(program(tmp_path, script)).message(message)
+    decision = await harness.hook(write_program(tmp_path, script)).message(message)
     ticking.cancel()
     assert decision.message == {**message, "tags": ["x"]}
     assert ticks > 100
 
 
-# Web services.
+# HTTP hooks.
 
 
-async def test_a_web_service_gets_the_json_of_each_point(harness: Harness) -> None:
-    """The JSON of the point is posted, with the credentials of the URL."""
+async def test_http_hook_posts_json_for_each_stage_with_basic_auth_from_url(harness: Harness) -> None:
     with serving(204) as service:
         url = f"http://user:hunter2@127.0.0.1:{service.port}/hook?key=1"
-        asked = harness.hook(url)
-        for point, data in ((asked.sender, SENDER), (asked.recipient, RECIPIENT), (asked.message, MESSAGE)):
+        hook = harness.hook(url)
+        for point, data in ((hook.sender, SENDER), (hook.recipient, RECIPIENT), (hook.message, MESSAGE)):
             assert await point(data) == accept()
         assert await harness.pipeline(url).run(MESSAGE) == accept()
     assert service.asked == [SENDER, RECIPIENT, {"hook": "message", **MESSAGE}, {"hook": "pipeline", **MESSAGE}]
@@ -331,35 +327,33 @@ async def test_a_web_service_gets_the_json_of_each_point(harness: Harness) -> No
         (503, b'{"action": "reject"}', "application/json", FAILURE_DECISION),
     ],
 )
-async def test_what_web_services_answer(
+async def test_http_hook_2xx_follows_json_body_403_rejects_and_other_responses_defer(
     harness: Harness, status: int, body: bytes, media_type: str, decision: Decision
 ) -> None:
-    """2xx is what its JSON says, 403 rejects, anything else refuses for now."""
     with serving(status, body, media_type) as service:
         assert await harness.hook(f"http://127.0.0.1:{service.port}/").message(MESSAGE) == decision
 
 
-async def test_no_web_service(harness: Harness) -> None:
-    """A service that is away refuses for now."""
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        assert await harness.hook(f"http://127.0.0.1:{taken.getsockname()[1]}/").sender(SENDER) == FAILURE_DECISION
+async def test_unreachable_http_hook_defers(harness: Harness) -> None:
+    with socket.socket() as unlistening:
+        unlistening.bind(("127.0.0.1", 0))
+        assert (
+            await harness.hook(f"http://127.0.0.1:{unlistening.getsockname()[1]}/").sender(SENDER) == FAILURE_DECISION
+        )
     assert harness.reason().startswith("request failed")
 
 
-async def test_a_web_service_that_says_nothing(harness: Harness) -> None:
-    """A service that takes the connection and does not answer refuses for now when the time is up."""
+async def test_unresponsive_http_hook_times_out_and_defers(harness: Harness) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        asked = harness.hook(f"http://127.0.0.1:{silent.getsockname()[1]}/", timeout_s=0.1)
-        assert await asked.sender(SENDER) == FAILURE_DECISION
+        hook = harness.hook(f"http://127.0.0.1:{silent.getsockname()[1]}/", timeout_s=0.1)
+        assert await hook.sender(SENDER) == FAILURE_DECISION
     assert harness.reason() == "no answer within 0.1 s"
 
 
-async def test_a_certificate_must_be_valid(harness: Harness, tmp_path: Path) -> None:
-    """Mail is not shown to a service whose certificate nobody vouches for."""
+async def test_https_hook_with_untrusted_certificate_gets_no_data_and_defers(harness: Harness, tmp_path: Path) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     trustme.CA().issue_cert("127.0.0.1").configure_cert(context)
-    service = Service(lambda _: (204, {}, b""), context)
+    service = HttpService(lambda _: (204, {}, b""), context)
     try:
         assert await harness.hook(f"https://127.0.0.1:{service.port}/").sender(SENDER) == FAILURE_DECISION
     finally:
@@ -367,8 +361,7 @@ async def test_a_certificate_must_be_valid(harness: Harness, tmp_path: Path) -> 
     assert service.asked == []
 
 
-async def test_no_secret_is_logged(harness: Harness) -> None:
-    """Neither passwords nor queries of a URL stand in any line or metric, whatever goes wrong."""
+async def test_hook_url_password_and_query_stay_out_of_logs_and_metrics(harness: Harness) -> None:
     with serving(500) as service:
         secret = f"http://user:hunter2@127.0.0.1:{service.port}/x?key=hunter3"
         await harness.hook(secret).sender(SENDER)
@@ -383,7 +376,7 @@ async def test_no_secret_is_logged(harness: Harness) -> None:
     assert "hunter" not in repr([sample for metric in HOOK_CALLS.collect() for sample in metric.samples])
 
 
-# Modules.
+# Python hooks.
 
 MODULE = """
 import asyncio, threading, time
@@ -437,23 +430,22 @@ class Closes:
 
 @pytest.fixture
 def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
-    """The name of a module of the operator's own."""
+    """Write an importable hook module and return its name."""
     name = "operator_" + re.sub(r"\W", "_", tmp_path.name)
     (tmp_path / f"{name}.py").write_text(MODULE, encoding="utf-8")
     monkeypatch.syspath_prepend(tmp_path)
     return name
 
 
-async def test_a_module_decides(harness: Harness, module: str) -> None:
-    """Methods answer at their points; a method that is missing accepts."""
-    asked = harness.hook(f"python://{module}:Rules")
-    assert asked.points == {"sender", "recipient"}
-    assert await asked.sender(SENDER) == accept()
-    assert await asked.sender({**SENDER, "client": {**SENDER["client"], "helo": "spam.example"}}) == reject()
-    assert await asked.recipient(RECIPIENT) == accept()
-    stranger = {name: value for name, value in SENDER["client"].items() if name != "user"}
-    assert await asked.recipient({**RECIPIENT, "client": stranger}) == reject("ada@example.com")
-    assert await asked.message(MESSAGE) == accept()
+async def test_python_hook_methods_decide_per_stage_and_missing_method_accepts(harness: Harness, module: str) -> None:
+    hook = harness.hook(f"python://{module}:Rules")
+    assert hook.points == {"sender", "recipient"}
+    assert await hook.sender(SENDER) == accept()
+    assert await hook.sender({**SENDER, "client": {**SENDER["client"], "helo": "spam.example"}}) == reject()
+    assert await hook.recipient(RECIPIENT) == accept()
+    unauthenticated = {name: value for name, value in SENDER["client"].items() if name != "user"}
+    assert await hook.recipient({**RECIPIENT, "client": unauthenticated}) == reject("ada@example.com")
+    assert await hook.message(MESSAGE) == accept()
 
 
 @pytest.mark.parametrize(
@@ -466,14 +458,14 @@ async def test_a_module_decides(harness: Harness, module: str) -> None:
         ("odd", "str"),
     ],
 )
-async def test_modules_that_fail(harness: Harness, module: str, name: str, reason: str) -> None:
-    """An exception or an odd answer is a transient refusal, and the worker goes on."""
+async def test_python_hook_exception_or_invalid_return_value_defers(
+    harness: Harness, module: str, name: str, reason: str
+) -> None:
     assert await harness.hook(f"python://{module}:{name}").message(MESSAGE) == FAILURE_DECISION
     assert reason in harness.reason()
 
 
-async def test_an_exception_is_explained_in_the_log(harness: Harness, module: str) -> None:
-    """The operator reads what his code raised, and where."""
+async def test_python_hook_exception_is_logged_with_traceback(harness: Harness, module: str) -> None:
     await harness.hook(f"python://{module}:raises").sender(SENDER)
     [line] = harness.lines.of("hook.failed")
     assert line["error"] == "RuntimeError: out of order"
@@ -481,14 +473,12 @@ async def test_an_exception_is_explained_in_the_log(harness: Harness, module: st
 
 
 @pytest.mark.parametrize("name", ["blocks", "waits"])
-async def test_modules_that_hang(harness: Harness, module: str, name: str) -> None:
-    """A function that blocks or waits too long refuses for now, and holds nobody else up."""
-    asked = harness.hook(f"python://{module}:{name}", timeout_s=0.05)
-    assert await asyncio.gather(*(asked.sender(SENDER) for _ in range(5))) == [FAILURE_DECISION] * 5
+async def test_hanging_sync_or_async_python_hook_times_out_and_defers(harness: Harness, module: str, name: str) -> None:
+    hook = harness.hook(f"python://{module}:{name}", timeout_s=0.05)
+    assert await asyncio.gather(*(hook.sender(SENDER) for _ in range(5))) == [FAILURE_DECISION] * 5
 
 
-async def test_what_a_module_may_not_change(harness: Harness, module: str) -> None:
-    """Facts are put back, the rest of the change stays, and the original is untouched."""
+async def test_python_pipeline_step_cannot_change_message_id_or_connection(harness: Harness, module: str) -> None:
     before = json.dumps(MESSAGE)
     decision = await harness.pipeline(f"python://{module}:forges").run(MESSAGE)
     assert decision == accept({**MESSAGE, "recipients": ["c@example.net"]})
@@ -496,8 +486,7 @@ async def test_what_a_module_may_not_change(harness: Harness, module: str) -> No
     assert await harness.pipeline(f"python://{module}:nonsense").run(MESSAGE) == FAILURE_DECISION
 
 
-async def test_one_object_for_all_ports(harness: Harness, module: str) -> None:
-    """The same URL is the same object, also after a reload; its ``close`` is called at the end, and may fail."""
+async def test_python_hook_instance_is_reused_and_error_in_close_is_logged(harness: Harness, module: str) -> None:
     for number in (1, 2):
         decision = await harness.pipeline(f"python://{module}:Closes").run(MESSAGE)
         assert decision.message is not None
@@ -506,8 +495,7 @@ async def test_one_object_for_all_ports(harness: Harness, module: str) -> None:
     assert "cannot close" in harness.reason()
 
 
-async def test_a_module_that_is_not_there(harness: Harness) -> None:
-    """What cannot be imported is told at the start, as a mistake in the configuration."""
+async def test_unimportable_python_hook_is_configuration_error(harness: Harness) -> None:
     with pytest.raises(ConfigError, match="no_such_module"):
         harness.hook("python://no_such_module:x")
     with pytest.raises(ConfigError, match="no_such_module"):
@@ -518,10 +506,9 @@ async def test_a_module_that_is_not_there(harness: Harness) -> None:
 
 
 @pytest.mark.peers("jq")
-async def test_steps_run_in_order_on_what_the_one_before_made(harness: Harness, tmp_path: Path) -> None:
-    """Each step sees the message as the one before left it; each change is logged and counted."""
-    urls = [program(tmp_path, f"exec jq -c '.tags += [\"{name}\"]'", name) for name in ("one", "two")]
-    decision = await harness.pipeline(",".join([*urls, program(tmp_path, "cat", "same")])).run(MESSAGE)
+async def test_pipeline_steps_run_in_order_on_output_of_previous_step(harness: Harness, tmp_path: Path) -> None:
+    urls = [write_program(tmp_path, f"exec jq -c '.tags += [\"{name}\"]'", name) for name in ("one", "two")]
+    decision = await harness.pipeline(",".join([*urls, write_program(tmp_path, "cat", "same")])).run(MESSAGE)
     assert decision == accept({**MESSAGE, "tags": ["one", "two"]})
     assert [line["hook"] for line in harness.lines.of("message.changed")] == urls
     assert HOOK_CALLS.labels(urls[0], "pipeline", "changed")._value.get() == 1
@@ -531,24 +518,23 @@ async def test_steps_run_in_order_on_what_the_one_before_made(harness: Harness, 
 @pytest.mark.parametrize(
     ("script", "decision"), [("exit 99", drop()), ("exit 1", FAILURE_DECISION), ("exit 77", FAILURE_DECISION)]
 )
-async def test_the_first_step_that_does_not_pass_it_on_ends_it(
+async def test_pipeline_stops_at_first_step_that_drops_or_fails(
     harness: Harness, tmp_path: Path, script: str, decision: Decision
 ) -> None:
-    """A drop ends the pipeline, and so does a failure, which refuses for now; a step cannot reject."""
-    ends, never = program(tmp_path, script), program(tmp_path, f"touch {tmp_path}/mark", "never")
-    decided = await harness.pipeline(f"{ends},{never}").run(MESSAGE)
-    assert (decided, decided.decided_by) == (decision, ends)
+    """Unlike a hook, a step cannot reject: exit status 77 counts as a failure."""
+    first_step, later_step = write_program(tmp_path, script), write_program(tmp_path, f"touch {tmp_path}/mark", "never")
+    result = await harness.pipeline(f"{first_step},{later_step}").run(MESSAGE)
+    assert (result, result.decided_by) == (decision, first_step)
     assert not (tmp_path / "mark").exists()
     failures = [(line["event"], line["hook"], line["message_id"]) for line in harness.lines.records]
-    assert failures == ([] if decision.action == "drop" else [("hook.failed", ends, MESSAGE["message-id"])])
+    assert failures == ([] if decision.action == "drop" else [("hook.failed", first_step, MESSAGE["message-id"])])
 
 
 HTML = "Content-Type: text/html\r\n\r\n<p>hello <img src='https://x.example/a.png'><script>act()</script></p>\r\n"
 
 
 @pytest.mark.parametrize("padding", ["", "<p>more</p>\r\n" * 5000])
-async def test_built_in_steps(harness: Harness, padding: str) -> None:
-    """HTML becomes harmless and the message is described, in a thread when it is large; other steps see both."""
+async def test_builtin_pipeline_steps_sanitize_html_then_extract_it(harness: Harness, padding: str) -> None:
     message = {**MESSAGE, "mime": HTML + padding, "extracted": {"own": 1}}
     decision = await harness.pipeline("sanitize-html,parse-full").run(message)
     assert decision.message is not None
@@ -564,92 +550,90 @@ async def test_built_in_steps(harness: Harness, padding: str) -> None:
     assert [line["hook"] for line in harness.lines.of("message.changed")] == ["sanitize-html=basic", "parse-full"]
 
 
-async def test_nothing_to_sanitize(harness: Harness) -> None:
-    """A message without HTML is not changed."""
+async def test_sanitize_html_leaves_non_html_message_unchanged(harness: Harness) -> None:
     assert await harness.pipeline("sanitize-html=strict").run(MESSAGE) == accept()
     binary = {**{name: value for name, value in MESSAGE.items() if name != "mime"}, "mime-base64": "/w=="}
     assert await harness.pipeline("sanitize-html=strict").run(binary) == accept()
 
 
 @pytest.mark.parametrize(("level", "kept"), [("strict", False), ("basic", False), ("relaxed", True)])
-async def test_levels_of_sanitizing(harness: Harness, level: str, kept: bool) -> None:
-    """Images from elsewhere stay at the level ``relaxed`` only."""
+async def test_sanitize_html_keeps_remote_images_only_at_relaxed_level(
+    harness: Harness, level: str, kept: bool
+) -> None:
     decision = await harness.pipeline(f"sanitize-html={level}").run({**MESSAGE, "mime": HTML})
     assert decision.message is not None
     assert ("x.example" in decision.message["mime"]) == kept
 
 
-async def test_no_hook_and_no_pipeline(harness: Harness) -> None:
-    """Where nothing is configured there is nothing to ask."""
+async def test_registry_returns_none_when_no_hook_or_pipeline_is_configured(harness: Harness) -> None:
     assert harness.hooks.hook(None, timeout_s=1) is None
     assert harness.hooks.pipeline((), timeout_s=1) is None
 
 
-# What comes with mtaq, and what the guide shows.
+# The shipped examples and the guide.
 
 
 @pytest.fixture
 def examples(monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The folder of the examples, where modules are found."""
+    """Make the example hooks importable."""
     monkeypatch.syspath_prepend(EXAMPLES)
     return EXAMPLES
 
 
-async def test_example_python_hook(harness: Harness, examples: Path) -> None:
-    """``scripts/hooks/python_hook.py`` knows senders, recipients and dangerous attachments."""
-    asked = harness.hook("python://python_hook:Rules")
-    assert await asked.sender(SENDER) == accept()
-    assert await asked.sender({**SENDER, "envelope": "a@spam.example"}) == reject()
-    assert await asked.recipient(RECIPIENT) == accept()
-    stranger = {**RECIPIENT, "recipient": "x@example.com", "client": {**SENDER["client"], "user": None}}
-    assert await asked.recipient(stranger) == reject("no such mailbox", status="5.1.1")
-    assert await asked.message(MESSAGE) == accept({**MESSAGE, "tags": ["checked"]})
+async def test_example_python_hook_rejects_bad_senders_recipients_and_attachments(
+    harness: Harness, examples: Path
+) -> None:
+    hook = harness.hook("python://python_hook:Rules")
+    assert await hook.sender(SENDER) == accept()
+    assert await hook.sender({**SENDER, "envelope": "a@spam.example"}) == reject()
+    assert await hook.recipient(RECIPIENT) == accept()
+    unauthenticated = {**RECIPIENT, "recipient": "x@example.com", "client": {**SENDER["client"], "user": None}}
+    assert await hook.recipient(unauthenticated) == reject("no such mailbox", status="5.1.1")
+    assert await hook.message(MESSAGE) == accept({**MESSAGE, "tags": ["checked"]})
     attached = "Content-Type: text/plain\r\nContent-Disposition: attachment; filename=x.EXE\r\n\r\nx"
     mime = f"Content-Type: multipart/mixed; boundary=b\r\n\r\n--b\r\n\r\nx\r\n--b\r\n{attached}\r\n--b--\r\n"
-    assert (await asked.message({**MESSAGE, "mime": mime})).status == "5.7.0"
+    assert (await hook.message({**MESSAGE, "mime": mime})).status == "5.7.0"
 
 
-async def test_example_python_pipeline(harness: Harness, examples: Path) -> None:
-    """``scripts/hooks/python_pipeline.py`` drops out-of-office notices and marks the rest."""
+async def test_example_python_pipeline_drops_auto_replies_and_adds_header_to_other_mail(
+    harness: Harness, examples: Path
+) -> None:
     steps = harness.pipeline("python://python_pipeline:drop_out_of_office,python://python_pipeline:mark")
     assert await steps.run({**MESSAGE, "mime": "Auto-Submitted: auto-replied\r\n\r\n"}) == drop()
     assert await steps.run(MESSAGE) == accept({**MESSAGE, "mime": "X-Passed: mark\r\n" + MESSAGE["mime"]})
 
 
 @pytest.mark.peers("jq")
-async def test_example_exec_hook(harness: Harness) -> None:
-    """``scripts/hooks/exec_hook.sh`` answers at all three points."""
-    asked = harness.hook(f"exec://{EXAMPLES}/exec_hook.sh")
-    assert await asked.sender(SENDER) == accept()
+async def test_example_shell_hook_handles_sender_recipient_and_message_stages(harness: Harness) -> None:
+    hook = harness.hook(f"exec://{EXAMPLES}/exec_hook.sh")
+    assert await hook.sender(SENDER) == accept()
     spam = {**SENDER, "client": {**SENDER["client"], "helo": "spam.example"}}
-    assert await asked.sender(spam) == reject("not from there")
-    assert await asked.recipient(RECIPIENT) == accept()
+    assert await hook.sender(spam) == reject("not from there")
+    assert await hook.recipient(RECIPIENT) == accept()
     moved = {**RECIPIENT, "recipient": "x@moved.example"}
-    assert await asked.recipient(moved) == reject("moved, ask the postmaster", code=551, status="5.1.6")
-    assert await asked.message(MESSAGE) == accept({**MESSAGE, "tags": ["seen by a shell script"]})
+    assert await hook.recipient(moved) == reject("moved, ask the postmaster", code=551, status="5.1.6")
+    assert await hook.message(MESSAGE) == accept({**MESSAGE, "tags": ["seen by a shell script"]})
 
 
-async def test_example_exec_pipeline(harness: Harness) -> None:
-    """``scripts/hooks/exec_pipeline.py`` drops what nobody reads and numbers the rest."""
+async def test_example_exec_pipeline_drops_noreply_mail_and_annotates_other_mail(harness: Harness) -> None:
     steps = harness.pipeline(f"exec://{EXAMPLES}/exec_pipeline.py")
     assert await steps.run({**MESSAGE, "envelope": "noreply-7@example.org"}) == drop()
     assert await steps.run(MESSAGE) == accept({**MESSAGE, "order": 2})
 
 
-async def test_example_http_server(harness: Harness) -> None:
-    """``scripts/hooks/http_server.py`` serves a hook and a pipeline."""
+async def test_example_http_server_works_as_both_hook_and_pipeline(harness: Harness) -> None:
     process = await asyncio.create_subprocess_exec(
         sys.executable, EXAMPLES / "http_server.py", "--port", "0", stdout=-1, stderr=subprocess.DEVNULL
     )
     try:
         assert process.stdout is not None
         url = f"http://127.0.0.1:{int((await process.stdout.readline()).split()[-1])}/"
-        asked, steps = harness.hook(url), harness.pipeline(url)
-        assert await asked.sender(SENDER) == accept()
-        assert await asked.sender({**SENDER, "envelope": ""}) == reject("no bounces here")
+        hook, steps = harness.hook(url), harness.pipeline(url)
+        assert await hook.sender(SENDER) == accept()
+        assert await hook.sender({**SENDER, "envelope": ""}) == reject("no bounces here")
         full = {**RECIPIENT, "recipient": "full@example.com"}
-        assert await asked.recipient(full) == defer("mailbox full", code=452, status="4.2.2")
-        assert await asked.message(MESSAGE) == accept()
+        assert await hook.recipient(full) == defer("mailbox full", code=452, status="4.2.2")
+        assert await hook.message(MESSAGE) == accept()
         assert await steps.run({**MESSAGE, "tags": ["unwanted"]}) == drop()
         assert await steps.run(MESSAGE) == accept({**MESSAGE, "priority": 5})
     finally:
@@ -658,25 +642,25 @@ async def test_example_http_server(harness: Harness) -> None:
 
 
 def blocks(language: str) -> list[str]:
-    """The guide's blocks of code in a language."""
+    """Return the guide's code blocks in *language*."""
     return re.findall(rf"^```{language}\n(.*?)^```$", GUIDE, flags=re.MULTILINE | re.DOTALL)
 
 
-def test_the_guide_shows_what_is_given() -> None:
-    """The JSON of the three points in the guide is what these tests see arrive."""
+def test_hook_request_json_in_guide_matches_test_payloads() -> None:
     sender, recipient, message = map(json.loads, blocks("json")[:3])
     assert (sender, recipient, message) == (SENDER, RECIPIENT, {"hook": "message", **MESSAGE})
 
 
 @pytest.mark.parametrize("answer", blocks("json")[3:])
-async def test_answers_of_the_guide(harness: Harness, tmp_path: Path, answer: str) -> None:
-    """Each answer that the guide shows is understood."""
-    decision = await harness.hook(program(tmp_path, f"printf %s '{answer.strip()}'")).message(MESSAGE)
-    said = json.loads(answer)
-    if "changes" in said:
-        assert decision == accept({**MESSAGE, **said["changes"]})
+async def test_hook_responses_shown_in_guide_give_expected_decisions(
+    harness: Harness, tmp_path: Path, answer: str
+) -> None:
+    decision = await harness.hook(write_program(tmp_path, f"printf %s '{answer.strip()}'")).message(MESSAGE)
+    response = json.loads(answer)
+    if "changes" in response:
+        assert decision == accept({**MESSAGE, **response["changes"]})
     else:
-        assert decision == reject(said["text"], code=said["code"], status=said["status"])
+        assert decision == reject(response["text"], code=response["code"], status=response["status"])
 
 
 def guide_module(number: int, directory: Path, monkeypatch: pytest.MonkeyPatch) -> str:
@@ -687,28 +671,28 @@ def guide_module(number: int, directory: Path, monkeypatch: pytest.MonkeyPatch) 
     return f"python://{name}:" + ("Rules" if number == 0 else "rules")
 
 
-async def test_python_of_the_guide(harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The guide's class, its function for all points and its step do what the guide says."""
-    stranger = {**RECIPIENT, "recipient": "x@example.net", "client": {**SENDER["client"], "user": None}}
+async def test_python_hook_examples_in_guide_behave_as_documented(
+    harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    unauthenticated = {**RECIPIENT, "recipient": "x@example.net", "client": {**SENDER["client"], "user": None}}
     rules, function, step = (guide_module(number, tmp_path, monkeypatch) for number in range(3))
-    asked = harness.hook(rules)
-    assert await asked.sender(SENDER) == accept()
-    assert await asked.recipient(RECIPIENT) == accept()
-    assert await asked.recipient(stranger) == reject("no such mailbox", status="5.1.1")
-    assert await asked.message(MESSAGE) == accept({**MESSAGE, "tags": ["checked"]})
-    assert await asked.message({**MESSAGE, "tags": ["unwanted"]}) == drop()
+    hook = harness.hook(rules)
+    assert await hook.sender(SENDER) == accept()
+    assert await hook.recipient(RECIPIENT) == accept()
+    assert await hook.recipient(unauthenticated) == reject("no such mailbox", status="5.1.1")
+    assert await hook.message(MESSAGE) == accept({**MESSAGE, "tags": ["checked"]})
+    assert await hook.message({**MESSAGE, "tags": ["unwanted"]}) == drop()
     assert await harness.hook(function).sender(SENDER) == accept()
-    assert await harness.hook(function).recipient(stranger) == reject()
+    assert await harness.hook(function).recipient(unauthenticated) == reject()
     assert await harness.pipeline(step).run(MESSAGE) == accept({**MESSAGE, "mime": "X-Seen: yes\r\n" + MESSAGE["mime"]})
     assert len(blocks("python")) == 4  # the last is for aiosmtpd's Mailbox
 
 
-async def test_program_of_the_guide(harness: Harness, tmp_path: Path) -> None:
-    """The guide's shell script does what the guide says."""
+async def test_shell_hook_example_in_guide_behaves_as_documented(harness: Harness, tmp_path: Path) -> None:
     [script] = blocks("sh")
-    asked = harness.hook(program(tmp_path, script))
-    assert await asked.sender(SENDER) == accept()
-    assert await asked.recipient(RECIPIENT) == accept()
+    hook = harness.hook(write_program(tmp_path, script))
+    assert await hook.sender(SENDER) == accept()
+    assert await hook.recipient(RECIPIENT) == accept()
     unknown = {**RECIPIENT, "recipient": "x@example.com"}
-    assert await asked.recipient(unknown) == reject("no such mailbox", status="5.1.1")
-    assert await asked.message(MESSAGE) == accept({**MESSAGE, "tags": ["checked"]})
+    assert await hook.recipient(unknown) == reject("no such mailbox", status="5.1.1")
+    assert await hook.message(MESSAGE) == accept({**MESSAGE, "tags": ["checked"]})

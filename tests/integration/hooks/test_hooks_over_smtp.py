@@ -1,4 +1,4 @@
-"""Hooks and pipelines in a running relay: what clients are told, and what comes into the inbox."""
+"""Hooks and pipelines in a running relay: the SMTP replies, and the messages that reach the inbox."""
 
 from __future__ import annotations
 
@@ -53,22 +53,22 @@ echo '{"changes": {"step": "was here"}}'
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Callable[..., Relay]]:
-    """Starts a relay that only receives, with two ports; the second has neither hook nor pipeline."""
+    """Return a function that starts a receive-only relay with two ports."""
     relays = []
 
-    def started(**options: object) -> Relay:
+    def start_relay(**options: object) -> Relay:
         relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}", command="receive", smtp_threads=1, **options)
         relays.append(relay)
         relay.options["smtp-port"] = f"{relay.port},{free_port()}"
         relay.start()
         return relay
 
-    yield started
+    yield start_relay
     for relay in relays:
         relay.cleanup()
 
 
-def program(directory: Path, name: str, text: str) -> str:
+def write_program(directory: Path, name: str, text: str) -> str:
     """Write a program and return its URL."""
     path = directory / name
     path.write_text(text, encoding="utf-8")
@@ -80,7 +80,7 @@ def other_port(relay: Relay) -> int:
     return int(str(relay.options["smtp-port"]).partition(",")[2])
 
 
-def sent(client: RawSmtpClient, envelope: str, *recipients: str) -> str:
+def send(client: RawSmtpClient, envelope: str, *recipients: str) -> str:
     """Send a message and return the last reply."""
     for command in (f"MAIL FROM:<{envelope}>", *(f"RCPT TO:<{recipient}>" for recipient in recipients)):
         reply = client.say(command)
@@ -89,21 +89,20 @@ def sent(client: RawSmtpClient, envelope: str, *recipients: str) -> str:
     return client.data(CONTENT)
 
 
-def inbox(directory: Path, count: int) -> list[dict[str, Any]]:
-    """Take so many messages out of the inbox."""
-    taken: list[dict[str, Any]] = []
+def read_inbox(directory: Path, count: int) -> list[dict[str, Any]]:
+    """Consume *count* messages from the inbox."""
+    messages: list[dict[str, Any]] = []
     with connect(f"embedded://{directory / 'queue'}") as queues:
         for message in queues.consume("inbox"):
             with message:
-                taken.append(dict(message))
-            if len(taken) == count:
+                messages.append(dict(message))
+            if len(messages) == count:
                 break
-    return taken
+    return messages
 
 
-def test_a_hook_decides_and_a_pipeline_follows(start: Callable[..., Relay], tmp_path: Path) -> None:
-    """A hook refuses senders and recipients, changes and drops messages; the pipeline works on what it left."""
-    hook, step = program(tmp_path, "hook", HOOK), program(tmp_path, "step", STEP)
+def test_hook_rejects_drops_or_modifies_mail_before_pipeline_runs(start: Callable[..., Relay], tmp_path: Path) -> None:
+    hook, step = write_program(tmp_path, "hook", HOOK), write_program(tmp_path, "step", STEP)
     relay = start(smtp_hook=hook, smtp_pipeline=step, smtp_hook_timeout=30)
     relay.wait_ready()
     with RawSmtpClient(relay.port) as client:
@@ -114,12 +113,14 @@ def test_a_hook_decides_and_a_pipeline_follows(start: Callable[..., Relay], tmp_
         assert client.say("RCPT TO:<one@example.com>").startswith("250 2.1.5")
         assert client.say("RCPT TO:<two@example.com>").startswith("250 2.1.5")
         assert client.data(CONTENT).startswith("250")
-        assert sent(client, "drop@example.org", "one@example.com").startswith("250-2.6.0")
-        assert sent(client, "crash@example.org", "one@example.com").startswith("451 4.7.1")
+        assert send(client, "drop@example.org", "one@example.com").startswith("250-2.6.0")
+        assert send(client, "crash@example.org", "one@example.com").startswith("451 4.7.1")
         client.say("RSET")
-        assert sent(client, "last@example.org", "one@example.com").startswith("250")
-    *messages, last, added = inbox(tmp_path, 4)
-    assert last["envelope"] == added["envelope"] == "last@example.org"  # nothing of what was dropped or deferred
+        assert send(client, "last@example.org", "one@example.com").startswith("250")
+    *messages, last, added = read_inbox(tmp_path, 4)
+    assert (
+        last["envelope"] == added["envelope"] == "last@example.org"
+    )  # the dropped and deferred messages were not queued
     assert [message["recipient"] for message in messages] == ["one@example.com", "added@example.com"]
     for message in messages:
         assert message["tags"] == ["message", "one@example.com", "two@example.com"]
@@ -135,9 +136,10 @@ def test_a_hook_decides_and_a_pipeline_follows(start: Callable[..., Relay], tmp_
     assert (dropped["hook"], dropped["point"], dropped["session_id"]) == (hook, "message", session_id)
 
 
-def test_ports_of_their_own_and_a_reload(start: Callable[..., Relay], tmp_path: Path) -> None:
-    """A hook for one port is asked there alone; a reload brings it and takes it; a missing module changes nothing."""
-    hook = program(tmp_path, "hook", "#!/bin/sh\nexit 77\n")
+def test_reload_adds_and_removes_per_port_hook_and_keeps_it_if_new_one_fails_to_load(
+    start: Callable[..., Relay], tmp_path: Path
+) -> None:
+    hook = write_program(tmp_path, "hook", "#!/bin/sh\nexit 77\n")
     relay = start(smtp_hook_timeout=30)
     relay.wait_ready()
     assert relay.process is not None
@@ -155,25 +157,24 @@ def test_ports_of_their_own_and_a_reload(start: Callable[..., Relay], tmp_path: 
 
     assert reply(relay.port).startswith("250")
     reload()
-    wait_until(lambda: reply(relay.port) == "550 5.7.1 rejected by local policy", "the hook to be asked")
+    wait_until(lambda: reply(relay.port) == "550 5.7.1 rejected by local policy", "the hook to take effect")
     assert reply(other_port(relay)).startswith("250")
     relay.options[f"smtp-hook@{relay.port}"] = "python://no_such_module:x"
     reload()
-    wait_until(lambda: "no_such_module" in str(relay.events("config.refused")), "the module to be missed")
+    wait_until(lambda: "no_such_module" in str(relay.events("config.refused")), "the reload to be rejected")
     assert reply(relay.port).startswith("550 5.7.1")
     for pid in relay.worker_pids("receive"):
         os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: relay.events("worker.died"), "the worker to be missed")
-    wait_until(lambda: relay.greeting().startswith("220"), "a worker that knows nothing of the broken file")
+    wait_until(lambda: relay.events("worker.died"), "the worker to die")
+    wait_until(lambda: relay.greeting().startswith("220"), "a new worker with the old configuration")
     assert reply(relay.port).startswith("550 5.7.1")
     del relay.options[f"smtp-hook@{relay.port}"]
     reload()
     wait_until(lambda: reply(relay.port).startswith("250"), "the hook to be gone")
 
 
-def test_a_program_that_hangs_holds_up_nobody_else(start: Callable[..., Relay], tmp_path: Path) -> None:
-    """While one client waits for its answer others are served, and then it is told to try again."""
-    relay = start(smtp_hook=program(tmp_path, "hook", HOOK), smtp_hook_timeout=2)
+def test_hanging_hook_gives_451_without_blocking_other_clients(start: Callable[..., Relay], tmp_path: Path) -> None:
+    relay = start(smtp_hook=write_program(tmp_path, "hook", HOOK), smtp_hook_timeout=2)
     relay.wait_ready()
     with RawSmtpClient(relay.port) as slow, RawSmtpClient(relay.port) as other:
         slow.say("EHLO client.test")
@@ -186,16 +187,16 @@ def test_a_program_that_hangs_holds_up_nobody_else(start: Callable[..., Relay], 
 
 
 @pytest.mark.parametrize("module", ["no_such_module:x", "json:no_such_object", "string:ascii_letters"])
-def test_a_hook_that_cannot_be_loaded_ends_the_start(start: Callable[..., Relay], module: str) -> None:
-    """A module or an object that is not there is told, and the exit status is 78."""
+def test_unloadable_python_hook_fails_startup_with_configuration_error(
+    start: Callable[..., Relay], module: str
+) -> None:
     relay = start(smtp_hook=f"python://{module}")
     assert relay.wait() == 78
     assert f"python://{module}" in relay.log.read_text()
     assert "Traceback" not in relay.log.read_text()
 
 
-def test_a_module_of_the_operator(start: Callable[..., Relay], tmp_path: Path) -> None:
-    """A module in a folder of ``PYTHONPATH`` decides, and its steps run."""
+def test_python_hook_and_pipeline_step_are_loaded_from_pythonpath(start: Callable[..., Relay], tmp_path: Path) -> None:
     (tmp_path / "rules.py").write_text(
         "from mtaq.hooks import drop\n"
         "class Rules:\n"
@@ -214,11 +215,11 @@ def test_a_module_of_the_operator(start: Callable[..., Relay], tmp_path: Path) -
         relay.wait_ready()
         with RawSmtpClient(relay.port) as client:
             client.say("EHLO client.test")
-            assert sent(client, "ada@example.org", "x@example.com") == "550 5.7.1 rejected by local policy"
+            assert send(client, "ada@example.org", "x@example.com") == "550 5.7.1 rejected by local policy"
             client.say("RSET")
-            assert sent(client, "ada@example.org", "y@example.com", "postmaster").startswith("250")
-        message, postmasters = inbox(tmp_path, 2)
-        assert postmasters["recipient"] == "postmaster"
+            assert send(client, "ada@example.org", "y@example.com", "postmaster").startswith("250")
+        message, to_postmaster = read_inbox(tmp_path, 2)
+        assert to_postmaster["recipient"] == "postmaster"
         assert message["size-seen"] == len(CONTENT)
         assert message["extracted"]["text"] == "hello\r\n"
     finally:
@@ -226,22 +227,23 @@ def test_a_module_of_the_operator(start: Callable[..., Relay], tmp_path: Path) -
 
 
 @pytest.mark.real_startup
-def test_no_secret_of_a_hook_is_shown(start: Callable[..., Relay], tmp_path: Path) -> None:
-    """The password of a hook's URL is neither in the log, nor in ``mtaq config show``, nor in a process list."""
+def test_hook_url_secrets_stay_out_of_log_config_show_and_process_list(
+    start: Callable[..., Relay], tmp_path: Path
+) -> None:
     url = f"http://user:hunter2@127.0.0.1:{free_port()}/?key=hunter3"
     relay = start(smtp_hook=url, smtp_pipeline=url)
     relay.wait_ready()
     with RawSmtpClient(relay.port) as client:
         client.say("EHLO client.test")
         assert client.say("MAIL FROM:<ada@example.org>").startswith("451 4.7.1")
-    wait_until(lambda: relay.events("hook.failed"), "the line")
+    wait_until(lambda: relay.events("hook.failed"), "the failure to be logged")
     pids = [*relay.worker_pids("receive")]
     assert not [pid for pid in pids if b"hunter" in Path(f"/proc/{pid}/cmdline").read_bytes()]
-    shown = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "mtaq", "config", "show", "--config", str(relay.configuration)],
         capture_output=True, text=True, cwd=ROOT, timeout=MAX_WAIT_S, check=True,
         env={name: value for name, value in os.environ.items() if not name.startswith("MTAQ_")},
     )  # fmt: skip
-    assert "user:***@" in shown.stdout
-    for text in (shown.stdout, shown.stderr, relay.log.read_text(), json.dumps(relay.events())):
+    assert "user:***@" in result.stdout
+    for text in (result.stdout, result.stderr, relay.log.read_text(), json.dumps(relay.events())):
         assert "hunter" not in text

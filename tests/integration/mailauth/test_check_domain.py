@@ -1,4 +1,4 @@
-"""``mtaq check-domain`` as the operator sees it, against a name server."""
+"""The output and exit status of ``mtaq check-domain``, against a real DNS server."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.extended
 
 Check = Callable[..., Awaitable[int]]
 
-GOOD: dict[str, Any] = {
+VALID_ZONES: dict[str, Any] = {
     "example.test": {
         "TXT": ["something else", "v=spf1 ip4:192.0.2.10 ip6:2001:db8::10 -all"],
         "MX": [[10, "mx.example.test"]],
@@ -41,11 +41,11 @@ GOOD: dict[str, Any] = {
 
 @pytest.fixture
 def check(tmp_path: Path) -> Check:
-    """Run the verb with a name server of its own, and without what checkdmarc remembers of another test's."""
+    """Run a command against a private DNS server, after clearing checkdmarc's caches."""
     for module in vars(checkdmarc).values():
-        for remembered in vars(module).values() if isinstance(module, ModuleType) else ():
-            if isinstance(remembered, ExpiringDict):
-                remembered.clear()
+        for cache in vars(module).values() if isinstance(module, ModuleType) else ():
+            if isinstance(cache, ExpiringDict):
+                cache.clear()
 
     async def run(zones: Zones, *arguments: str, command: str = "check-domain") -> int:
         async with DnsServer(zones) as server:
@@ -62,37 +62,36 @@ def check(tmp_path: Path) -> Check:
     return run
 
 
-def lines_of(output: str, topic: str) -> list[str]:
-    """The lines about *topic*."""
+def topic_lines(output: str, topic: str) -> list[str]:
+    """Return the output lines about *topic*."""
     return [line.strip() for line in output.splitlines() if line.strip()[2:].startswith(topic)]
 
 
-async def test_a_domain_that_is_right(check: Check, capsys: pytest.CaptureFixture[str]) -> None:
-    """Nothing is wrong: exit status 0, and each check says so."""
-    status = await check(GOOD, "example.test", "--ip", "192.0.2.10", "--ip", "2001:db8::10", "--selector", "s1")
+async def test_check_domain_passes_correctly_configured_domain(
+    check: Check, capsys: pytest.CaptureFixture[str]
+) -> None:
+    status = await check(VALID_ZONES, "example.test", "--ip", "192.0.2.10", "--ip", "2001:db8::10", "--selector", "s1")
     output = capsys.readouterr().out
     assert status == exits.OK, output
     assert "✗" not in output
-    assert lines_of(output, "MX")[0].endswith("mx.example.test")
-    assert any("every source IP passes" in line for line in lines_of(output, "SPF"))
-    assert lines_of(output, "DKIM s1")[0].split() == ["✓", "DKIM", "s1", "published"]
-    assert len(lines_of(output, "PTR")) == 2
-    assert all(line.startswith("✓") for line in lines_of(output, "PTR"))
+    assert topic_lines(output, "MX")[0].endswith("mx.example.test")
+    assert any("every source IP passes" in line for line in topic_lines(output, "SPF"))
+    assert topic_lines(output, "DKIM s1")[0].split() == ["✓", "DKIM", "s1", "published"]
+    assert len(topic_lines(output, "PTR")) == 2
+    assert all(line.startswith("✓") for line in topic_lines(output, "PTR"))
 
 
-async def test_an_address_that_spf_forbids_is_named_with_the_record_that_allows_it(
+async def test_check_domain_suggests_spf_record_that_authorizes_failing_ip(
     check: Check, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The new record is the old one with the address in front of what ends it."""
-    assert await check(GOOD, "example.test", "--ip", "198.51.100.7") == exits.FAILURE
+    assert await check(VALID_ZONES, "example.test", "--ip", "198.51.100.7") == exits.FAILURE
     output = capsys.readouterr().out
-    assert any("198.51.100.7 is fail" in line for line in lines_of(output, "SPF"))
+    assert any("198.51.100.7 is fail" in line for line in topic_lines(output, "SPF"))
     assert '  example.test. TXT "v=spf1 ip4:192.0.2.10 ip6:2001:db8::10 ip4:198.51.100.7 -all"' in output
     assert "7.100.51.198.in-addr.arpa. PTR out.example.test." in output
 
 
-async def test_a_domain_without_anything_gets_every_record(check: Check, capsys: pytest.CaptureFixture[str]) -> None:
-    """What is missing is printed as it would stand in a zone file."""
+async def test_check_domain_suggests_every_missing_dns_record(check: Check, capsys: pytest.CaptureFixture[str]) -> None:
     status = await check({"bare.test": {"A": ["192.0.2.1"]}}, "bare.test", "--ip", "192.0.2.10", "--json")
     report = json.loads(capsys.readouterr().out)
     assert status == exits.FAILURE
@@ -105,46 +104,46 @@ async def test_a_domain_without_anything_gets_every_record(check: Check, capsys:
     assert report["sources"] == [{"ip": "192.0.2.10", "name": "out.example.test"}]
 
 
-async def test_what_is_wrong_in_a_record_is_said(check: Check, capsys: pytest.CaptureFixture[str]) -> None:
-    """A record that receivers cannot use is found, and so is a revoked key."""
-    zones = GOOD | {
+async def test_check_domain_reports_invalid_records_revoked_key_and_null_mx(
+    check: Check, capsys: pytest.CaptureFixture[str]
+) -> None:
+    zones = VALID_ZONES | {
         "_dmarc.example.test": {"TXT": ["v=DMARC1; p=perhaps"]},
         "s1._domainkey.example.test": {"TXT": ["v=DKIM1; p="]},
         "example.test": {"TXT": ["v=spf1 include:gone.test -all"], "MX": [[0, ""]]},
     }
     assert await check(zones, "example.test", "--ip", "192.0.2.10", "--selector", "s1") == exits.FAILURE
     output = capsys.readouterr().out
-    assert any(line.startswith("✗") and "perhaps" in line for line in lines_of(output, "DMARC"))
-    assert lines_of(output, "DKIM s1")[0].endswith("revoked")
-    assert any("permerror" in line for line in lines_of(output, "SPF"))
-    assert any("null MX" in line for line in lines_of(output, "MX"))
+    assert any(line.startswith("✗") and "perhaps" in line for line in topic_lines(output, "DMARC"))
+    assert topic_lines(output, "DKIM s1")[0].endswith("revoked")
+    assert any("permerror" in line for line in topic_lines(output, "SPF"))
+    assert any("null MX" in line for line in topic_lines(output, "MX"))
 
 
-async def test_silence_is_not_a_mistake_of_the_domain(check: Check, capsys: pytest.CaptureFixture[str]) -> None:
-    """Where nobody answers, nothing is said to be wrong with that."""
-    zones: dict[str, Any] = dict.fromkeys(GOOD, "SERVFAIL")
+async def test_check_domain_reports_dns_failures_as_warnings_not_errors(
+    check: Check, capsys: pytest.CaptureFixture[str]
+) -> None:
+    zones: dict[str, Any] = dict.fromkeys(VALID_ZONES, "SERVFAIL")
     await check(zones, "example.test", "--ip", "192.0.2.10", "--selector", "s1")
     output = capsys.readouterr().out
-    assert all(line.startswith("!") for topic in ("MX", "DKIM", "PTR") for line in lines_of(output, topic)), output
+    assert all(line.startswith("!") for topic in ("MX", "DKIM", "PTR") for line in topic_lines(output, topic)), output
 
 
-async def test_what_is_no_domain_is_a_usage_error(check: Check) -> None:
-    """Nothing is asked."""
+async def test_check_domain_rejects_invalid_domain_as_usage_error(check: Check) -> None:
     assert await check({}, "exa mple") == exits.USAGE
 
 
-async def test_the_guide_shows_what_is_printed(check: Check, capsys: pytest.CaptureFixture[str]) -> None:
-    """But for the id of a policy, which is the time."""
+async def test_check_domain_output_matches_example_in_guide(check: Check, capsys: pytest.CaptureFixture[str]) -> None:
     guide = section("dkim-signing.md", "Checking SPF, DKIM and DMARC records")
     [command], [output] = blocks(guide), blocks(guide, "text")
-    zones = GOOD | {"example.test": {"TXT": ["v=spf1 ip4:192.0.2.10 -all"], "MX": [[10, "mx.example.test"]]}}
+    zones = VALID_ZONES | {"example.test": {"TXT": ["v=spf1 ip4:192.0.2.10 -all"], "MX": [[10, "mx.example.test"]]}}
     await check(zones, *command.split()[2:])
     printed = re.sub(r"id=\d{14}", "id=20261121120000", capsys.readouterr().out)
     assert printed == output
 
 
 @pytest.mark.parametrize("algorithm", ["rsa-sha256", "ed25519-sha256"])
-async def test_stored_keys_are_verified_against_dns(
+async def test_check_domain_verifies_stored_dkim_keys_against_dns(
     check: Check, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, algorithm: Algorithm
 ) -> None:
     """A wrong published key fails, and so does a broken signer."""
@@ -153,7 +152,9 @@ async def test_stored_keys_are_verified_against_dns(
     assert await check({}, "add", "example.test", "s1", f"--key={tmp_path}/key", command="dkim") == exits.OK
 
     async def check_with(published: str) -> int:
-        zones = GOOD | {"s1._domainkey.example.test": {"TXT": [re.findall(".{1,255}", build_txt_record(published))]}}
+        zones = VALID_ZONES | {
+            "s1._domainkey.example.test": {"TXT": [re.findall(".{1,255}", build_txt_record(published))]}
+        }
         return await check(zones, "example.test", "--ip", "192.0.2.10")
 
     assert await check_with(pem) == exits.OK
@@ -162,31 +163,34 @@ async def test_stored_keys_are_verified_against_dns(
     assert await check_with(pem) == exits.FAILURE
 
 
-async def test_pool_ips_are_checked(check: Check, capsys: pytest.CaptureFixture[str]) -> None:
-    """Both SPF implementations agree on a record that needs several lookups."""
-    zones = GOOD | {
+async def test_check_domain_evaluates_spf_for_every_ip_in_source_pools(
+    check: Check, capsys: pytest.CaptureFixture[str]
+) -> None:
+    zones = VALID_ZONES | {
         "example.test": {"TXT": ["v=spf1 mx include:spf.example.test -all"], "MX": [[10, "mx.example.test"]]},
         "spf.example.test": {"TXT": ["v=spf1 a:out.example.test -all"]},
     }
     assert await check({}, "add", "bulk", "192.0.2.1", "2001:db8::10", "192.0.2.77", command="pool") == exits.OK
     await check(zones, "example.test", "--smtp-default-ips=127.0.0.1")
-    problems = [line.split()[-3:] for line in lines_of(capsys.readouterr().out, "SPF") if "result for" in line]
+    problems = [line.split()[-3:] for line in topic_lines(capsys.readouterr().out, "SPF") if "result for" in line]
     assert problems == [["127.0.0.1", "is", "fail"], ["192.0.2.77", "is", "fail"]]
 
 
-async def test_smarthost_gets_an_include(check: Check, capsys: pytest.CaptureFixture[str]) -> None:
-    """Receivers never see our own IPs."""
+async def test_check_domain_suggests_spf_include_and_skips_ptr_with_smarthost(
+    check: Check, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """With a smarthost, receivers never see our own IPs."""
     await check({"bare.test": {"A": ["192.0.2.1"]}}, "bare.test", "--smarthost=relay.test")
     output = capsys.readouterr().out
     assert "v=spf1 include:" in output
     assert "ip4:" not in output
-    assert not lines_of(output, "PTR")
+    assert not topic_lines(output, "PTR")
 
 
 @pytest.mark.parametrize(("has_records", "symbol"), [(True, "✓"), (False, "✗")])
-async def test_feedback_domain_needs_mx_and_spf_records(check, capsys, has_records, symbol):
+async def test_check_domain_requires_mx_and_spf_records_for_feedback_domain(check, capsys, has_records, symbol):
     records = {"MX": [[10, "out.example.test"]], "TXT": ["v=spf1 ip4:192.0.2.10 -all"]}
-    zones = GOOD | {"feedback.example.test": records if has_records else {"A": ["192.0.2.10"]}}
+    zones = VALID_ZONES | {"feedback.example.test": records if has_records else {"A": ["192.0.2.10"]}}
     await check(zones, "example.test", "--ip", "192.0.2.10", "--feedback-address=bounces@feedback.example.test")
     output = capsys.readouterr().out
-    assert [lines_of(output, topic)[-1][0] for topic in ("Feedback MX", "Feedback SPF")] == [symbol, symbol]
+    assert [topic_lines(output, topic)[-1][0] for topic in ("Feedback MX", "Feedback SPF")] == [symbol, symbol]

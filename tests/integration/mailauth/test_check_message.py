@@ -1,4 +1,4 @@
-"""``mtaq check-message`` as the operator sees it, against a name server, and as the guide shows it."""
+"""The output and exit status of ``mtaq check-message``, against a real DNS server."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ Check = Callable[..., Awaitable[int]]
 
 @pytest.fixture
 def check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Check:
-    """Run the verb in a folder of its own, with a name server of its own."""
+    """Run ``check-message`` in a temporary directory, against a private DNS server."""
     for name in [name for name in os.environ if name.startswith("MTAQ_")]:
         monkeypatch.delenv(name)
     monkeypatch.chdir(tmp_path)
@@ -50,49 +50,46 @@ def check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Check:
     return run
 
 
-async def test_the_example_of_the_guide(check: Check, capsys: pytest.CaptureFixture[str]) -> None:
-    """The guide's message and command give what the guide shows."""
+async def test_check_message_output_matches_example_in_guide(check: Check, capsys: pytest.CaptureFixture[str]) -> None:
     guide = section("inbound-checks.md", "Checking a saved message")
-    [message], [(command, shown)] = blocks(guide), commands(guide)
+    [message], [(command, documented)] = blocks(guide), commands(guide)
     Path("mail.eml").write_text(message)
     program, subcommand, *arguments = shlex.split(command)
     assert (program, subcommand) == ("mtaq", "check-message")
     assert await check(ZONES, *arguments) == exits.OK
-    assert capsys.readouterr().out == shown
+    assert capsys.readouterr().out == documented
 
 
-def test_the_field_of_the_guide() -> None:
-    """The Authentication-Results that the guide shows is what is written for that message."""
-    [shown] = blocks(section("inbound-checks.md", "Authentication-Results"))
+def test_authentication_results_header_matches_example_in_guide() -> None:
+    [documented] = blocks(section("inbound-checks.md", "Authentication-Results"))
     envelope = Address("bounce", "example.net")
     steps = check_spf(client_ip="192.0.2.1", helo="mail.example.net", envelope=envelope, receiver="mx.example.org")
     spf = run_with_zones(steps, ZONES)
     dmarc = run_with_zones(check_dmarc(b"From: ceo@bank.example\r\n\r\n", spf=(spf.domain, spf.result), dkim=[]), ZONES)
     field = format_authres("mx.example.org", [*spf.verdicts(), *dmarc.verdicts()])
-    assert field.decode().replace("\r\n", "\n") == shown
+    assert field.decode().replace("\r\n", "\n") == documented
 
 
-async def test_json_and_the_refusal(check: Check, capsys: pytest.CaptureFixture[str]) -> None:
-    """--json prints checks[] and the reply that smtp-check-reject would have led to."""
+async def test_check_message_json_lists_results_and_rejection_reply(
+    check: Check, capsys: pytest.CaptureFixture[str]
+) -> None:
     Path("mail.eml").write_bytes(b"From: ceo@bank.example\r\n\r\n")
     assert await check(ZONES, "mail.eml", *ENVELOPE, "--json", "--smtp-check-reject=dmarc", "--smtp-check=dmarc") == 0
-    told = json.loads(capsys.readouterr().out)
-    words = {name: word for item in told["checks"] for name, word in list(item.items())[:1]}
-    assert words == {"spf": "pass", "dkim": "none", "dmarc": "fail", "arc": "none", "iprev": "pass"}
-    assert told["reply"].startswith("550 5.7.1 ")
+    output = json.loads(capsys.readouterr().out)
+    results = {name: result for item in output["checks"] for name, result in list(item.items())[:1]}
+    assert results == {"spf": "pass", "dkim": "none", "dmarc": "fail", "arc": "none", "iprev": "pass"}
+    assert output["reply"].startswith("550 5.7.1 ")
 
 
-async def test_silence_is_told(check: Check, capsys: pytest.CaptureFixture[str]) -> None:
-    """What DNS does not answer is temperror, and nothing else fails for it."""
+async def test_check_message_reports_dns_failure_as_temperror(check: Check, capsys: pytest.CaptureFixture[str]) -> None:
     Path("mail.eml").write_bytes(b"From: a@bank.example\n\n")
     assert await check(ZONES | {"_dmarc.bank.example": "SERVFAIL"}, "mail.eml", *ENVELOPE) == exits.OK
     assert "dmarc: temperror\n" in capsys.readouterr().out
 
 
-async def test_null_reverse_path_and_standard_input(
+async def test_check_message_reads_stdin_and_checks_helo_name_for_null_sender(
     check: Check, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """<> is a bounce, whose sender is the HELO name; - is standard input."""
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"From: a@mail.example.net\n\nhello\n")))
     zones = {
         "mail.example.net": {"TXT": ["v=spf1 ip4:192.0.2.1 -all"]},
@@ -104,8 +101,9 @@ async def test_null_reverse_path_and_standard_input(
     assert "dmarc: pass\n  header.from: mail.example.net\n" in output
 
 
-async def test_terminals_are_not_steered(check: Check, capsys: pytest.CaptureFixture[str]) -> None:
-    """What strangers wrote is printed without control characters."""
+async def test_check_message_prints_no_terminal_control_characters(
+    check: Check, capsys: pytest.CaptureFixture[str]
+) -> None:
     Path("mail.eml").write_bytes(b"From: a@bank.example\nDKIM-Signature: v=1; d=\x1b[2J; s=\xe2\x80\xae\n\n")
     assert await check(ZONES, "mail.eml", *ENVELOPE, "--helo", "\x1b[2J\u202e") == exits.OK
     assert all(character.isprintable() or character == "\n" for character in capsys.readouterr().out)
@@ -121,16 +119,15 @@ async def test_terminals_are_not_steered(check: Check, capsys: pytest.CaptureFix
         (b"From: a@b.test\n" + b"x" * 2048, exits.DATA),
     ],
 )
-async def test_what_is_no_message(
+async def test_check_message_fails_on_missing_invalid_or_oversized_file(
     check: Check, content: bytes | None, status: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """A file that is not there, holds no message or one that is too large is told apart from any verdict."""
     if content is not None:
         Path("mail.eml").write_bytes(content)
     assert await check({}, "mail.eml", *ENVELOPE, "--smtp-maxsize=1KB") == status
-    told = capsys.readouterr()
-    assert not told.out
-    assert "mail.eml" in told.err
+    output = capsys.readouterr()
+    assert not output.out
+    assert "mail.eml" in output.err
 
 
 @pytest.mark.parametrize(
@@ -138,6 +135,5 @@ async def test_what_is_no_message(
     [("mail.eml",), ("mail.eml", "--ip", "nonsense", *ENVELOPE[2:]), ("mail.eml", *ENVELOPE, "--from", "a b"),
      ("mail.eml", *ENVELOPE, "--port", "x")],
 )  # fmt: skip
-async def test_usage(check: Check, arguments: tuple[str, ...]) -> None:
-    """Wrong arguments are 64."""
+async def test_check_message_rejects_invalid_arguments_as_usage_error(check: Check, arguments: tuple[str, ...]) -> None:
     assert await check({}, *arguments) == exits.USAGE

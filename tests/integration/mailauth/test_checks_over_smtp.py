@@ -1,7 +1,7 @@
-"""The vectors of SPF, DKIM, ARC and DMARC over the wire: SMTP in, from the client that the case names; JSON out.
+"""The SPF, DKIM, ARC and DMARC test vectors, sent over SMTP and checked in the inbox JSON.
 
-One instance serves all cases of a suite: its name server is given another zone for each. What is compared is what
-``tests/conformance`` compares, with the verdicts taken from ``checks``.
+One relay serves all cases of a suite, and its DNS server gets new zones for each case. The expectations are those
+of ``tests/conformance``.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 CONTENT = b"From: ada@example.org\r\nSubject: hello\r\n\r\nhello\r\n"
 
-#: The words of a zone for which the resolver remembers for five seconds that nobody knows.
+#: Zone entries for failures that the resolver caches for five seconds.
 FAILURES = ("SERVFAIL", "REFUSED", "FORMERR", "ETIMEOUT", "SILENT")
 FAILURE_S = 5.2
 
@@ -35,12 +35,12 @@ Check = dict[str, Any]
 
 
 @dataclass
-class Exchange:
-    """A relay, and what it publishes.
+class CheckClient:
+    """A relay and the messages that it publishes.
 
     Attributes:
-        messages: Its inbox.
-        failed: Names that DNS failed for, and when a zone that says so was in use last.
+        messages: The inbox.
+        failed: When each name was last served with a DNS failure.
     """
 
     relay: CheckingRelay
@@ -51,71 +51,71 @@ class Exchange:
         self, zones: dict[str, Any], content: bytes, *, client_ip: str = "192.0.2.1", helo: str = "client.test",
         mail_from: str = "",
     ) -> list[Check]:  # fmt: skip
-        """Hand over a message while DNS says *zones*, and return its ``checks``."""
+        """Send a message while the DNS server serves *zones*, and return its ``checks``."""
         if zones != self.relay.dns.zones:
-            self._be_fresh(f"{zones} {helo} {mail_from} {content!r}")
-        self.failed |= dict.fromkeys(failing(zones), time.monotonic())
+            self._wait_for_cached_failures(f"{zones} {helo} {mail_from} {content!r}")
+        self.failed |= dict.fromkeys(failing_names(zones), time.monotonic())
         self.relay.dns.zones = zones
         with Client(self.relay.port, client_ip, helo) as client:
-            answer = client.send_message(content, mail_from)
-            assert answer.startswith("250"), answer
+            reply = client.send_message(content, mail_from)
+            assert reply.startswith("250"), reply
         found: list[Check] = next(self.messages)["checks"]
         return found
 
-    def _be_fresh(self, about: str) -> None:
-        """Names occur again in other zones, so what is remembered of a failure must be forgotten first."""
-        until = max((at + FAILURE_S for name, at in self.failed.items() if name in about), default=0.0)
-        time.sleep(max(0.0, until - time.monotonic()))
+    def _wait_for_cached_failures(self, case_text: str) -> None:
+        """Wait until cached DNS failures expire, because different cases use the same names."""
+        expires_at = max((at + FAILURE_S for name, at in self.failed.items() if name in case_text), default=0.0)
+        time.sleep(max(0.0, expires_at - time.monotonic()))
 
 
-def failing(zones: dict[str, Any]) -> list[str]:
+def failing_names(zones: dict[str, Any]) -> list[str]:
     """Return the names for which *zones* have a failure."""
     return [name for name, entry in zones.items() if any(word in str(entry) for word in FAILURES)]
 
 
 @contextlib.contextmanager
-def exchange(directory: Path, *, address: str = "", queue: str = "inbox") -> Iterator[Exchange]:
+def start_relay(directory: Path, *, address: str = "", queue: str = "inbox") -> Iterator[CheckClient]:
     """Run a relay that publishes to *queue*."""
     with (
         running_checks(directory, address=address, rabbitmq_inbox=queue, rabbitmq_outbox=f"{queue}-out") as relay,
         contextlib.closing(inbox(relay, queue)) as messages,
     ):
-        yield Exchange(relay, messages)
+        yield CheckClient(relay, messages)
 
 
 @pytest.fixture(scope="module", params=["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
-def wire(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Exchange]:
-    """A relay over each kind of queue."""
+def checker(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[CheckClient]:
+    """A relay on each broker."""
     directory = tmp_path_factory.mktemp("checks")
     if request.param == "embedded":
-        with exchange(directory) as over:
-            yield over
+        with start_relay(directory) as checker:
+            yield checker
     else:
         node: RabbitNode = request.getfixturevalue("rabbitmq")
-        with exchange(directory, address=node.address, queue=unique_name("checks")) as over:
-            yield over
+        with start_relay(directory, address=node.address, queue=unique_name("checks")) as checker:
+            yield checker
 
 
-def first(checks: list[Check], name: str) -> Check:
+def first_check(checks: list[Check], name: str) -> Check:
     """Return the first item of a check."""
     return next(item for item in checks if name in item)
 
 
-def differing(suite: str, is_met: Callable[[dict[str, Any]], bool | None]) -> tuple[list[str], list[str]]:
-    """Return the ids of the cases that come out other than listed, and of those that SMTP cannot say."""
-    wrong, unspoken = [], []
+def find_mismatches(suite: str, passes: Callable[[dict[str, Any]], bool | None]) -> tuple[list[str], list[str]]:
+    """Return the IDs of the cases with unexpected results, and of those that cannot be sent over SMTP."""
+    mismatched, not_sendable = [], []
     for case in sorted(cases(suite), key=lambda case: any(word in str(case) for word in ("TIMEOUT", *FAILURES))):
         try:
-            if is_met(case) is departs(suite, case["id"]):
-                wrong.append(str(case["id"]))
+            if passes(case) is departs(suite, case["id"]):
+                mismatched.append(str(case["id"]))
         except CommandRejected:
-            unspoken.append(str(case["id"]))
-    return wrong, unspoken
+            not_sendable.append(str(case["id"]))
+    return mismatched, not_sendable
 
 
 # SPF.
 
-#: HELO and reverse-path that no SMTP session takes.
+#: Cases whose HELO name or envelope sender the SMTP server rejects.
 NOT_SMTP = {
     "Initial processing/emptylabel",
     "Initial processing/nolocalpart",
@@ -123,59 +123,51 @@ NOT_SMTP = {
 }
 
 
-def test_spf(wire: Exchange) -> None:
-    """Every case of the openspf suite that SMTP can say has its result and its explanation in the JSON."""
-
-    def is_met(case: dict[str, Any]) -> bool:
+def test_openspf_suite_gives_expected_results_over_smtp(checker: CheckClient) -> None:
+    def passes(case: dict[str, Any]) -> bool:
         zones = openspf_zones(case["scenario"]["zonedata"])
-        checks = wire.checks(
+        checks = checker.checks(
             zones, CONTENT, client_ip=case["host"], helo=case["helo"], mail_from=case["mailfrom"]
         )  # fmt: skip
-        spf = first(checks, "spf")
+        spf = first_check(checks, "spf")
         explained = "explanation" not in case or case["explanation"] in ("DEFAULT", spf["explanation"])
         return spf["spf"] in case["result"] and explained
 
-    wrong, unspoken = differing("spf/rfc7208", is_met)
-    assert wrong == []
-    assert set(unspoken) == NOT_SMTP
+    mismatched, not_sendable = find_mismatches("spf/rfc7208", passes)
+    assert mismatched == []
+    assert set(not_sendable) == NOT_SMTP
 
 
 # DKIM and ARC.
 
 
 @pytest.mark.parametrize("suite", ["chasquid", "dkim_verifier", "dkimpy", "mail-auth"])
-def test_dkim(wire: Exchange, suite: str) -> None:
-    """Every signed message of the suites comes out as its suite takes for right."""
-
-    def is_met(case: dict[str, Any]) -> bool:
+def test_dkim_test_vectors_give_expected_results_over_smtp(checker: CheckClient, suite: str) -> None:
+    def passes(case: dict[str, Any]) -> bool:
         content = (home(f"dkim/{suite}") / case["file"]).read_bytes()
-        words = [item["dkim"] for item in wire.checks(split_zones(case["zone"]), content) if "dkim" in item]
-        return ("pass" if "pass" in words else words[0]) in case["accept"]
+        results = [item["dkim"] for item in checker.checks(split_zones(case["zone"]), content) if "dkim" in item]
+        return ("pass" if "pass" in results else results[0]) in case["accept"]
 
-    assert differing(f"dkim/{suite}", is_met) == ([], [])
+    assert find_mismatches(f"dkim/{suite}", passes) == ([], [])
 
 
-def test_arc(wire: Exchange) -> None:
-    """Every chain of the ARC suite comes out as the suite takes for right."""
-
-    def is_met(case: dict[str, Any]) -> bool:
+def test_arc_test_vectors_give_expected_results_over_smtp(checker: CheckClient) -> None:
+    def passes(case: dict[str, Any]) -> bool:
         content = case["message"].replace("\n", "\r\n").encode()
-        checks = wire.checks(split_zones(case["scenario"]["zone"]), content)
-        return first(checks, "arc")["arc"] in case["accept"]
+        checks = checker.checks(split_zones(case["scenario"]["zone"]), content)
+        return first_check(checks, "arc")["arc"] in case["accept"]
 
-    assert differing("arc/validation", is_met) == ([], [])
+    assert find_mismatches("arc/validation", passes) == ([], [])
 
 
 # DMARC.
 
 
-def test_dmarc(wire: Exchange) -> None:
-    """Every DMARC case has its result and its policy, with an SPF record and signatures that pass as the case says."""
-
-    def is_met(case: dict[str, Any]) -> bool:
+def test_dmarc_test_vectors_give_expected_results_and_policies_over_smtp(checker: CheckClient) -> None:
+    def passes(case: dict[str, Any]) -> bool:
         expected = case["expect"]
         zones, content, mail_from = dmarc_case(case)
-        dmarc = first(wire.checks(zones, content, mail_from=mail_from), "dmarc")
+        dmarc = first_check(checker.checks(zones, content, mail_from=mail_from), "dmarc")
         applied = dmarc["disposition"] if dmarc["dmarc"] == "fail" else expected.get("disposition_policy")
         return (
             dmarc["dmarc"] == expected.get("result", dmarc["dmarc"])
@@ -183,11 +175,11 @@ def test_dmarc(wire: Exchange) -> None:
             and dmarc.get("policy") == expected.get("record", {}).get("p", dmarc.get("policy"))
         )
 
-    assert differing("dmarc/mailauth", is_met) == ([], [])
+    assert find_mismatches("dmarc/mailauth", passes) == ([], [])
 
 
 def dmarc_case(case: dict[str, Any]) -> tuple[dict[str, Any], bytes, str]:
-    """Return zones, content and reverse-path that make SPF and DKIM pass for the domains of *case*."""
+    """Return the zones, content and envelope sender that make SPF and DKIM pass for the domains of *case*."""
     zones = {name: dict(entry) if isinstance(entry, dict) else entry for name, entry in dmarc_zones(case).items()}
     addresses = [case["from"]] if isinstance(case["from"], str) else case["from"]
     content = f"From: {', '.join(addresses)}\r\nSubject: hello\r\n\r\nhello\r\n".encode()

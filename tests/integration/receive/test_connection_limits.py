@@ -1,4 +1,4 @@
-"""The caps on connections of a whole instance: four processes, both sides, a storm of clients."""
+"""Instance-wide inbound and outbound connection limits, shared by four worker processes."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ from tests.support.instance import Relay, wait_until
 from tests.support.load import read_reply
 
 TOTAL, IN, OUT = 100, 50, 75
-STORM_S = 30 if os.environ.get("LONG") else 3
+FLOOD_S = 30 if os.environ.get("LONG") else 3
 CONNECTS_PER_S = 1000
-#: How long a client of the storm waits to be greeted.
+#: How long a flood client waits for the greeting.
 MAX_WAIT_S = 2.0
 
 _FLOCK = struct.Struct("@hhqqi")
 
 
-class Tally:
-    """How many connections are open, counted inside of what the relay holds: after it began, before it ends."""
+class ConnectionCounter:
+    """Counts open connections. Each is counted only while the relay certainly holds its slot."""
 
     def __init__(self) -> None:
         self.clients = self.deliveries = 0
         self.most_clients = self.most_deliveries = self.most_together = 0
 
     def count(self, *, clients: int = 0, deliveries: int = 0) -> None:
-        """Note a change."""
+        """Update the current and peak counts."""
         self.clients += clients
         self.deliveries += deliveries
         self.most_clients = max(self.most_clients, self.clients)
@@ -45,9 +45,9 @@ class Tally:
 
 
 class SlowSink:
-    """A mail host that takes everything, and answers content when it is told to."""
+    """An SMTP server that accepts everything, but delays its reply to the content until ``answers`` is set."""
 
-    def __init__(self, tally: Tally) -> None:
+    def __init__(self, tally: ConnectionCounter) -> None:
         self.answers = asyncio.Event()
         self._tally = tally
         self._server: asyncio.Server | None = None
@@ -77,20 +77,20 @@ class SlowSink:
                 await self.answers.wait()
                 await asyncio.sleep(random.uniform(0, 0.5))
             elif line.startswith(b"QUIT"):
-                return  # it is not counted any more when the relay hears of it
+                return  # stop counting the connection before the relay sees it close
             writer.write(b"250 ok\r\n")
 
 
 class Client:
-    """A client of the relay that holds its connection."""
+    """An SMTP client that keeps its connection to the relay open."""
 
-    def __init__(self, port: int, tally: Tally) -> None:
+    def __init__(self, port: int, tally: ConnectionCounter) -> None:
         self._port = port
         self._tally = tally
         self.greeting = ""
 
     async def open(self) -> Client:
-        """Connect, and hear the greeting."""
+        """Connect and read the greeting."""
         self.reader, self.writer = await asyncio.open_connection("127.0.0.1", self._port)
         self.greeting = await read_reply(self.reader)
         if self.greeting.startswith("220"):
@@ -103,7 +103,6 @@ class Client:
         return await read_reply(self.reader)
 
     def close(self) -> None:
-        """Go."""
         if self.greeting.startswith("220"):
             self._tally.count(clients=-1)
         self.greeting = ""
@@ -120,39 +119,36 @@ class Client:
 
 
 class LockTable:
-    """The kernel's word on who holds what."""
+    """Reads the state of the connection slots from the kernel's file locks."""
 
     def __init__(self, path: Path) -> None:
         self._fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
 
     def held(self, base: int = 0) -> int:
-        """Count the slots held, of the total or of a side."""
+        """Count the held slots: total, inbound or outbound, depending on *base*."""
         return sum(self._is_locked(base + slot) for slot in range(TOTAL + 100))
 
     def _is_locked(self, offset: int) -> bool:
-        asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, offset, 1, 0)
-        return bool(_FLOCK.unpack(fcntl.fcntl(self._fd, fcntl.F_GETLK, asked))[0] != fcntl.F_UNLCK)
+        request = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, offset, 1, 0)
+        return bool(_FLOCK.unpack(fcntl.fcntl(self._fd, fcntl.F_GETLK, request))[0] != fcntl.F_UNLCK)
 
     def close(self) -> None:
-        """Look no more."""
         os.close(self._fd)
 
 
 @pytest.fixture
-def tally() -> Tally:
-    """What the test counts."""
-    return Tally()
+def tally() -> ConnectionCounter:
+    return ConnectionCounter()
 
 
 @pytest.fixture
-async def sink(tally: Tally) -> SlowSink:
-    """A slow mail host."""
+async def sink(tally: ConnectionCounter) -> SlowSink:
     return SlowSink(tally)
 
 
 @pytest.fixture
 async def relay(tmp_path: Path, sink: SlowSink) -> AsyncIterator[Relay]:
-    """An instance of four processes that relays everything to the sink, each domain a site of its own."""
+    """A four-process relay that delivers everything to the sink, with one site per domain."""
     relay = Relay(
         tmp_path, f"embedded://{tmp_path / 'queue'}", smtp_threads=2,
         smtp_connections=TOTAL, smtp_connections_in=IN, smtp_connections_out=OUT, smtp_connections_wait=4,
@@ -171,19 +167,18 @@ async def relay(tmp_path: Path, sink: SlowSink) -> AsyncIterator[Relay]:
 
 @pytest.fixture
 def locks(relay: Relay) -> Iterator[LockTable]:
-    """The lock table of the instance."""
     table = LockTable(relay.directory / "instance" / "slots")
     yield table
     table.close()
 
 
 async def until(condition: object, what: str) -> None:
-    """Wait for a condition without holding up the loop."""
+    """Wait for a condition without blocking the event loop."""
     await asyncio.to_thread(wait_until, condition, what)
 
 
-async def filled(relay: Relay, tally: Tally, *, sites: int) -> list[Client]:
-    """Take all connections that clients may have, and give delivery mail for so many sites."""
+async def fill_inbound_slots(relay: Relay, tally: ConnectionCounter, *, sites: int) -> list[Client]:
+    """Open the maximum number of inbound connections, and submit mail for *sites* sites."""
     clients = [await Client(relay.port, tally).open() for _ in range(IN)]
     assert {client.greeting[:3] for client in clients} == {"220"}
     await clients[0].send([f"grace@site{number}.test" for number in range(sites)])
@@ -191,11 +186,11 @@ async def filled(relay: Relay, tally: Tally, *, sites: int) -> list[Client]:
 
 
 @pytest.mark.extended
-async def test_the_client_beyond_the_cap_waits_and_delivery_has_the_rest(
-    relay: Relay, tally: Tally, locks: LockTable
+async def test_inbound_and_outbound_connections_share_total_limit(
+    relay: Relay, tally: ConnectionCounter, locks: LockTable
 ) -> None:
-    """Total 100, in 50, out 75: the 51st client is served when one leaves, else told 421; delivery opens 50."""
-    clients = await filled(relay, tally, sites=TOTAL - IN)
+    """A client over the inbound limit waits for a free slot or gets 421; delivery uses the remaining slots."""
+    clients = await fill_inbound_slots(relay, tally, sites=TOTAL - IN)
     await until(lambda: tally.deliveries == TOTAL - IN, "delivery to open its connections")
     waiting = asyncio.create_task(Client(relay.port, tally).open())
     await asyncio.sleep(0.2)
@@ -205,23 +200,24 @@ async def test_the_client_beyond_the_cap_waits_and_delivery_has_the_rest(
     assert clients[-1].greeting.startswith("220")
     assert (await Client(relay.port, tally).open()).greeting.startswith("421 4.7.0")
     await clients[0].send([f"grace@further{number}.test" for number in range(50)])
-    await until(lambda: relay.events("delivery.waiting"), "delivery to tell that it has no more")
+    await until(lambda: relay.events("delivery.waiting"), "delivery to log that it is out of slots")
     assert (locks.held(), locks.held(MAX_SLOTS), locks.held(2 * MAX_SLOTS)) == (TOTAL, IN, TOTAL - IN)
     for client in clients[:30]:
         client.close()
-    await until(lambda: tally.deliveries == OUT, "delivery to use what reception left, up to its own cap")
+    await until(lambda: tally.deliveries == OUT, "delivery to fill the freed slots")
     assert (locks.held(), locks.held(MAX_SLOTS), locks.held(2 * MAX_SLOTS)) == (IN - 30 + OUT, IN - 30, OUT)
     assert tally.most_together <= TOTAL
 
 
-async def test_the_slots_of_killed_workers_are_used_at_once(relay: Relay, tally: Tally, locks: LockTable) -> None:
-    """`kill -9` of a worker of each side, in the middle: as many clients and deliveries find room again."""
-    clients = await filled(relay, tally, sites=TOTAL - IN)
+async def test_connection_slots_of_killed_workers_are_reusable_immediately(
+    relay: Relay, tally: ConnectionCounter, locks: LockTable
+) -> None:
+    clients = await fill_inbound_slots(relay, tally, sites=TOTAL - IN)
     await until(lambda: tally.deliveries == TOTAL - IN, "delivery to open its connections")
     for role in ("receive", "deliver"):
         pid = relay.worker_pids(role)[0]
         os.kill(pid, signal.SIGKILL)
-        await until(lambda role=role, pid=pid: pid not in relay.worker_pids(role), "the worker's end")
+        await until(lambda role=role, pid=pid: pid not in relay.worker_pids(role), "the worker to exit")
     missing = IN - locks.held(MAX_SLOTS)
     assert 0 < missing < IN
     clients += [await Client(relay.port, tally).open() for _ in range(missing)]
@@ -231,11 +227,10 @@ async def test_the_slots_of_killed_workers_are_used_at_once(relay: Relay, tally:
 
 
 @pytest.mark.extended
-async def test_the_sum_never_exceeds_the_total_in_a_storm(
-    relay: Relay, tally: Tally, sink: SlowSink, locks: LockTable
+async def test_connection_flood_never_exceeds_limits_and_all_slots_are_released(
+    relay: Relay, tally: ConnectionCounter, sink: SlowSink, locks: LockTable
 ) -> None:
-    """1,000 connects a second, deliveries that come and go: no cap is ever exceeded, and all slots come back."""
-    clients = await filled(relay, tally, sites=120)
+    clients = await fill_inbound_slots(relay, tally, sites=120)
     await until(lambda: tally.deliveries == TOTAL - IN, "delivery to open its connections")
     for client in clients:
         client.close()
@@ -244,9 +239,9 @@ async def test_the_sum_never_exceeds_the_total_in_a_storm(
     tasks: set[asyncio.Task[None]] = set()
     loop = asyncio.get_running_loop()
     begin = loop.time()
-    for number in range(STORM_S * CONNECTS_PER_S):
+    for number in range(FLOOD_S * CONNECTS_PER_S):
         await asyncio.sleep(begin + number / CONNECTS_PER_S - loop.time())
-        task = asyncio.create_task(visit(relay.port, tally, outcomes, sends=number % 50 == 0))
+        task = asyncio.create_task(run_flood_client(relay.port, tally, outcomes, sends=number % 50 == 0))
         tasks.add(task)
         task.add_done_callback(tasks.discard)
         if number % 500 == 0:
@@ -262,8 +257,7 @@ async def test_the_sum_never_exceeds_the_total_in_a_storm(
     await until(lambda: locks.held() == locks.held(MAX_SLOTS) == locks.held(2 * MAX_SLOTS) == 0, "all slots to be free")
 
 
-async def visit(port: int, tally: Tally, outcomes: dict[str, int], *, sends: bool) -> None:
-    """Be one client of the storm."""
+async def run_flood_client(port: int, tally: ConnectionCounter, outcomes: dict[str, int], *, sends: bool) -> None:
     client = Client(port, tally)
     outcome = "none"
     try:

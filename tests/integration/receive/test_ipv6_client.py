@@ -1,4 +1,4 @@
-"""Addresses of IPv6 sockets have four parts, which compiled code does not take for two."""
+"""IPv6 socket addresses are 4-tuples, which compiled code must not treat as pairs."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ from tests.support.waiting import MAX_WAIT_S
 
 
 @pytest.mark.compiled
-def test_a_client_of_ipv6_is_served(tmp_path: Path) -> None:
-    """Its message is accepted, and logged with its address."""
+def test_mail_from_ipv6_client_is_accepted_and_its_address_logged(tmp_path: Path) -> None:
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:

@@ -28,7 +28,6 @@ class LegacyRelay(Relay):
 
 @pytest.fixture(scope="module")
 def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LegacyRelay]:
-    """Start the relay."""
     directory = tmp_path_factory.mktemp("legacy")
     pem = directory / "server.pem"
     certificate = trustme.CA().issue_cert("relay.test", key_type=trustme.KeyType.RSA)
@@ -52,34 +51,32 @@ def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LegacyRelay]:
 
 
 def test_listed_networks_may_authenticate_without_tls(relay: LegacyRelay) -> None:
-    """The port needs no certificate, and the user may relay."""
     with smtplib.SMTP("127.0.0.1", relay.plaintext_port, source_address=(DEVICE_IP, 0), timeout=60) as client:
         client.login("ada", "secret")
         assert client.sendmail("ada@example.com", ["to@example.net"], "Subject: scan\n\n", ["AUTH=<>"]) == {}
 
 
-def test_other_clients_and_ports_still_need_tls(relay: LegacyRelay) -> None:
-    """AUTH is neither advertised nor accepted, even after a device has used the port."""
+def test_plaintext_auth_is_rejected_for_unlisted_clients_and_ports(relay: LegacyRelay) -> None:
     for port, source_ip, is_allowed in (
         (relay.legacy_port, DEVICE_IP, True),
         (relay.legacy_port, "127.0.0.3", False),
         (relay.plaintext_port, "127.0.0.3", False),
         (relay.port, DEVICE_IP, False),
     ):
-        with RawSmtpClient(port, source_ip=source_ip) as wire:
-            assert ("AUTH" in wire.say("EHLO scanner.test")) is is_allowed
-            assert wire.say(AUTH)[:3] == ("235" if is_allowed else "538")
+        with RawSmtpClient(port, source_ip=source_ip) as client:
+            assert ("AUTH" in client.say("EHLO scanner.test")) is is_allowed
+            assert client.say(AUTH)[:3] == ("235" if is_allowed else "538")
 
 
-def test_starttls_forgets_a_plaintext_login(relay: LegacyRelay) -> None:
+def test_starttls_discards_earlier_plaintext_login(relay: LegacyRelay) -> None:
     """RFC 3207 §4.2."""
-    with RawSmtpClient(relay.legacy_port, source_ip=DEVICE_IP) as wire:
-        wire.say("EHLO scanner.test")
-        assert wire.say(AUTH).startswith("235")
-        wire.start_tls()
-        wire.say("EHLO scanner.test")
-        wire.say("MAIL FROM:<ada@example.com>")
-        assert wire.say("RCPT TO:<to@example.net>").startswith("530")
+    with RawSmtpClient(relay.legacy_port, source_ip=DEVICE_IP) as client:
+        client.say("EHLO scanner.test")
+        assert client.say(AUTH).startswith("235")
+        client.start_tls()
+        client.say("EHLO scanner.test")
+        client.say("MAIL FROM:<ada@example.com>")
+        assert client.say("RCPT TO:<to@example.net>").startswith("530")
 
 
 def negotiate(port: int, version: ssl.TLSVersion) -> str:
@@ -97,16 +94,14 @@ def negotiate(port: int, version: ssl.TLSVersion) -> str:
         client.close()
 
 
-def test_tls_1_0_works_on_its_port_only(relay: LegacyRelay) -> None:
-    """Current clients still get TLS 1.3 there."""
+def test_tls_1_0_is_accepted_only_on_port_that_enables_it(relay: LegacyRelay) -> None:
     assert negotiate(relay.legacy_port, ssl.TLSVersion.TLSv1) == "TLSv1"
     assert negotiate(relay.legacy_port, ssl.TLSVersion.TLSv1_3) == "TLSv1.3"
     with pytest.raises((ssl.SSLError, ConnectionError)):
         negotiate(relay.port, ssl.TLSVersion.TLSv1)
 
 
-def test_each_setting_causes_a_startup_warning(relay: LegacyRelay) -> None:
-    """The warnings name the keys."""
+def test_legacy_tls_and_plaintext_auth_settings_log_startup_warnings(relay: LegacyRelay) -> None:
     log = relay.log.read_text()
     assert f"smtp-tls-min@{relay.legacy_port}" in log
     assert f"smtp-auth-plaintext-range@{relay.plaintext_port}" in log

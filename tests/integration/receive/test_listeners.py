@@ -50,7 +50,7 @@ def relay(tmp_path_factory: pytest.TempPathFactory, internal_port: int) -> Itera
         relay.cleanup()
 
 
-def test_each_port_listens_only_on_its_own_addresses(relay: Relay, internal_port: int) -> None:
+def test_each_smtp_port_listens_only_on_its_own_ip_addresses(relay: Relay, internal_port: int) -> None:
     with smtplib.SMTP(INTERNAL_IP, internal_port, timeout=MAX_WAIT_S) as client:
         assert client.starttls()[0] == 220
     for address in (("127.0.0.1", internal_port), (INTERNAL_IP, relay.port)):
@@ -58,7 +58,7 @@ def test_each_port_listens_only_on_its_own_addresses(relay: Relay, internal_port
             socket.create_connection(address, timeout=MAX_WAIT_S)
 
 
-def test_extension_is_local_and_unknown_mailbox_gets_5_1_1(relay: Relay) -> None:
+def test_plus_address_matches_local_mailbox_and_unknown_mailbox_gets_5_1_1(relay: Relay) -> None:
     recipients = ["support+billing@example.com", "nobody@example.com", "ann@example.org"]
     with smtplib.SMTP("127.0.0.1", relay.port, timeout=MAX_WAIT_S) as client:
         rejections = client.sendmail("ada@example.net", recipients, "Subject: x\r\n\r\nhi\r\n")
@@ -71,6 +71,6 @@ def test_extension_is_local_and_unknown_mailbox_gets_5_1_1(relay: Relay) -> None
     assert run_mtaq(relay, "local", "test", "support+billing@example.com") == 0
 
 
-def test_client_that_may_relay_reaches_other_mailboxes_of_a_local_domain(relay: Relay, internal_port: int) -> None:
+def test_relay_client_may_send_to_unlisted_mailbox_in_local_domain(relay: Relay, internal_port: int) -> None:
     with smtplib.SMTP(INTERNAL_IP, internal_port, timeout=MAX_WAIT_S) as client:
         assert client.sendmail("ada@example.net", ["ann@example.com"], "Subject: x\r\n\r\nhi\r\n") == {}

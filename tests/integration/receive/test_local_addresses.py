@@ -1,4 +1,4 @@
-"""Mail to local addresses and what is refused, in a running relay, on both queues."""
+"""Mail for local addresses and the queue of rejected mail, in a running relay, on both brokers."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ INBOX_SCHEMA = Draft202012Validator(json.loads((ROOT / "docs" / "schema" / "inbo
 ANN, LIST, ELSEWHERE = "ann@local.example", "dev@lists.example", "bob@elsewhere.example"
 CONTENT = b"Subject: hello\r\n\r\nhello\r\n"
 
-#: How long a change may take to be seen is 2 s; the rest is for a machine with other things to do.
-SEEN_S = 5.0
+#: Rule changes take effect within 2 s; the rest is a margin for a busy machine.
+RULE_TIMEOUT_S = 5.0
 
 HOOK = """#!/bin/sh
 if [ "$1" = message ] && grep -q '"envelope": *"reject-'; then
@@ -40,11 +40,7 @@ exit 0
 
 
 class Harness:
-    """An instance with a queue for each kind of mail.
-
-    Attributes:
-        relay: The instance.
-    """
+    """A relay with separate queues for relayed, local and rejected mail."""
 
     def __init__(self, directory: Path, address: str, stack: ExitStack) -> None:
         prefix = unique_name("local")
@@ -62,32 +58,36 @@ class Harness:
             stack.callback(self._queues[name].close)
 
     def next(self, queue: str, envelope: str) -> dict[str, Any]:
-        """Wait for the next message of a queue that has this reverse-path; its JSON is valid."""
+        """Wait for the next message from *envelope* in *queue*, and validate it against the schema."""
         message = next(message for message in self._queues[queue] if message["envelope"] == envelope)
         assert [error.message for error in INBOX_SCHEMA.iter_errors(message)] == []
         return message
 
-    def user(self) -> smtplib.SMTP:
-        """Return a session of somebody who has logged in."""
+    def authenticated_client(self) -> smtplib.SMTP:
+        """Return an SMTP session that has logged in."""
         client = smtplib.SMTP("127.0.0.1", self.relay.submission, timeout=MAX_WAIT_S)
         client.starttls(context=self.relay.trust)
         client.login(USER, PASSWORD)
         return client
 
-    def answer(self, recipient: str, port: int | None = None, envelope: str = "eve@example.net") -> str:
-        """Return code and status of the answer to a recipient, given to a client that is nobody."""
+    def rcpt_status(self, recipient: str, port: int | None = None, envelope: str = "eve@example.net") -> str:
+        """Return the code and enhanced status that an unauthenticated client gets for *recipient*."""
         with RawSmtpClient(port or self.relay.mx) as client:
             client.say("EHLO client.test")
             client.say(f"MAIL FROM:<{envelope}>")
             return client.say(f"RCPT TO:<{recipient}>")[:9]
 
     def wait_local(self, *recipients: str) -> None:
-        """Wait until these are known to be local."""
+        """Wait until the relay treats *recipients* as local."""
         for recipient in recipients:
-            wait_until(lambda who=recipient: self.answer(who) == "250 2.1.5", f"{recipient} to be local", SEEN_S)
+            wait_until(
+                lambda address=recipient: self.rcpt_status(address) == "250 2.1.5",
+                f"{recipient} to be local",
+                RULE_TIMEOUT_S,
+            )
 
     def send(self, envelope: str, *recipients: str, content: bytes = CONTENT, port: int | None = None) -> str:
-        """Send a message, to the exchanger unless there is a port, and return the last reply."""
+        """Send a message, by default to the MX port, and return the last reply."""
         with RawSmtpClient(port or self.relay.mx) as client:
             client.say("EHLO client.test")
             client.say(f"MAIL FROM:<{envelope}>")
@@ -98,7 +98,7 @@ class Harness:
 
 @pytest.fixture(scope="module", params=["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def harness(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Harness]:
-    """One instance for all tests, on each queue, to which two patterns are local."""
+    """One relay for the module, on each broker, with two local address patterns."""
     directory, address = tmp_path_factory.mktemp("harness"), ""
     if request.param == "rabbitmq":
         node: RabbitNode = request.getfixturevalue("rabbitmq")
@@ -113,25 +113,27 @@ def harness(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 
 @pytest.fixture
 def sender() -> str:
-    """A reverse-path that no other test has."""
+    """An envelope sender that no other test uses."""
     return f"{unique_name('sender')}@example.net"
 
 
-def test_a_running_instance_sees_what_is_added_and_removed(harness: Harness) -> None:
-    """``mtaq local add`` and ``remove``: what reception answers is another within two seconds."""
+def test_local_add_and_remove_take_effect_in_running_relay(harness: Harness) -> None:
     address = f"{unique_name('new')}@local.example"
-    assert harness.answer(address) == "550 5.1.1"
-    for command, answer in (("add", "250 2.1.5"), ("remove", "550 5.1.1")):
+    assert harness.rcpt_status(address) == "550 5.1.1"
+    for command, reply in (("add", "250 2.1.5"), ("remove", "550 5.1.1")):
         begin = time.monotonic()
         harness.relay.local(command, address)
-        wait_until(lambda wanted=answer: harness.answer(address) == wanted, f"the answer to change: {command}", SEEN_S)
-        print(f"{command} was seen {time.monotonic() - begin:.2f} s after the verb was started")
+        wait_until(
+            lambda expected=reply: harness.rcpt_status(address) == expected,
+            f"the answer to change: {command}",
+            RULE_TIMEOUT_S,
+        )
+        print(f"{command} was seen {time.monotonic() - begin:.2f} s after the command was started")
 
 
-def test_local_addresses_need_neither_login_nor_tls(harness: Harness, sender: str) -> None:
-    """A stranger in clear may write to us, and to nobody else."""
-    assert [harness.answer(address)[:3] for address in (ANN, LIST, "ANN@Local.Example")] == ["250"] * 3
-    assert harness.answer(ELSEWHERE) == "550 5.7.1"
+def test_untrusted_client_can_send_to_local_addresses_but_not_relay(harness: Harness, sender: str) -> None:
+    assert [harness.rcpt_status(address)[:3] for address in (ANN, LIST, "ANN@Local.Example")] == ["250"] * 3
+    assert harness.rcpt_status(ELSEWHERE) == "550 5.7.1"
     assert harness.send(sender, ANN).startswith("250")
     message = harness.next("local", sender)
     assert message["connection"]["secure"] is False
@@ -139,16 +141,15 @@ def test_local_addresses_need_neither_login_nor_tls(harness: Harness, sender: st
     assert message["connection"]["trusted"] is False
 
 
-def test_a_submission_port_wants_a_login_for_local_addresses_too(harness: Harness) -> None:
-    """As the guide sets it up: a stranger's mail, which other ports check, does not get in there."""
+def test_submission_port_rejects_unauthenticated_mail_command(harness: Harness) -> None:
     with RawSmtpClient(harness.relay.submission) as client:
         client.say("EHLO client.test")
         assert client.say("MAIL FROM:<eve@example.net>").startswith("530 5.7.0")
 
 
-def test_a_message_with_local_and_other_recipients_is_split(harness: Harness, sender: str) -> None:
-    """Each recipient's JSON is in the queue that is right for it, and only local mail has a Return-Path."""
-    with harness.user() as client:
+def test_local_and_remote_recipients_are_split_into_separate_queues(harness: Harness, sender: str) -> None:
+    """Only the local copies get a Return-Path header."""
+    with harness.authenticated_client() as client:
         client.mail(sender)
         for recipient in (ANN, ELSEWHERE, LIST):
             assert client.rcpt(recipient)[0] == 250
@@ -169,51 +170,46 @@ def test_a_message_with_local_and_other_recipients_is_split(harness: Harness, se
         assert message["connection"]["trusted"] is True
 
 
-def test_a_notice_to_us_has_an_empty_return_path(harness: Harness) -> None:
-    """The null reverse-path stays one."""
+def test_bounce_to_local_address_gets_empty_return_path_header(harness: Harness) -> None:
     assert harness.send("", ANN).startswith("250")
     message = harness.next("local", "")
     assert message["mime"].startswith("Return-Path: <>\r\n")
 
 
-def refused(message: dict[str, Any]) -> tuple[object, ...]:
-    """Return code, status and stage; there is a reason too, and nothing else."""
+def rejection_of(message: dict[str, Any]) -> tuple[object, ...]:
+    """Return the code, status and stage of a rejection record, after checking its fields."""
     assert set(message["refused"]) == {"code", "status", "reason", "stage"}
     assert message["refused"]["reason"]
     return message["refused"]["code"], message["refused"]["status"], message["refused"]["stage"]
 
 
-def test_a_refused_recipient_is_kept_as_evidence(harness: Harness, sender: str) -> None:
-    """The envelope and the client of a refused RCPT are in the queue; there is no content yet."""
-    assert harness.answer(ELSEWHERE, envelope=sender) == "550 5.7.1"
+def test_rejected_recipient_is_recorded_in_refused_queue(harness: Harness, sender: str) -> None:
+    assert harness.rcpt_status(ELSEWHERE, envelope=sender) == "550 5.7.1"
     message = harness.next("refused", sender)
-    assert refused(message) == (550, "5.7.1", "rcpt")
+    assert rejection_of(message) == (550, "5.7.1", "rcpt")
     assert (message["recipient"], message["size"], message["mime"]) == (ELSEWHERE, 0, "")
     assert message["connection"]["helo"] == "client.test"
 
 
-def test_refused_content_is_kept_as_evidence(harness: Harness, sender: str) -> None:
-    """A message that is refused for its content is there for each recipient, as it was sent."""
+def test_message_rejected_after_data_is_recorded_in_refused_queue_per_recipient(harness: Harness, sender: str) -> None:
     content = b"Received: from a by b; Thu, 1 Jan 2026 00:00:00 +0000\r\n" * 60 + CONTENT
     assert harness.send(sender, ANN, LIST, content=content).startswith("554 5.4.6")
-    kept = [harness.next("refused", sender) for _ in range(2)]
-    assert {message["recipient"] for message in kept} == {ANN, LIST}
-    for message in kept:
-        assert refused(message) == (554, "5.4.6", "content")
+    records = [harness.next("refused", sender) for _ in range(2)]
+    assert {message["recipient"] for message in records} == {ANN, LIST}
+    for message in records:
+        assert rejection_of(message) == (554, "5.4.6", "content")
         assert message["mime"] == content.decode()
 
 
-def test_what_a_hook_refused_is_kept_as_evidence(harness: Harness, sender: str) -> None:
-    """The hook's own code, status and words are in the evidence."""
+def test_hook_rejection_is_recorded_in_refused_queue_with_its_reply(harness: Harness, sender: str) -> None:
     assert harness.send(f"reject-{sender}", ANN) == "554 5.7.26 not from you"
     message = harness.next("refused", f"reject-{sender}")
-    assert refused(message) == (554, "5.7.26", "hook")
+    assert rejection_of(message) == (554, "5.7.26", "hook")
     assert "not from you" in message["refused"]["reason"]
     assert message["mime"] == CONTENT.decode()
 
 
-def test_what_is_put_off_is_no_evidence(harness: Harness, sender: str) -> None:
-    """A transient refusal is not kept: the client comes again."""
+def test_temporary_rejection_is_not_recorded_in_refused_queue(harness: Harness, sender: str) -> None:
     with RawSmtpClient(harness.relay.mx) as client:
         client.say("EHLO client.test")
         client.say(f"MAIL FROM:<{sender}>")
@@ -221,5 +217,5 @@ def test_what_is_put_off_is_no_evidence(harness: Harness, sender: str) -> None:
             client.say(f"RCPT TO:<{ANN}>")
         assert client.say(f"RCPT TO:<{ANN}>").startswith("452")
         assert client.say(f"RCPT TO:<{ELSEWHERE}>").startswith("452")
-    assert harness.answer(ELSEWHERE, envelope=sender) == "550 5.7.1"
-    assert refused(harness.next("refused", sender)) == (550, "5.7.1", "rcpt")
+    assert harness.rcpt_status(ELSEWHERE, envelope=sender) == "550 5.7.1"
+    assert rejection_of(harness.next("refused", sender)) == (550, "5.7.1", "rcpt")

@@ -1,4 +1,4 @@
-"""DSN, REQUIRETLS and LIMITS on a running relay: to whom they are announced, and what the JSON says of them."""
+"""When the DSN, REQUIRETLS and LIMITS extensions are advertised, and how they appear in the inbox JSON."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ LOGIN = "AUTH PLAIN AGFkYQBzZWNyZXQ="  # ada, secret
 
 
 @contextmanager
-def running(directory: Path, **options: object) -> Iterator[Relay]:
-    """Run a reception with a certificate."""
+def running_relay(directory: Path, **options: object) -> Iterator[Relay]:
+    """Run an SMTP server with a certificate."""
     pem = directory / "relay.pem"
     trustme.CA().issue_cert("relay.test", "127.0.0.1").private_key_and_cert_chain_pem.write_to_path(str(pem))
     relay = Relay(
@@ -34,29 +34,29 @@ def running(directory: Path, **options: object) -> Iterator[Relay]:
         relay.cleanup()
 
 
-def introduced(wire: RawSmtpClient, *, tls: bool) -> str:
-    """Say EHLO, inside TLS if wanted, and return what is announced."""
-    announced = wire.say("EHLO client.test")
+def send_ehlo(client: RawSmtpClient, *, tls: bool) -> str:
+    """Send EHLO, after STARTTLS if *tls* is set, and return the reply."""
+    extensions = client.say("EHLO client.test")
     if tls:
-        wire.start_tls()
-        announced = wire.say("EHLO client.test")
-    return announced
+        client.start_tls()
+        extensions = client.say("EHLO client.test")
+    return extensions
 
 
-def send(wire: RawSmtpClient, mail: str, *recipients: str) -> None:
+def send(client: RawSmtpClient, mail: str, *recipients: str) -> None:
     """Send a message with these parameters."""
     for command in (f"MAIL FROM:<ada@example.org>{mail}", *(f"RCPT TO:{item}" for item in recipients)):
-        assert wire.say(command).startswith("250"), command
-    assert wire.data(b"Subject: a\r\n\r\nb\r\n").startswith("250")
+        assert client.say(command).startswith("250"), command
+    assert client.data(b"Subject: a\r\n\r\nb\r\n").startswith("250")
 
 
-def test_dsn_parameters_are_in_the_json_of_their_recipient(tmp_path: Path) -> None:
-    """RET and ENVID go to all, NOTIFY and ORCPT to the one they were given for; without them there is no ``dsn``."""
+def test_dsn_parameters_appear_in_inbox_json_of_each_recipient(tmp_path: Path) -> None:
+    """RET and ENVID apply to all recipients; NOTIFY and ORCPT only to their own."""
     grace = "<grace@example.com> NOTIFY=SUCCESS,FAILURE ORCPT=rfc822;g+2Bx@example.net"
-    with running(tmp_path) as relay, RawSmtpClient(relay.port) as wire:
-        assert "250-DSN" in introduced(wire, tls=False)
-        send(wire, " RET=HDRS ENVID=a+2B1", grace, "<joan@example.com>")
-        send(wire, "", "<mary@example.com>")
+    with running_relay(tmp_path) as relay, RawSmtpClient(relay.port) as client:
+        assert "250-DSN" in send_ehlo(client, tls=False)
+        send(client, " RET=HDRS ENVID=a+2B1", grace, "<joan@example.com>")
+        send(client, "", "<mary@example.com>")
         first, second, third = received(str(relay.options["rabbitmq-address"]), 3)
     assert first["dsn"] == {
         "ret": "HDRS", "envid": "a+1", "notify": "SUCCESS,FAILURE", "orcpt": "rfc822;g+x@example.net",
@@ -65,18 +65,18 @@ def test_dsn_parameters_are_in_the_json_of_their_recipient(tmp_path: Path) -> No
     assert "dsn" not in third
 
 
-def announced_to(relay: Relay, *, tls: bool = False, login: bool = False) -> str:
-    """Return what a client is told in answer to EHLO."""
-    with RawSmtpClient(relay.port) as wire:
-        announced = introduced(wire, tls=tls or login)
+def advertised_extensions(relay: Relay, *, tls: bool = False, login: bool = False) -> str:
+    """Return the EHLO reply that a client gets."""
+    with RawSmtpClient(relay.port) as client:
+        extensions = send_ehlo(client, tls=tls or login)
         if login:
-            assert wire.say(LOGIN).startswith("235")
-            announced = wire.say("EHLO client.test")
-        return announced
+            assert client.say(LOGIN).startswith("235")
+            extensions = client.say("EHLO client.test")
+        return extensions
 
 
 @pytest.mark.parametrize(
-    ("options", "stranger", "user"),
+    ("options", "without_login", "with_login"),
     [
         ({}, False, True),
         ({"smtp_extract_range": "127.0.0.1"}, True, True),
@@ -85,32 +85,31 @@ def announced_to(relay: Relay, *, tls: bool = False, login: bool = False) -> str
         ({"dsn_advertise": "false"}, False, False),
     ],
 )
-def test_dsn_is_for_those_who_are_known(tmp_path: Path, options: dict[str, Any], stranger: bool, user: bool) -> None:
-    """Logged in, in ``smtp-extract-range``, or let in to relay: strangers could have notices bother third parties."""
-    with running(tmp_path, smtp_auth="hardcoded://ada:secret", **options) as relay:
-        assert ("250-DSN" in announced_to(relay)) is stranger
-        assert ("250-DSN" in announced_to(relay, login=True)) is user
+def test_dsn_extension_is_advertised_only_to_trusted_clients(
+    tmp_path: Path, options: dict[str, Any], without_login: bool, with_login: bool
+) -> None:
+    """Untrusted clients could direct DSNs at third parties."""
+    with running_relay(tmp_path, smtp_auth="hardcoded://ada:secret", **options) as relay:
+        assert ("250-DSN" in advertised_extensions(relay)) is without_login
+        assert ("250-DSN" in advertised_extensions(relay, login=True)) is with_login
 
 
-def test_where_dsn_is_not_offered_its_parameters_are_refused(tmp_path: Path) -> None:
-    """555 5.5.4: they would not be kept."""
-    with running(tmp_path, dsn_advertise="false") as relay, RawSmtpClient(relay.port) as wire:
-        introduced(wire, tls=False)
-        assert wire.say("MAIL FROM:<ada@example.org> RET=FULL").startswith("555 5.5.4")
+def test_dsn_parameters_are_rejected_when_extension_is_not_advertised(tmp_path: Path) -> None:
+    with running_relay(tmp_path, dsn_advertise="false") as relay, RawSmtpClient(relay.port) as client:
+        send_ehlo(client, tls=False)
+        assert client.say("MAIL FROM:<ada@example.org> RET=FULL").startswith("555 5.5.4")
 
 
-def test_requiretls_is_offered_inside_tls_and_reaches_the_json(tmp_path: Path) -> None:
-    """RFC 8689: a client in clear cannot demand it."""
-    with running(tmp_path) as relay:
-        assert "REQUIRETLS" not in announced_to(relay)
-        with RawSmtpClient(relay.port) as wire:
-            assert "REQUIRETLS" in introduced(wire, tls=True)
-            send(wire, " REQUIRETLS", "<grace@example.com>")
+def test_requiretls_is_advertised_only_over_tls_and_recorded_in_inbox_json(tmp_path: Path) -> None:
+    with running_relay(tmp_path) as relay:
+        assert "REQUIRETLS" not in advertised_extensions(relay)
+        with RawSmtpClient(relay.port) as client:
+            assert "REQUIRETLS" in send_ehlo(client, tls=True)
+            send(client, " REQUIRETLS", "<grace@example.com>")
         [message] = received(str(relay.options["rabbitmq-address"]), 1)
         assert message["requiretls"] is True
 
 
-def test_limits_names_the_most_recipients(tmp_path: Path) -> None:
-    """RFC 9422: what ``smtp-max-recipients`` says."""
-    with running(tmp_path, smtp_max_recipients=7) as relay:
-        assert "LIMITS RCPTMAX=7" in announced_to(relay)
+def test_limits_extension_advertises_configured_max_recipients(tmp_path: Path) -> None:
+    with running_relay(tmp_path, smtp_max_recipients=7) as relay:
+        assert "LIMITS RCPTMAX=7" in advertised_extensions(relay)

@@ -110,7 +110,7 @@ def count_copies(directory: Path, user: str, text: str) -> int:
 
 @pytest.mark.parametrize("lines", [1, 20_000], ids=["inline", "stored"])
 @pytest.mark.parametrize("domain", ["tcp.example", "socket.example"])
-def test_each_recipient_gets_its_own_result(relay: Relay, domain: str, lines: int) -> None:
+def test_lmtp_delivery_reports_separate_result_for_each_recipient(relay: Relay, domain: str, lines: int) -> None:
     content = f"Subject: {domain} {lines}\r\n\r\n" + ".a line\r\n" * lines
     users = ("ann", "unknown", "full", "bob")
     results = send(relay, [f"{user}@{domain}" for user in users], content)
@@ -123,12 +123,12 @@ def test_each_recipient_gets_its_own_result(relay: Relay, domain: str, lines: in
     assert [count_copies(relay.directory, user, content) for user in users] == [1, 0, 0, 1]
 
 
-def test_missing_socket_defers_mail(relay: Relay) -> None:
+def test_missing_lmtp_socket_defers_mail(relay: Relay) -> None:
     [result] = send(relay, ["ann@down.example"], "Subject: x\r\n\r\nhi\r\n", "retry")
     assert (result["state"], result["status"]) == ("connect", "4.4.1")
 
 
-async def test_doctor_greets_each_lmtp_server(relay: Relay) -> None:
+async def test_doctor_checks_that_each_lmtp_route_is_reachable(relay: Relay) -> None:
     settings = load(path=str(relay.configuration), environ={}, overrides=[])
     with contextlib.closing(Database(settings.database_address)) as database:
         database.open()

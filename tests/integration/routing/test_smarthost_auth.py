@@ -1,4 +1,4 @@
-"""Logging in at a smarthost: by TLS alone, and nobody is shown the password."""
+"""SMTP AUTH with a smarthost: only over TLS, and without revealing the password."""
 
 from __future__ import annotations
 
@@ -21,21 +21,20 @@ PLAIN = b64encode(f"\0ada\0{SECRET}".encode()).decode()
 
 @pytest.fixture(scope="module")
 def context() -> ssl.SSLContext:
-    """TLS for the host."""
-    made = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    trustme.CA().issue_cert("127.0.0.1").configure_cert(made)
-    return made
+    tls_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    trustme.CA().issue_cert("127.0.0.1").configure_cert(tls_context)
+    return tls_context
 
 
 @pytest.fixture
 def submission(context):
-    """A host that lets in whoever logs in by TLS."""
+    """Build scripts for a server that offers STARTTLS and accepts any login."""
     ehlo = b"250-mx.test\r\n250-PIPELINING\r\n250-STARTTLS\r\n250 AUTH LOGIN PLAIN\r\n"
     return lambda **replies: Script(tls=context, replies={"EHLO": ehlo, "AUTH": b"235 2.7.0 welcome\r\n", **replies})
 
 
-def told(harness: DeliveryHarness) -> str:
-    """Everything that was published, logged or kept in the history."""
+def visible_output(harness: DeliveryHarness) -> str:
+    """Return everything that was published, logged or kept in the history."""
     queues: Any = harness.queues
     published = [item.queue_message.body for name in ("results", "success", "failure") for item in queues.stored[name]]
     kept = [build_entry(record, detail) for _, record, detail in harness.kept]
@@ -43,12 +42,11 @@ def told(harness: DeliveryHarness) -> str:
     return repr(published) + repr(harness.lines.records) + repr(kept)
 
 
-async def test_the_smarthost_of_the_configuration_wants_a_login(submission):
-    """STARTTLS comes first although `optional` is what holds for others; the result names the mechanism."""
+async def test_configured_smarthost_login_forces_starttls_and_hides_password(submission):
     async with FakeMx(submission()) as mx:
         changes = {"smarthost": "127.0.0.1", "smarthost_port": mx.port, "smarthost_username": "ada"}
-        around = DeliveryHarness(options=options(smarthost_password=SECRET, delivery_security="optional", **changes))
-        async with around as harness:
+        service = DeliveryHarness(options=options(smarthost_password=SECRET, delivery_security="optional", **changes))
+        async with service as harness:
             await harness.deliver(outbox_json())
             await harness.deliver(outbox_json("cem@elsewhere.example"))
             assert [mail.secure for mail in mx.mail] == [True, True]
@@ -57,33 +55,30 @@ async def test_the_smarthost_of_the_configuration_wants_a_login(submission):
             assert [item.json["results"][0]["authentication"] for item in harness.queues.stored["success"]] == [
                 "PLAIN", "PLAIN",
             ]  # fmt: skip
-            assert SECRET not in told(harness)
+            assert SECRET not in visible_output(harness)
 
 
-async def test_a_message_brings_its_own_login(submission):
-    """Another user has another connection; the result keeps the user, and hides the password."""
+async def test_per_message_smarthost_logins_use_separate_connections_and_mask_password(submission):
     async with FakeMx(submission()) as mx, DeliveryHarness() as harness:
         for user in ("ada", "eve"):
             smarthost = {"hostname": "127.0.0.1", "port": mx.port, "username": user, "password": SECRET}
             await harness.deliver(outbox_json(smarthost=smarthost))
         assert len(mx.mail) == len(mx.dialogs) == 2
-        shown = [item.json["smarthost"] for item in harness.queues.stored["success"]]
-        assert [(each["username"], each["password"]) for each in shown] == [("ada", "***"), ("eve", "***")]
-        assert SECRET not in told(harness)
+        reported = [item.json["smarthost"] for item in harness.queues.stored["success"]]
+        assert [(each["username"], each["password"]) for each in reported] == [("ada", "***"), ("eve", "***")]
+        assert SECRET not in visible_output(harness)
 
 
-async def test_a_retry_keeps_the_password(submission):
-    """What goes back to the outbox needs it; the copy for the queue of retries does not."""
+async def test_smarthost_password_is_kept_for_retry_but_masked_in_result(submission):
     async with FakeMx(submission(MAIL=b"451 4.3.0 later\r\n")) as mx, DeliveryHarness() as harness:
         smarthost = {"hostname": "127.0.0.1", "port": mx.port, "username": "ada", "password": SECRET}
         await harness.deliver(outbox_json(smarthost=smarthost))
-        [again], [copy] = harness.queues.stored["outbox"], harness.queues.stored["retry"]
-        assert again.json["smarthost"]["password"] == SECRET
+        [requeued], [copy] = harness.queues.stored["outbox"], harness.queues.stored["retry"]
+        assert requeued.json["smarthost"]["password"] == SECRET
         assert copy.json["smarthost"]["password"] == "***"
 
 
-async def test_without_tls_nothing_is_said(submission):
-    """The message waits for better times."""
+async def test_smarthost_without_starttls_gets_no_credentials_and_message_is_deferred(submission):
     script = Script(replies={"EHLO": b"250-mx.test\r\n250 AUTH PLAIN\r\n"})
     async with FakeMx(script) as mx, DeliveryHarness() as harness:
         smarthost = {"hostname": "127.0.0.1", "port": mx.port, "username": "ada", "password": SECRET}
@@ -93,8 +88,7 @@ async def test_without_tls_nothing_is_said(submission):
 
 
 @pytest.mark.parametrize("reply", [b"535 5.7.8 no\r\n", b"454 4.7.0 later\r\n"])
-async def test_a_refused_login_returns_no_mail(submission, reply):
-    """Credentials are the operator's to mend."""
+async def test_rejected_smarthost_login_defers_instead_of_bouncing(submission, reply):
     async with FakeMx(submission(AUTH=reply)) as mx, DeliveryHarness() as harness:
         smarthost = {"hostname": "127.0.0.1", "port": mx.port, "username": "ada", "password": SECRET}
         await harness.deliver(outbox_json(smarthost=smarthost))
@@ -104,8 +98,7 @@ async def test_a_refused_login_returns_no_mail(submission, reply):
         )  # fmt: skip
 
 
-async def test_the_login_of_the_configuration_is_not_for_the_hosts_of_messages(submission):
-    """Whoever names a host of his own does not get our password."""
+async def test_configured_credentials_are_not_sent_to_smarthost_named_in_message(submission):
     async with FakeMx(submission()) as mx:
         changes = {"smarthost": "other.test", "smarthost_username": "ada", "smarthost_password": SECRET}
         async with DeliveryHarness(options=options(**changes)) as harness:
@@ -114,17 +107,16 @@ async def test_the_login_of_the_configuration_is_not_for_the_hosts_of_messages(s
 
 
 @pytest.mark.parametrize(
-    "heard", [SECRET, PLAIN, f"AUTH PLAIN {PLAIN}", f"{PLAIN[:20]} {b64encode(SECRET.encode()).decode()}"]
+    "echoed", [SECRET, PLAIN, f"AUTH PLAIN {PLAIN}", f"{PLAIN[:20]} {b64encode(SECRET.encode()).decode()}"]
 )
 @pytest.mark.parametrize("reply", ['500 5.5.1 Command unrecognized: "%s"', "%s", "235%s", "999 %s"])
-async def test_a_host_that_repeats_the_password_is_not_quoted(submission, reply, heard):
-    """Many answer what they do not understand with what they heard."""
-    async with FakeMx(submission(AUTH=(reply % heard).encode() + b"\r\n")) as mx, DeliveryHarness() as harness:
+async def test_password_echoed_by_smarthost_stays_out_of_results_logs_and_journal(submission, reply, echoed):
+    async with FakeMx(submission(AUTH=(reply % echoed).encode() + b"\r\n")) as mx, DeliveryHarness() as harness:
         smarthost = {"hostname": "127.0.0.1", "port": mx.port, "username": "ada", "password": SECRET}
         await harness.deliver(outbox_json(smarthost=smarthost))
         assert harness.result("retry")["state"] == "auth"
-        told = str(
+        visible_output = str(
             [harness.result("retry"), harness.lines.records, [entry.data for entry in harness.journal.entries.values()]]
         )
         for secret in (SECRET, PLAIN, b64encode(SECRET.encode()).decode()):
-            assert secret not in told
+            assert secret not in visible_output

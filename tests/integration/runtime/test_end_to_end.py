@@ -1,4 +1,4 @@
-"""A whole relay between a client and a sink: what goes in comes out, byte for byte, on both queues."""
+"""Mail passes unchanged from an SMTP client through the relay to a sink, on both brokers."""
 
 from __future__ import annotations
 
@@ -15,15 +15,13 @@ from tests.support.raw_smtp import RawSmtpClient
 pytestmark = [pytest.mark.slow]
 
 
-class Whole:
-    """A relay and its sink."""
-
+class RelayAndSink:
     def __init__(self, relay: Relay, sink: Sink) -> None:
         self.relay = relay
         self.sink = sink
 
     def arrived(self, count: int) -> list[tuple[dict[str, object], bytes]]:
-        """Wait for *count* messages; return note and content of each, and empty the sink."""
+        """Wait for *count* messages, return the envelope record and content of each, and empty the sink."""
         wait_until(lambda: len(self.sink.notes()) >= count, f"{count} messages at the sink", 120)
         notes, contents = self.sink.notes(), self.sink.contents()
         assert len(notes) == len(contents) == count
@@ -35,8 +33,8 @@ class Whole:
 
 
 @pytest.fixture(scope="module", params=["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
-def whole(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Whole]:
-    """Run relay and sink for all tests of this file, once on each queue."""
+def system(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RelayAndSink]:
+    """One relay and sink for the module, on each broker."""
     directory = tmp_path_factory.mktemp("whole")
     address = f"embedded://{directory / 'queue'}"
     if request.param == "rabbitmq":
@@ -51,7 +49,7 @@ def whole(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
         sink.start()
         relay.start()
         relay.wait_ready()
-        yield Whole(relay, sink)
+        yield RelayAndSink(relay, sink)
     finally:
         relay.cleanup()
         sink.cleanup()
@@ -75,15 +73,14 @@ CONTENTS = {
 
 
 @pytest.mark.parametrize("name", CONTENTS)
-def test_content_arrives_byte_for_byte_over_data(whole: Whole, name: str) -> None:
-    """What came by DATA is delivered unchanged behind our Received field."""
+def test_content_sent_with_data_is_relayed_unchanged_after_received_header(system: RelayAndSink, name: str) -> None:
     content = CONTENTS[name]
-    with RawSmtpClient(whole.relay.port) as wire:
-        wire.say("EHLO client.test")
-        assert wire.say("MAIL FROM:<ada@example.org> BODY=8BITMIME").startswith("250")
-        assert wire.say("RCPT TO:<grace@example.com>").startswith("250")
-        assert wire.data(content).startswith("250")
-    [(note, arrived)] = whole.arrived(1)
+    with RawSmtpClient(system.relay.port) as client:
+        client.say("EHLO client.test")
+        assert client.say("MAIL FROM:<ada@example.org> BODY=8BITMIME").startswith("250")
+        assert client.say("RCPT TO:<grace@example.com>").startswith("250")
+        assert client.data(content).startswith("250")
+    [(note, arrived)] = system.arrived(1)
     assert note["reverse-path"] == "ada@example.org"
     assert note["forward-paths"] == ["grace@example.com"]
     assert arrived.startswith(b"Received: from client.test ([127.0.0.1])")
@@ -91,83 +88,77 @@ def test_content_arrives_byte_for_byte_over_data(whole: Whole, name: str) -> Non
     assert arrived[: len(arrived) - len(content)].count(b"\nReceived:") == 0
 
 
-def test_binary_content_arrives_byte_for_byte_over_bdat(whole: Whole) -> None:
-    """BINARYMIME content with NULs, bare CRs and LFs and no line end at its end is delivered unchanged."""
+def test_binary_content_sent_with_bdat_is_relayed_unchanged(system: RelayAndSink) -> None:
     content = HEADER + random.Random(1).randbytes(300_000) + b"\0\r\n.\r\n\n.\n\r.\rend"
-    with RawSmtpClient(whole.relay.port) as wire:
-        wire.say("EHLO client.test")
-        assert wire.say("MAIL FROM:<ada@example.org> BODY=BINARYMIME").startswith("250")
-        assert wire.say("RCPT TO:<grace@example.com>").startswith("250")
-        assert wire.bdat(content, 70_001).startswith("250")
-    [(_, arrived)] = whole.arrived(1)
+    with RawSmtpClient(system.relay.port) as client:
+        client.say("EHLO client.test")
+        assert client.say("MAIL FROM:<ada@example.org> BODY=BINARYMIME").startswith("250")
+        assert client.say("RCPT TO:<grace@example.com>").startswith("250")
+        assert client.bdat(content, 70_001).startswith("250")
+    [(_, arrived)] = system.arrived(1)
     assert arrived.endswith(content)
 
 
-def test_content_without_a_final_line_end_arrives_as_it_is(whole: Whole) -> None:
-    """DATA would add a line end; BDAT does not need to, and a peer that has it gets the content as it came."""
+def test_bdat_content_without_final_newline_is_relayed_unchanged(system: RelayAndSink) -> None:
     content = HEADER + b"no line end"
-    with RawSmtpClient(whole.relay.port) as wire:
-        wire.say("EHLO client.test")
-        assert wire.say("MAIL FROM:<ada@example.org> BODY=8BITMIME").startswith("250")
-        assert wire.say("RCPT TO:<grace@example.com>").startswith("250")
-        assert wire.bdat(content).startswith("250")
-    [(_, arrived)] = whole.arrived(1)
+    with RawSmtpClient(system.relay.port) as client:
+        client.say("EHLO client.test")
+        assert client.say("MAIL FROM:<ada@example.org> BODY=8BITMIME").startswith("250")
+        assert client.say("RCPT TO:<grace@example.com>").startswith("250")
+        assert client.bdat(content).startswith("250")
+    [(_, arrived)] = system.arrived(1)
     assert arrived.endswith(content)
 
 
-def test_utf8_addresses_arrive(whole: Whole) -> None:
-    """SMTPUTF8 addresses go through to a peer that announces it."""
-    with RawSmtpClient(whole.relay.port) as wire:
-        wire.say("EHLO client.test")
-        assert wire.say("MAIL FROM:<jürgen@bücher.example> SMTPUTF8 BODY=8BITMIME").startswith("250")
-        assert wire.say("RCPT TO:<用户@例子.example>").startswith("250")
-        reply = wire.data(HEADER + "Grüße\r\n".encode())
+def test_smtputf8_addresses_are_relayed_unchanged(system: RelayAndSink) -> None:
+    with RawSmtpClient(system.relay.port) as client:
+        client.say("EHLO client.test")
+        assert client.say("MAIL FROM:<jürgen@bücher.example> SMTPUTF8 BODY=8BITMIME").startswith("250")
+        assert client.say("RCPT TO:<用户@例子.example>").startswith("250")
+        reply = client.data(HEADER + "Grüße\r\n".encode())
         assert reply.startswith("250"), reply
         assert "用户@例子.example" in reply
-    [(note, _)] = whole.arrived(1)
+    [(note, _)] = system.arrived(1)
     assert note["reverse-path"] == "jürgen@bücher.example"
     assert note["forward-paths"] == ["用户@例子.example"]
 
 
-def test_the_null_reverse_path_arrives(whole: Whole) -> None:
-    """A notice from <> stays one from <>."""
-    with RawSmtpClient(whole.relay.port) as wire:
-        wire.say("EHLO client.test")
-        wire.say("MAIL FROM:<>")
-        wire.say("RCPT TO:<grace@example.com>")
-        assert wire.data(CONTENTS["text"]).startswith("250")
-    [(note, _)] = whole.arrived(1)
+def test_null_envelope_sender_is_preserved_when_relaying(system: RelayAndSink) -> None:
+    with RawSmtpClient(system.relay.port) as client:
+        client.say("EHLO client.test")
+        client.say("MAIL FROM:<>")
+        client.say("RCPT TO:<grace@example.com>")
+        assert client.data(CONTENTS["text"]).startswith("250")
+    [(note, _)] = system.arrived(1)
     assert note["reverse-path"] == ""
 
 
-def test_fifty_megabytes_arrive(whole: Whole) -> None:
-    """A large message is delivered unchanged."""
+def test_50_mb_message_is_relayed_unchanged(system: RelayAndSink) -> None:
     line = bytes(random.Random(2).choices(b"abcdefghijklmnopqrstuvwxyz.", k=996)) + b"\r\n"
     content = HEADER + (b"." + line) * (50 * 1024 * 1024 // 999)
-    with RawSmtpClient(whole.relay.port, timeout_s=120) as wire:
-        wire.say("EHLO client.test")
-        assert wire.say(f"MAIL FROM:<ada@example.org> SIZE={len(content)}").startswith("250")
-        assert wire.say("RCPT TO:<grace@example.com>").startswith("250")
-        reply = wire.data(content)
+    with RawSmtpClient(system.relay.port, timeout_s=120) as client:
+        client.say("EHLO client.test")
+        assert client.say(f"MAIL FROM:<ada@example.org> SIZE={len(content)}").startswith("250")
+        assert client.say("RCPT TO:<grace@example.com>").startswith("250")
+        reply = client.data(content)
         assert reply.startswith("250"), reply
-    [(_, arrived)] = whole.arrived(1)
+    [(_, arrived)] = system.arrived(1)
     assert arrived.endswith(content)
 
 
 @pytest.mark.extended
-def test_a_thousand_recipients_get_one_message_each(whole: Whole) -> None:
-    """One transaction for 1,000 recipients becomes 1,000 deliveries; the reply names the range of their ids."""
+def test_message_to_1000_recipients_reaches_each_once_and_1001st_gets_452(system: RelayAndSink) -> None:
     recipients = [f"r{number}@example.com" for number in range(1000)]
-    with RawSmtpClient(whole.relay.port) as wire:
-        wire.say("EHLO client.test")
-        wire.say("MAIL FROM:<ada@example.org>")
+    with RawSmtpClient(system.relay.port) as client:
+        client.say("EHLO client.test")
+        client.say("MAIL FROM:<ada@example.org>")
         for recipient in recipients:
-            wire.send(f"RCPT TO:<{recipient}>\r\n".encode())
-        assert all(wire.reply().startswith("250") for _ in recipients)
-        assert wire.say("RCPT TO:<onemore@example.com>").startswith("452 4.5.3")
-        reply = wire.data(CONTENTS["text"])
+            client.send(f"RCPT TO:<{recipient}>\r\n".encode())
+        assert all(client.reply().startswith("250") for _ in recipients)
+        assert client.say("RCPT TO:<onemore@example.com>").startswith("452 4.5.3")
+        reply = client.data(CONTENTS["text"])
     assert reply.startswith("250 2.6.0 test.")
     assert reply.endswith(".1-1000 accepted")
-    wait_until(lambda: sum(len(note["forward-paths"]) for note in whole.sink.notes()) >= 1000, "all recipients")
-    notes = [note for note, _ in whole.arrived(len(whole.sink.notes()))]
+    wait_until(lambda: sum(len(note["forward-paths"]) for note in system.sink.notes()) >= 1000, "all recipients")
+    notes = [note for note, _ in system.arrived(len(system.sink.notes()))]
     assert sorted(path for note in notes for path in note["forward-paths"]) == sorted(recipients)

@@ -1,4 +1,4 @@
-"""One instance as its operator sees it: mistakes, signals, reload, health."""
+"""The life cycle of an instance: startup errors, signals, reloads and health."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ CONTENT = b"Subject: hello\r\n\r\nhello\r\n"
 
 @pytest.fixture
 def relay(tmp_path: Path) -> Iterator[Relay]:
-    """A relay on the embedded queue that only receives; each test starts it."""
+    """A receive-only relay on the embedded queue; each test starts it."""
     relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}", command="receive", smtp_threads=1)
     yield relay
     relay.cleanup()
 
 
 def mtaq(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run ``mtaq`` to its end."""
+    """Run an mtaq command to completion."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("MTAQ_")}
     return subprocess.run(
         [sys.executable, "-m", "mtaq", *arguments],
@@ -43,32 +43,36 @@ def mtaq(*arguments: str) -> subprocess.CompletedProcess[str]:
     )  # fmt: skip
 
 
-def test_every_mistake_is_told_at_once_before_a_port_is_opened(relay: Relay) -> None:
-    """A configuration with several mistakes names each with its line, and the exit status is 78."""
+def test_startup_reports_all_configuration_errors_with_line_numbers(relay: Relay) -> None:
     relay.options |= {"smtp-prot": 25, "smtp-maxsize": "ten", "smtp-range": "10.0.0.0/33", "retry-interval": "x"}
     relay.write_configuration()
-    done = mtaq("receive", "--config", str(relay.configuration))
-    assert done.returncode == 78
+    result = mtaq("receive", "--config", str(relay.configuration))
+    assert result.returncode == 78
     lines = relay.configuration.read_text().splitlines()
-    for key, known in (("smtp-prot", "smtp-port"), ("smtp-maxsize", ""), ("smtp-range", ""), ("retry-interval", "")):
+    for key, suggestion in (
+        ("smtp-prot", "smtp-port"),
+        ("smtp-maxsize", ""),
+        ("smtp-range", ""),
+        ("retry-interval", ""),
+    ):
         number = next(number for number, line in enumerate(lines, 1) if line.startswith(f"{key}:"))
-        [told] = [line for line in done.stderr.splitlines() if f"{relay.configuration}:{number}: {key}: " in line]
-        assert known in told
+        [is_error_logged] = [
+            line for line in result.stderr.splitlines() if f"{relay.configuration}:{number}: {key}: " in line
+        ]
+        assert suggestion in is_error_logged
     assert relay.greeting() == ""
 
 
-def test_a_port_in_use_is_named(relay: Relay) -> None:
-    """A second instance on the same port says which port, and ends with 71."""
+def test_startup_fails_and_names_smtp_port_already_in_use(relay: Relay) -> None:
     relay.start()
     relay.wait_ready()
-    done = mtaq("receive", "--config", str(relay.configuration))
-    assert done.returncode == 71
-    assert str(relay.port) in done.stderr
-    assert "Traceback" not in done.stderr
+    result = mtaq("receive", "--config", str(relay.configuration))
+    assert result.returncode == 71
+    assert str(relay.port) in result.stderr
+    assert "Traceback" not in result.stderr
 
 
-def test_sigterm_lets_a_transaction_finish_and_turns_others_away(relay: Relay) -> None:
-    """SIGTERM: an idle client gets 421, one inside DATA its 250 and then 421; the exit status is 0."""
+def test_sigterm_lets_active_transaction_finish_and_sends_421_to_idle_clients(relay: Relay) -> None:
     relay.start()
     relay.wait_ready()
     assert relay.process is not None
@@ -87,8 +91,7 @@ def test_sigterm_lets_a_transaction_finish_and_turns_others_away(relay: Relay) -
     assert relay.wait() == 0
 
 
-def test_a_second_sigterm_ends_at_once(relay: Relay) -> None:
-    """Whoever asks twice does not wait for the transactions."""
+def test_second_sigterm_exits_without_waiting_for_transactions(relay: Relay) -> None:
     relay.start()
     relay.wait_ready()
     assert relay.process is not None
@@ -104,8 +107,7 @@ def test_a_second_sigterm_ends_at_once(relay: Relay) -> None:
     assert not relay.worker_pids("receive")
 
 
-def test_reload_changes_what_can_change_and_keeps_sessions(relay: Relay) -> None:
-    """``mtaq reload``: a new limit holds for new sessions, open ones live on, what needs a restart is named."""
+def test_reload_applies_live_settings_keeps_sessions_and_logs_keys_that_need_restart(relay: Relay) -> None:
     relay.start()
     relay.wait_ready()
     with RawSmtpClient(relay.port) as before:
@@ -117,16 +119,15 @@ def test_reload_changes_what_can_change_and_keeps_sessions(relay: Relay) -> None
         assert "smtp-maxsize" in loaded[-1]["changed"]
         assert "smtp-connections-in" in loaded[-1]["needs_restart"]
 
-        def announced() -> bool:
+        def is_new_size_advertised() -> bool:
             with RawSmtpClient(relay.port) as after:
                 return "SIZE 1048576" in after.say("EHLO client.test")
 
-        wait_until(announced, "the new size to be announced")
+        wait_until(is_new_size_advertised, "the new size to be announced")
         assert before.say("NOOP").startswith("250")
 
 
-def test_a_broken_new_configuration_changes_nothing(relay: Relay) -> None:
-    """SIGHUP with mistakes in the file: they are logged, and mail goes on as before."""
+def test_reload_with_invalid_configuration_keeps_previous_settings(relay: Relay) -> None:
     relay.start()
     relay.wait_ready()
     relay.options |= {"smtp-maxsize": "many"}
@@ -134,14 +135,13 @@ def test_a_broken_new_configuration_changes_nothing(relay: Relay) -> None:
     assert mtaq("reload", "--config", str(relay.configuration)).returncode == 78
     assert relay.process is not None
     relay.process.send_signal(signal.SIGHUP)
-    [refused] = wait_until(lambda: relay.events("config.refused"), "the refusal to be logged")
-    assert "smtp-maxsize" in refused["error"]
-    with RawSmtpClient(relay.port) as wire:
-        assert "SIZE 104857600" in wire.say("EHLO client.test")
+    [rejection] = wait_until(lambda: relay.events("config.refused"), "the rejection to be logged")
+    assert "smtp-maxsize" in rejection["error"]
+    with RawSmtpClient(relay.port) as client:
+        assert "SIZE 104857600" in client.say("EHLO client.test")
 
 
-def test_a_killed_worker_is_replaced(relay: Relay) -> None:
-    """kill -9 of the only worker: another one takes its place, on the same port."""
+def test_killed_worker_is_restarted_on_same_port(relay: Relay) -> None:
     relay.start()
     relay.wait_ready()
     [pid] = relay.worker_pids("receive")
@@ -150,8 +150,7 @@ def test_a_killed_worker_is_replaced(relay: Relay) -> None:
     wait_until(lambda: relay.greeting().startswith("220"), "the port to answer")
 
 
-def test_both_roles_share_the_processors(tmp_path: Path) -> None:
-    """Where nothing is said of their number; a reload sees no change in it."""
+def test_default_worker_count_splits_cpus_between_receive_and_deliver(tmp_path: Path) -> None:
     relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}")
     del relay.options["smtp-threads"]
     try:
@@ -170,8 +169,7 @@ def test_both_roles_share_the_processors(tmp_path: Path) -> None:
         relay.cleanup()
 
 
-def test_health_tells_by_its_exit_status(relay: Relay) -> None:
-    """``mtaq health`` is 0 while everything works and 69 when nothing runs."""
+def test_health_command_exit_status_shows_whether_relay_is_running(relay: Relay) -> None:
     relay.write_configuration()
     assert mtaq("health", "--config", str(relay.configuration)).returncode == 69
     relay.start()
@@ -180,8 +178,7 @@ def test_health_tells_by_its_exit_status(relay: Relay) -> None:
 
 
 @pytest.mark.real_startup
-def test_secrets_do_not_stand_in_the_process_list(tmp_path: Path) -> None:
-    """The password of the broker reaches the workers, and no argument of theirs."""
+def test_broker_password_stays_out_of_process_list_and_log(tmp_path: Path) -> None:
     address = "amqp://mtaq:Zeph1r-secret@127.0.0.1:1/"
     relay = Relay(tmp_path, address, command="receive", smtp_threads=1)
     try:
@@ -194,8 +191,7 @@ def test_secrets_do_not_stand_in_the_process_list(tmp_path: Path) -> None:
         relay.cleanup()
 
 
-def test_connections_beyond_the_cap_wait_and_are_told(tmp_path: Path) -> None:
-    """With a cap of 2 over two processes the third client waits, then gets 421; a freed slot serves again."""
+def test_client_over_connection_limit_gets_421_until_a_slot_is_free(tmp_path: Path) -> None:
     relay = Relay(
         tmp_path,
         f"embedded://{tmp_path / 'queue'}",
@@ -217,21 +213,19 @@ def test_connections_beyond_the_cap_wait_and_are_told(tmp_path: Path) -> None:
         relay.cleanup()
 
 
-def test_clients_out_of_range_are_refused(tmp_path: Path) -> None:
-    """Who is not in smtp-range gets 554 5.7.1 and a closed connection; by default that is everybody."""
+def test_client_outside_smtp_range_gets_554_and_is_disconnected(tmp_path: Path) -> None:
     relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}", command="receive", smtp_threads=1, smtp_range="")
     try:
         relay.start()
         relay.wait_ready()
-        with RawSmtpClient(relay.port) as wire:
-            assert wire.greeting.startswith("554 5.7.1")
-            assert wire.reply() == ""
+        with RawSmtpClient(relay.port) as client:
+            assert client.greeting.startswith("554 5.7.1")
+            assert client.reply() == ""
     finally:
         relay.cleanup()
 
 
-def test_a_journal_of_a_newer_version_ends_the_start(tmp_path: Path) -> None:
-    """Data that this program cannot read: a sentence, and exit status 78; no worker is started again and again."""
+def test_startup_fails_cleanly_on_journal_from_newer_version(tmp_path: Path) -> None:
     relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}", command="deliver", smtp_threads=1)
     journal = tmp_path / "data" / "journal"
     journal.mkdir(parents=True)
@@ -246,27 +240,24 @@ def test_a_journal_of_a_newer_version_ends_the_start(tmp_path: Path) -> None:
         relay.cleanup()
 
 
-def test_a_log_that_cannot_be_opened_is_named(relay: Relay, tmp_path: Path) -> None:
-    """The sentence for the operator says which file it is; the exit status is 71."""
+def test_startup_fails_and_names_log_file_that_cannot_be_opened(relay: Relay, tmp_path: Path) -> None:
     log = tmp_path / "absent" / "mtaq.log"
     relay.options["application-log"] = log
     relay.write_configuration()
-    done = mtaq("receive", "--config", str(relay.configuration))
-    assert done.returncode == 71
-    assert done.stderr == f"mtaq: {log}: No such file or directory\n"
+    result = mtaq("receive", "--config", str(relay.configuration))
+    assert result.returncode == 71
+    assert result.stderr == f"mtaq: {log}: No such file or directory\n"
 
 
-def test_a_metrics_port_in_use_is_named(relay: Relay) -> None:
-    """The sentence for the operator says which port it is; the exit status is 71."""
+def test_startup_fails_and_names_metrics_port_already_in_use(relay: Relay) -> None:
     with socket.create_server(("127.0.0.1", relay.metrics_port)):
         relay.write_configuration()
-        done = mtaq("receive", "--config", str(relay.configuration))
-    assert done.returncode == 71
-    assert done.stderr.splitlines()[-1].startswith(f"mtaq: cannot listen on 127.0.0.1:{relay.metrics_port}: ")
+        result = mtaq("receive", "--config", str(relay.configuration))
+    assert result.returncode == 71
+    assert result.stderr.splitlines()[-1].startswith(f"mtaq: cannot listen on 127.0.0.1:{relay.metrics_port}: ")
 
 
-def test_a_worker_that_cannot_start_prints_no_traceback(relay: Relay) -> None:
-    """A file of the run directory that cannot be opened: the worker says which one, and is tried again."""
+def test_worker_that_cannot_open_run_file_logs_path_without_traceback(relay: Relay) -> None:
     (relay.directory / "instance" / "slots").mkdir(parents=True)
     relay.start()
     wait_until(lambda: len(relay.events("worker.died")) > 1, "the second try")
@@ -277,8 +268,7 @@ def test_a_worker_that_cannot_start_prints_no_traceback(relay: Relay) -> None:
 
 
 @pytest.mark.real_startup
-def test_metrics_that_cannot_be_written_print_no_traceback(relay: Relay) -> None:
-    """Files of metrics are opened while a worker is imported: it says which one cannot be, and is tried again."""
+def test_worker_that_cannot_write_metrics_logs_path_without_traceback(relay: Relay) -> None:
     relay.start()
     relay.wait_ready()
     directory = relay.directory / "instance" / "metrics-receive"
@@ -293,8 +283,7 @@ def test_metrics_that_cannot_be_written_print_no_traceback(relay: Relay) -> None
     assert "Traceback" not in text
 
 
-def test_a_journal_that_cannot_be_opened_prints_no_traceback(tmp_path: Path) -> None:
-    """Delivery says what is wrong with its journal, and is tried again."""
+def test_corrupt_journal_is_reported_without_traceback(tmp_path: Path) -> None:
     journal = tmp_path / "data" / "journal"
     journal.mkdir(parents=True)
     relay = Relay(tmp_path, f"embedded://{tmp_path / 'queue'}", command="deliver", smtp_threads=1)
@@ -306,7 +295,7 @@ def test_a_journal_that_cannot_be_opened_prints_no_traceback(tmp_path: Path) -> 
             if path.is_file() and path.stat().st_size:
                 path.write_bytes(b"no database " * 1000)
         relay.start()
-        wait_until(lambda: relay.events("worker.died") or relay.process.poll(), "the worker's end")
+        wait_until(lambda: relay.events("worker.died") or relay.process.poll(), "the worker to exit")
         relay.stop()
         assert str(journal) in relay.log.read_text()
         assert "Traceback" not in relay.log.read_text()
@@ -316,8 +305,9 @@ def test_a_journal_that_cannot_be_opened_prints_no_traceback(tmp_path: Path) -> 
 
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 @pytest.mark.real_startup
-def test_signals_while_it_starts(relay: Relay, signum: signal.Signals) -> None:
-    """From the pid file on, SIGTERM and Ctrl-C end it in order, and SIGHUP does not end it."""
+def test_during_startup_sigterm_and_sigint_exit_cleanly_and_sighup_does_not_exit(
+    relay: Relay, signum: signal.Signals
+) -> None:
     relay.start()
     assert relay.process is not None
     wait_until((relay.directory / "instance" / "receive.pid").exists, "the pid file")
@@ -331,8 +321,7 @@ def test_signals_while_it_starts(relay: Relay, signum: signal.Signals) -> None:
 
 
 @pytest.mark.real_startup
-def test_ctrl_c_does_not_reach_a_worker_that_starts(relay: Relay) -> None:
-    """Ctrl-C right after a worker was started: it ends by the supervisor's word, without a traceback."""
+def test_ctrl_c_while_worker_is_starting_exits_without_traceback(relay: Relay) -> None:
     relay.start()
     assert relay.process is not None
     wait_until(lambda: relay.events("worker.started"), "the worker")
@@ -341,8 +330,7 @@ def test_ctrl_c_does_not_reach_a_worker_that_starts(relay: Relay) -> None:
     assert "Traceback" not in relay.log.read_text()
 
 
-def test_workers_of_a_killed_supervisor_leave_the_port_at_once(relay: Relay) -> None:
-    """kill -9 of the supervisor: a new instance has the port while the old worker lets its client finish."""
+def test_workers_of_killed_supervisor_release_port_and_finish_active_transaction(relay: Relay) -> None:
     relay.start()
     relay.wait_ready()
     assert relay.process is not None
@@ -363,18 +351,18 @@ def test_workers_of_a_killed_supervisor_leave_the_port_at_once(relay: Relay) -> 
     wait_until(lambda: not Path(f"/proc/{pid}").exists(), "the old worker to end")
 
 
-def certificate(path: Path) -> str:
-    """Write a new certificate with its key to *path*; return it as a peer sees it."""
+def write_certificate(path: Path) -> str:
+    """Write a new certificate and its key to *path*, and return the certificate as PEM."""
     issued = trustme.CA().issue_cert("relay.test")
     issued.private_key_and_cert_chain_pem.write_to_path(str(path))
     return issued.cert_chain_pems[0].bytes().decode().strip()
 
 
-def test_a_reload_with_the_running_certificate_gone_leaves_no_orphan(relay: Relay, tmp_path: Path) -> None:
-    """The file of the old certificate is gone before the restart: the worker says so, serves on, and still obeys."""
+def test_worker_survives_reload_after_certificate_file_is_deleted(relay: Relay, tmp_path: Path) -> None:
+    """It keeps serving STARTTLS, and still exits with its supervisor."""
     old, new = tmp_path / "old.pem", tmp_path / "new.pem"
-    certificate(old)
-    certificate(new)
+    write_certificate(old)
+    write_certificate(new)
     relay.options |= {"smtp-certificate": old, "smtp-key": old}
     relay.start()
     relay.wait_ready()
@@ -384,15 +372,15 @@ def test_a_reload_with_the_running_certificate_gone_leaves_no_orphan(relay: Rela
     old.unlink()
     relay.process.send_signal(signal.SIGHUP)
 
-    def told() -> bool:
+    def is_error_logged() -> bool:
         with RawSmtpClient(relay.port) as client:
             client.say("EHLO client.test")
             assert client.say("STARTTLS").startswith("220")
         return bool(relay.events("certificate.refused"))
 
-    wait_until(told, "the worker's word")
-    [refused] = relay.events("certificate.refused")
-    assert str(old) in refused["error"]
+    wait_until(is_error_logged, "the worker to log the error")
+    [rejection] = relay.events("certificate.refused")
+    assert str(old) in rejection["error"]
     assert relay.greeting().startswith("220")
     [pid] = relay.worker_pids("receive")
     relay.process.kill()
@@ -400,10 +388,9 @@ def test_a_reload_with_the_running_certificate_gone_leaves_no_orphan(relay: Rela
     wait_until(lambda: not Path(f"/proc/{pid}").exists(), "the worker to end with its supervisor")
 
 
-def test_a_reload_that_cannot_be_made_leaves_no_orphan(relay: Relay, tmp_path: Path) -> None:
-    """What needs the missing file anew is refused, and all stays as it was; the worker still obeys and ends."""
+def test_failed_reload_in_worker_keeps_old_settings_and_leaves_no_orphan_process(relay: Relay, tmp_path: Path) -> None:
     path = tmp_path / "both.pem"
-    certificate(path)
+    write_certificate(path)
     relay.options |= {"smtp-certificate": path, "smtp-key": path}
     relay.start()
     relay.wait_ready()
@@ -412,28 +399,27 @@ def test_a_reload_that_cannot_be_made_leaves_no_orphan(relay: Relay, tmp_path: P
     relay.write_configuration()
     path.unlink()
     relay.process.send_signal(signal.SIGHUP)
-    [refused] = wait_until(lambda: relay.events("config.refused"), "the worker's word")
-    assert str(path) in refused["error"]
-    with RawSmtpClient(relay.port) as wire:
-        assert "SIZE 104857600" in wire.say("EHLO client.test")
-        assert wire.say("STARTTLS").startswith("220")
+    [rejection] = wait_until(lambda: relay.events("config.refused"), "the worker to log the error")
+    assert str(path) in rejection["error"]
+    with RawSmtpClient(relay.port) as client:
+        assert "SIZE 104857600" in client.say("EHLO client.test")
+        assert client.say("STARTTLS").startswith("220")
     [pid] = relay.worker_pids("receive")
     relay.process.kill()
     relay.process.wait()
     wait_until(lambda: not Path(f"/proc/{pid}").exists(), "the worker to end with its supervisor")
 
 
-def test_a_renewed_certificate_is_served_after_a_reload(relay: Relay, tmp_path: Path) -> None:
-    """``mtaq reload`` reads the files anew, for STARTTLS and for the secure port."""
+def test_renewed_certificate_is_served_after_reload(relay: Relay, tmp_path: Path) -> None:
     path, secure_port = tmp_path / "both.pem", free_port()
-    certificate(path)
+    write_certificate(path)
     relay.options |= {"smtp-certificate": path, "smtp-key": path, "smtp-secure-port": secure_port}
     relay.start()
     relay.wait_ready()
-    renewed = certificate(path)
+    renewed = write_certificate(path)
     assert mtaq("reload", "--config", str(relay.configuration)).returncode == 0
 
-    def served() -> bool:
+    def is_renewed_served() -> bool:
         return ssl.get_server_certificate(("127.0.0.1", secure_port)).strip() == renewed
 
-    wait_until(served, "the new certificate")
+    wait_until(is_renewed_served, "the new certificate")

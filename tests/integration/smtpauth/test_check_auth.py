@@ -1,4 +1,4 @@
-"""``mtaq check-auth`` as the operator sees it."""
+"""The output and exit status of ``mtaq check-auth``."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Check = Callable[..., int]
 
 @pytest.fixture
 def certificate(tmp_path: Path) -> str:
-    """Lines of a configuration: ports that may take logins."""
+    """Configuration lines for ports with TLS, which SMTP AUTH requires."""
     issued = trustme.CA().issue_cert("mail.example.com")
     issued.cert_chain_pems[0].write_to_path(tmp_path / "cert.pem")
     issued.private_key_pem.write_to_path(tmp_path / "key.pem")
@@ -34,7 +34,7 @@ def certificate(tmp_path: Path) -> str:
 
 @pytest.fixture
 def check(tmp_path: Path, certificate: str, monkeypatch: pytest.MonkeyPatch) -> Check:
-    """Run the verb with a configuration, the password on standard input."""
+    """Run ``check-auth`` with a configuration, passing the password on standard input."""
     for name in [name for name in os.environ if name.startswith("MTAQ_")]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("MTAQ_DATA_DIRECTORY", str(tmp_path / "data"))
@@ -48,38 +48,40 @@ def check(tmp_path: Path, certificate: str, monkeypatch: pytest.MonkeyPatch) -> 
     return run
 
 
-def test_every_form_is_told(check: Check, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """The verdict of each form asked is printed, in order, up to the first that accepts."""
+def test_check_auth_prints_result_of_each_backend_until_one_accepts(
+    check: Check, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     (tmp_path / "users").write_text(f"ada:{HASH}\n")
     port = free_port()
     lines = f"smtp-auth: hardcoded://ada:other http://127.0.0.1:{port}/ file://{tmp_path}/users hardcoded://ada:never-asked\n"
     assert check(lines, "ada") == exits.OK
-    told = capsys.readouterr().out.splitlines()
-    assert told[0] == "hardcoded://: refused"
-    assert told[1].startswith(f"http://127.0.0.1:{port}/: unavailable (")
-    assert told[2:] == [f"file://{tmp_path}/users: accepted"]
+    output = capsys.readouterr().out.splitlines()
+    assert output[0] == "hardcoded://: refused"
+    assert output[1].startswith(f"http://127.0.0.1:{port}/: unavailable (")
+    assert output[2:] == [f"file://{tmp_path}/users: accepted"]
 
 
-def test_users_files(check: Check, certificate: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """The reason of a refusal is told, and ``config check`` finds a file that lets nobody in."""
+def test_check_auth_and_config_check_explain_problems_in_users_file(
+    check: Check, certificate: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     users, configuration = tmp_path / "users", tmp_path / "mtaq.conf"
     users.write_text(f"ada:{HASH}\ngrace:$apr1$gW5aeVQD$UibKL4FGP9O2Z2nGi1UAd.\n", "utf-16")
     for user, reason in (("ada", "wrong password"), ("bob", "no such user"), ("grace", "MD5")):
         assert check(f"smtp-auth: file://{users}\n", user, password=b"other\n") == exits.NO_PERMISSION
         assert reason in capsys.readouterr().out
     assert main(["config", "check", "--config", str(configuration)]) == exits.OK
-    told = capsys.readouterr()
-    assert f"{users}: 1 user can log in\n" in told.out
-    assert f"{users}:2: " in told.err
+    output = capsys.readouterr()
+    assert f"{users}: 1 user can log in\n" in output.out
+    assert f"{users}:2: " in output.err
     users.write_text("grace:$apr1$gW5aeVQD$UibKL4FGP9O2Z2nGi1UAd.\n")
     assert main(["config", "check", "--config", str(configuration)]) == exits.CONFIG
-    told = capsys.readouterr()
-    assert "no valid users" in told.err
-    assert "gW5aeVQD" not in told.out + told.err
+    output = capsys.readouterr()
+    assert "no valid users" in output.err
+    assert "gW5aeVQD" not in output.out + output.err
 
 
 @pytest.mark.parametrize(
-    ("forms", "password", "status"),
+    ("backends", "password", "status"),
     [
         ("hardcoded://ada:password", b"password\n", exits.OK),
         ("hardcoded://ada:password", b"password", exits.OK),
@@ -92,44 +94,41 @@ def test_users_files(check: Check, certificate: str, tmp_path: Path, capsys: pyt
         ("http://127.0.0.1:{port}/ hardcoded://bob:password", b"password\n", exits.TEMPORARY),
     ],
 )
-def test_exit_status(check: Check, forms: str, password: bytes, status: int) -> None:
-    """0 says accepted, 77 refused, 75 that nobody could say."""
-    assert check(f"smtp-auth: {forms.format(port=free_port())}\n", "ada", password=password) == status
+def test_check_auth_exit_status_distinguishes_accepted_rejected_and_unavailable(
+    check: Check, backends: str, password: bytes, status: int
+) -> None:
+    assert check(f"smtp-auth: {backends.format(port=free_port())}\n", "ada", password=password) == status
 
 
-def test_ports(check: Check, capsys: pytest.CaptureFixture[str]) -> None:
-    """With ``--port`` the forms of that port are asked; without forms the operator is told where there are some."""
+def test_check_auth_port_option_selects_per_port_backends(check: Check, capsys: pytest.CaptureFixture[str]) -> None:
     lines = "smtp-auth@587: hardcoded://ada:password\n"
     assert check(lines, "ada", "--port", "587") == exits.OK
     assert check(lines, "ada") == exits.CONFIG
     assert check(lines, "ada", "--port", "25") == exits.CONFIG
     assert check("", "ada") == exits.CONFIG
     assert check(lines, "ada", "--port", "x") == exits.USAGE
-    told = capsys.readouterr().err.splitlines()
-    assert told[0] == "mtaq check-auth: smtp-auth is set for some ports only; use --port 587"
-    assert told[1] == "mtaq check-auth: smtp-auth is not set for port 25"
-    assert told[2] == "mtaq check-auth: smtp-auth is not set"
+    output = capsys.readouterr().err.splitlines()
+    assert output[0] == "mtaq check-auth: smtp-auth is set for some ports only; use --port 587"
+    assert output[1] == "mtaq check-auth: smtp-auth is not set for port 25"
+    assert output[2] == "mtaq check-auth: smtp-auth is not set"
 
 
-def test_the_password_is_asked_for(
+def test_check_auth_prompts_for_password_and_never_prints_it(
     certificate: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Without ``--password-stdin`` the terminal is asked; the password is not shown again."""
     (tmp_path / "mtaq.conf").write_text(f"{certificate}smtp-auth: hardcoded://ada:password\n")
     monkeypatch.setattr("getpass.getpass", lambda _prompt: "password")
     assert main(["check-auth", "ada", "--config", str(tmp_path / "mtaq.conf")]) == exits.OK
-    told = capsys.readouterr()
-    assert "password" not in told.out + told.err
+    output = capsys.readouterr()
+    assert "password" not in output.out + output.err
 
 
-def test_no_password_on_the_command_line() -> None:
-    """There is no way to give the password as an argument."""
+def test_check_auth_rejects_password_as_command_line_argument() -> None:
     assert main(["check-auth", "ada", "password"]) == exits.USAGE
     assert main(["check-auth", "ada", "--password", "x"]) == exits.USAGE
 
 
-def test_authorities_of_the_operator(certificate: str, tmp_path: Path) -> None:
-    """A server with a certificate of a private authority is trusted once SSL_CERT_FILE names that authority."""
+def test_https_auth_backend_trusts_private_ca_from_ssl_cert_file(certificate: str, tmp_path: Path) -> None:
     authority, context = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     authority.issue_cert("localhost").configure_cert(context)
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
@@ -137,9 +136,9 @@ def test_authorities_of_the_operator(certificate: str, tmp_path: Path) -> None:
         (tmp_path / "mtaq.conf").write_text(f"{certificate}smtp-auth: https://localhost:{web.port}/\n")
         command = [sys.executable, "-m", "mtaq", "check-auth", "ada", "--password-stdin", "--config"]
         for environment, status in [({}, exits.TEMPORARY), ({"SSL_CERT_FILE": f"{tmp_path}/ca.pem"}, exits.OK)]:
-            done = subprocess.run(
+            result = subprocess.run(
                 [*command, str(tmp_path / "mtaq.conf")], input=PASSWORD.encode(), check=False, capture_output=True,
                 env={"PATH": os.environ["PATH"], **environment},
             )  # fmt: skip
-            assert done.returncode == status, done.stdout
-            assert done.stderr == b""
+            assert result.returncode == status, result.stdout
+            assert result.stderr == b""

@@ -1,4 +1,4 @@
-"""Failed logins in a running reception: what they cost, whom they keep out, and that they hold up nothing."""
+"""Failed SMTP AUTH attempts in a running relay: blocking, connection slots and shutdown."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from tests.support.raw_smtp import RawSmtpClient
 
 pytestmark = pytest.mark.extended
 
-#: Says which files it has, and takes everybody.
-LOOK_AROUND = """#!{python}
+#: An auth program that records its open files and accepts every login.
+LIST_OPEN_FILES = """#!{python}
 import json, os
 files = {{}}
 for name in os.listdir("/proc/self/fd"):
@@ -38,15 +38,15 @@ HANG = "#!/bin/sh\ntouch {directory}/asked\nsleep 600\n"
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Callable[..., Relay]]:
-    """Starts a reception with logins and a certificate."""
-    both = tmp_path / "both.pem"
-    trustme.CA().issue_cert("relay.test").private_key_and_cert_chain_pem.write_to_path(str(both))
+    """Return a function that starts an SMTP server with AUTH and a certificate."""
+    pem = tmp_path / "both.pem"
+    trustme.CA().issue_cert("relay.test").private_key_and_cert_chain_pem.write_to_path(str(pem))
     relays: list[Relay] = []
 
-    def started(**options: object) -> Relay:
+    def start_relay(**options: object) -> Relay:
         defaults: dict[str, object] = {"smtp_auth": "hardcoded://ada:secret", "smtp_threads": 1}
         relay = Relay(
-            tmp_path, f"embedded://{tmp_path / 'queue'}", command="receive", smtp_certificate=both, smtp_key=both,
+            tmp_path, f"embedded://{tmp_path / 'queue'}", command="receive", smtp_certificate=pem, smtp_key=pem,
             **(defaults | options),
         )  # fmt: skip
         relays.append(relay)
@@ -54,41 +54,41 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Relay]]:
         relay.wait_ready()
         return relay
 
-    yield started
+    yield start_relay
     for relay in relays:
         relay.cleanup()
 
 
-def program(directory: Path, text: str) -> str:
-    """Write a login program and return its form."""
+def write_program(directory: Path, text: str) -> str:
+    """Write an auth program and return its ``smtp-auth`` value."""
     path = directory / "login"
     path.write_text(text.format(directory=directory, python=sys.executable))
     path.chmod(0o755)
     return f"exec://{path}"
 
 
-def session(relay: Relay, source_ip: str = "127.0.0.1") -> RawSmtpClient:
-    """Connect and come to where a login can be tried."""
-    wire = RawSmtpClient(relay.port, source_ip=source_ip)
-    wire.say("EHLO client.test")
-    wire.start_tls()
-    wire.say("EHLO client.test")
-    return wire
+def open_tls_session(relay: Relay, source_ip: str = "127.0.0.1") -> RawSmtpClient:
+    """Connect and negotiate TLS, so that AUTH is available."""
+    client = RawSmtpClient(relay.port, source_ip=source_ip)
+    client.say("EHLO client.test")
+    client.start_tls()
+    client.say("EHLO client.test")
+    return client
 
 
-def begin(wire: RawSmtpClient, password: str) -> None:
-    """Say AUTH and do not wait for the answer."""
-    wire.send(b"AUTH PLAIN " + base64.b64encode(f"\0ada\0{password}".encode()) + b"\r\n")
+def send_auth(client: RawSmtpClient, password: str) -> None:
+    """Send AUTH without waiting for the reply."""
+    client.send(b"AUTH PLAIN " + base64.b64encode(f"\0ada\0{password}".encode()) + b"\r\n")
 
 
 def log_in(relay: Relay, password: str, source_ip: str = "127.0.0.1") -> str:
     """Try one login in a session of its own."""
-    with session(relay, source_ip) as wire:
-        begin(wire, password)
-        return wire.reply()
+    with open_tls_session(relay, source_ip) as client:
+        send_auth(client, password)
+        return client.reply()
 
 
-def blocks(relay: Relay) -> list[dict[str, Any]]:
+def list_blocks(relay: Relay) -> list[dict[str, Any]]:
     """Return what ``mtaq block list`` shows."""
     rows: list[dict[str, Any]] = json.loads(
         run_cli("block", "list", "--json", "--config", str(relay.configuration)).stdout
@@ -96,61 +96,58 @@ def blocks(relay: Relay) -> list[dict[str, Any]]:
     return rows
 
 
-def test_a_login_program_has_no_files_of_ours(start: Callable[..., Relay], tmp_path: Path) -> None:
-    """It has its standard input, output and error: neither our listening sockets nor the line to the supervisor."""
-    relay = start(smtp_auth=program(tmp_path, LOOK_AROUND))
+def test_auth_program_inherits_only_standard_file_descriptors(start: Callable[..., Relay], tmp_path: Path) -> None:
+    relay = start(smtp_auth=write_program(tmp_path, LIST_OPEN_FILES))
     assert log_in(relay, "secret").startswith("235")
     files = json.loads((tmp_path / "files").read_text())
     assert files.keys() == {"0", "1", "2"}, files
     assert files["1"] == files["2"] == "/dev/null"
 
 
-def test_clients_that_leave_during_a_failed_login_give_their_slots_back(start: Callable[..., Relay]) -> None:
-    """Whoever does not wait for the answer of a failed login occupies no slot for long, and is counted all the same."""
+def test_disconnecting_during_failed_login_frees_slot_and_still_counts_as_failure(start: Callable[..., Relay]) -> None:
     relay = start(smtp_connections_in=2, smtp_connections_wait=30)
     for _ in range(2):
-        wires = [session(relay) for _ in range(2)]  # from the second time on they wait for the slots of the first
-        for wire in wires:
-            begin(wire, "wrong")
-            wire.close()
+        clients = [open_tls_session(relay) for _ in range(2)]  # the second round waits for the slots of the first
+        for client in clients:
+            send_auth(client, "wrong")
+            client.close()
     wait_until(lambda: len(relay.events("login.refused")) == 4, "the failures to be counted")
     assert log_in(relay, "wrong").startswith("421 4.7.0")
     assert relay.events("bug") == relay.events("library") == []
 
 
-def test_stopping_during_a_failed_login(start: Callable[..., Relay]) -> None:
-    """SIGTERM while a failed login is answered: the client hears the answer and goodbye; who has left is no matter."""
+def test_shutdown_during_failed_login_sends_535_then_421(start: Callable[..., Relay]) -> None:
     relay = start()
-    with session(relay) as stays, session(relay) as leaves:
-        begin(leaves, "wrong")
-        leaves.close()
-        begin(stays, "wrong")
-        wait_until(lambda: len(relay.events("login.refused")) == 2, "both logins to be judged")
+    with open_tls_session(relay) as staying, open_tls_session(relay) as leaving:
+        send_auth(leaving, "wrong")
+        leaving.close()
+        send_auth(staying, "wrong")
+        wait_until(lambda: len(relay.events("login.refused")) == 2, "both logins to be rejected")
         assert relay.process is not None
         relay.process.terminate()
-        assert stays.reply().startswith("535 5.7.8")
-        assert stays.reply().startswith("421 4.3.2")
-        assert stays.reply() == ""
+        assert staying.reply().startswith("535 5.7.8")
+        assert staying.reply().startswith("421 4.3.2")
+        assert staying.reply() == ""
     assert relay.wait() == 0
     assert relay.events("bug") == relay.events("library") == []
 
 
-def test_stopping_while_a_back_end_hangs(start: Callable[..., Relay], tmp_path: Path) -> None:
-    """SIGTERM while nobody knows whether a login is right: the back end's own time is waited for, and no longer."""
-    relay = start(smtp_auth=program(tmp_path, HANG))
-    with session(relay) as wire:
-        begin(wire, "secret")
-        wait_until((tmp_path / "asked").exists, "the back end to be asked")
+def test_shutdown_with_hung_auth_backend_waits_for_its_timeout_then_sends_454(
+    start: Callable[..., Relay], tmp_path: Path
+) -> None:
+    relay = start(smtp_auth=write_program(tmp_path, HANG))
+    with open_tls_session(relay) as client:
+        send_auth(client, "secret")
+        wait_until((tmp_path / "asked").exists, "the backend to be called")
         assert relay.process is not None
         relay.process.terminate()
-        assert wire.reply().startswith("454 4.7.0")
-        assert wire.reply().startswith("421 4.3.2")
+        assert client.reply().startswith("454 4.7.0")
+        assert client.reply().startswith("421 4.3.2")
     assert relay.wait() == 0
     assert relay.events("worker.died") == []
 
 
-def test_failures_block_a_client_in_every_process(start: Callable[..., Relay]) -> None:
-    """The fifth failure, whichever processes the others met, ends its session and blocks the client for ten minutes."""
+def test_fifth_failed_login_blocks_client_ip_in_all_workers_for_ten_minutes(start: Callable[..., Relay]) -> None:
     relay = start(smtp_threads=2)
     assert {log_in(relay, f"guess{number}")[:9] for number in range(4)} == {"535 5.7.8"}
     assert log_in(relay, "secret", "127.0.0.2").startswith("235")
@@ -158,33 +155,31 @@ def test_failures_block_a_client_in_every_process(start: Callable[..., Relay]) -
     wait_until(
         lambda: {relay.greeting()[:9] for _ in range(20)} == {"421 4.7.0"}, "both processes to refuse the client"
     )
-    [block] = blocks(relay)
+    [block] = list_blocks(relay)
     assert (block["network"], block["automatic"]) == ("127.0.0.1/32", True)
     assert "5 failed logins" in block["reason"]
-    lasts = datetime.fromisoformat(block["expires"]) - datetime.fromisoformat(block["added"])
-    assert timedelta(0) <= lasts - timedelta(minutes=10) <= timedelta(seconds=1)
+    duration = datetime.fromisoformat(block["expires"]) - datetime.fromisoformat(block["added"])
+    assert timedelta(0) <= duration - timedelta(minutes=10) <= timedelta(seconds=1)
     assert log_in(relay, "secret", "127.0.0.2").startswith("235")
     [added] = relay.events("block.added")
     assert added["network"] == "127.0.0.1/32"
 
 
-def test_an_outdated_password_does_not_affect_other_users(start: Callable[..., Relay]) -> None:
-    """Several devices often share one IP address."""
+def test_repeated_outdated_password_does_not_lock_out_other_users_on_same_ip(start: Callable[..., Relay]) -> None:
     relay = start(smtp_auth="hardcoded://ada:secret,grace:other", smtp_auth_failures=2)
     assert [log_in(relay, "outdated")[:3] for _ in range(4)] == ["535", "421", "421", "421"]
-    with session(relay) as wire:
-        assert wire.say(b"AUTH PLAIN " + base64.b64encode(b"\0grace\0other")).startswith("235")
+    with open_tls_session(relay) as client:
+        assert client.say(b"AUTH PLAIN " + base64.b64encode(b"\0grace\0other")).startswith("235")
     assert relay.events("block.added") == []
 
 
-def test_failures_without_protection(start: Callable[..., Relay]) -> None:
-    """With ``smtp-protection: false`` nobody is blocked, but too many failures end sessions, right passwords or not."""
+def test_with_protection_off_failed_logins_end_sessions_but_add_no_ip_block(start: Callable[..., Relay]) -> None:
     relay = start(smtp_protection="false", smtp_auth_failures=2)
     assert log_in(relay, "wrong").startswith("535 5.7.8")
-    with session(relay) as wire:
-        begin(wire, "wrong")
-        assert wire.reply().startswith("421 4.7.0")
-        assert wire.reply() == ""
+    with open_tls_session(relay) as client:
+        send_auth(client, "wrong")
+        assert client.reply().startswith("421 4.7.0")
+        assert client.reply() == ""
     assert relay.greeting().startswith("220")
     assert log_in(relay, "secret").startswith("421 4.7.0")
-    assert blocks(relay) == []
+    assert list_blocks(relay) == []

@@ -1,4 +1,4 @@
-"""Who did what: noted in the transaction that does it, without secrets, and no more than fits."""
+"""The audit log records who changed what, omits secrets, and has a bounded size."""
 
 from __future__ import annotations
 
@@ -28,97 +28,91 @@ ANN = Author("ann", "console")
 
 @pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.peers)])
 def database(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Database]:
-    """A database that ann changes."""
+    """A database whose changes are attributed to the user ann."""
     address = f"sqlite://{tmp_path}/state.db"
     if request.param == "postgresql":
         address = request.getfixturevalue("postgresql").create_database()
-    opened = Database(address, author=ANN)
-    opened.open()
-    yield opened
-    opened.close()
+    database = Database(address, author=ANN)
+    database.open()
+    yield database
+    database.close()
 
 
 def source(name: str) -> Source:
-    """Return the entry of one address, which calls itself *name*."""
+    """Return a source IP rule with the EHLO name *name*."""
     return Source(ip="192.0.2.1", ehlo_name=name, created_at=NOW)
 
 
-def test_old_and_new_are_noted(database: Database) -> None:
-    """Of what was added, changed and removed; the newest first."""
+def test_audit_log_records_old_and_new_values_newest_first(database: Database) -> None:
     database.put([source("one.example.com")], now=NOW)
     database.put([source("two.example.com")], now=NOW)
     database.remove("sources", ["192.0.2.1"], now=NOW)
-    found = database.read_audit_log()
-    assert {change.author for change in found} == {ANN}
-    names = [tuple(said and said["ehlo_name"] for said in (change.before, change.after)) for change in found]
+    records = database.read_audit_log()
+    assert {change.author for change in records} == {ANN}
+    names = [tuple(values and values["ehlo_name"] for values in (change.before, change.after)) for change in records]
     one, two = "one.example.com", "two.example.com"
     assert names == [(two, None), (one, two), (None, one)]
-    assert [change.id for change in database.read_audit_log(before_id=found[0].id)] == [
-        change.id for change in found[1:]
+    assert [change.id for change in database.read_audit_log(before_id=records[0].id)] == [
+        change.id for change in records[1:]
     ]
 
 
-def test_suppressions_are_noted_and_many_are_counted(database: Database) -> None:
-    """An import of a million lines is not a million notes."""
+def test_audit_log_records_single_suppressions_and_only_a_count_for_bulk_import(database: Database) -> None:
     store = SuppressionStore(database)
     store.put([Suppression(pattern="ann@example.com", reason="asked", created_at=NOW)], now=NOW)
     store.remove([Suppression(pattern="ann@example.com")], now=NOW)
     store.put([Suppression(pattern=f"{number}@example.com", created_at=NOW) for number in range(100)], now=NOW)
-    many, removed, added = database.read_audit_log()
+    bulk, removed, added = database.read_audit_log()
     assert added.after is not None
     assert added.after["reason"] == "asked"
     assert removed.before is not None
     assert removed.before["reason"] == "asked"
-    assert many.after is not None
-    assert many.after["entries"] == 100
+    assert bulk.after is not None
+    assert bulk.after["entries"] == 100
 
 
-def test_no_secret_is_noted(database: Database) -> None:
-    """The key that signs mail stays where it is."""
-    facts = parse_key_fields(generate("ed25519-sha256"))
-    database.put([DkimKey(domain="example.com", selector="s", signs=(), created_at=NOW, **facts)], now=NOW)
+def test_audit_log_hides_dkim_private_key(database: Database) -> None:
+    key_fields = parse_key_fields(generate("ed25519-sha256"))
+    database.put([DkimKey(domain="example.com", selector="s", signs=(), created_at=NOW, **key_fields)], now=NOW)
     [change] = database.read_audit_log()
     assert "PRIVATE" not in json.dumps(change.after)
     assert change.after is not None
     assert change.after["pem"] == "(hidden)"
 
 
-def test_the_oldest_go(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
-    """However much programs change."""
+def test_audit_log_drops_oldest_records_over_its_limit(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit_log, "MAX_RECORDS", 3)
     for number in range(5):
         database.audit_operation(f"deed {number}")
     assert [change.what for change in database.read_audit_log()] == ["deed 4", "deed 3", "deed 2"]
 
 
-def test_what_mtaq_does_by_itself_is_not_noted(database: Database) -> None:
-    """That is in its log."""
+def test_audit_log_omits_automatic_changes_without_an_author(database: Database) -> None:
     database.author = None
     database.put([source("one.example.com")], now=NOW)
     assert database.read_audit_log() == []
 
 
-def test_verbs_are_noted(tmp_path: Path) -> None:
-    """Those that change entries, and those that do something with messages, but no dry run."""
+def test_audit_log_records_cli_commands_except_dry_runs(tmp_path: Path) -> None:
     options = [
         f"--data-directory={tmp_path}",
         f"--run-directory={tmp_path}",
         f"--rabbitmq-address=embedded://{tmp_path}/q",
     ]
 
-    def mtaq(*words: str, told: bytes = b"") -> Any:
+    def mtaq(*arguments: str, stdin: bytes = b"") -> Any:
         return subprocess.run(
-            [sys.executable, "-m", "mtaq", *words, *options], input=told, check=True, capture_output=True
+            [sys.executable, "-m", "mtaq", *arguments, *options], input=stdin, check=True, capture_output=True
         )
 
     mtaq("source", "set", "192.0.2.1", "one.example.com")
-    mtaq("inject", "-", told=b'{"recipient": "ann@example.com", "mime": "Subject: x"}')  # makes the queues
+    mtaq("inject", "-", stdin=b'{"recipient": "ann@example.com", "mime": "Subject: x"}')  # creates the queues
     mtaq("flush", "--all")
     mtaq("requeue", "--dry-run")
-    opened = Database(f"sqlite://{tmp_path}/mtaq.db")
-    opened.open()
-    flushed, added = opened.read_audit_log()
-    opened.close()
+    database = Database(f"sqlite://{tmp_path}/mtaq.db")
+    database.open()
+    flushed, added = database.read_audit_log()
+    database.close()
     assert flushed.what == "mtaq flush --all"
     assert (added.kind, added.author.way) == ("sources", "command line")
     assert added.author.name

@@ -1,4 +1,4 @@
-"""Entries about delivery on real databases: who sees what and when, how many there may be, what older programs left."""
+"""Delivery rules in SQLite and PostgreSQL: propagation to workers, size limits and schema migrations."""
 
 from __future__ import annotations
 
@@ -36,9 +36,7 @@ from tests.support.waiting import MAX_WAIT_S
 ANN = Address("ann", "example.com")
 
 
-class Lines:
-    """A log in memory."""
-
+class MemoryLog:
     def __init__(self) -> None:
         self.records: list[Record] = []
 
@@ -55,11 +53,11 @@ def address(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 @pytest.fixture
 def database(address: str) -> Iterator[Database]:
-    """The operator's way to the database."""
-    opened = Database(address)
-    opened.open()
-    yield opened
-    opened.close()
+    """The database connection that an operator's command would use."""
+    database = Database(address)
+    database.open()
+    yield database
+    database.close()
 
 
 @pytest.fixture
@@ -68,13 +66,13 @@ def clock() -> Clock:
 
 
 @pytest.fixture
-def lines() -> Lines:
-    return Lines()
+def lines() -> MemoryLog:
+    return MemoryLog()
 
 
 @pytest.fixture
-async def build(address: str, clock: Clock, lines: Lines) -> AsyncIterator[Callable[..., State]]:
-    """Builds states on the same database, as several processes would, and stops them at the end."""
+async def build(address: str, clock: Clock, lines: MemoryLog) -> AsyncIterator[Callable[..., State]]:
+    """Build states on one database, as separate processes would, and stop them afterwards."""
     async with contextlib.AsyncExitStack() as stack:
 
         def build(**options: object) -> State:
@@ -108,8 +106,7 @@ def is_suppressed(state: State, recipient: Address = ANN) -> bool:
     return find_suppression(state.rules, recipient, sender_domain="", tags=()) is not None
 
 
-def test_adding_and_removing(database):
-    """Entries come back as they went in; the same again is replaced, and removing tells what was there."""
+def test_rules_can_be_added_replaced_and_removed(database):
     one = Pause(scope=Scope(), **about(reason="one"))
     other = Pause(scope=Scope(domain="example.com"), **about())
     assert database.put([one, other], now=START) == [one, other]
@@ -120,8 +117,7 @@ def test_adding_and_removing(database):
     assert database.list_rules("pauses") == [other]
 
 
-def test_kinds_are_counted_apart(database):
-    """Only kinds that changed are read again."""
+def test_only_changed_rule_types_are_reread_from_database(database):
     before, _ = database.read()
     database.put(
         [Pause(scope=Scope(), **about()), Pool(name="bulk", members=(PoolMember("192.0.2.1"),), **about())], now=START
@@ -130,64 +126,61 @@ def test_kinds_are_counted_apart(database):
     assert set(database.read()[1]) == set(RULE_TYPES)
 
 
-def test_automatic_entries(database):
-    """An automatic entry only prolongs, beside an operator's own; ended ones are cleared away."""
+def test_automatic_pause_is_never_shortened_and_coexists_with_manual_pause(database):
     short, longer = (Pause(scope=Scope(), **about(automatic=True, for_s=for_s)) for for_s in (60, 90))
-    own = Pause(scope=Scope(), **about(for_s=10))
+    manual = Pause(scope=Scope(), **about(for_s=10))
     database.put([longer], now=START)
-    assert database.put([short, own], now=START) == [own]
-    assert {entry.expires_at for entry in database.list_rules("pauses")} == {longer.expires_at, own.expires_at}
-    assert database.remove("pauses", [own.id], now=START + timedelta(seconds=10)) == []
+    assert database.put([short, manual], now=START) == [manual]
+    assert {entry.expires_at for entry in database.list_rules("pauses")} == {longer.expires_at, manual.expires_at}
+    assert database.remove("pauses", [manual.id], now=START + timedelta(seconds=10)) == []
     assert database.list_rules("pauses") == [longer]
 
 
-def test_there_is_an_end_to_everything(database, monkeypatch):
-    """Too many entries of operators are refused as a whole; of automatic ones those that end first give way."""
+def test_rule_limit_rejects_manual_rules_and_evicts_soonest_expiring_automatic_ones(database, monkeypatch):
     monkeypatch.setattr(store, "MAX_RULES", 3)
     monkeypatch.setattr(store, "MAX_AUTOMATIC_RULES", 3)
-    own = [Pause(scope=Scope(domain=f"d{number}.example"), **about()) for number in range(4)]
-    database.put(own[:3], now=START)
+    manual = [Pause(scope=Scope(domain=f"d{number}.example"), **about()) for number in range(4)]
+    database.put(manual[:3], now=START)
     with pytest.raises(TooManyRules, match="3 pauses"):
-        database.put(own[3:], now=START)
-    many = [
+        database.put(manual[3:], now=START)
+    automatic = [
         Pause(scope=Scope(domain=f"d{number}.example"), **about(automatic=True, for_s=60 + number))
         for number in range(5)
     ]
-    database.put(many, now=START)
-    assert {entry.id for entry in database.list_rules("pauses")} == {entry.id for entry in (*own[:3], *many[2:])}
+    database.put(automatic, now=START)
+    assert {entry.id for entry in database.list_rules("pauses")} == {
+        entry.id for entry in (*manual[:3], *automatic[2:])
+    }
 
 
-def test_a_row_that_cannot_be_read(database):
-    """What somebody spoiled by hand is left out; the rest holds."""
+def test_corrupt_rule_row_is_skipped_and_other_rules_load(database):
     entries = [Pause(scope=Scope(domain=f"d{number}.example"), **about()) for number in range(2)]
     database.put(entries, now=START)
-    with database.transaction(writes=True) as hand:
-        hand.execute(text("UPDATE mtaq_control SET entry = '{' WHERE id = :id"), {"id": entries[0].id})
+    with database.transaction(writes=True) as connection:
+        connection.execute(text("UPDATE mtaq_control SET entry = '{' WHERE id = :id"), {"id": entries[0].id})
     assert database.list_rules("pauses") == [entries[1]]
 
 
-async def test_changes_arrive(state, database):
-    """What an operator changes is in force in running processes, which are told what changed."""
-    told: list[frozenset[str]] = []
-    state.rules.on_change(told.append)
+async def test_rule_changes_reach_running_worker_and_notify_listeners(state, database):
+    changes: list[frozenset[str]] = []
+    state.rules.on_change(changes.append)
     limits = Limits(messages_per_minute=5)
     database.put([Throttle(scope=Scope(domain="example.com"), limits=limits, **about())], now=START)
     database.put([Pause(scope=Scope(), **about())], now=START)
     database.put([ForcedError(pattern="example.com", code=550, text="no", status="", **about())], now=START)
     SuppressionStore(database).put([suppression("example.com", reason="asked to")], now=START)
-    await wait_until(lambda: set().union(*told) == {"throttles", "pauses", "forced_errors", "suppressions"})
+    await wait_until(lambda: set().union(*changes) == {"throttles", "pauses", "forced_errors", "suppressions"})
     assert compute_limits(state.rules, place()).messages_per_minute.amount == 5
     assert is_paused(state)
     assert find_forced_error(state.rules, ANN, sender_domain="", tags=()).code == 550
     assert find_suppression(state.rules, ANN, sender_domain="", tags=()).reason == "asked to"
-    told.clear()
+    changes.clear()
     database.remove("pauses", [entry.id for entry in database.list_rules("pauses")], now=START)
-    await wait_until(lambda: told == [frozenset({"pauses"})])
+    await wait_until(lambda: changes == [frozenset({"pauses"})])
     assert not is_paused(state)
 
 
-async def test_a_process_that_does_not_ask(build, database):
-    """Reception does not hold what only delivery asks for."""
+async def test_receive_worker_does_not_load_delivery_rules(build, database):
     database.put([Pause(scope=Scope(), **about())], now=START)
     SuppressionStore(database).put([suppression("example.com")], now=START)
     state = build(for_delivery=False)
@@ -196,8 +189,7 @@ async def test_a_process_that_does_not_ask(build, database):
     assert not is_suppressed(state)
 
 
-async def test_what_a_process_adds(state, build, database, lines, clock):
-    """A flood that one process noticed holds for it at once and for the others soon, as few rows."""
+async def test_automatic_pause_applies_locally_at_once_and_reaches_other_workers(state, build, database, lines, clock):
     other = build()
     await other.start()
     for _ in range(1000):
@@ -211,15 +203,13 @@ async def test_what_a_process_adds(state, build, database, lines, clock):
     assert not is_paused(other)
 
 
-async def test_what_is_not_written_at_the_end(state, database):
-    """A pause made a moment before the end is written."""
+async def test_pending_automatic_pause_is_saved_on_shutdown(state, database):
     state.rules.add(Pause(scope=Scope(), **about(automatic=True, for_s=600, reason="x")))
     await state.stop()
     assert [entry.reason for entry in database.list_rules("pauses")] == ["x"]
 
 
-async def test_many_suppressions(build, database, monkeypatch):
-    """Many are read in pages, changes alone afterwards, and removed ones are gone."""
+async def test_suppressions_load_in_pages_then_update_incrementally(build, database, monkeypatch):
     monkeypatch.setattr(suppression_store, "WRITE_BATCH_SIZE", 7)
     monkeypatch.setattr(suppression_store, "PAGE_SIZE", 10)
     entries = [suppression(f"u{number}@example.com", reason="bounced") for number in range(100)]
@@ -227,17 +217,16 @@ async def test_many_suppressions(build, database, monkeypatch):
     state = build()
     await state.start()
     assert all(is_suppressed(state, Address(f"u{number}", "example.com")) for number in range(100))
-    held = state.rules.tables["suppressions"]
+    table = state.rules.tables["suppressions"]
     removed = SuppressionStore(database).remove([entries[5], suppression("x@example.com")], now=START)
     assert removed == [entries[5]]
     SuppressionStore(database).put([suppression("ann@example.com")], now=START)
     await wait_until(lambda: is_suppressed(state))
     assert not is_suppressed(state, Address("u5", "example.com"))
-    assert (len(held), state.rules.tables["suppressions"] is held) == (100, True)
+    assert (len(table), state.rules.tables["suppressions"] is table) == (100, True)
 
 
-async def test_what_was_forgotten_meanwhile(build, database, monkeypatch):
-    """Whoever knows less than the database remembers reads everything, so nothing that was removed stays."""
+async def test_worker_reloads_all_suppressions_if_deletion_records_were_purged(build, database, monkeypatch):
     state = build(poll_s=1000)
     SuppressionStore(database).put([suppression("ann@example.com")], now=START)
     await state.start()
@@ -251,8 +240,7 @@ async def test_what_was_forgotten_meanwhile(build, database, monkeypatch):
     assert not is_suppressed(state)
 
 
-async def test_pages_of_what_was_forgotten(build, database, monkeypatch):
-    """Reading everything comes to an end as well when a part of it is older than what was forgotten last."""
+async def test_paged_suppression_load_completes_after_deletion_records_were_purged(build, database, monkeypatch):
     monkeypatch.setattr(suppression_store, "WRITE_BATCH_SIZE", 1)
     monkeypatch.setattr(suppression_store, "PAGE_SIZE", 2)
     names = [suppression(f"u{number}@example.com") for number in range(9)]
@@ -264,19 +252,17 @@ async def test_pages_of_what_was_forgotten(build, database, monkeypatch):
     assert len(state.rules.tables["suppressions"]) == 6
 
 
-async def test_what_nobody_counted(build, database):
-    """A row that was taken out by hand is found missing when the time to live is over."""
+async def test_suppression_deleted_with_raw_sql_is_dropped_after_cache_ttl(build, database):
     SuppressionStore(database).put([suppression(f"{name}@example.com") for name in ("ann", "bob")], now=START)
     state = build(ttl_s=0.5)
     await state.start()
-    with database.transaction(writes=True) as hand:
-        hand.execute(text("DELETE FROM mtaq_suppressions WHERE pattern = 'ann@example.com'"))
+    with database.transaction(writes=True) as connection:
+        connection.execute(text("DELETE FROM mtaq_suppressions WHERE pattern = 'ann@example.com'"))
     await wait_until(lambda: not is_suppressed(state))
     assert is_suppressed(state, Address("bob", "example.com"))
 
 
-def test_listing_suppressions(database, monkeypatch):
-    """All are given out in order, piece by piece; ended and removed ones are not; single ones can be asked for."""
+def test_suppression_list_is_sorted_and_omits_expired_and_removed_entries(database, monkeypatch):
     monkeypatch.setattr(suppression_store, "PAGE_SIZE", 3)
     conditions = [{}, {"tag": "spring"}, {"sender_domain": ""}, {"sender_domain": "shop.example", "tag": "spring"}]
     entries = [
@@ -302,8 +288,7 @@ def test_listing_suppressions(database, monkeypatch):
     assert SuppressionStore(database).count(later) == 11
 
 
-async def test_a_kind_that_came_later(address, build):
-    """The database of a program without levels of TLS is brought up to date: a running process sees one soon."""
+async def test_database_without_tls_level_rules_is_migrated_and_accepts_them(address, build):
     old = Database(address, migrations=MIGRATIONS[:2])
     old.open()
     old.put([Pause(scope=Scope(), **about())], now=START)
@@ -321,8 +306,7 @@ async def test_a_kind_that_came_later(address, build):
     operator.close()
 
 
-def test_the_format_before(address):
-    """A database that the program before this one wrote is brought up to date, with what is in it."""
+def test_version_1_database_is_migrated_with_its_rules_intact(address):
     old = Database(address, migrations=MIGRATIONS[:1])
     old.open()
     with old.transaction(writes=True) as connection:
@@ -338,25 +322,24 @@ def test_the_format_before(address):
     new.close()
 
 
-WRITTEN = Path(__file__).with_name("state_format_3.sql").read_text("utf-8")
+FORMAT_3_DUMP = Path(__file__).with_name("state_format_3.sql").read_text("utf-8")
 
 
-async def test_what_an_older_program_wrote(address, build):
-    """A database with an entry of each kind is read as it is, and an entry is stored again as it was."""
+async def test_version_3_database_dump_loads_and_its_rules_round_trip_unchanged(address, build):
     engine = open_engine(address)
     if path := sqlite_path(address):
         create_sqlite_file(path)
     with engine.connect() as connection, connection.begin():
-        for statement in WRITTEN.split(";\n")[:-1]:
+        for statement in FORMAT_3_DUMP.split(";\n")[:-1]:
             connection.exec_driver_sql(statement.replace("%", "%%") if path is None else statement)
     engine.dispose()
     database = Database(address)
     database.open()
-    stored = "SELECT kind, id, entry, expires_at, automatic FROM mtaq_control ORDER BY kind, id"
+    query = "SELECT kind, id, entry, expires_at, automatic FROM mtaq_control ORDER BY kind, id"
 
     def rows() -> list[Any]:
         with database.transaction() as connection:
-            return [(*row[:2], json.loads(row[2]), *row[3:]) for row in connection.exec_driver_sql(stored)]
+            return [(*row[:2], json.loads(row[2]), *row[3:]) for row in connection.exec_driver_sql(query)]
 
     before = rows()
     _, contents = database.read()

@@ -1,4 +1,4 @@
-"""100 MB in by SMTP, through a script and out, on a RabbitMQ that takes 16 MiB: byte for byte, and in little memory.
+"""A 100 MB message is relayed unchanged and in little memory, although RabbitMQ is limited to 16 MiB.
 
 python -m pytest -s tests/integration/store/test_hundred_megabytes.py    # prints the memory of every process
 """
@@ -27,32 +27,32 @@ BLOCK = (b".." + b"x" * 300 + "Grüße".encode() + b"\r\n") * 3000
 BLOCKS = 100 * MB // len(BLOCK) + 1
 HEADER = b"From: ada@example.org\r\nTo: bob@example.com\r\nSubject: film\r\n\r\n"
 
-#: Above what each process has after a small message.
+#: Allowed memory growth per process, compared with its size after a small message.
 MAX_BYTES = 20 * MB
 
 pytestmark = [pytest.mark.slow, pytest.mark.rabbitmq]
 
 
 def send(port: int, blocks: int) -> str:
-    """Send a message of so many blocks without holding it; return the digest of its body."""
+    """Stream a message of *blocks* blocks, and return the digest of its body."""
     digest = hashlib.sha256()
     with socket.create_connection(("127.0.0.1", port), timeout=MAX_WAIT_S) as client, client.makefile("rb") as replies:
-        for words in (
+        for command in (
             b"",
             b"HELO here\r\n",
             b"MAIL FROM:<ada@example.org>\r\n",
             b"RCPT TO:<bob@example.com>\r\n",
             b"DATA\r\n",
         ):
-            client.sendall(words)
+            client.sendall(command)
             assert replies.readline()[:1] in b"23"
         client.sendall(HEADER)
         for _ in range(blocks):
             digest.update(BLOCK)
             client.sendall(b"." + BLOCK.replace(b"\r\n.", b"\r\n.."))
         client.sendall(b".\r\n")
-        answer = replies.readline()
-        assert answer.startswith(b"250"), answer
+        reply = replies.readline()
+        assert reply.startswith(b"250"), reply
     return digest.hexdigest()
 
 
@@ -64,10 +64,10 @@ def body_hash(path: Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-@pytest.fixture(params=["folder", "bucket"])
+@pytest.fixture(params=["directory", "bucket"])
 def storage(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
     """The address of each kind of store."""
-    if request.param == "folder":
+    if request.param == "directory":
         yield f"dir://{tmp_path / 'store'}"
         return
     try:
@@ -85,8 +85,9 @@ def node() -> Iterator[RabbitNode]:
         yield node
 
 
-def test_hundred_megabytes_through_everything(tmp_path: Path, storage: str, node: RabbitNode) -> None:
-    """What arrives is what was sent, and no process of mtaq, nor the script, holds it."""
+def test_100_mb_message_is_relayed_unchanged_without_being_held_in_memory(
+    tmp_path: Path, storage: str, node: RabbitNode
+) -> None:
     with ExitStack() as stack:
         sink = Sink(tmp_path)
         relay = Relay(
@@ -109,7 +110,7 @@ def test_hundred_megabytes_through_everything(tmp_path: Path, storage: str, node
         pids |= {role: relay.worker_pids(role)[0] for role in ("receive", "deliver")}
         before = {}
         for name, pid in pids.items():
-            Path(f"/proc/{pid}/clear_refs").write_text("5")  # the peak begins anew
+            Path(f"/proc/{pid}/clear_refs").write_text("5")  # reset the peak RSS
             before[name] = memory_bytes(pid, "VmRSS")
 
         digest = send(relay.port, BLOCKS)
@@ -118,7 +119,7 @@ def test_hundred_megabytes_through_everything(tmp_path: Path, storage: str, node
         assert large.stat().st_size > 100 * MB
         assert body_hash(large) == digest
         print(f"\n{storage.partition(':')[0]}: a message of {large.stat().st_size / MB:.0f} MB")
-        more = {name: memory_bytes(pid, "VmHWM") - before[name] for name, pid in pids.items()}
-        for name, taken in more.items():
-            print(f"  {name:10} {before[name] / MB:5.0f} MB, at most {taken / MB:4.1f} MB more")
-        assert max(more.values()) < MAX_BYTES
+        growth = {name: memory_bytes(pid, "VmHWM") - before[name] for name, pid in pids.items()}
+        for name, grown_bytes in growth.items():
+            print(f"  {name:10} {before[name] / MB:5.0f} MB, at most {grown_bytes / MB:4.1f} MB more")
+        assert max(growth.values()) < MAX_BYTES

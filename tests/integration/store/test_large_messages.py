@@ -1,4 +1,4 @@
-"""Mail of any size: in by SMTP, through a script, and out, while its content is in the message store."""
+"""Large messages, whose content is in the message store, from SMTP through a script to delivery."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from tests.support.s3_server import CannotInstall, S3Server
 pytestmark = pytest.mark.extended
 
 MB = 1_000_000
-#: With dots, umlauts, and lines that end on no round number.
+#: Has leading dots, non-ASCII text, and a length that does not align with blocks.
 LINE = b".." + b"x" * 300 + "Grüße".encode() + b"\r\n"
 HEADER = b"From: ada@example.org\r\nTo: bob@example.com\r\nSubject: large\r\nX-MQ-Tag: film\r\n\r\n"
 
 
-def large(size_bytes: int) -> bytes:
+def large_message(size_bytes: int) -> bytes:
     """Return a message of about that size."""
     return HEADER + LINE * (size_bytes // len(LINE))
 
@@ -39,16 +39,15 @@ def body_hash(content: bytes) -> str:
 
 @pytest.fixture
 def sink(tmp_path: Path) -> Iterator[Sink]:
-    """Where mail goes."""
-    there = Sink(tmp_path)
-    there.start()
-    yield there
-    there.cleanup()
+    instance = Sink(tmp_path)
+    instance.start()
+    yield instance
+    instance.cleanup()
 
 
-def started(directory: Path, sink: Sink, **options: object) -> Relay:
-    """A relay with a store."""
-    usual: dict[str, object] = {
+def start_relay(directory: Path, sink: Sink, **options: object) -> Relay:
+    """Start a relay with a message store."""
+    defaults: dict[str, object] = {
         "smtp_threads": 1,
         "smtp_maxsize": "200MB",
         "smtp_sink_address": "127.0.0.1",
@@ -58,7 +57,7 @@ def started(directory: Path, sink: Sink, **options: object) -> Relay:
         "storage_reschedule": 1,
         "retry_interval": 1,
     }
-    relay = Relay(directory, f"embedded://{directory / 'queue'}", **usual | options)
+    relay = Relay(directory, f"embedded://{directory / 'queue'}", **defaults | options)
     relay.start()
     relay.wait_ready()
     return relay
@@ -69,15 +68,14 @@ def send(relay: Relay, content: bytes, *recipients: str) -> None:
         client.sendmail("ada@example.org", recipients or ["bob@example.com"], content)
 
 
-def objects(directory: Path) -> list[Path]:
+def stored_objects(directory: Path) -> list[Path]:
     return [path for path in (directory / "store").rglob("*") if len(path.name) == 32]
 
 
-def test_through_a_script_and_out(tmp_path: Path, sink: Sink):
-    """The script knows nothing of the store, and passes the JSON on; another one reads the content."""
-    relay = started(tmp_path, sink)
+def test_large_message_is_stored_once_and_relayed_by_script_without_store_access(tmp_path: Path, sink: Sink):
+    relay = start_relay(tmp_path, sink)
     try:
-        content = large(5 * MB)
+        content = large_message(5 * MB)
         send(relay, content, "bob@example.com", "eve@example.com")
         with connect(relay.options["rabbitmq-address"], storage="") as queues:
             for number, message in enumerate(queues.consume("inbox", prefetch=1), 1):
@@ -92,18 +90,17 @@ def test_through_a_script_and_out(tmp_path: Path, sink: Sink):
         wait_until(lambda: sum(len(note["forward-paths"]) for note in sink.notes()) == 2, "both copies")
         assert {body_hash(each) for each in sink.contents()} == {body_hash(content)}
         assert b"X-MQ-" not in sink.contents()[0]
-        assert len(objects(tmp_path)) == 1
+        assert len(stored_objects(tmp_path)) == 1
         checked = run_cli("store", "check", "--config", str(relay.configuration))
         assert "OK: 1 objects" in checked.stdout, checked.stderr
     finally:
         relay.cleanup()
 
 
-def test_scripts_read_and_write_large_content(tmp_path: Path, sink: Sink):
-    """As if all of it were in the queue."""
-    relay = started(tmp_path, sink)
+def test_script_can_read_and_modify_stored_content(tmp_path: Path, sink: Sink):
+    relay = start_relay(tmp_path, sink)
     try:
-        content = large(10 * MB)
+        content = large_message(10 * MB)
         send(relay, content)
         with connect(relay.options["rabbitmq-address"], storage=str(relay.options["storage-address"])) as queues:
             message = next(iter(queues.consume("inbox")))
@@ -115,43 +112,41 @@ def test_scripts_read_and_write_large_content(tmp_path: Path, sink: Sink):
         wait_until(lambda: sink.notes(), "the message")
         [arrived] = sink.contents()
         assert body_hash(arrived) == body_hash(content + b"-- \r\nseen by a script\r\n")
-        assert len(objects(tmp_path)) == 2
+        assert len(stored_objects(tmp_path)) == 2
     finally:
         relay.cleanup()
 
 
-@pytest.mark.parametrize("ending", [b"", b"\xff\r\n"])
-def test_a_web_service_gets_all_of_it(tmp_path: Path, sink: Sink, ending: bytes):
-    """What the webhook scripts post has the content, whatever the queue had."""
-    relay = started(tmp_path, sink)
+@pytest.mark.parametrize("suffix", [b"", b"\xff\r\n"])
+def test_webhook_payload_includes_full_content_from_store(tmp_path: Path, sink: Sink, suffix: bytes):
+    relay = start_relay(tmp_path, sink)
     try:
-        content = large(3 * MB) + ending
+        content = large_message(3 * MB) + suffix
         send(relay, content)
         with connect(relay.options["rabbitmq-address"], storage=str(relay.options["storage-address"])) as queues:
             posted = as_posted(next(iter(queues.consume("inbox"))))
         assert "key" not in posted
         assert "mime-header" not in posted
-        got = base64.b64decode(posted["mime-base64"]) if ending else posted["mime"].encode()
-        assert body_hash(got) == body_hash(content)
+        posted_content = base64.b64decode(posted["mime-base64"]) if suffix else posted["mime"].encode()
+        assert body_hash(posted_content) == body_hash(content)
     finally:
         relay.cleanup()
 
 
 def run_command(relay: Relay, *arguments: str, given: bytes = b"") -> bytes:
-    """Run a verb of ``mtaq`` on the configuration of *relay*; return what it prints."""
-    done = run_cli(*arguments, "--config", str(relay.configuration), given=given)
-    assert done.returncode == 0, done.stderr
-    return done.stdout.encode()
+    """Run an mtaq command with the configuration of *relay*, and return its output."""
+    result = run_cli(*arguments, "--config", str(relay.configuration), given=given)
+    assert result.returncode == 0, result.stderr
+    return result.stdout.encode()
 
 
-def test_verbs_know_where_the_content_is(tmp_path: Path, sink: Sink):
-    """A waiting message is shown with its key, and can be taken to another queue."""
-    relay = started(tmp_path, sink)
-    content = large(2 * MB)
+def test_queue_peek_export_and_import_work_with_stored_content(tmp_path: Path, sink: Sink):
+    relay = start_relay(tmp_path, sink)
+    content = large_message(2 * MB)
     try:
         send(relay, content)
-        [shown] = [json.loads(line) for line in run_command(relay, "queue", "peek", "inbox", "--json").splitlines()]
-        assert run_command(relay, "store", "get", shown["message"]["key"]) == content
+        [peeked] = [json.loads(line) for line in run_command(relay, "queue", "peek", "inbox", "--json").splitlines()]
+        assert run_command(relay, "store", "get", peeked["message"]["key"]) == content
         if "FAKETIME" not in os.environ:  # files keep their real times, and would be too old
             assert json.loads(run_command(relay, "store", "sweep", "--json"))["deleted"] == 0
         exported = run_command(relay, "queue", "export", "inbox", "--no-store")
@@ -163,13 +158,12 @@ def test_verbs_know_where_the_content_is(tmp_path: Path, sink: Sink):
         relay.cleanup()
 
 
-def test_content_stays_while_a_script_stands_still(tmp_path: Path, sink: Sink):
-    """Mail that has waited in the inbox for two months keeps its content; what left it without a result does not."""
-    relay = started(tmp_path, sink)
+def test_store_sweep_keeps_old_content_until_no_queued_message_refers_to_it(tmp_path: Path, sink: Sink):
+    relay = start_relay(tmp_path, sink)
     try:
-        send(relay, large(2 * MB))
+        send(relay, large_message(2 * MB))
         exported = json.loads(run_command(relay, "queue", "export", "inbox"))
-        del exported["from"]  # it is imported where it came from
+        del exported["from"]  # it is imported into the same installation
         exported["body"] = json.dumps(json.loads(exported["body"]) | {"received": "2026-01-01 00:00:00"})
         run_command(relay, "queue", "purge", "inbox", "--yes")
         run_command(relay, "queue", "import", "inbox", given=json.dumps(exported).encode())
@@ -183,23 +177,21 @@ def test_content_stays_while_a_script_stands_still(tmp_path: Path, sink: Sink):
         relay.cleanup()
 
 
-class FolderThatGoes:
+class UnmountableDirectory:
     """A store on a disk that can be unmounted."""
 
     def __init__(self, directory: Path) -> None:
         self.address = f"dir://{directory / 'store'}"
         self._directory = directory
 
-    def go(self) -> None:
-        """Be gone."""
+    def make_unavailable(self) -> None:
         (self._directory / "store").rename(self._directory / "away")
 
-    def come(self) -> None:
-        """Be there again."""
+    def restore(self) -> None:
         (self._directory / "away").rename(self._directory / "store")
 
 
-class BucketThatGoes:
+class KillableBucket:
     """A store whose server can be killed."""
 
     def __init__(self, directory: Path) -> None:
@@ -209,29 +201,31 @@ class BucketThatGoes:
             pytest.skip(str(reason))
         self._server.start()
         self.address = self._server.address
-        self.go, self.come = self._server.kill, self._server.start
+        self.make_unavailable, self.restore = self._server.kill, self._server.start
 
 
-@pytest.fixture(params=[FolderThatGoes, pytest.param(BucketThatGoes, marks=pytest.mark.peers)])
-def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[FolderThatGoes | BucketThatGoes]:
+@pytest.fixture(params=[UnmountableDirectory, pytest.param(KillableBucket, marks=pytest.mark.peers)])
+def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[UnmountableDirectory | KillableBucket]:
     """Each kind of store."""
-    there = request.param(tmp_path)
-    yield there
-    if isinstance(there, BucketThatGoes):
-        there.go()
+    instance = request.param(tmp_path)
+    yield instance
+    if isinstance(instance, KillableBucket):
+        instance.make_unavailable()
 
 
-def test_a_store_that_is_away_is_451_and_delays(tmp_path: Path, sink: Sink, store: FolderThatGoes | BucketThatGoes):
-    """Small mail goes on; what is in the queues waits for its content, also over a restart."""
-    relay = started(tmp_path, sink, rabbitmq_inbox="outbox", smtp_sink_port=1, storage_address=store.address)
-    content = large(3 * MB)
+def test_unavailable_store_gives_451_for_large_mail_and_delays_queued_mail(
+    tmp_path: Path, sink: Sink, store: UnmountableDirectory | KillableBucket
+):
+    """Small messages are unaffected."""
+    relay = start_relay(tmp_path, sink, rabbitmq_inbox="outbox", smtp_sink_port=1, storage_address=store.address)
+    content = large_message(3 * MB)
     try:
         send(relay, content)
         wait_until(lambda: relay.events("delivery.deferred"), "the first attempt")  # nobody listens on port 1
-        store.go()
-        with pytest.raises(smtplib.SMTPDataError) as refused:
+        store.make_unavailable()
+        with pytest.raises(smtplib.SMTPDataError) as rejection:
             send(relay, content)
-        assert refused.value.smtp_code == 451
+        assert rejection.value.smtp_code == 451
         assert relay.events("store.lost")
         send(relay, b"Subject: small\r\n\r\nhello\r\n")
         relay.stop()
@@ -240,7 +234,7 @@ def test_a_store_that_is_away_is_451_and_delays(tmp_path: Path, sink: Sink, stor
         relay.wait_ready()
         wait_until(lambda: sink.notes(), "the small one")
         wait_until(lambda: [line for line in relay.events("store.lost") if "message_id" in line], "the large one")
-        store.come()
+        store.restore()
         wait_until(lambda: len(sink.notes()) == 2, "both")
         assert body_hash(content) in {body_hash(each) for each in sink.contents()}
     finally:
@@ -248,20 +242,19 @@ def test_a_store_that_is_away_is_451_and_delays(tmp_path: Path, sink: Sink, stor
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a small disk")
-def test_a_full_store_is_452(tmp_path: Path, sink: Sink):
-    """What fits is taken, before and after."""
+def test_full_store_gives_452_but_accepts_messages_that_fit(tmp_path: Path, sink: Sink):
     disk = tmp_path / "store"
     disk.mkdir()
     mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "none", str(disk)], capture_output=True)
     if mounted.returncode:
         pytest.skip(f"no small disk here: {mounted.stderr.decode().strip()}")
-    relay = started(tmp_path, sink, rabbitmq_inbox="outbox")
+    relay = start_relay(tmp_path, sink, rabbitmq_inbox="outbox")
     try:
-        send(relay, large(3 * MB))
-        with pytest.raises(smtplib.SMTPDataError) as refused:
-            send(relay, large(9 * MB))
-        assert refused.value.smtp_code == 452
-        send(relay, large(2 * MB))
+        send(relay, large_message(3 * MB))
+        with pytest.raises(smtplib.SMTPDataError) as rejection:
+            send(relay, large_message(9 * MB))
+        assert rejection.value.smtp_code == 452
+        send(relay, large_message(2 * MB))
         wait_until(lambda: len(sink.notes()) == 2, "both")
     finally:
         relay.cleanup()
@@ -269,8 +262,8 @@ def test_a_full_store_is_452(tmp_path: Path, sink: Sink):
 
 
 @pytest.mark.parametrize("options", [{"smtp_parse": "full"}, {"smtp_pipeline": "sanitize-html=basic,parse-full"}])
-def test_large_messages_are_parsed_and_sanitized(tmp_path: Path, sink: Sink, options: dict[str, str]):
-    relay = started(tmp_path, sink, storage_threshold="10KB", **options)
+def test_stored_messages_are_still_parsed_and_sanitized(tmp_path: Path, sink: Sink, options: dict[str, str]):
+    relay = start_relay(tmp_path, sink, storage_threshold="10KB", **options)
     try:
         send(relay, b"Content-Type: text/html\r\n" + HEADER + b"<p>Hello</p><script>x()</script>\r\n" + LINE * 2000)
         with connect(relay.options["rabbitmq-address"], storage=str(relay.options["storage-address"])) as queues:

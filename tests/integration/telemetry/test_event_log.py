@@ -1,4 +1,4 @@
-"""The log of a whole instance: what an operator searches it for is there."""
+"""The log events that a running relay writes."""
 
 from __future__ import annotations
 
@@ -12,15 +12,17 @@ from tests.support.cli import run_cli
 from tests.support.instance import Relay, Sink, wait_until
 from tests.support.raw_smtp import RawSmtpClient
 
-#: Known only when there was a login, a repair, a check, TLS, a notice or a mail host by name.
-SOMETIMES = {"user", "repaired", "spf", "dkim", "dmarc", "arc", "iprev", "spam", "tls_version", "mx_host", "concerns",
-             "proxy_ip", "egress_source", "reason", "tags", "parent_copy_id"}  # fmt: skip
+#: Fields that appear only with a login, a repair, a check, TLS, a DSN or a named MX host.
+OPTIONAL_FIELDS = {
+    "user", "repaired", "spf", "dkim", "dmarc", "arc", "iprev", "spam", "tls_version", "mx_host", "concerns",
+    "proxy_ip", "egress_source", "reason", "tags", "parent_copy_id",
+}  # fmt: skip
 RULES = ("rcpt to=later@*: 450 4.2.0 later", "rcpt to=never@*: 550 5.1.1 no such user")
 
 
 @pytest.fixture
 def relay(tmp_path: Path) -> Iterator[Relay]:
-    """An instance that passes on what it receives, to a sink that refuses two recipients."""
+    """A relay that delivers to a sink, which defers one recipient and rejects another."""
     sink = Sink(tmp_path, *(word for rule in RULES for word in ("--rule", rule)))
     relay = Relay(
         tmp_path, f"embedded://{tmp_path / 'queue'}", rabbitmq_inbox="outbox", smtp_sink_address="127.0.0.1",
@@ -36,8 +38,7 @@ def relay(tmp_path: Path) -> Iterator[Relay]:
         sink.cleanup()
 
 
-def test_a_message_from_its_client_to_its_ends(relay: Relay) -> None:
-    """Reception, refusal, delivery, deferral and failure each have their line, with every field that is declared."""
+def test_message_lifecycle_events_are_logged_with_all_declared_fields(relay: Relay) -> None:
     recipients = ["ok@example.com", "later@example.com", "never@example.com"]
     with RawSmtpClient(relay.port) as client:
         for command in ("EHLO client.test", "MAIL FROM:<ada@example.org>", *(f"RCPT TO:<{to}>" for to in recipients)):
@@ -47,26 +48,24 @@ def test_a_message_from_its_client_to_its_ends(relay: Relay) -> None:
         assert client.say("RCPT TO:<x@example.com>").startswith("250")
         assert client.data(b"Received: a\r\nReceived: b\r\n\r\nx\r\n").startswith("554")
         assert RawSmtpClient(relay.port).greeting.startswith("421")
-    wanted = {"service.started", "worker.started", "session.closed", "session.refused", "message.accepted",
+    expected = {"service.started", "worker.started", "session.closed", "session.refused", "message.accepted",
               "message.refused", "message.returned", "delivery.delivered", "delivery.deferred", "delivery.failed",
               "delivery.folded"}  # fmt: skip
-    wait_until(lambda: wanted <= {line["event"] for line in relay.events()}, f"a line of each of {wanted}")
+    wait_until(lambda: expected <= {line["event"] for line in relay.events()}, f"a line of each of {expected}")
     for event in EVENTS:
-        if event.name in wanted:
+        if event.name in expected:
             written = {name for line in relay.events(event.name) for name in line}
-            assert set(event.fields.split()) - written <= SOMETIMES, event.name
+            assert set(event.fields.split()) - written <= OPTIONAL_FIELDS, event.name
     found = [line["event"] for line in relay.events() if "never@example.com" in line.get("forward_path", "")]
     assert {"message.accepted", "delivery.failed"} <= set(found)
 
 
-def test_a_pause_and_its_end(relay: Relay) -> None:
-    """What waits for a pause is parked, and sent forward when the pause is over."""
+def test_pause_and_resume_log_parked_and_swept_events_and_mail_is_delivered(relay: Relay) -> None:
+    def mtaq(*arguments: str) -> None:
+        run_cli(*arguments, "--config", str(relay.configuration)).check_returncode()
 
-    def mtaq(*words: str) -> None:
-        run_cli(*words, "--config", str(relay.configuration)).check_returncode()
-
-    def parked() -> bool:
-        """Send one more, and say whether one waits: the pause is known a little after it was made."""
+    def send_and_check_parked() -> bool:
+        """Send another message and return whether any is parked; a pause takes a moment to reach the workers."""
         with RawSmtpClient(relay.port) as client:
             for command in ("EHLO client.test", "MAIL FROM:<ada@example.org>", "RCPT TO:<ok@example.com>"):
                 assert client.say(command).startswith("250")
@@ -74,8 +73,8 @@ def test_a_pause_and_its_end(relay: Relay) -> None:
         return bool(relay.events("delivery.parked"))
 
     mtaq("pause", "add", "--domain", "example.com")
-    wait_until(parked, "a message to wait")
+    wait_until(send_and_check_parked, "a message to wait")
     mtaq("resume", "--domain", "example.com")
-    wait_until(lambda: relay.events("delivery.swept"), "it to be sent forward")
+    wait_until(lambda: relay.events("delivery.swept"), "the paused mail to be released")
     accepted = len(relay.events("message.accepted"))
     wait_until(lambda: len(relay.events("delivery.delivered")) == accepted, "all to arrive")

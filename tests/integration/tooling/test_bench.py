@@ -1,4 +1,4 @@
-"""``./scripts/bench``: that it measures everything, counts right and cleans up. Never how fast anything is."""
+"""``./scripts/bench`` measures every server, counts correctly and cleans up. No test asserts a speed."""
 
 from __future__ import annotations
 
@@ -26,40 +26,40 @@ from tests.support.waiting import MAX_WAIT_S
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.peers,
-    pytest.mark.plain,  # it chooses the build itself
+    pytest.mark.plain,  # the benchmark chooses the build itself
     pytest.mark.skipif(not Path(PROGRAM).exists(), reason=f"install {PACKAGE} (Debian package)"),
     pytest.mark.skipif(not is_installed(), reason="install rabbitmq-server (Debian package)"),
 ]
 
-RECEPTION = {"mtaq receive", "mtaq supervisor", "rabbitmq"}
+RECEIVE_PROCESSES = {"mtaq receive", "mtaq supervisor", "rabbitmq"}
 SERVERS: dict[str, dict[str, set[str]]] = {
     "intake": {
         "smtp-sink": set(),
         "postfix-hold": {"postfix"},
         "postfix": {"postfix"},
         "haraka": {"haraka", "rabbitmq"},
-        "mtaq": RECEPTION,
+        "mtaq": RECEIVE_PROCESSES,
     },
     "relay": {
         "smtp-sink": set(),
         "postfix": {"postfix", "smtp-sink"},
-        "mtaq": RECEPTION | {"mtaq deliver", "smtp-sink"},
+        "mtaq": RECEIVE_PROCESSES | {"mtaq deliver", "smtp-sink"},
     },
-    "checks": {"mtaq": RECEPTION, "mtaq-checks": RECEPTION},
+    "checks": {"mtaq": RECEIVE_PROCESSES, "mtaq-checks": RECEIVE_PROCESSES},
 }
-"""What is measured, each with the groups of processes it consists of."""
+"""The servers that each benchmark measures, and their process groups."""
 
 
 @pytest.fixture
 def directory() -> Iterator[Path]:
-    """A folder for temporary files that Postfix's user can go through; pytest's own is closed to him."""
+    """A temporary directory that the Postfix user can traverse, unlike pytest's own."""
     path = Path(tempfile.mkdtemp(prefix="test-bench-"))
     path.chmod(0o711)
     yield path
     shutil.rmtree(path)
 
 
-def bench(directory: Path, *arguments: str) -> subprocess.Popen[bytes]:
+def start_bench(directory: Path, *arguments: str) -> subprocess.Popen[bytes]:
     environment = os.environ | {"TMPDIR": str(directory)}
     with (directory / "output").open("wb") as output:
         return subprocess.Popen(
@@ -68,8 +68,8 @@ def bench(directory: Path, *arguments: str) -> subprocess.Popen[bytes]:
         )  # fmt: skip
 
 
-def processes_of(directory: Path) -> list[str]:
-    """Return the command lines that name *folder*."""
+def find_processes(directory: Path) -> list[str]:
+    """Return the command lines that mention *directory*."""
     found = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
@@ -82,25 +82,24 @@ def processes_of(directory: Path) -> list[str]:
     return found
 
 
-def left_behind(directory: Path) -> list[str]:
-    """Return what a benchmark left in *folder*, its output and results aside."""
+def leftover_files(directory: Path) -> list[str]:
+    """Return the files that a benchmark left in *directory*, other than its output and results."""
     return [path.name for path in directory.iterdir() if path.name not in ("output", "results")]
 
 
 @pytest.mark.parametrize(
-    "what", ["relay", *(pytest.param(name, marks=pytest.mark.long) for name in ("intake", "checks"))]
+    "benchmark", ["relay", *(pytest.param(name, marks=pytest.mark.long) for name in ("intake", "checks"))]
 )
-def test_every_server_is_measured_and_every_message_counted(directory: Path, what: str) -> None:
-    """One load on each server for each kind of connection, all of it in the JSON, and nothing is left running."""
-    process = bench(directory, what, "--quick", "--size", "10")
+def test_bench_reports_every_server_and_message_and_cleans_up(directory: Path, benchmark: str) -> None:
+    process = start_bench(directory, benchmark, "--quick", "--size", "10")
     assert process.wait(280) == 0, (directory / "output").read_text()
     (path,) = (directory / "results").iterdir()
     report: dict[str, Any] = json.loads(path.read_text())
-    assert report["what"] == what
+    assert report["what"] == benchmark
     assert all(report["machine"][name] for name in ("cpu", "cores", "memory_bytes", "kernel", "python", "rabbitmq"))
     assert "compiled" in report["machine"]["build"]
     runs = report["runs"]
-    servers = [name for name in SERVERS[what] if can_run_postfix() or not name.startswith("postfix")]
+    servers = [name for name in SERVERS[benchmark] if can_run_postfix() or not name.startswith("postfix")]
     assert [(run["connections"], run["server"]) for run in runs] == [
         (connections, server) for connections in ("reused", "new") for server in servers
     ]
@@ -109,17 +108,16 @@ def test_every_server_is_measured_and_every_message_counted(directory: Path, wha
         assert run["size_bytes"] == 10240
         assert run["messages_per_s"] > 0
         assert set(run["cpu_us_per_message"]) == set(run["peak_bytes"])
-        assert set(run["cpu_us_per_message"]) >= SERVERS[what][run["server"]] | {"smtp-source"}
+        assert set(run["cpu_us_per_message"]) >= SERVERS[benchmark][run["server"]] | {"smtp-source"}
         assert all(peak > 0 for peak in run["peak_bytes"].values())
-    assert left_behind(directory) == []
-    assert processes_of(directory) == []
+    assert leftover_files(directory) == []
+    assert find_processes(directory) == []
 
 
 @pytest.mark.skipif(not can_run_postfix(), reason="needs a Postfix of our own, which takes root")
 @pytest.mark.long
-def test_comparison(directory: Path) -> None:
-    """One table has a row for each peer and kind of work, with a ratio; signatures are there where both sign."""
-    process = bench(directory, "compare", "--quick")
+def test_bench_compare_prints_ratio_for_each_competing_server(directory: Path) -> None:
+    process = start_bench(directory, "compare", "--quick")
     assert process.wait(880) == 0, (directory / "output").read_text()
     (path,) = (directory / "results").iterdir()
     runs = json.loads(path.read_text())["runs"]
@@ -128,14 +126,13 @@ def test_comparison(directory: Path) -> None:
     rows = [line.split(" | ") for line in (directory / "output").read_text().splitlines() if line.startswith("| ")][1:]
     assert {row[1] for row in rows} == {"postfix", "haraka", "postfix-opendkim", "mtaq"}
     assert all(float(row[4].split()[0]) > 0 for row in rows)
-    assert left_behind(directory) == []
-    assert processes_of(directory) == []
+    assert leftover_files(directory) == []
+    assert find_processes(directory) == []
 
 
 @pytest.mark.skipif(not can_run_postfix(), reason="a private Postfix requires root")
-def test_a_single_row(directory: Path) -> None:
-    """Only the selected row is measured, with the README's script as a process of its own."""
-    process = bench(directory, "compare", "--quick", "--plain", "--rows", "script-embedded")
+def test_bench_compare_rows_option_measures_only_selected_row(directory: Path) -> None:
+    process = start_bench(directory, "compare", "--quick", "--plain", "--rows", "script-embedded")
     assert process.wait(280) == 0, (directory / "output").read_text()
     (path,) = (directory / "results").iterdir()
     runs = json.loads(path.read_text())["runs"]
@@ -146,9 +143,10 @@ def test_a_single_row(directory: Path) -> None:
 
 
 @pytest.mark.long
-def test_the_bare_server_and_plain_python(directory: Path) -> None:
-    """What the bare server has answered is in its queue, and the report says which build was measured."""
-    process = bench(directory, "intake", "--quick", "--size", "10", "--connections", "new", "--only", "bare", "--plain")
+def test_bench_can_measure_only_bare_server_on_uncompiled_build(directory: Path) -> None:
+    process = start_bench(
+        directory, "intake", "--quick", "--size", "10", "--connections", "new", "--only", "bare", "--plain"
+    )
     assert process.wait(280) == 0, (directory / "output").read_text()
     (path,) = (directory / "results").iterdir()
     report = json.loads(path.read_text())
@@ -157,9 +155,8 @@ def test_the_bare_server_and_plain_python(directory: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_newsletter_arrives_whole_and_is_watched(directory: Path) -> None:
-    """Every message to a host that takes mail arrives once, the urgent one as well, and the samples count files."""
-    process = bench(directory, "newsletter", "--messages", "60")
+def test_newsletter_benchmark_delivers_each_message_once_and_samples_resource_use(directory: Path) -> None:
+    process = start_bench(directory, "newsletter", "--messages", "60")
     assert process.wait(280) == 0, (directory / "output").read_text()
     (path,) = (directory / "results").iterdir()
     report: dict[str, Any] = json.loads(path.read_text())
@@ -167,41 +164,38 @@ def test_a_newsletter_arrives_whole_and_is_watched(directory: Path) -> None:
     assert report["twice"] == 0
     assert report["urgent_s"] > 0
     assert all(sample["descriptors"] > 0 and sample["memory_mb"] > 0 for sample in report["samples"])
-    assert left_behind(directory) == []
-    assert processes_of(directory) == []
+    assert leftover_files(directory) == []
+    assert find_processes(directory) == []
 
 
 @pytest.mark.long
-def test_growth(directory: Path) -> None:
-    """Little and much are delivered, and cost something; idle clients are counted."""
-    process = bench(directory, "growth", "--quick")
+def test_growth_benchmark_reports_cost_ratios_and_idle_sessions(directory: Path) -> None:
+    process = start_bench(directory, "growth", "--quick")
     assert process.wait(MAX_WAIT_S) == 0, (directory / "output").read_text()
     rows = [line.split() for line in (directory / "output").read_text().splitlines()]
     ratios = [float(row[1]) for row in rows if row[0] == "ratio"]
     assert len(ratios) == 2
     assert min(ratios) > 0
     assert rows[-1][:3] == ["idle", "sessions", "50"]
-    assert processes_of(directory) == []
+    assert find_processes(directory) == []
 
 
 @pytest.mark.long
-def test_letters_reach_everybody(directory: Path) -> None:
-    """Every reader gets the newsletter, on both kinds of queue, and time and memory are noted."""
-    process = bench(directory, "letters", "--messages", "60")
+def test_template_benchmark_reports_time_and_memory_for_both_brokers(directory: Path) -> None:
+    process = start_bench(directory, "letters", "--messages", "60")
     assert process.wait(MAX_WAIT_S) == 0, (directory / "output").read_text()
     (path,) = (directory / "results").iterdir()
     queues: list[dict[str, Any]] = json.loads(path.read_text())["queues"]
     assert [(each["queue"], each["messages"]) for each in queues] == [("rabbitmq", 60), ("embedded", 60)]
     assert all(each[name] > 0 for each in queues for name in ("script_s", "script_mb", "delivery_s", "delivery_mb"))
-    assert left_behind(directory) == []
-    assert processes_of(directory) == []
+    assert leftover_files(directory) == []
+    assert find_processes(directory) == []
 
 
-def test_ctrl_c_stops_and_removes_everything(directory: Path) -> None:
-    """Interrupted in the middle of a load, it leaves no process and no folder."""
-    process = bench(directory, "relay", "--size", "10", "--messages", "1000000", "--only", "mtaq")
+def test_interrupted_benchmark_leaves_no_processes_or_files(directory: Path) -> None:
+    process = start_bench(directory, "relay", "--size", "10", "--messages", "1000000", "--only", "mtaq")
 
-    def loading() -> bool:
+    def is_load_running() -> bool:
         assert process.poll() is None, (directory / "output").read_text()
         children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
         for pid in children:
@@ -210,8 +204,8 @@ def test_ctrl_c_stops_and_removes_everything(directory: Path) -> None:
                     return True
         return False
 
-    wait_until(loading, "the load to begin", 280)  # it starts a RabbitMQ node and a relay first
+    wait_until(is_load_running, "the load to start", 280)  # it starts a RabbitMQ node and a relay first
     process.send_signal(signal.SIGINT)
     assert process.wait(MAX_WAIT_S) == 130, (directory / "output").read_text()
-    assert left_behind(directory) == []
-    assert processes_of(directory) == []
+    assert leftover_files(directory) == []
+    assert find_processes(directory) == []
