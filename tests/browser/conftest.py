@@ -28,20 +28,19 @@ expect.set_options(timeout=MAX_WAIT_S * 1000)
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    """Chromium. While it runs, this process has an event loop that runs, too, and no ``async`` test could."""
+    """Chromium. Playwright keeps an event loop running, so ``async`` tests cannot run while this fixture is active."""
     with chromium() as running:
         yield running
 
 
 @pytest.fixture(scope="module")
 def relay(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConsoleStack]:
-    """A whole instance."""
     with console_stack(tmp_path_factory.mktemp("console")) as running:
         yield running
 
 
 @pytest.fixture
 def page(browser: Browser, relay: ConsoleStack) -> Iterator[Page]:
-    """The console in a wide, light window."""
+    """The console at desktop size, in the light theme."""
     with reader(browser, relay.url) as opened:
         yield opened

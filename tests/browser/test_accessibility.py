@@ -16,7 +16,7 @@ SUBPAGES = (
 )  # fmt: skip
 
 
-def menu(page: Page) -> list[str]:
+def console_paths(page: Page) -> list[str]:
     """Return the URLs of the menu's pages and of ``SUBPAGES``."""
     page.goto("/keys")
     links = page.locator(".menu li a").all()
@@ -28,7 +28,7 @@ CONTRAST = "color-contrast"
 
 
 @pytest.mark.parametrize(
-    ("phone", "dark", "choice"),
+    ("phone", "dark", "axe_options"),
     [
         (False, False, {}),
         (False, True, {"runOnly": [CONTRAST]}),  # only colours differ
@@ -36,23 +36,22 @@ CONTRAST = "color-contrast"
     ],
     ids=["light", "dark", "phone"],
 )
-def test_every_page_is_accessible(
-    browser: Browser, relay: ConsoleStack, phone: bool, dark: bool, choice: dict[str, object]
+def test_every_page_passes_accessibility_checks(
+    browser: Browser, relay: ConsoleStack, phone: bool, dark: bool, axe_options: dict[str, object]
 ) -> None:
     """axe-core finds nothing serious on any page, and no page is wider than its window."""
     relay.send("ann@example.com")
     wait_until(lambda: relay.api_get("sites")["sites"], "a site")
     with reader(browser, relay.url, phone=phone, dark=dark) as page:
         found = {}
-        for address in menu(page):
+        for address in console_paths(page):
             page.goto(address)
-            found[address] = accessibility_violations(page, **choice)
+            found[address] = accessibility_violations(page, **axe_options)
             assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), address
         assert not any(found.values()), found
 
 
-def test_theme_switch_without_javascript(browser: Browser, relay: ConsoleStack) -> None:
-    """The theme follows the system until the user selects one."""
+def test_theme_switch_works_without_javascript(browser: Browser, relay: ConsoleStack) -> None:
     with reader(browser, relay.url, dark=True, scripts=False) as page:
         page.goto("/settings")
         before = page.locator("body").evaluate("body => getComputedStyle(body).backgroundColor")
@@ -61,8 +60,7 @@ def test_theme_switch_without_javascript(browser: Browser, relay: ConsoleStack) 
         assert page.locator("body").evaluate("body => getComputedStyle(body).backgroundColor") != before
 
 
-def test_single_letter_shortcuts(page: Page) -> None:
-    """They are ignored in form fields, and can be disabled."""
+def test_single_letter_shortcuts_are_ignored_in_form_fields_and_can_be_disabled(page: Page) -> None:
     page.goto("/settings")
     page.keyboard.press("g")
     page.keyboard.press("l")

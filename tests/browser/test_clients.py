@@ -13,13 +13,11 @@ from tests.support.instance import wait_until
 CLIENT = "127.0.0.9"
 
 
-def test_block_and_unblock_a_client(relay: ConsoleStack, page: Page) -> None:
-    """A blocked client is rejected and listed as such."""
-
+def test_clients_page_blocks_and_unblocks_client_ip(relay: ConsoleStack, page: Page) -> None:
     def connect() -> smtplib.SMTP:
         return smtplib.SMTP("127.0.0.1", relay.relay.port, "shop.example", timeout=60, source_address=(CLIENT, 0))
 
-    def is_refused() -> bool:
+    def is_rejected() -> bool:
         try:
             connect().close()
         except smtplib.SMTPConnectError:
@@ -33,9 +31,9 @@ def test_block_and_unblock_a_client(relay: ConsoleStack, page: Page) -> None:
         expect(session).to_contain_text("shop.example")
         session.get_by_role("button", name="Block").click()
         expect(page.get_by_text(f"{CLIENT} is blocked for one day.")).to_be_visible()
-    wait_until(is_refused, "the client to be refused")
+    wait_until(is_rejected, "the client to be refused")
     wait_until(lambda: relay.api_get("clients")["refused"], "the refusal to be counted")
     page.goto("/clients")
-    refused = page.get_by_role("region", name="Rejected clients").get_by_role("row", name=CLIENT)
-    refused.get_by_role("button", name="Unblock").click()
-    wait_until(lambda: not is_refused(), "the client to be let in")
+    rejected = page.get_by_role("region", name="Rejected clients").get_by_role("row", name=CLIENT)
+    rejected.get_by_role("button", name="Unblock").click()
+    wait_until(lambda: not is_rejected(), "the client to be let in")

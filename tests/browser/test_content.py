@@ -56,7 +56,7 @@ def message_path(relay, tracker):
         return f"/messages/{wait_until(list_deferred, 'the deferral')[0]['id']}"
 
 
-def test_html_is_shown_without_scripts_or_remote_content(browser, relay, tracker, message_path):
+def test_html_mail_is_shown_without_scripts_or_remote_content(browser, relay, tracker, message_path):
     with browser.new_context(base_url=relay.url) as context:  # the page fixture fails when content is blocked
         context.request.post("/login", form={"user": "admin", "password": "secret"})
         page = context.new_page()
@@ -80,7 +80,7 @@ def test_html_is_shown_without_scripts_or_remote_content(browser, relay, tracker
 
 
 @pytest.mark.parametrize(("user", "status"), [("operator", 200), ("viewer", 403), ("teacher", 403)])
-def test_content_requires_the_operate_role(relay, message_path, user, status):
+def test_viewing_message_content_requires_operate_role(relay, message_path, user, status):
     with httpx2.Client(base_url=relay.url, trust_env=False) as client:
         client.post("/login", data={"user": user, "password": "secret"})
         for part in ("", "/html", "/attachments/1"):

@@ -8,8 +8,7 @@ from tests.support.console import ConsoleStack
 from tests.support.instance import wait_until
 
 
-def test_new_dkim_key_is_checked_in_dns(relay: ConsoleStack, page: Page) -> None:
-    """The page updates when the DNS lookup finishes."""
+def test_new_dkim_key_shows_result_of_dns_check(relay: ConsoleStack, page: Page) -> None:
     page.goto("/signing/keys?new=1")
     page.locator("[name=domain]").fill("keys.example")
     page.locator("[name=selector]").fill("s1")
@@ -18,8 +17,7 @@ def test_new_dkim_key_is_checked_in_dns(relay: ConsoleStack, page: Page) -> None
     expect(key).to_contain_text("Missing")
 
 
-def test_source_ips_are_listed(relay: ConsoleStack, page: Page) -> None:
-    """The list includes addresses that have no rule."""
+def test_source_ip_page_lists_ips_that_have_no_rule(relay: ConsoleStack, page: Page) -> None:
     relay.send("ann@example.com")
     wait_until(lambda: relay.api_get("addresses")["rows"][0]["first_try"], "a first attempt to be counted")
     page.goto("/sources")

@@ -9,8 +9,7 @@ from tests.support.console import ConsoleStack
 from tests.support.instance import wait_until
 
 
-def test_queue_preview(relay: ConsoleStack, page: Page) -> None:
-    """The queue list links to the content of a deferred message."""
+def test_queue_page_previews_deferred_message(relay: ConsoleStack, page: Page) -> None:
     relay.send("info@school.example", subject="Timetable", text="Monday at nine\n")
     wait_until(lambda: relay.api_get("queues/outbox/messages?delayed=1")["messages"], "the message to wait")
     page.goto("/queues")
@@ -21,8 +20,7 @@ def test_queue_preview(relay: ConsoleStack, page: Page) -> None:
     expect(page.get_by_text("mtaq queue peek outbox --limit 10 --delayed")).to_be_visible()
 
 
-def test_resend_needs_confirmation(relay: ConsoleStack, page: Page) -> None:
-    """Nothing is sent until the preview is confirmed."""
+def test_resend_sends_nothing_until_confirmed(relay: ConsoleStack, page: Page) -> None:
     relay.send("again@example.com", subject="Your ticket", fields={"x-mq-keepmime": "true"})
     wait_until(lambda: relay.api_get("messages?query=to:again@example.com&outcome=delivered")["rows"], "the delivery")
     page.goto("/messages?query=to:again@example.com")
@@ -32,12 +30,12 @@ def test_resend_needs_confirmation(relay: ConsoleStack, page: Page) -> None:
     assert accessibility_violations(page) == []
     assert relay.arrivals("again@example.com") == 1
     expect(page.get_by_role("button", name="Resend message")).to_contain_text("Ctrl")
-    page.keyboard.press("Control+Enter")  # as the button says, wherever the focus is
+    page.keyboard.press("Control+Enter")  # the shortcut on the button works regardless of focus
     expect(page.get_by_role("status").filter(has_text="was sent to again@example.com again")).to_be_visible()
     wait_until(lambda: relay.arrivals("again@example.com") == 2, "the second copy")
 
 
-def test_suppress_recipient_and_undo(relay: ConsoleStack, page: Page) -> None:
+def test_recipient_can_be_suppressed_from_trace_page_and_restored_with_undo(relay: ConsoleStack, page: Page) -> None:
     """The reason is stored, and both changes appear in the audit log."""
     relay.send("leaver@example.com", subject="News")
     [row] = wait_until(
@@ -53,8 +51,8 @@ def test_suppress_recipient_and_undo(relay: ConsoleStack, page: Page) -> None:
     page.get_by_label("Expires").fill("30d")
     page.get_by_role("button", name="Suppress recipient").click()
     expect(page.get_by_role("status").filter(has_text="leaver@example.com will receive no more mail")).to_be_visible()
-    held = page.request.get("/suppressed?find=leaver@example.com")
-    assert "asked for it" in held.text()
+    listing = page.request.get("/suppressed?find=leaver@example.com")
+    assert "asked for it" in listing.text()
     page.get_by_role("button", name="Undo").click()
     expect(page.get_by_role("button", name="Undo")).to_have_count(0)
     assert "asked for it" not in page.request.get("/suppressed?find=leaver@example.com").text()

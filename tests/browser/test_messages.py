@@ -17,8 +17,7 @@ from tests.support.instance import wait_until
 BIDI_OVERRIDE = "\u202egpj.exe"
 
 
-def test_search_gives_a_customer_reply(relay: ConsoleStack, page: Page) -> None:
-    """Searching for an address is enough to copy its delivery status."""
+def test_recipient_search_shows_delivery_summary_that_can_be_copied(relay: ConsoleStack, page: Page) -> None:
     relay.send("grace@example.com", subject="Your invoice 2026-1187", sender="billing@shop.example")
     wait_until(lambda: relay.api_get("messages?query=to:grace@example.com%20event:delivered")["rows"], "the delivery")
     page.context.grant_permissions(["clipboard-read", "clipboard-write"])
@@ -34,8 +33,7 @@ def test_search_gives_a_customer_reply(relay: ConsoleStack, page: Page) -> None:
     assert page.evaluate("navigator.clipboard.readText()") == answer.inner_text()
 
 
-def test_trace_shows_the_transcript(relay: ConsoleStack, page: Page) -> None:
-    """The trace can be reached with the keyboard alone."""
+def test_trace_with_smtp_transcript_is_reachable_by_keyboard(relay: ConsoleStack, page: Page) -> None:
     relay.send("story@example.com", subject="The minutes")
     wait_until(lambda: relay.api_get("messages?query=to:story@example.com%20event:delivered")["rows"], "the delivery")
     page.goto("/messages?query=to:story@example.com")
@@ -47,8 +45,9 @@ def test_trace_shows_the_transcript(relay: ConsoleStack, page: Page) -> None:
     )
 
 
-def test_untrusted_text_is_escaped(browser: Browser, relay: ConsoleStack) -> None:
-    """Subjects, senders and remote replies stay text on every page."""
+def test_untrusted_subjects_senders_and_replies_are_escaped_on_every_page(
+    browser: Browser, relay: ConsoleStack
+) -> None:
     with reader(browser, relay.url) as page:
         page.goto("/tail?query=evil")
         relay.send("evil@clinic.example", subject=SCRIPT + BIDI_OVERRIDE, sender="ada'onclick='alert`1`'@shop.example")
@@ -56,9 +55,9 @@ def test_untrusted_text_is_escaped(browser: Browser, relay: ConsoleStack) -> Non
         page.locator(".tail summary").first.click()
         assert page.title() == "Live tail · relay1"
         id = relay.api_get("messages?query=to:evil@clinic.example")["rows"][0]["id"]
-        shown = ("/messages?query=to:evil@clinic.example", f"/messages/{id}", "/sites/in.clinic.example", "/")
-        shown += ("/queues/results",)
-        for address in (*shown, f"/messages?{urlencode({'query': SCRIPT})}"):
+        paths = ("/messages?query=to:evil@clinic.example", f"/messages/{id}", "/sites/in.clinic.example", "/")
+        paths += ("/queues/results",)
+        for address in (*paths, f"/messages?{urlencode({'query': SCRIPT})}"):
             page.goto(address)
             assert page.locator("main :is(img, script)").count() == 0, address
             assert not page.title().startswith("taken"), address
@@ -66,8 +65,7 @@ def test_untrusted_text_is_escaped(browser: Browser, relay: ConsoleStack) -> Non
 
 
 @pytest.mark.parametrize("cell", ["=1+1", "+1", "@SUM(1)", "-1"])
-def test_csv_formulas_are_escaped(browser: Browser, relay: ConsoleStack, cell: str) -> None:
-    """A spreadsheet must treat the reason as text."""
+def test_csv_export_escapes_spreadsheet_formulas(browser: Browser, relay: ConsoleStack, cell: str) -> None:
     relay.save("suppressed", pattern="formula@example.com", reason=cell)
     with reader(browser, relay.url) as page:
         text = page.request.get("/suppressed.csv").text()
@@ -75,8 +73,7 @@ def test_csv_formulas_are_escaped(browser: Browser, relay: ConsoleStack, cell: s
     assert row[1] == f"'{cell}"
 
 
-def test_invalid_query_is_kept_and_explained(page: Page) -> None:
-    """No results are shown for it."""
+def test_invalid_search_query_stays_in_search_box_with_error_message(page: Page) -> None:
     for path in ("/messages", "/tail"):
         page.goto(path)
         page.get_by_role("searchbox").fill("grace@example.com since:yesterday")
@@ -87,8 +84,7 @@ def test_invalid_query_is_kept_and_explained(page: Page) -> None:
         expect(page.locator("[data-row]")).to_have_count(0)
 
 
-def test_selected_message_is_in_view_on_a_phone(browser: Browser, relay: ConsoleStack) -> None:
-    """Its status appears above the list."""
+def test_selected_message_status_is_in_viewport_on_phone(browser: Browser, relay: ConsoleStack) -> None:
     for number in range(6):
         relay.send("many@example.com", subject=f"Letter {number}")
     wait_until(
@@ -100,16 +96,15 @@ def test_selected_message_is_in_view_on_a_phone(browser: Browser, relay: Console
         expect(page.get_by_text("“Letter 2” to many@example.com was accepted")).to_be_in_viewport()
 
 
-def test_long_subjects_are_truncated(relay: ConsoleStack, page: Page) -> None:
-    """To two lines, in the list and in the trace."""
+def test_long_subjects_are_truncated_in_list_and_trace(relay: ConsoleStack, page: Page) -> None:
     relay.send("endless@example.com", subject="again and " * 300)
     wait_until(lambda: relay.api_get("messages?query=to:endless@example.com%20event:delivered")["rows"], "the delivery")
     [row] = relay.api_get("messages?query=to:endless@example.com")["rows"]
-    for path, place in (
+    for path, selector in (
         ("/messages?query=to:endless@example.com", ".subject b"),
         (f"/messages/{row['id']}", ".breadcrumbs"),
     ):
         page.goto(path)
-        box = page.locator(place).bounding_box()
+        box = page.locator(selector).bounding_box()
         assert box is not None
         assert box["height"] < 50

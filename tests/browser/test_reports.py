@@ -18,8 +18,7 @@ FAILED = (
 )
 
 
-def test_incoming_reports_are_counted(relay: ConsoleStack, page: Page) -> None:
-    """By domain, with the main source of failures."""
+def test_incoming_dmarc_and_tls_reports_appear_in_table_and_csv(relay: ConsoleStack, page: Page) -> None:
     relay.save("local-addresses", pattern="*@reports.example")
     mails = (
         aggregate_mail(AGGREGATE.replace(b"</feedback>", FAILED)),

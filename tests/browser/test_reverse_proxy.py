@@ -64,7 +64,9 @@ def is_listening(port: int) -> bool:
 
 
 @pytest.mark.parametrize("configuration", ["guide", "bare"])
-def test_a_session_through_nginx(browser: Browser, proxied: Proxied, configuration: str) -> None:
+def test_console_session_works_behind_nginx_under_sub_path(
+    browser: Browser, proxied: Proxied, configuration: str
+) -> None:
     """Log in, follow the live tail to a trace, save and undo a rule, and log out."""
     url, recipient = f"https://localhost:{proxied.ports[configuration]}", f"{configuration}@example.com"
     with reader(browser, url) as page:

@@ -10,7 +10,7 @@ from tests.support.browser import reader
 from tests.support.console import ConsoleStack
 
 
-def test_create_edit_and_undo_a_throttle(page: Page) -> None:
+def test_throttle_can_be_created_edited_and_undone(page: Page) -> None:
     """The preview and the equivalent command appear before saving."""
     page.goto("/limits")
     page.keyboard.press("n")
@@ -32,8 +32,9 @@ def test_create_edit_and_undo_a_throttle(page: Page) -> None:
     expect(page.get_by_role("row", name="city.example")).to_contain_text("connections 50")
 
 
-def test_errors_appear_at_their_field(browser: Browser, relay: ConsoleStack) -> None:
-    """The input is preserved, even without JavaScript."""
+def test_invalid_rule_input_is_kept_with_error_at_its_field_without_javascript(
+    browser: Browser, relay: ConsoleStack
+) -> None:
     with reader(browser, relay.url, scripts=False) as page:
         page.goto("/limits?new=1")
         page.get_by_label("Messages per minute").fill("80/x")
@@ -44,20 +45,18 @@ def test_errors_appear_at_their_field(browser: Browser, relay: ConsoleStack) -> 
         expect(page.locator(f"#{field.get_attribute('aria-describedby')}")).to_contain_text("80/x' is not a rate")
 
 
-def test_empty_editor_shows_no_errors(page: Page) -> None:
-    """Errors appear only after typing or saving."""
-    asked: list[str] = []
-    page.on("request", lambda request: asked.append(request.url) if request.method == "POST" else None)
+def test_untouched_rule_editor_sends_no_preview_request(page: Page) -> None:
+    post_urls: list[str] = []
+    page.on("request", lambda request: post_urls.append(request.url) if request.method == "POST" else None)
     page.goto("/pauses?new=1")
     page.locator("[name=reason]").focus()
-    page.wait_for_timeout(600)  # twice as long as the editor waits for the next letter
-    assert asked == []
+    page.wait_for_timeout(600)  # twice the editor's debounce delay
+    assert post_urls == []
     expect(page.get_by_role("heading", name="Preview")).to_have_count(0)
 
 
 @pytest.mark.parametrize("group", [*PAGES, "suppressed"])
-def test_every_rule_type_has_an_editor(browser: Browser, relay: ConsoleStack, group: str) -> None:
-    """Saving an empty form reports what is missing."""
+def test_every_rule_type_has_editor_that_rejects_empty_form(browser: Browser, relay: ConsoleStack, group: str) -> None:
     with reader(browser, relay.url, scripts=False) as page:
         page.goto(f"/{group}")
         lists = page.get_by_role("navigation", name=page.title().partition(" ·")[0]).get_by_role("link").all()

@@ -11,7 +11,7 @@ from tests.support.instance import wait_until
 FILE = "E-Mail;Grund\r\nleft@example.com;abgemeldet\r\nno address;\r\n".encode("utf-16")
 
 
-def test_import_preview_apply_and_undo(relay: ConsoleStack, page: Page) -> None:
+def test_suppression_csv_import_can_be_previewed_applied_and_undone(relay: ConsoleStack, page: Page) -> None:
     """Mail to an imported address fails without a delivery attempt."""
     page.goto("/suppressed")
     page.get_by_role("link", name="Import CSV").first.click()
@@ -22,10 +22,10 @@ def test_import_preview_apply_and_undo(relay: ConsoleStack, page: Page) -> None:
     page.get_by_role("button", name="Import 1").click()
     expect(page.get_by_role("row", name="left@example.com")).to_contain_text("abgemeldet")
 
-    def is_refused() -> bool:
+    def is_suppressed() -> bool:
         relay.send("left@example.com")
         return bool(relay.api_get("messages?query=to:left@example.com%20event:failed")["rows"])
 
-    wait_until(is_refused, "a message that fails")
+    wait_until(is_suppressed, "a message that fails")
     page.get_by_role("button", name="Undo").click()
     expect(page.get_by_role("row", name="left@example.com")).to_have_count(0)

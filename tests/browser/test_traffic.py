@@ -11,11 +11,10 @@ from tests.support.console import ConsoleStack
 from tests.support.instance import wait_until
 
 #: Rule changes take effect within this time.
-PROMISED_S = 2.0
+RULE_PROPAGATION_S = 2.0
 
 
-def test_pause_and_resume_a_site(relay: ConsoleStack, page: Page) -> None:
-    """Delivery stops within two seconds, and held mail arrives after the resume."""
+def test_pausing_site_holds_its_mail_until_resumed(relay: ConsoleStack, page: Page) -> None:
     site = "mx1.example.com"
     relay.send("before@example.com")
     wait_until(lambda: relay.arrived("before@example.com"), "mail to the site")
@@ -30,10 +29,10 @@ def test_pause_and_resume_a_site(relay: ConsoleStack, page: Page) -> None:
     expect(page.get_by_text("Paused delivery to this site.")).to_be_visible()
     expect(page.get_by_role("heading", level=1)).to_contain_text("paused")
 
-    time.sleep(PROMISED_S)
-    waited = relay.waiting()
+    time.sleep(RULE_PROPAGATION_S)
+    waiting_before = relay.waiting()
     relay.send("after@example.com")
-    wait_until(lambda: relay.waiting() > waited, "the message to wait")
+    wait_until(lambda: relay.waiting() > waiting_before, "the message to wait")
     expect(page.get_by_role("region", name="Pauses")).to_contain_text("complaints")
     assert not relay.arrived("after@example.com")
 
@@ -41,8 +40,7 @@ def test_pause_and_resume_a_site(relay: ConsoleStack, page: Page) -> None:
     wait_until(lambda: relay.arrived("after@example.com"), "the message that waited")
 
 
-def test_dashboard_without_javascript(browser: Browser, relay: ConsoleStack) -> None:
-    """The server renders the figures, chart and table."""
+def test_dashboard_renders_without_javascript(browser: Browser, relay: ConsoleStack) -> None:
     relay.send("ann@city.example")
     with reader(browser, relay.url, scripts=False) as page:
         page.goto("/")
@@ -51,8 +49,9 @@ def test_dashboard_without_javascript(browser: Browser, relay: ConsoleStack) -> 
         expect(page.get_by_role("columnheader", name="Delivered")).to_be_visible()
 
 
-def test_day_chart_and_effective_limits(relay: ConsoleStack, page: Page) -> None:
-    """The test form shows which throttle wins, and why."""
+def test_dashboard_shows_day_chart_and_limits_page_shows_which_throttle_applies(
+    relay: ConsoleStack, page: Page
+) -> None:
     page.goto("/")
     page.get_by_role("link", name="Day", exact=True).click()
     expect(page.get_by_role("img", name="Messages per minute, Last")).to_be_visible()

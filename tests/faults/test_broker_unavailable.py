@@ -1,4 +1,4 @@
-"""Without a broker nothing is promised: 451 to who is there, 421 to who comes, and mail again by itself."""
+"""While the broker is unavailable, the SMTP server replies 451 to DATA and 421 to new connections, then recovers."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ pytestmark = [pytest.mark.faults, pytest.mark.slow, pytest.mark.rabbitmq]
 
 CONTENT = b"Subject: hello\r\n\r\nhello\r\n"
 
-#: The contract's bound; it is part of the promise and no matter of speed.
-ANSWER_S = 30
+#: mtaq guarantees a reply within this time, regardless of the machine's speed.
+MAX_REPLY_DELAY_S = 30
 
 
 @pytest.fixture(scope="module")
@@ -39,97 +39,96 @@ def relay(node: RabbitNode, tmp_path: Path) -> Iterator[Relay]:
         relay.cleanup()
 
 
-def transaction(wire: RawSmtpClient) -> None:
-    """Go as far as the content."""
+def send_envelope(wire: RawSmtpClient) -> None:
     assert wire.say("MAIL FROM:<ada@example.org>").startswith("250")
     assert wire.say("RCPT TO:<grace@example.com>").startswith("250")
 
 
-def refused_in_time(wire: RawSmtpClient) -> None:
-    """Send a content and see it refused for now, within the bound."""
-    transaction(wire)
+def assert_deferred_in_time(wire: RawSmtpClient) -> None:
+    """Send a message and expect a 451 reply within ``MAX_REPLY_DELAY_S``."""
+    send_envelope(wire)
     started_at = time.monotonic()
     assert wire.data(CONTENT).startswith("451 4.3.0")
-    assert time.monotonic() - started_at < ANSWER_S
+    assert time.monotonic() - started_at < MAX_REPLY_DELAY_S
 
 
-def accepted_again(relay: Relay) -> None:
-    """Wait until a message is answered 250."""
-
+def wait_until_accepting(relay: Relay) -> None:
     def accepted() -> bool:
         with RawSmtpClient(relay.port) as wire:
             if not wire.greeting.startswith("220"):
                 return False
             wire.say("EHLO client.test")
-            transaction(wire)
+            send_envelope(wire)
             return wire.data(CONTENT).startswith("250")
 
     wait_until(accepted, "mail to be accepted again", 90)
 
 
-def test_a_broker_that_dies_is_never_covered_up(node: RabbitNode, relay: Relay, tmp_path: Path) -> None:
+def test_smtp_server_defers_mail_while_broker_is_down_and_recovers(
+    node: RabbitNode, relay: Relay, tmp_path: Path
+) -> None:
     """Clients get 451 after DATA or a 421 greeting, and a relay that starts meanwhile waits. Both then recover."""
     with RawSmtpClient(relay.port) as wire:
         wire.say("EHLO client.test")
         node.kill_9()
-        refused_in_time(wire)
-        wait_until(lambda: relay.greeting().startswith("421 4.3.2"), "newcomers to be told 421")
-        refused_in_time(wire)
+        assert_deferred_in_time(wire)
+        wait_until(lambda: relay.greeting().startswith("421 4.3.2"), "a 421 greeting")
+        assert_deferred_in_time(wire)
     (tmp_path / "late").mkdir()
     late = Relay(tmp_path / "late", node.address, command="receive", smtp_threads=2)
     try:
         late.start()
-        wait_until(lambda: late.events("broker.lost"), "the workers to miss their broker")
+        wait_until(lambda: late.events("broker.lost"), "the workers to report the outage")
         with pytest.raises(ConnectionRefusedError):
             RawSmtpClient(late.port)
         assert not late.health()
         node.start()
         late.wait_ready()
-        accepted_again(late)
+        wait_until_accepting(late)
     finally:
         late.cleanup()
-    accepted_again(relay)
+    wait_until_accepting(relay)
     assert relay.events("broker.lost")
-    wait_until(lambda: relay.events("broker.restored"), "the log to say so")
-    said = [event["reason"] for event in relay.events("library")]
-    assert any("Connection refused" in reason or "Connect call failed" in reason for reason in said), "why it was away"
-    assert len(said) <= 4 * len(relay.events("worker.started")), "and not at every attempt"
+    wait_until(lambda: relay.events("broker.restored"), "the recovery to be logged")
+    reasons = [event["reason"] for event in relay.events("library")]
+    assert any("Connection refused" in reason or "Connect call failed" in reason for reason in reasons), (
+        "the cause must be logged"
+    )
+    assert len(reasons) <= 4 * len(relay.events("worker.started")), "the cause must not be logged on every reconnect"
 
 
-def test_a_blocked_broker_is_never_covered_up(node: RabbitNode, relay: Relay) -> None:
-    """A memory alarm: 451 after DATA within 30 s, 421 to newcomers, 250 again when it is over."""
+def test_smtp_server_defers_mail_during_broker_memory_alarm_and_recovers(node: RabbitNode, relay: Relay) -> None:
     node.set_memory_alarm(True)
     with RawSmtpClient(relay.port) as wire:
-        if wire.greeting.startswith("220"):  # the broker tells of its alarm only when something is published
+        if wire.greeting.startswith("220"):  # the broker reports its alarm only when something is published
             wire.say("EHLO client.test")
-            refused_in_time(wire)
-    wait_until(lambda: relay.greeting().startswith("421 4.3.2"), "newcomers to be told 421")
+            assert_deferred_in_time(wire)
+    wait_until(lambda: relay.greeting().startswith("421 4.3.2"), "a 421 greeting")
     node.set_memory_alarm(False)
-    accepted_again(relay)
+    wait_until_accepting(relay)
 
 
-#: What stops and starts the servers behind all quorum queues of the node: as without a majority, nobody leads them.
-LEADERS = """
+#: Erlang code that stops or starts all quorum queues of the node, leaving them leaderless as after a loss of quorum.
+CONTROL_QUEUE_LEADERS = """
 [{{ra:{act}(quorum_queues, {{Name, node()}}), ok}}
  || Q <- rabbit_amqqueue:list(), {{Name, _}} <- [amqqueue:get_pid(Q)]], ok.
 """
 
 
 @pytest.mark.both_brokers
-def test_queues_without_a_leader_are_noticed(node: RabbitNode, relay: Relay) -> None:
-    """The connection stands, and nothing would be confirmed: not ready, 421 to newcomers; ready again by itself."""
-    node.evaluate(LEADERS.format(act="stop_server"))
-    wait_until(lambda: not relay.health(), "the relay to say that it is not ready")
-    wait_until(lambda: relay.greeting().startswith("421 4.3.2"), "every process to say so")
-    node.evaluate(LEADERS.format(act="restart_server"))
+def test_relay_is_not_ready_while_quorum_queues_have_no_leader(node: RabbitNode, relay: Relay) -> None:
+    """The AMQP connection stays open, but no publish would be confirmed."""
+    node.evaluate(CONTROL_QUEUE_LEADERS.format(act="stop_server"))
+    wait_until(lambda: not relay.health(), "the readiness check to fail")
+    wait_until(lambda: relay.greeting().startswith("421 4.3.2"), "a 421 greeting")
+    node.evaluate(CONTROL_QUEUE_LEADERS.format(act="restart_server"))
     relay.wait_ready()
-    accepted_again(relay)
+    wait_until_accepting(relay)
 
 
-def test_a_broker_that_stands_still_is_noticed(node: RabbitNode, relay: Relay) -> None:
-    """Likewise when its host stands still."""
+def test_relay_is_not_ready_while_broker_is_frozen(node: RabbitNode, relay: Relay) -> None:
     node.freeze(True)
-    wait_until(lambda: not relay.health(), "the relay to say that it is not ready")
+    wait_until(lambda: not relay.health(), "the readiness check to fail")
     node.freeze(False)
     relay.wait_ready()
-    accepted_again(relay)
+    wait_until_accepting(relay)

@@ -61,12 +61,14 @@ MAIL_FACTORS = {
 }
 
 
-def hardest(factors: dict[str, Any], **changes: Any) -> Row:
+def most_demanding(factors: dict[str, Any], **changes: Any) -> Row:
     return {name: values[-1] for name, values in factors.items()} | changes
 
 
-RELAYS = pairwise(RELAY_FACTORS, seed=SEED, include=[hardest(RELAY_FACTORS, queue=q) for q in RELAY_FACTORS["queue"]])
-MAILS = pairwise(MAIL_FACTORS, seed=SEED, include=[hardest(MAIL_FACTORS, template=False)])
+RELAYS = pairwise(
+    RELAY_FACTORS, seed=SEED, include=[most_demanding(RELAY_FACTORS, queue=q) for q in RELAY_FACTORS["queue"]]
+)
+MAILS = pairwise(MAIL_FACTORS, seed=SEED, include=[most_demanding(MAIL_FACTORS, template=False)])
 
 SUPPRESSED, UNKNOWN = "suppressed@example.com", "unknown@example.com"
 RECIPIENTS = ["first@example.com", "second@example.com", UNKNOWN, "third@example.com", SUPPRESSED]
@@ -78,7 +80,7 @@ PREFIX = f"conservation-{uuid.uuid4().hex[:8]}"
 QUEUES = {role: f"{PREFIX}-{role}" for role in ("inbox", "outbox", "results", "dead")}
 
 
-def body_of(number: int) -> bytes:
+def message_body(number: int) -> bytes:
     """Return the body of a mail. Large ones exceed a socket read, so that they are streamed to the store."""
     lines = {"small": 1, "lf": 200, "large": 4000}[MAILS[number]["content"]]
     return b".\r\nMail %d for {$name}\r\n.\r\n" % number + (b".." + b"x" * 70 + b"\r\n") * lines + b"The end\r\n"
@@ -109,22 +111,20 @@ class Scenario:
         self.processes = [Relay(directory, address, command=role, name=role, **options) for role in roles]
 
     def start(self) -> None:
-        """Start the relay's processes."""
         for process in self.processes:
             process.start()
         for process in self.processes:
             process.wait_ready()
 
     def stop(self) -> None:
-        """Stop them gracefully."""
         for process in self.processes:
             process.cleanup()
 
     def command(self, *arguments: str, stdin: str = "") -> str:
         """Run an ``mtaq`` command and return its output."""
-        done = run_cli(*arguments, "--config", str(self.processes[0].configuration), given=stdin.encode())
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        result = run_cli(*arguments, "--config", str(self.processes[0].configuration), given=stdin.encode())
+        assert result.returncode == 0, result.stderr
+        return result.stdout
 
     def add_routes(self) -> None:
         """Send all mail through a route that is down, and then through the second host of its fallback."""
@@ -134,9 +134,7 @@ class Scenario:
         self.processes[-1].options["delivery-port"] = free_port()  # direct delivery would fail
 
     def depth(self, role: str) -> QueueDepth:
-        """Return the depth of a queue."""
-
-        async def ask() -> Any:
+        async def fetch_depth() -> Any:
             broker = open_broker(BrokerOptions(addresses=parse_addresses(self.address)))
             await broker.start()
             try:
@@ -144,14 +142,14 @@ class Scenario:
             finally:
                 await broker.close()
 
-        return asyncio.run(ask())
+        return asyncio.run(fetch_depth())
 
     def submit(self) -> None:
         """Send every mail by SMTP."""
         with smtplib.SMTP("127.0.0.1", self.processes[0].port, "client.test", MAX_WAIT_S) as client:
             for number, mail in enumerate(MAILS):
                 recipients = RECIPIENTS[: mail["recipients"]]
-                content = b"From: ada@example.org\r\nSubject: %d\r\n\r\n" % number + body_of(number)
+                content = b"From: ada@example.org\r\nSubject: %d\r\n\r\n" % number + message_body(number)
                 assert client.sendmail("ada@example.org", recipients, content) == {}
                 self.accepted += [(recipient, number) for recipient in recipients]
 
@@ -192,7 +190,7 @@ class Scenario:
         wait_until(lambda: self.depth("results").ready >= finished, f"{finished} results")
         wait_until(lambda: sum(self.depth("outbox").delayed.values()) == self.held, f"{self.held} held messages")
 
-    def disturb(self, role: str) -> None:
+    def run_maintenance(self, role: str) -> None:
         """Do the row's maintenance while mail waits in a queue."""
         if self.row["sweep"]:
             self.sweep()
@@ -233,7 +231,9 @@ class Scenario:
             header, _, body = arrival.content.partition(b"\r\n\r\n")
             fields = email.message_from_bytes(header)
             number = int(fields["Subject"])
-            expected = body_of(number).replace(b"{$name}", b"Bob") if MAILS[number]["template"] else body_of(number)
+            expected = (
+                message_body(number).replace(b"{$name}", b"Bob") if MAILS[number]["template"] else message_body(number)
+            )
             intact = body == expected  # pytest would take long to diff them
             assert intact, f"{MAILS[number]} arrived damaged: {body[:80]!r}"
             assert fields["X-Hook"] == self.row["hook"]
@@ -274,7 +274,9 @@ def as_parameter(row: Row) -> Any:
 
 
 @pytest.mark.parametrize("row", [as_parameter(row) for row in RELAYS])
-def test_accepted_mail_is_conserved(row: Row, mx: FakeMx, tmp_path: Path, request: pytest.FixtureRequest):
+def test_every_accepted_recipient_is_delivered_once_or_fails_as_expected(
+    row: Row, mx: FakeMx, tmp_path: Path, request: pytest.FixtureRequest
+):
     embedded = row["queue"] == "embedded"
     address = f"embedded://{tmp_path / 'queue'}" if embedded else request.getfixturevalue("rabbitmq").address
     with ExitStack() as stack:
@@ -290,10 +292,10 @@ def test_accepted_mail_is_conserved(row: Row, mx: FakeMx, tmp_path: Path, reques
         scenario.start()
 
         scenario.submit()
-        scenario.disturb("inbox")
+        scenario.run_maintenance("inbox")
         scenario.run_script()
         scenario.wait_until_idle()
-        scenario.disturb("outbox")
+        scenario.run_maintenance("outbox")
         scenario.release()
         scenario.stop()
 

@@ -24,7 +24,7 @@ async def wait_for(condition, what):
     await asyncio.to_thread(wait_until, condition, what)
 
 
-async def test_failover_under_load_loses_nothing_and_needs_no_restart(tmp_path, rabbitmq, postgresql):
+async def test_database_failover_under_load_loses_no_mail_and_needs_no_restart(tmp_path, rabbitmq, postgresql):
     with contextlib.ExitStack() as stack:
         primary = stack.enter_context(running_server())
         address = primary.create_database()
@@ -39,7 +39,7 @@ async def test_failover_under_load_loses_nothing_and_needs_no_restart(tmp_path, 
                 tmp_path, rabbitmq.address, name=name, server_id=name, smarthost=f"127.0.0.1:{sink.port}",
                 rabbitmq_inbox=outbox, rabbitmq_outbox=outbox, rabbitmq_dead=f"{outbox}.dead",
                 data_directory=tmp_path / name / "data", run_directory=tmp_path / name / "run",
-                # The standby comes first, so that every new connection has to pass it over.
+                # The standby is listed first, so that every new connection has to skip it.
                 database_address=address.replace("@127.0.0.1:", f"@127.0.0.1:{standby.port},127.0.0.1:"),
             )  # fmt: skip
             stack.callback(host.cleanup)

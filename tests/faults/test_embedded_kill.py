@@ -1,4 +1,4 @@
-"""Processes of the embedded queue die by kill -9 at any moment: nothing confirmed is lost, nothing acked comes back."""
+"""The embedded queue loses no confirmed message and redelivers no acknowledged one when its processes are killed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ PROJECT = Path(__file__).parents[2]
 
 
 class Worker:
-    """A process of ``tests.support.embedded_worker`` and what it has said."""
+    """A ``tests.support.embedded_worker`` process and its log."""
 
     def __init__(self, role: str, directory: Path, log: Path) -> None:
         self.log = log
@@ -34,14 +34,14 @@ class Worker:
                 cwd=PROJECT,
             )
 
-    def said(self, command: str) -> list[str]:
+    def logged(self, command: str) -> list[str]:
         lines = self.log.read_text().splitlines()
         return [line.split()[1] for line in lines if line.startswith(command + " ")]
 
-    def wait_until_said(self, command: str, count: int) -> None:
+    def wait_until_logged(self, command: str, count: int) -> None:
         deadline = time.monotonic() + MAX_WAIT_S
-        while len(self.said(command)) < count:
-            assert self.process.poll() is None, "the worker ended by itself"
+        while len(self.logged(command)) < count:
+            assert self.process.poll() is None, "the worker exited unexpectedly"
             assert time.monotonic() < deadline, f"{self.log} stopped growing"
             time.sleep(0.01)
 
@@ -51,14 +51,14 @@ class Worker:
 
 
 async def drain(directory: Path) -> list[str]:
-    """Take and ack what is left."""
+    """Consume and acknowledge the remaining messages, and return their IDs."""
     broker = EmbeddedBroker(directory, max_size_bytes=1 << 20)
     await broker.start()
-    taken: list[str] = []
+    received: list[str] = []
     more = asyncio.Event()
 
     def on_message(message: QueueDelivery) -> None:
-        taken.append(message.correlation_id)
+        received.append(message.correlation_id)
         message.ack()
         more.set()
 
@@ -71,54 +71,53 @@ async def drain(directory: Path) -> list[str]:
         except TimeoutError:
             break
     await broker.close()
-    return taken
+    return received
 
 
-def test_nothing_confirmed_is_lost_and_nothing_acked_comes_back(tmp_path: Path) -> None:
-    """Two publishers and two consumers are killed together, again and again, in mid-work."""
+def test_kills_lose_no_confirmed_message_and_redeliver_no_acked_message(tmp_path: Path) -> None:
+    """Two publishers and two consumers are repeatedly killed together while they work."""
     directory = tmp_path / "queue"
     workers: list[Worker] = []
     for number in range(ROUNDS):
-        crew = [
-            Worker(role, directory, tmp_path / f"{number}-{role}-{twin}")
+        round_workers = [
+            Worker(role, directory, tmp_path / f"{number}-{role}-{index}")
             for role in ("publish", "consume")
-            for twin in (1, 2)
+            for index in (1, 2)
         ]
-        for worker in crew[:2]:
-            worker.wait_until_said("confirmed", 200 + 37 * number)
-        for worker in crew[2:]:
-            worker.wait_until_said("acked", 20 + 7 * number)
-        for worker in crew:
+        for worker in round_workers[:2]:
+            worker.wait_until_logged("confirmed", 200 + 37 * number)
+        for worker in round_workers[2:]:
+            worker.wait_until_logged("acked", 20 + 7 * number)
+        for worker in round_workers:
             worker.kill()
-        workers += crew
+        workers += round_workers
 
-    left = asyncio.run(drain(directory))
+    remaining = asyncio.run(drain(directory))
 
-    confirmed = [name for worker in workers for name in worker.said("confirmed")]
-    acked = [name for worker in workers for name in worker.said("acked")]
-    took = Counter(name for worker in workers for name in worker.said("took"))
-    assert set(confirmed) <= set(took) | set(left)
-    assert not set(acked) & set(left)
+    confirmed = [name for worker in workers for name in worker.logged("confirmed")]
+    acked = [name for worker in workers for name in worker.logged("acked")]
+    received = Counter(name for worker in workers for name in worker.logged("took"))
+    assert set(confirmed) <= set(received) | set(remaining)
+    assert not set(acked) & set(remaining)
     assert len(acked) == len(set(acked))
-    assert len(left) == len(set(left))
-    returned = [name for name in left if took[name]]
+    assert len(remaining) == len(set(remaining))
+    redelivered = [name for name in remaining if received[name]]
     print(
-        f"{len(confirmed)} confirmed, {len(acked)} acked, {len(left)} left, {len(returned)} of them handed out before"
+        f"{len(confirmed)} confirmed, {len(acked)} acked, {len(remaining)} left, {len(redelivered)} of them redelivered"
     )
 
 
-def test_what_a_killed_consumer_held_goes_to_a_living_one(tmp_path: Path) -> None:
-    """A consumer that dies gives everything back, redelivered, while others are running."""
+def test_unacked_messages_of_killed_consumer_are_redelivered_to_another(tmp_path: Path) -> None:
     directory = tmp_path / "queue"
     publisher = Worker("publish", directory, tmp_path / "publisher")
-    publisher.wait_until_said("confirmed", 100)
+    publisher.wait_until_logged("confirmed", 100)
     publisher.kill()
     holder = Worker("hold", directory, tmp_path / "holder")
-    holder.wait_until_said("took", 100)
-    heir = Worker("consume", directory, tmp_path / "heir")
+    holder.wait_until_logged("took", 100)
+    survivor = Worker("consume", directory, tmp_path / "heir")
     holder.kill()
-    held = set(holder.said("took"))
-    heir.wait_until_said("acked", len(held))
-    heir.kill()
-    redelivered = {line.split()[1] for line in heir.log.read_text().splitlines() if line.endswith(" 1")}
+    held = set(holder.logged("took"))
+    survivor.wait_until_logged("acked", len(held))
+    survivor.kill()
+    redelivered = {line.split()[1] for line in survivor.log.read_text().splitlines() if line.endswith(" 1")}
     assert held <= redelivered

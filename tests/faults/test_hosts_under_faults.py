@@ -79,7 +79,7 @@ async def replace_host(cluster: Cluster, traffic: Traffic, host: Host) -> None:
     host.start()
 
 
-async def test_nothing_is_lost_and_every_duplicate_is_logged(tmp_path: Path) -> None:
+async def test_host_and_server_failures_lose_no_mail_and_every_duplicate_is_logged(tmp_path: Path) -> None:
     """The long version has three RabbitMQ nodes, and also kills a host that is cut off from the database."""
     with (
         running_cluster(3 if LONG else 1) as broker,
@@ -164,10 +164,10 @@ def start_upgraded(host: Host) -> None:
 
 @pytest.mark.long
 @pytest.mark.peers("git")
-async def test_a_rolling_upgrade(
+async def test_rolling_upgrade_neither_loses_nor_duplicates_mail(
     tmp_path: Path, rabbitmq: RabbitNode, postgresql: PostgresServer, old_release: dict[str, str]
 ) -> None:
-    """Nothing is lost or sent twice, and an idempotency key that any old host has seen is honoured by all."""
+    """An idempotency key that any old host has seen is honoured by all upgraded hosts."""
     keyed = [f"user{number}@keys.example.com" for number in range(30)]
     with running_hosts(tmp_path, rabbitmq.address, postgresql.create_database(), names=()) as cluster:
         hosts = start_old_hosts(cluster, "abc", old_release)
@@ -195,7 +195,7 @@ async def test_a_rolling_upgrade(
 
 @pytest.mark.long
 @pytest.mark.peers("git")
-def test_an_upgrade_honours_the_old_journal(
+def test_upgraded_host_does_not_resend_mail_journaled_by_old_release(
     tmp_path: Path, rabbitmq: RabbitNode, postgresql: PostgresServer, old_release: dict[str, str]
 ) -> None:
     """The old release has sent and journaled mail, but dies before its acknowledgements reach the broker."""

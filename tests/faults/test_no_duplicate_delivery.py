@@ -1,7 +1,7 @@
-"""One message, one mail: the broker's connections cut, or a process frozen, while a host is making up its mind.
+"""A message is sent only once when the broker redelivers it while the remote server's reply is pending.
 
-The mail host takes the whole content and holds its answer back. Meanwhile the broker hands the message out again, to
-the same process or to another one: only claims and journal keep it from being sent a second time.
+The remote server reads the content and withholds its reply. Meanwhile the broker redelivers the message to the same
+worker or to another one, and only the claim and the journal prevent a second send.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ pytestmark = [
     pytest.mark.skipif(not is_installed(), reason=f"install {PACKAGE} (Debian package) to run this"),
 ]
 
-#: Long enough for a second attempt that nothing forbids to get to the mail host.
-_TEMPTATION_S = 2.0
+#: Long enough for a second attempt to reach the remote server, if nothing prevented it.
+_DUPLICATE_WINDOW_S = 2.0
 _HEARTBEAT_S = 1
 
-_HOLDERS = """
+_LIST_UNACKED_PORTS = """
 [Port || [{_, Connection}, {_, Count}] <- rabbit_channel:info_all([connection, messages_unacknowledged]), Count > 0,
          {_, Port} <- try rabbit_networking:connection_info(Connection, [peer_port]) catch _:_ -> [] end].
 """
@@ -42,16 +42,16 @@ _HOLDERS = """
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RabbitNode]:
-    """A node of our own: its connections are cut."""
+    """A private node, because these tests close its connections."""
     with running_node() as started:
         yield started
 
 
 @asynccontextmanager
-async def delivering(
+async def delivery_instances(
     directory: Path, node: RabbitNode, mx: FakeMx, *, instances: int, journals: int = 1, **settings: str
 ) -> AsyncIterator[list[Relay]]:
-    """Instances that only deliver, with one process each, on one journal or each on its own."""
+    """Run single-process delivery services, which share *journals* journals between them."""
     async with AsyncExitStack() as stack:
         relays = []
         for number in range(instances):
@@ -77,54 +77,53 @@ async def publish(node: RabbitNode) -> None:
         )
 
 
-async def results(node: RabbitNode) -> list[list[str]]:
-    """Take what is in the queue of successes: of each message, how its attempts ended."""
+async def consume_results(node: RabbitNode) -> list[list[str]]:
+    """Drain the success queue, and return the results of each message's attempts."""
     found = []
     async with connect(node.address) as queues:
-        taking = queues.consume("success")
+        consumer = queues.consume("success")
         with contextlib.suppress(TimeoutError):
             while True:
-                async with asyncio.timeout(_TEMPTATION_S):
-                    message = await taking.next()
+                async with asyncio.timeout(_DUPLICATE_WINDOW_S):
+                    message = await consumer.next()
                 assert message is not None
                 found.append([item["result"] for item in message["results"]])
                 message.ack()
     return found
 
 
-def duplicates(relays: list[Relay]) -> int:
-    """Return how many copies were recognised."""
+def count_duplicates(relays: list[Relay]) -> int:
     return sum(len(relay.events("delivery.duplicate")) for relay in relays)
 
 
-async def holders(node: RabbitNode) -> set[int]:
+async def ports_with_unacked_messages(node: RabbitNode) -> set[int]:
     """Return the client ports of the connections that have unacknowledged messages."""
-    return set(json.loads(await asyncio.to_thread(node.evaluate, _HOLDERS)))
+    return set(json.loads(await asyncio.to_thread(node.evaluate, _LIST_UNACKED_PORTS)))
 
 
-async def handed_out_again(node: RabbitNode, before: set[int]) -> None:
-    """Wait until the message is in other hands than *before*."""
+async def wait_for_redelivery(node: RabbitNode, before: set[int]) -> None:
+    """Wait until the message is held by a connection that is not in *before*."""
     async with asyncio.timeout(MAX_WAIT_S):
-        while not (now := await holders(node)) or now & before:
+        while not (now := await ports_with_unacked_messages(node)) or now & before:
             await asyncio.sleep(0.5)
 
 
-async def sent_once(node: RabbitNode, mx: FakeMx, relays: list[Relay]) -> None:
-    """Let the host answer; the message must come to its one result, and its copy be recognised."""
-    await asyncio.sleep(_TEMPTATION_S)
+async def assert_sent_once(node: RabbitNode, mx: FakeMx, relays: list[Relay]) -> None:
+    """Let the remote server reply, and expect one delivery, one result and one detected duplicate."""
+    await asyncio.sleep(_DUPLICATE_WINDOW_S)
     assert len(mx.dialogs) == 1, "a second attempt began while the first was under way"
     mx.gate.set()
     for relay in relays:
         for pid in relay.worker_pids("deliver"):
             os.kill(pid, signal.SIGCONT)
-    await asyncio.to_thread(wait_until, lambda: duplicates(relays), "the copy to be recognised")
-    assert await results(node) == [["accepted"]]
-    assert len(mx.mail) == duplicates(relays) == 1
+    await asyncio.to_thread(wait_until, lambda: count_duplicates(relays), "the duplicate to be detected")
+    assert await consume_results(node) == [["accepted"]]
+    assert len(mx.mail) == count_duplicates(relays) == 1
     assert not any(relay.events("bug") for relay in relays)
 
 
 @asynccontextmanager
-async def held_back(
+async def delivery_awaiting_reply(
     directory: Path,
     node: RabbitNode,
     *,
@@ -133,10 +132,10 @@ async def held_back(
     journals: int = 1,
     **settings: str,
 ) -> AsyncIterator[tuple[FakeMx, list[Relay]]]:
-    """A message whose answer the host holds back."""
+    """Start a delivery, and yield while the remote server withholds its reply to the final dot."""
     async with (
         FakeMx(*filter(None, (script, Script()))) as mx,
-        delivering(directory, node, mx, instances=instances, journals=journals, **settings) as relays,
+        delivery_instances(directory, node, mx, instances=instances, journals=journals, **settings) as relays,
     ):
         mx.gate.clear()
         await publish(node)
@@ -145,76 +144,87 @@ async def held_back(
 
 
 @pytest.mark.parametrize("instances", [1, 2])
-async def test_connections_cut_while_a_host_decides(tmp_path: Path, node: RabbitNode, instances: int) -> None:
-    """``rabbitmqctl close_all_connections``: the message is handed out again, and not sent again."""
-    async with held_back(tmp_path, node, instances=instances) as (mx, relays):
-        before = await holders(node)
+async def test_message_is_sent_once_when_broker_connections_close_mid_delivery(
+    tmp_path: Path, node: RabbitNode, instances: int
+) -> None:
+    async with delivery_awaiting_reply(tmp_path, node, instances=instances) as (mx, relays):
+        before = await ports_with_unacked_messages(node)
         await asyncio.to_thread(node.close_connections)
-        await handed_out_again(node, before)
-        await sent_once(node, mx, relays)
+        await wait_for_redelivery(node, before)
+        await assert_sent_once(node, mx, relays)
 
 
-async def test_connections_cut_while_another_host_sends(tmp_path: Path, node: RabbitNode, postgresql) -> None:
-    """The instances have separate disks, and only the shared journal keeps the second one from sending."""
+async def test_shared_journal_prevents_second_host_from_sending_redelivered_message(
+    tmp_path: Path, node: RabbitNode, postgresql
+) -> None:
+    """The instances have separate data directories, and share only PostgreSQL."""
     address = postgresql.create_database()
-    async with held_back(tmp_path, node, instances=2, journals=2, database_address=address) as (mx, relays):
-        before = await holders(node)
+    async with delivery_awaiting_reply(tmp_path, node, instances=2, journals=2, database_address=address) as (
+        mx,
+        relays,
+    ):
+        before = await ports_with_unacked_messages(node)
         await asyncio.to_thread(node.close_connections)
-        await handed_out_again(node, before)
-        await sent_once(node, mx, relays)
+        await wait_for_redelivery(node, before)
+        await assert_sent_once(node, mx, relays)
         assert not any(relay.events("delivery.uncertain") for relay in relays)
 
 
-async def test_a_process_frozen_while_a_host_decides(tmp_path: Path, node: RabbitNode) -> None:
-    """The broker gives its message to another process; that one waits, and the frozen one's 250 counts."""
-    async with held_back(tmp_path, node, instances=2) as (mx, relays):
-        before = await holders(node)
+async def test_message_is_sent_once_when_worker_freezes_mid_delivery(tmp_path: Path, node: RabbitNode) -> None:
+    """The broker redelivers the message to another worker, which waits for the frozen worker's claim."""
+    async with delivery_awaiting_reply(tmp_path, node, instances=2) as (mx, relays):
+        before = await ports_with_unacked_messages(node)
         for pid in _owner(before, relays).worker_pids("deliver"):
             os.kill(pid, signal.SIGSTOP)
-        await handed_out_again(node, before)
-        await sent_once(node, mx, relays)
+        await wait_for_redelivery(node, before)
+        await assert_sent_once(node, mx, relays)
 
 
-async def test_what_an_instance_with_another_journal_had_is_named(tmp_path: Path, node: RabbitNode) -> None:
-    """Nobody can know that the frozen one will come to its end: there are two mails, and the log says so."""
-    async with held_back(tmp_path, node, instances=2, journals=2) as (mx, relays):
-        before = await holders(node)
+async def test_redelivery_to_instance_with_separate_journal_is_logged_as_uncertain(
+    tmp_path: Path, node: RabbitNode
+) -> None:
+    """The second instance cannot know whether the frozen one will finish, so it sends the message too."""
+    async with delivery_awaiting_reply(tmp_path, node, instances=2, journals=2) as (mx, relays):
+        before = await ports_with_unacked_messages(node)
         owner = _owner(before, relays)
         [other] = [relay for relay in relays if relay is not owner]
         for pid in owner.worker_pids("deliver"):
             os.kill(pid, signal.SIGSTOP)
         try:
-            await asyncio.to_thread(wait_until, lambda: other.events("delivery.uncertain"), "the message to be named")
+            await asyncio.to_thread(
+                wait_until, lambda: other.events("delivery.uncertain"), "the message to be logged as uncertain"
+            )
         finally:
             mx.gate.set()
             for pid in owner.worker_pids("deliver"):
                 os.kill(pid, signal.SIGCONT)
         [line] = other.events("delivery.uncertain")
         assert (line["forward_path"], line["reason"]) == ("bob@example.com", "elsewhere")
-        assert await results(node)
+        assert await consume_results(node)
 
 
-async def test_the_broker_killed_while_a_host_decides(tmp_path: Path, node: RabbitNode) -> None:
-    """Killed with -9 and started again: the message is still there, handed out again, and not sent again."""
-    async with held_back(tmp_path, node, instances=2) as (mx, relays):
-        before = await holders(node)
+async def test_message_is_sent_once_when_broker_is_killed_mid_delivery(tmp_path: Path, node: RabbitNode) -> None:
+    async with delivery_awaiting_reply(tmp_path, node, instances=2) as (mx, relays):
+        before = await ports_with_unacked_messages(node)
         await asyncio.to_thread(node.kill_9)
         await asyncio.to_thread(node.start)
-        await handed_out_again(node, before)
-        await sent_once(node, mx, relays)
+        await wait_for_redelivery(node, before)
+        await assert_sent_once(node, mx, relays)
 
 
-async def test_connections_cut_while_a_host_defers(tmp_path: Path, node: RabbitNode) -> None:
-    """The retry copy is published by the first and not by the one who was handed the message again: one second try."""
+async def test_deferred_message_is_retried_once_when_broker_connections_close_mid_delivery(
+    tmp_path: Path, node: RabbitNode
+) -> None:
+    """Only the first worker schedules a retry; the worker that gets the redelivery does not."""
     script = Script(replies={"content": b"451 4.7.1 greylisted\r\n"}, close_after=frozenset({"content"}))
-    async with held_back(tmp_path, node, instances=2, script=script) as (mx, relays):
-        before = await holders(node)
+    async with delivery_awaiting_reply(tmp_path, node, instances=2, script=script) as (mx, relays):
+        before = await ports_with_unacked_messages(node)
         await asyncio.to_thread(node.close_connections)
-        await handed_out_again(node, before)
+        await wait_for_redelivery(node, before)
         mx.gate.set()
         await mx.wait_for(lambda: mx.mail)
-        assert await results(node) == [["error", "accepted"]]
-        await asyncio.sleep(_TEMPTATION_S)
+        assert await consume_results(node) == [["error", "accepted"]]
+        await asyncio.sleep(_DUPLICATE_WINDOW_S)
         assert len(mx.mail) == 1
         assert sum(dialog.count("DATA") for dialog in mx.dialogs) == 2
         assert sum(len(relay.events("delivery.deferred")) for relay in relays) == 1

@@ -1,11 +1,10 @@
-"""The promise: what was answered 250 arrives, whatever is killed meanwhile.
+"""Every message that was accepted with 250 is delivered, whichever process is killed.
 
-A load with a ledger sends through a whole relay to a sink while the broker, the receiving processes or the delivering
-processes are killed with -9. Afterwards every promised message must be at the sink. A duplicate is allowed only where
-``spec``'s order of safety has a gap that cannot be closed: a delivering process was killed after it sent the final dot
-and before it had noted the answer. Each duplicate must be one of those and named in the log, and all are printed.
+Clients send through a complete relay to a sink while the broker, the SMTP workers or the delivery workers get SIGKILL.
+A duplicate is allowed only if a delivery worker was killed between sending the final dot and recording the reply, and
+it must be logged as ``delivery.uncertain``.
 
-One or two kills by default; with ``./scripts/test --long`` twenty of each kind, and fifty of the processes alone.
+Each test kills once or twice by default, and 20 to 50 times with ``./scripts/test --long``.
 """
 
 from __future__ import annotations
@@ -39,13 +38,13 @@ DELIVERIES_PER_ROUND = 500 if LONG else 50
 #: Caps the load at 400 messages/s, so that a backlog does not build up while delivery restarts.
 PAUSE_S = 0 if LONG else 0.02
 
-#: Longest wait for mail to be taken again: who dies all the time is started ever later, up to 30 s.
+#: The longest wait for mail to be accepted again. A worker that keeps dying is restarted with a backoff of up to 30 s.
 RECOVERY_S = 300
 
-#: So long without an arrival, and what has not come is lost: longer than a message ever waits for room at a slow site.
+#: Missing mail counts as lost after this long without an arrival. It exceeds the longest wait for a slow site.
 SLOW_SITE_PATIENCE_S = 400
 
-#: How long a slow site thinks about a message.
+#: How long a slow site takes to reply to the final dot.
 SLOW_S = 1.5
 
 #: For cases whose kills the other RabbitMQ tests here repeat.
@@ -54,8 +53,8 @@ LONG_RABBITMQ = [pytest.mark.rabbitmq, pytest.mark.long]
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
 
-class Trial:
-    """A relay and a sink on some queue, with everything that can be killed."""
+class Scenario:
+    """A relay, a sink and, with RabbitMQ, a private node, with methods to kill them."""
 
     def __init__(
         self,
@@ -99,7 +98,7 @@ class Trial:
 
     def kill_workers(self, role: str) -> None:
         """Kill every process of *role* at once."""
-        pids = wait_until(lambda: self.relay.worker_pids(role), f"a {role} process to live")
+        pids = wait_until(lambda: self.relay.worker_pids(role), f"a {role} process to start")
         for pid in pids:
             os.kill(pid, signal.SIGKILL)
         if role == "deliver":
@@ -113,7 +112,7 @@ class Trial:
 
 
 @contextmanager
-def running(
+def running_scenario(
     directory: Path,
     kind: str,
     *,
@@ -121,136 +120,143 @@ def running(
     routes: bool = False,
     faults: Sequence[str] = (),
     **options: object,
-) -> Iterator[Trial]:
-    """Run everything while the block lasts; *faults* are the sink's, *options* the relay's."""
+) -> Iterator[Scenario]:
+    """Run a scenario. *faults* are arguments for the sink, and *options* are settings for the relay."""
     with ExitStack() as stack:
         node = None
         address = f"embedded://{directory / 'queue'}"
         if kind == "rabbitmq":
             if not is_installed():
                 pytest.skip("install rabbitmq-server (Debian package) to run this")
-            node = stack.enter_context(running_node())  # its own: it is killed
+            node = stack.enter_context(running_node())  # a private node, because it is killed
             address = node.address
-        path = Trial(directory, address, node, script=script, faults=faults, options=options)
+        scenario = Scenario(directory, address, node, script=script, faults=faults, options=options)
         if routes:
-            path.use_routes()
-        for program in (path.sink, path.relay):
+            scenario.use_routes()
+        for program in (scenario.sink, scenario.relay):
             stack.callback(program.cleanup)
             program.start()
-        path.relay.wait_ready()
+        scenario.relay.wait_ready()
         if script:
             command = [sys.executable, "scripts/inbox_to_outbox.py", "--address", address]
             with (directory / "script.log").open("wb") as log:
                 process = subprocess.Popen(command, cwd=ROOT, stdout=log, stderr=log)
             stack.callback(process.wait)
             stack.callback(process.kill)
-        yield path
+        yield scenario
 
 
-def check(path: Trial, ledger: Ledger, others: Collection[str] = (), *, noted_after_s: float = 0.5) -> None:
-    """Wait until everything promised has arrived, *others* too; then say what arrived twice, and why it may.
+def assert_no_mail_lost(
+    scenario: Scenario, ledger: Ledger, others: Collection[str] = (), *, sink_delay_s: float = 0.5
+) -> None:
+    """Wait for all accepted mail and for *others*, and check that a kill explains every duplicate.
 
-    The sink notes a message when it answers, at most *noted_after_s* after it had the whole.
+    The sink records a message when it replies, at most *sink_delay_s* after the final dot.
     """
-    promised = {*ledger.accepted, *others}
-    arrivals = wait_for_arrivals(promised, path.sink, patience_s=SLOW_SITE_PATIENCE_S if others or LONG else MAX_WAIT_S)
-    twice = {recipient: times for recipient, times in arrivals.items() if len(times) > 1}
-    print(
-        f"\n{len(promised)} promised, 0 lost, {len(twice)} arrived more than once; "
-        f"refused {ledger.refused}, {ledger.broken} connections broken, not promised but arrived: "
-        f"{len(arrivals.keys() - promised)}"
+    accepted = {*ledger.accepted, *others}
+    arrivals = wait_for_arrivals(
+        accepted, scenario.sink, patience_s=SLOW_SITE_PATIENCE_S if others or LONG else MAX_WAIT_S
     )
-    for recipient, times in twice.items():
+    duplicates = {recipient: times for recipient, times in arrivals.items() if len(times) > 1}
+    print(
+        f"\n{len(accepted)} accepted, 0 lost, {len(duplicates)} arrived more than once; "
+        f"refused {ledger.refused}, {ledger.broken} connections broken, not accepted but arrived: "
+        f"{len(arrivals.keys() - accepted)}"
+    )
+    for recipient, times in duplicates.items():
         explained = all(
-            any(first - noted_after_s <= kill <= second for kill in path.kills)
+            any(first - sink_delay_s <= kill <= second for kill in scenario.kills)
             for first, second in zip(sorted(times), sorted(times)[1:], strict=False)
         )
         print(f"  {recipient} at {times}; delivery was killed between: {explained}")
         assert explained, f"{recipient} arrived {len(times)} times and delivery was not killed between: {times}"
-    named = {line["forward_path"] for line in path.relay.events("delivery.uncertain")}
-    assert twice.keys() <= named, f"not named in the log: {twice.keys() - named}"
+    uncertain = {line["forward_path"] for line in scenario.relay.events("delivery.uncertain")}
+    assert duplicates.keys() <= uncertain, f"not logged as uncertain: {duplicates.keys() - uncertain}"
 
 
-async def load_while(path: Trial, disturb: list[str], *, recipients: int = 1) -> Ledger:
-    """Send while everything in *disturb* is killed, a round each."""
-    load = Load(path.relay.port, pause_s=PAUSE_S * recipients, recipients=recipients)
+async def send_while_killing(scenario: Scenario, victims: list[str], *, recipients: int = 1) -> Ledger:
+    """Send mail continuously, and kill each of *victims* in turn."""
+    load = Load(scenario.relay.port, pause_s=PAUSE_S * recipients, recipients=recipients)
     await asyncio.wait_for(load.sent(50), RECOVERY_S)
-    for what in disturb:
-        await asyncio.to_thread(path.wait_for_deliveries, DELIVERIES_PER_ROUND)
+    for victim in victims:
+        await asyncio.to_thread(scenario.wait_for_deliveries, DELIVERIES_PER_ROUND)
         before = len(load.ledger.accepted)
-        if what == "broker":
-            await asyncio.to_thread(path.kill_broker)
+        if victim == "broker":
+            await asyncio.to_thread(scenario.kill_broker)
         else:
-            path.kill_workers(what)
+            scenario.kill_workers(victim)
         await asyncio.wait_for(load.sent(before + 20), RECOVERY_S)
     return await load.stop()
 
 
 @pytest.mark.rabbitmq
 @pytest.mark.both_brokers
-async def test_broker_killed_under_load_loses_nothing_and_doubles_nothing(tmp_path: Path) -> None:
-    """RabbitMQ killed with -9 under load: every promised message arrives, and once."""
-    with running(tmp_path, "rabbitmq") as path:
-        check(path, await load_while(path, ["broker"] * BROKER_ROUNDS))
+async def test_killing_broker_under_load_neither_loses_nor_duplicates_mail(tmp_path: Path) -> None:
+    with running_scenario(tmp_path, "rabbitmq") as scenario:
+        assert_no_mail_lost(scenario, await send_while_killing(scenario, ["broker"] * BROKER_ROUNDS))
 
 
 @pytest.mark.parametrize("kind", ["embedded", pytest.param("rabbitmq", marks=LONG_RABBITMQ)])
-async def test_processes_killed_under_load_lose_nothing(tmp_path: Path, kind: str) -> None:
-    """Reception and delivery killed with -9 under load, in turn: every promised message arrives."""
-    with running(tmp_path, kind) as path:
-        check(path, await load_while(path, ["receive", "deliver"] * PROCESS_ROUNDS))
+async def test_killing_workers_under_load_loses_no_mail(tmp_path: Path, kind: str) -> None:
+    with running_scenario(tmp_path, kind) as scenario:
+        assert_no_mail_lost(scenario, await send_while_killing(scenario, ["receive", "deliver"] * PROCESS_ROUNDS))
 
 
 @pytest.mark.parametrize("kind", ["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
-async def test_everything_killed_with_a_script_between_loses_nothing(tmp_path: Path, kind: str) -> None:
-    """The same with a consumer script between inbox and outbox, and the broker killed as well where there is one."""
+async def test_killing_workers_and_broker_loses_no_mail_routed_through_consumer_script(
+    tmp_path: Path, kind: str
+) -> None:
     rounds = ["receive", "deliver", *(["broker"] if kind == "rabbitmq" else [])]
-    with running(tmp_path, kind, script=True) as path:
-        check(path, await load_while(path, rounds * max(1, ROUNDS // 3)))
+    with running_scenario(tmp_path, kind, script=True) as scenario:
+        assert_no_mail_lost(scenario, await send_while_killing(scenario, rounds * max(1, ROUNDS // 3)))
 
 
 @pytest.mark.parametrize("kind", ["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 async def test_deferred_mail_survives_kills(tmp_path: Path, kind: str) -> None:
-    """Every other message is refused for now: retry copies are neither lost nor doubled by whatever is killed."""
+    """The sink defers half of the attempts, so the kills hit messages that are being rescheduled."""
     rounds = ["deliver", *(["broker"] if kind == "rabbitmq" else [])]
-    with running(tmp_path, kind, faults=["--reply", "rcpt=451 later", "--percent", "50"]) as path:
-        check(path, await load_while(path, rounds * (BROKER_ROUNDS if path.node else ROUNDS)))
-        assert path.relay.events("delivery.deferred")
-        assert not path.relay.events("bug")
-        assert not path.relay.events("outbox.dead")
+    with running_scenario(tmp_path, kind, faults=["--reply", "rcpt=451 later", "--percent", "50"]) as scenario:
+        assert_no_mail_lost(
+            scenario, await send_while_killing(scenario, rounds * (BROKER_ROUNDS if scenario.node else ROUNDS))
+        )
+        assert scenario.relay.events("delivery.deferred")
+        assert not scenario.relay.events("bug")
+        assert not scenario.relay.events("outbox.dead")
 
 
 @pytest.mark.parametrize("kind", ["embedded", pytest.param("rabbitmq", marks=LONG_RABBITMQ)])
-async def test_content_in_the_message_store_survives_kills(tmp_path: Path, kind: str) -> None:
-    """Every content is in the store, and every other one is read again for a later attempt."""
+async def test_content_in_message_store_survives_kills(tmp_path: Path, kind: str) -> None:
+    """All content is in the store, and half of the attempts are deferred, so that retries read it again."""
     options = {"storage_address": f"dir://{tmp_path / 'store'}", "storage_threshold": 1}
     faults = ["--reply", "rcpt=451 later", "--percent", "50"]
-    with running(tmp_path, kind, script=True, faults=faults, **options) as path:
-        check(path, await load_while(path, ["receive", "deliver"] * max(1, ROUNDS // 2)))
+    with running_scenario(tmp_path, kind, script=True, faults=faults, **options) as scenario:
+        assert_no_mail_lost(scenario, await send_while_killing(scenario, ["receive", "deliver"] * max(1, ROUNDS // 2)))
         assert len(list((tmp_path / "store").glob("??/*"))) >= 50
-        assert not [line for line in path.relay.events("delivery.failed") if line["state"] == "storage"]
-        assert not path.relay.events("bug")
+        assert not [line for line in scenario.relay.events("delivery.failed") if line["state"] == "storage"]
+        assert not scenario.relay.events("bug")
 
 
 @pytest.mark.parametrize("kind", ["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
-async def test_combined_transactions_on_routes_survive_kills(tmp_path: Path, kind: str) -> None:
-    """Each message has five recipients, of which the server takes three at a time and defers some."""
+async def test_multi_recipient_transactions_on_fallback_route_survive_kills(tmp_path: Path, kind: str) -> None:
+    """Each message has five recipients. The server accepts three per transaction and defers some."""
     faults = ["--reply", "rcpt=451 later", "--percent", "20", "--rule", "recipients: 3"]
-    with running(tmp_path, kind, routes=True, faults=faults) as path:
-        check(path, await load_while(path, ["deliver"] * max(1, ROUNDS // 2), recipients=5))
-        assert max(len(note["forward-paths"]) for note in path.sink.notes()) == 3
-        assert path.relay.events("delivery.deferred")
-        assert not path.relay.events("bug")
+    with running_scenario(tmp_path, kind, routes=True, faults=faults) as scenario:
+        assert_no_mail_lost(
+            scenario, await send_while_killing(scenario, ["deliver"] * max(1, ROUNDS // 2), recipients=5)
+        )
+        assert max(len(note["forward-paths"]) for note in scenario.sink.notes()) == 3
+        assert scenario.relay.events("delivery.deferred")
+        assert not scenario.relay.events("bug")
 
 
 @pytest.mark.rabbitmq
-async def test_mail_of_other_programs_is_neither_lost_nor_doubled(tmp_path: Path) -> None:
-    """Messages without AMQP message_id, half of them for slow sites or for later, and everything is killed in turn."""
+async def test_mail_published_without_amqp_message_id_survives_kills(tmp_path: Path) -> None:
+    """Half of it is delayed or addressed to slow sites, while the broker and the workers are killed in turn."""
     slow = ["--rule", f"message to=*@slow*: wait {SLOW_S}, ok"]
-    with running(tmp_path, "rabbitmq", faults=slow, rabbitmq_qos=100) as path:
-        assert path.node is not None
-        async with AmqpPublisher(path.node.address) as program:
+    with running_scenario(tmp_path, "rabbitmq", faults=slow, rabbitmq_qos=100) as scenario:
+        assert scenario.node is not None
+        async with AmqpPublisher(scenario.node.address) as program:
             await asyncio.wait_for(program.sent(300), RECOVERY_S)
-            ledger = await load_while(path, ["broker", "deliver", "receive"] * (ROUNDS if LONG else 1))
-        check(path, ledger, program.confirmed, noted_after_s=SLOW_S + 5)
-        assert not path.relay.events("bug")
+            ledger = await send_while_killing(scenario, ["broker", "deliver", "receive"] * (ROUNDS if LONG else 1))
+        assert_no_mail_lost(scenario, ledger, program.confirmed, sink_delay_s=SLOW_S + 5)
+        assert not scenario.relay.events("bug")

@@ -1,7 +1,7 @@
-"""A cluster of three under load: nodes killed in turn and two at once, an instance killed, and nothing is lost.
+"""No mail is lost when nodes of a three-node RabbitMQ cluster, or a relay instance, are killed under load.
 
-Two instances share the queues. What a killed node or instance had handed out is handed out again, to the other
-instance as well, whose journal does not know it: docs/guide/delivery.md allows a second mail then, and only then.
+Two instances share the queues but have separate journals. After a kill, the broker may redeliver a message to the other
+instance, which sends it again. docs/guide/delivery.md allows duplicates only in that case.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ ROUNDS = 5 if LONG else 1
 #: An unthrottled load would take most of the CPU time from restarting nodes.
 PAUSE_S = 0 if LONG else 0.05
 
-#: Mail that has to be taken between two kills.
-ENOUGH = 20
+MESSAGES_BETWEEN_KILLS = 20
 
-#: How long after its broker an instance may notice that their connection is lost.
-NOTICED_S = 30
+#: How long an instance may take to detect a lost broker connection.
+DETECTION_DELAY_S = 30
 
-#: Longest wait for mail to be taken: a node that is started has its queues to read, on a machine that may be busy.
+#: The longest wait for mail to be accepted again. A restarted node must first read its queues, on a possibly busy
+#: machine.
 RECOVERY_S = 300
 
 pytestmark = [
@@ -45,8 +45,8 @@ pytestmark = [
 ]
 
 
-class Trial:
-    """A cluster with two instances, a load on each, and when what was killed."""
+class Scenario:
+    """A RabbitMQ cluster, two relay instances under load, and the times of all kills."""
 
     def __init__(self, cluster: RabbitCluster, relays: list[Relay], sink: Sink) -> None:
         self.cluster = cluster
@@ -55,25 +55,24 @@ class Trial:
         self.loads = [Load(relay.port, sessions=2, prefix=f"{relay.name}-", pause_s=PAUSE_S) for relay in relays]
         self.kills: list[float] = []
 
-    async def mail_goes_on(self) -> None:
-        """Wait until every instance has taken more."""
-        counts = [len(load.ledger.accepted) + ENOUGH for load in self.loads]
+    async def wait_for_progress(self) -> None:
+        """Wait until every instance has accepted more mail."""
+        counts = [len(load.ledger.accepted) + MESSAGES_BETWEEN_KILLS for load in self.loads]
         for load, count in zip(self.loads, counts, strict=True):
             await asyncio.wait_for(load.sent(count), RECOVERY_S)
 
     async def kill_nodes(self, *nodes: RabbitNode) -> None:
-        """Kill *nodes* at once."""
         for node in nodes:
             node.kill_9()
         self.kills.append(time.time())
 
-    def losses(self) -> list[float]:
-        """Return when something was killed, or an instance too busy for its heartbeat had lost its connection."""
+    def disconnect_times(self) -> list[float]:
+        """Return the times of kills, and of connections that a busy instance lost by missing heartbeats."""
         lost = [event["at"] for relay in self.relays for event in relay.events("broker.lost")]
         return self.kills + [datetime.fromisoformat(at).timestamp() for at in lost]
 
     async def start_nodes(self, *nodes: RabbitNode) -> None:
-        """Start *nodes* again, at once: without a majority they wait for each other."""
+        """Restart *nodes* concurrently, because they wait for each other until they have a quorum."""
         await asyncio.gather(*(asyncio.to_thread(node.start) for node in nodes))
 
     async def kill_instance(self, relay: Relay) -> None:
@@ -86,8 +85,7 @@ class Trial:
 
 
 @asynccontextmanager
-async def running(directory: Path) -> AsyncIterator[Trial]:
-    """Run everything while the block lasts."""
+async def running_scenario(directory: Path) -> AsyncIterator[Scenario]:
     async with AsyncExitStack() as stack:
         cluster = stack.enter_context(running_cluster(3))
         sink = Sink(directory, keep=False)
@@ -104,33 +102,33 @@ async def running(directory: Path) -> AsyncIterator[Trial]:
             program.start()
         for relay in relays:
             await asyncio.to_thread(wait_until, relay.health, f"{relay.name} to be ready", RECOVERY_S)
-        yield Trial(cluster, relays, sink)
+        yield Scenario(cluster, relays, sink)
 
 
-async def test_nothing_promised_is_lost_and_mail_goes_on_without_one_node(tmp_path: Path) -> None:
-    """With a node away mail is taken and delivered; with two it waits; what was answered 250 arrives in any case."""
-    async with running(tmp_path) as trial:
-        await trial.mail_goes_on()
+async def test_no_accepted_mail_is_lost_when_cluster_nodes_are_killed(tmp_path: Path) -> None:
+    """Mail keeps flowing while one node is down, and resumes after two were down."""
+    async with running_scenario(tmp_path) as scenario:
+        await scenario.wait_for_progress()
         for number in range(ROUNDS):
-            for node in trial.cluster.nodes[: 3 if LONG else 1]:
-                await trial.kill_nodes(node)
-                await trial.mail_goes_on()
-                await trial.start_nodes(node)
-            two = [node for node in trial.cluster.nodes if node is not trial.cluster.nodes[number % 3]]
-            await trial.kill_nodes(*two)
-            await trial.start_nodes(*two)
-            await trial.mail_goes_on()
-            await trial.kill_instance(trial.relays[number % 2])
-            await trial.mail_goes_on()
-        ledgers = [await load.stop() for load in trial.loads]
-        promised = {recipient for ledger in ledgers for recipient in ledger.accepted}
-        arrivals = await asyncio.to_thread(wait_for_arrivals, promised, trial.sink)
-        twice = {recipient: times for recipient, times in arrivals.items() if len(times) > 1}
-        print(f"\n{len(promised)} promised, 0 lost, {len(twice)} arrived more than once")
-        losses = trial.losses()
-        for recipient, times in twice.items():
+            for node in scenario.cluster.nodes[: 3 if LONG else 1]:
+                await scenario.kill_nodes(node)
+                await scenario.wait_for_progress()
+                await scenario.start_nodes(node)
+            two = [node for node in scenario.cluster.nodes if node is not scenario.cluster.nodes[number % 3]]
+            await scenario.kill_nodes(*two)
+            await scenario.start_nodes(*two)
+            await scenario.wait_for_progress()
+            await scenario.kill_instance(scenario.relays[number % 2])
+            await scenario.wait_for_progress()
+        ledgers = [await load.stop() for load in scenario.loads]
+        accepted = {recipient for ledger in ledgers for recipient in ledger.accepted}
+        arrivals = await asyncio.to_thread(wait_for_arrivals, accepted, scenario.sink)
+        duplicates = {recipient: times for recipient, times in arrivals.items() if len(times) > 1}
+        print(f"\n{len(accepted)} accepted, 0 lost, {len(duplicates)} arrived more than once")
+        disconnect_times = scenario.disconnect_times()
+        for recipient, times in duplicates.items():
             assert all(
-                any(first - 0.5 <= loss <= second + NOTICED_S for loss in losses)
+                any(first - 0.5 <= loss <= second + DETECTION_DELAY_S for loss in disconnect_times)
                 for first, second in itertools.pairwise(times)
             ), f"{recipient} arrived at {times}, and no connection was lost between"
-        assert not any(relay.events("bug") for relay in trial.relays)
+        assert not any(relay.events("bug") for relay in scenario.relays)

@@ -1,4 +1,4 @@
-"""RabbitMQ killed, blocked, cut off: nothing confirmed is lost, every call ends, and all comes back by itself."""
+"""The RabbitMQ adapter loses no confirmed message, never hangs, and reconnects when the broker fails."""
 
 from __future__ import annotations
 
@@ -47,18 +47,18 @@ def node(private_node: RabbitNode) -> RabbitNode:
 
 @pytest.fixture
 async def broker(node: RabbitNode) -> AsyncIterator[Broker]:
-    async with _opened(node) as broker:
+    async with _open_broker(node) as broker:
         yield broker
 
 
 @pytest.fixture
-async def other(node: RabbitNode) -> AsyncIterator[Broker]:
-    async with _opened(node) as broker:
+async def consumer_broker(node: RabbitNode) -> AsyncIterator[Broker]:
+    async with _open_broker(node) as broker:
         yield broker
 
 
 @contextlib.asynccontextmanager
-async def _opened(node: RabbitNode, *, heartbeat_s: int = 30) -> AsyncIterator[Broker]:
+async def _open_broker(node: RabbitNode, *, heartbeat_s: int = 30) -> AsyncIterator[Broker]:
     broker = open_broker(BrokerOptions(addresses=parse_addresses(node.address), heartbeat_s=heartbeat_s))
     await broker.start()
     try:
@@ -67,14 +67,14 @@ async def _opened(node: RabbitNode, *, heartbeat_s: int = 30) -> AsyncIterator[B
         await broker.close()
 
 
-async def _until(broker: Broker, state: BrokerState) -> None:
+async def _wait_for_state(broker: Broker, state: BrokerState) -> None:
     async with asyncio.timeout(_RECOVERY_S):
         while broker.state is not state:
             await asyncio.sleep(0.001 if state is BrokerState.DOWN else 0.02)  # DOWN may last only a moment
 
 
 class Load:
-    """Publishes numbered bodies without pause and remembers which were confirmed."""
+    """Publishes numbered messages continuously and records which were confirmed."""
 
     def __init__(self, broker: Broker, queue: str) -> None:
         self.confirmed: set[bytes] = set()
@@ -97,8 +97,7 @@ class Load:
             else:
                 self.confirmed.add(body)
 
-    async def more(self, count: int) -> None:
-        """Wait until *count* more were confirmed."""
+    async def wait_for_confirms(self, count: int) -> None:
         goal = len(self.confirmed) + count
         async with asyncio.timeout(_RECOVERY_S):
             while len(self.confirmed) < goal:
@@ -117,53 +116,55 @@ class Load:
 
 async def _kill_and_start(node: RabbitNode, broker: Broker) -> None:
     await asyncio.to_thread(node.kill_9)
-    await _until(broker, BrokerState.DOWN)
+    await _wait_for_state(broker, BrokerState.DOWN)
     await asyncio.to_thread(node.start)
-    await _until(broker, BrokerState.UP)
+    await _wait_for_state(broker, BrokerState.UP)
 
 
-async def _all_came(inbox: Inbox, load: Load) -> None:
+async def _wait_until_all_consumed(inbox: Inbox, load: Load) -> None:
     async with asyncio.timeout(_RECOVERY_S):
         while load.confirmed - set(inbox.bodies):
             await asyncio.sleep(0.05)
 
 
-async def test_killed_under_load(node: RabbitNode, broker: Broker, other: Broker) -> None:
-    """Killed with -9 again and again while publishing and consuming: every confirmed message is consumed."""
+async def test_confirmed_messages_are_consumed_when_broker_is_killed_under_load(
+    node: RabbitNode, broker: Broker, consumer_broker: Broker
+) -> None:
     queue = await unique_queue(broker)
     await asyncio.sleep(_SETTLE_S)
     inbox, load = Inbox(ack=True), Load(broker, queue)
-    other.consume(queue, prefetch=50, on_message=inbox)
+    consumer_broker.consume(queue, prefetch=50, on_message=inbox)
     async with load.running():
         for _ in range(_KILLS):
-            await load.more(200)
+            await load.wait_for_confirms(200)
             await _kill_and_start(node, broker)
-        await load.more(200)
-    await _all_came(inbox, load)
+        await load.wait_for_confirms(200)
+    await _wait_until_all_consumed(inbox, load)
     assert load.failures > 0
     print(f"{len(load.confirmed)} confirmed, {len(inbox.bodies) - len(set(inbox.bodies))} handed out twice")
 
 
 @pytest.mark.both_brokers
-async def test_killed_before_consuming(node: RabbitNode, broker: Broker) -> None:
-    """What was confirmed before and after a kill lies in the queue, delayed messages included."""
+async def test_queued_and_delayed_messages_survive_broker_kill(node: RabbitNode, broker: Broker) -> None:
     queue = await unique_queue(broker, ladder=True)
     await asyncio.sleep(_SETTLE_S)
     load = Load(broker, queue)
     await broker.publish(queue, queue_message(b"delayed"), timeout_s=_PUBLISH_TIMEOUT_S, delay_s=5)
     load.confirmed.add(b"delayed")
     async with load.running():
-        await load.more(200)
+        await load.wait_for_confirms(200)
         await _kill_and_start(node, broker)
-        await load.more(200)
+        await load.wait_for_confirms(200)
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=50, on_message=inbox)
-    await _all_came(inbox, load)
+    await _wait_until_all_consumed(inbox, load)
 
 
 @pytest.mark.both_brokers
-async def test_connections_closed(node: RabbitNode, broker: Broker) -> None:
-    """Connections closed by an operator: what was not settled comes again, late acks do nothing, all goes on."""
+async def test_unacked_messages_are_redelivered_after_operator_closes_connections(
+    node: RabbitNode, broker: Broker
+) -> None:
+    """A late ack or requeue for the closed connection has no effect."""
     queue = await unique_queue(broker)
     await publish_all(broker, queue, ["a", "b"])
     inbox = Inbox()
@@ -171,25 +172,27 @@ async def test_connections_closed(node: RabbitNode, broker: Broker) -> None:
     a, b = await inbox.wait(2)
     load = Load(broker, queue)
     async with load.running():
-        await load.more(1)
+        await load.wait_for_confirms(1)
         closing = asyncio.to_thread(node.close_connections)
-        await asyncio.gather(closing, _until(broker, BrokerState.DOWN))  # it is up again before the call returns
+        await asyncio.gather(
+            closing, _wait_for_state(broker, BrokerState.DOWN)
+        )  # it reconnects before the call returns
         a.ack()
         b.requeue()
-        await _until(broker, BrokerState.UP)
-        await load.more(1)
-    again = Inbox(ack=True)
-    broker.consume(queue, prefetch=100, on_message=again)
+        await _wait_for_state(broker, BrokerState.UP)
+        await load.wait_for_confirms(1)
+    second_inbox = Inbox(ack=True)
+    broker.consume(queue, prefetch=100, on_message=second_inbox)
     async with asyncio.timeout(_RECOVERY_S):
         while not {b"a", b"b"} <= {
-            message.body for message in (*inbox.messages, *again.messages) if message.redelivered
+            message.body for message in (*inbox.messages, *second_inbox.messages) if message.redelivered
         }:
             await asyncio.sleep(0.05)
 
 
 @pytest.mark.both_brokers
-async def test_larger_than_the_server_takes(broker: Broker) -> None:
-    """A message beyond the server's own limit is TooLarge for its sender alone."""
+async def test_message_over_broker_size_limit_raises_too_large(broker: Broker) -> None:
+    """Later publishes are not affected."""
     queue = await unique_queue(broker)
     with pytest.raises(TooLarge, match="2000"):
         await broker.publish(queue, queue_message(b"x" * 2001), timeout_s=_RECOVERY_S)
@@ -197,8 +200,7 @@ async def test_larger_than_the_server_takes(broker: Broker) -> None:
 
 
 @pytest.mark.both_brokers
-async def test_memory_alarm(node: RabbitNode, broker: Broker) -> None:
-    """Under a memory alarm publishing fails in bounded time, consuming goes on, and publishing recovers by itself."""
+async def test_memory_alarm_fails_publishes_but_not_consumers_until_cleared(node: RabbitNode, broker: Broker) -> None:
     queue = await unique_queue(broker)
     await publish_all(broker, queue, ["before"])
     inbox = Inbox(ack=True)
@@ -206,22 +208,21 @@ async def test_memory_alarm(node: RabbitNode, broker: Broker) -> None:
     try:
         with pytest.raises(BrokerUnavailable):
             await broker.publish(queue, queue_message(b"stuck"), timeout_s=1)
-        await _until(broker, BrokerState.BLOCKED)
+        await _wait_for_state(broker, BrokerState.BLOCKED)
         with pytest.raises(BrokerUnavailable, match="blocked"):
             await broker.publish(queue, queue_message(b"refused"), timeout_s=_RECOVERY_S)
         broker.consume(queue, prefetch=10, on_message=inbox)
         await inbox.wait(1)
     finally:
         await asyncio.to_thread(node.set_memory_alarm, False)
-    await _until(broker, BrokerState.UP)
+    await _wait_for_state(broker, BrokerState.UP)
     await publish_all(broker, queue, ["after"])
     await inbox.wait(2)
     assert b"after" in inbox.bodies or await inbox.wait(3)
     assert b"refused" not in inbox.bodies
 
 
-async def test_close_while_blocked(node: RabbitNode, broker: Broker) -> None:
-    """Closing does not wait for a blocked broker."""
+async def test_close_does_not_wait_for_blocked_broker(node: RabbitNode, broker: Broker) -> None:
     queue = await unique_queue(broker)
     await asyncio.to_thread(node.set_memory_alarm, True)
     try:
@@ -233,30 +234,28 @@ async def test_close_while_blocked(node: RabbitNode, broker: Broker) -> None:
         await asyncio.to_thread(node.set_memory_alarm, False)
 
 
-async def test_frozen(node: RabbitNode) -> None:
-    """A node that answers nothing more: publishing ends in time, the heartbeat notices, and it recovers by itself."""
-    async with _opened(node, heartbeat_s=1) as broker:
+async def test_heartbeat_detects_frozen_broker_and_connection_recovers(node: RabbitNode) -> None:
+    async with _open_broker(node, heartbeat_s=1) as broker:
         queue = await unique_queue(broker)
         await asyncio.to_thread(node.freeze, True)
         try:
             with pytest.raises(BrokerUnavailable):
                 await broker.publish(queue, queue_message(b"a"), timeout_s=1)
-            await _until(broker, BrokerState.DOWN)
+            await _wait_for_state(broker, BrokerState.DOWN)
         finally:
             await asyncio.to_thread(node.freeze, False)
-        await _until(broker, BrokerState.UP)
+        await _wait_for_state(broker, BrokerState.UP)
         await publish_all(broker, queue, ["b"])
 
 
-async def test_restarted(node: RabbitNode, broker: Broker) -> None:
-    """An orderly restart is survived: declaring, publishing and consuming go on."""
+async def test_publishing_and_consuming_resume_after_broker_restart(node: RabbitNode, broker: Broker) -> None:
     queue = await unique_queue(broker)
     inbox = Inbox(ack=True)
     broker.consume(queue, prefetch=10, on_message=inbox)
     await publish_all(broker, queue, ["a"])
     await inbox.wait(1)
     await asyncio.to_thread(node.restart)
-    await _until(broker, BrokerState.UP)
+    await _wait_for_state(broker, BrokerState.UP)
     async with asyncio.timeout(_RECOVERY_S):
         while True:
             with contextlib.suppress(BrokerError):
@@ -268,13 +267,12 @@ async def test_restarted(node: RabbitNode, broker: Broker) -> None:
     assert inbox.bodies[:2] == [b"a", b"b"]
 
 
-async def test_close_while_down(node: RabbitNode, broker: Broker) -> None:
-    """Closing does not wait for a broker that is gone, and leaves no task behind."""
+async def test_close_does_not_wait_for_dead_broker_and_leaks_no_task(node: RabbitNode, broker: Broker) -> None:
     queue = await unique_queue(broker)
     broker.consume(queue, prefetch=10, on_message=Inbox())
     await publish_all(broker, queue, ["a"])
     await asyncio.to_thread(node.kill_9)
-    await _until(broker, BrokerState.DOWN)
+    await _wait_for_state(broker, BrokerState.DOWN)
     async with asyncio.timeout(MAX_WAIT_S):
         await broker.close()
     with pytest.raises(BrokerUnavailable):

@@ -16,7 +16,7 @@ import pytest
 
 from mtaq.model.queue_message import QueueDelivery
 from tests.benchmarks.processes import Group, cpu_s, memory_bytes
-from tests.faults.test_no_mail_is_lost import LONG, PAUSE_S, RECOVERY_S, ROUNDS, check, running
+from tests.faults.test_no_mail_is_lost import LONG, PAUSE_S, RECOVERY_S, ROUNDS, assert_no_mail_lost, running_scenario
 from tests.support.instance import ROOT
 from tests.support.load import Load
 from tests.support.script_queues import ScriptQueues, mail, script_queues, start_example_consumer
@@ -49,21 +49,23 @@ def start_script(address: str, inbox: str = "inbox", outbox: str = "outbox") -> 
         pytest.param("rabbitmq", "php", marks=[pytest.mark.rabbitmq, pytest.mark.peers("php")]),
     ],
 )
-async def test_kills_lose_nothing_and_duplicate_nothing(tmp_path: Path, kind: str, language: str) -> None:
+async def test_killing_consumer_script_or_broker_neither_loses_nor_duplicates_mail(
+    tmp_path: Path, kind: str, language: str
+) -> None:
     start = start_script if language == "python" else functools.partial(start_example_consumer, language)
-    with running(tmp_path, kind) as trial:
-        trial.relay.stop()  # restart it with an inbox, but without the trial's own script
-        trial.relay.options["rabbitmq-inbox"] = "inbox"
-        trial.relay.start()
-        trial.relay.wait_ready()
-        address = str(trial.relay.options["rabbitmq-address"])
-        script, load = start(address), Load(trial.relay.port, pause_s=PAUSE_S)
+    with running_scenario(tmp_path, kind) as scenario:
+        scenario.relay.stop()  # restart it with an inbox, but without the scenario's own script
+        scenario.relay.options["rabbitmq-inbox"] = "inbox"
+        scenario.relay.start()
+        scenario.relay.wait_ready()
+        address = str(scenario.relay.options["rabbitmq-address"])
+        script, load = start(address), Load(scenario.relay.port, pause_s=PAUSE_S)
         try:
-            for victim in ["script", *(["broker"] if trial.node else [])] * ROUNDS:
+            for victim in ["script", *(["broker"] if scenario.node else [])] * ROUNDS:
                 await asyncio.wait_for(load.sent(len(load.ledger.accepted) + 50), RECOVERY_S)
-                await asyncio.to_thread(trial.wait_for_deliveries, 200 if LONG else 20)
+                await asyncio.to_thread(scenario.wait_for_deliveries, 200 if LONG else 20)
                 if victim == "broker":
-                    await asyncio.to_thread(trial.kill_broker)
+                    await asyncio.to_thread(scenario.kill_broker)
                     if language != "python":  # the examples rely on being restarted
                         script.wait(MAX_WAIT_S)
                     if script.poll() is not None:  # a Python script was still starting, and found no broker
@@ -73,8 +75,8 @@ async def test_kills_lose_nothing_and_duplicate_nothing(tmp_path: Path, kind: st
                 script.kill()
                 script.wait()
                 script = start(address)
-            check(trial, await load.stop())
-            print(f"{len(trial.relay.events('delivery.duplicate'))} repeated forwards were recognized")
+            assert_no_mail_lost(scenario, await load.stop())
+            print(f"{len(scenario.relay.events('delivery.duplicate'))} repeated forwards were recognized")
         finally:
             script.kill()
             script.wait()
@@ -90,10 +92,10 @@ async def fill(queues: ScriptQueues, count: int, size_bytes: int) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["embedded", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 @pytest.mark.parametrize(("count", "size_bytes", "max_growth_mb"), [(100_000, 1000, 10), (100, 10**7, 350)])
-async def test_memory_is_bounded(
+async def test_consumer_script_memory_is_bounded_with_large_backlog(
     request: pytest.FixtureRequest, tmp_path: Path, kind: str, count: int, size_bytes: int, max_growth_mb: int
 ) -> None:
-    """The peak is compared with that after the first 1,000 small messages."""
+    """Peak memory at the end is compared with the peak after the first 1,000 small messages."""
     address = request.getfixturevalue("rabbitmq").address if kind == "rabbitmq" else f"embedded://{tmp_path}/queue"
     async with script_queues(address) as queues:
         arrived = 0
